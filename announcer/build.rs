@@ -12,7 +12,7 @@ const SKIP: &str = "ANNOUNCER_SKIP_EBPF";
 
 fn main() {
     let manifest = PathBuf::from(env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR"));
-    let workspace = manifest.parent().expect("the package is inside the workspace");
+    let workspace = manifest.parent().expect("the package should be inside the workspace");
     let object = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR")).join("announcer-ebpf");
     println!("cargo::rerun-if-env-changed={SKIP}");
     for path in [

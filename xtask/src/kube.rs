@@ -111,8 +111,8 @@ pub(crate) fn assets(workspace: &Workspace) -> Result<PathBuf> {
     for name in MODULES.iter().flat_map(|module| module.binaries) {
         if !dir.join(name).is_file() {
             bail!(
-                "{ASSETS} directory {} does not contain {name}; add it, or unset {ASSETS} to install it \
-                 automatically",
+                "{ASSETS} directory {} does not contain {name}; add the binary, or unset {ASSETS} to have it \
+                 installed automatically",
                 dir.display()
             );
         }

@@ -36,7 +36,7 @@ impl fmt::Display for Missing {
             Self::CoreSources(_) => {
                 write!(
                     f,
-                    "no Rust compiler of version {}.{} or later with the rust-src component was found",
+                    "cannot find a Rust compiler (version {}.{} or later) with the rust-src component",
                     MIN_RUSTC_VERSION.0, MIN_RUSTC_VERSION.1
                 )
             }

@@ -181,7 +181,7 @@ fn check(holds: impl Fn(&Step) -> Option<bool>) {
         assert!(holds, "{step:#x?}");
         covered += 1;
     }
-    assert!(covered > 0, "the property covers no step");
+    assert!(covered > 0, "the property should apply to at least one state transition");
 }
 
 /// The protection against spoofed packets ends with the pod's FIN, because the client may then reuse its port.
@@ -328,5 +328,5 @@ fn flow_state_flags_never_contradict_each_other() {
         Some(!has(foreign) && implications.iter().all(|&(premise, conclusion)| !premise || conclusion))
     });
     let reached = STEPS.iter().fold(0, |flags, step| flags | step.before.entry.state.among(u16::MAX));
-    assert_eq!(reached, u16::MAX, "some flag is never set");
+    assert_eq!(reached, u16::MAX, "every flag should be set in at least one reachable state");
 }

@@ -102,7 +102,10 @@ pub fn describe_conflict(vip: IpAddr, host: &ConflictingHost, led: bool) -> Stri
              reach the wrong host; {remedy}"
         )
     } else {
-        format!("{vip} is not announced because another host uses it ({mac}, seen on {link} of {node}); {remedy}")
+        format!(
+            "{vip} is not announced because it is in use by another host ({mac}, seen on {link} of {node}); \
+             {remedy}"
+        )
     }
 }
 

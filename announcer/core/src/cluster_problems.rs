@@ -39,8 +39,8 @@ pub fn cluster_problems(state: &ClusterState, now: Moment) -> Vec<Problem> {
     if state.inputs.watch_errors.is_empty() && now.since(state.judgement_time(now)) > HEARTBEAT_OVERDUE {
         let node = &state.node_name;
         let message = format!(
-            "node {node} is not receiving updates of its own heartbeat Lease from the API server, so its view of the \
-             cluster may be stale; check its agent's log"
+            "node {node} is not receiving updates of its own heartbeat Lease from the API server, so its view of \
+             the cluster may be stale; check the agent's log on that node"
         );
         add(ProblemKind::HeartbeatOverdue, ObjectKind::ApiServer.into(), message);
     }
@@ -86,8 +86,10 @@ pub fn cluster_problems(state: &ClusterState, now: Moment) -> Vec<Problem> {
         let counts = pool.counts.unwrap_or_default();
         for (family, [total, available, _]) in [("IPv4", counts.v4), ("IPv6", counts.v6)] {
             if total > 0 && available == 0 {
-                let message =
-                    format!("all {total} {family} addresses of the pool are in use; add a range to its spec.blocks");
+                let message = format!(
+                    "all {total} {family} addresses of the pool are in use; add a range to the pool's \
+                         spec.blocks"
+                );
                 add(ProblemKind::PoolExhausted, ObjectKind::Pool.named(name), message);
             }
         }

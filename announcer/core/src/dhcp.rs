@@ -231,10 +231,13 @@ impl Client {
         if self.sent >= MAX_UNANSWERED {
             self.problem = Some(match &self.phase {
                 Phase::Bound(address, _) => {
-                    format!("no DHCP server responded to the renewal of {address}; check the server")
+                    format!(
+                        "no DHCP server responded to the renewal of {address}; check that the server is running \
+                         and reachable"
+                    )
                 }
-                _ => "no DHCP server responded; check that the LAN has one, or use a pool with static ranges \
-                     (spec.blocks)"
+                _ => "no DHCP server responded; check that a DHCP server is running on the LAN, or use a pool with \
+                     static ranges (spec.blocks)"
                     .to_owned(),
             });
         }
@@ -263,12 +266,12 @@ impl Client {
                 let refused = if self.desired.address.is_some_and(|wanted| wanted != address) {
                     Some(format!(
                         "the DHCP server offered {address} instead of the requested address; add a reservation on \
-                         the server, or remove the request"
+                         the server, or remove the address request from the Service"
                     ))
                 } else if self.desired.declined == Some(address) {
                     Some(format!(
-                        "the DHCP server offered {address}, which another host uses; remove the address from that \
-                         host"
+                        "the DHCP server offered {address}, which is in use by another host; remove the address \
+                         from that host"
                     ))
                 } else {
                     None

@@ -74,13 +74,15 @@ impl Agent {
         let (from, state) = (from.map(NodeState::name), to.name());
         match to {
             NodeState::Up => info!(node, from, state, "node is up"),
-            NodeState::Stale => info!(node, from, state, "node forwards traffic, but its agent is absent or not ready"),
+            NodeState::Stale => {
+                info!(node, from, state, "node is forwarding traffic, but its agent is absent or not ready")
+            }
             NodeState::Suspect => warn!(
                 node,
                 from,
                 state,
-                "node is not responding; sending new connections to other nodes and keeping its existing ones. If \
-                 brief outages cause this warning, raise --failure-detection-time"
+                "node is not responding; new connections will go to other nodes, but existing connections will \
+                 not be moved. If brief outages cause this warning, raise --failure-detection-time"
             ),
             NodeState::Down => warn!(node, from, state, "node is down; connections to its pods may be reset"),
         }

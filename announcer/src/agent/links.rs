@@ -87,13 +87,14 @@ impl Agent {
 fn describe_occupant(link: &str, attached: &Attached) -> Option<String> {
     let program = &attached.occupant.as_ref()?.description;
     let advice = if attached.is_after_cilium() {
-        "; Cilium forwards Service traffic first, so pods do not see the client's source IP; disable Cilium's \
-         loadBalancer.acceleration to preserve it"
+        "; Cilium forwards Service traffic before announcer receives it, so pods do not see the client's source \
+         IP. To preserve the source IP, disable Cilium's loadBalancer.acceleration"
     } else {
         ""
     };
     let mode = attached.mode.name();
     Some(format!(
-        "interface {link} already has an XDP program ({program}), so announcer runs after it in {mode} mode{advice}"
+        "interface {link} already has an XDP program ({program}), so announcer runs after that program in {mode} \
+         mode{advice}"
     ))
 }

@@ -12,7 +12,10 @@ use announcer_core::{
 /// A requirement that the node does not meet.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CheckError {
-    #[error("missing capabilities {0}; run as root, or add them to the container's securityContext.capabilities.add")]
+    #[error(
+        "missing capabilities {0}; run as root, or add the capabilities to the container's \
+         securityContext.capabilities.add"
+    )]
     Capabilities(String),
     #[error(
         "Linux {0} is too old: announcer requires 6.1 or newer; upgrade the kernel, or exclude this node with the \
@@ -93,7 +96,7 @@ pub(super) fn reverse_path_problem(link: &str) -> Option<String> {
 pub(super) fn full_flow_table(flows: u64, limit: u32) -> Option<&'static str> {
     (flows > u64::from(limit / 5) * 4).then_some(
         "the flow table is over 80% full; once it is full, new connections may break when endpoints change. To \
-         enlarge it, increase `--flows`, run `announcer cleanup` on this node, then restart the agent",
+         enlarge the table, increase `--flows`, run `announcer cleanup` on this node, then restart the agent",
     )
 }
 
@@ -127,8 +130,8 @@ pub(super) fn datagrams_problem(found: HypervisorFirewall, port: u16) -> Option<
 /// Returns a warning if most connections broke during the last failover.
 pub(super) fn takeover_problem(breaks: bool) -> Option<&'static str> {
     breaks.then_some(
-        "most connections broke during the last failover, because the hypervisor firewall of the node that took over \
-         drops connections that it has no valid conntrack entry for; set nf_conntrack_tcp_loose=1 and \
+        "most connections broke during the last failover, because the hypervisor firewall of the node that took \
+         over dropped packets that had no valid conntrack entry; set nf_conntrack_tcp_loose=1 and \
          nf_conntrack_tcp_be_liberal=1 on the hypervisors, or disable \"TCP strict\" in NSX",
     )
 }

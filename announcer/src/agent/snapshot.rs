@@ -24,7 +24,7 @@ const LOAD_DELAY: Duration = Duration::from_secs(3);
 pub(super) async fn load_snapshot(run_dir: PathBuf, events: mpsc::Sender<StateEvent>) {
     tokio::time::sleep(LOAD_DELAY).await;
     let Some(snapshot) = read(&run_dir) else { return };
-    info!("using the cluster state saved before the restart until the API server is reachable");
+    info!("using the saved cluster state snapshot until the API server is reachable");
     // The channel closes only when the agent exits.
     let _ended = events.send(StateEvent::Restored(Box::new(snapshot))).await;
 }

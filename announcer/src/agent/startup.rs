@@ -142,7 +142,8 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
     if sizes.flows < settings.flows {
         tracing::warn!(
             flows = sizes.flows,
-            "the flow table is smaller than --flows specifies because of the agent's memory limit; raise the limit"
+            "the agent's memory limit is too low for the size set by --flows; using a smaller flow table. Raise \
+             the memory limit to get the full size"
         );
     }
     let nat =

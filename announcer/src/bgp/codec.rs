@@ -161,11 +161,11 @@ const fn error_name(code: u8, subcode: u8) -> &'static str {
 /// Returns the suggested remedy for a NOTIFICATION code and subcode, if there is one.
 const fn remedy(code: u8, subcode: u8) -> Option<&'static str> {
     Some(match (code, subcode) {
-        (2, 2) => "check localASN, and remote-as on the router",
+        (2, 2) => "check that localASN matches remote-as on the router",
         (2, 3) => "check that no other router uses this node's first IPv4 address as its router ID",
         (2, 6) => "check timers.holdTimeSeconds",
         (2, 7) => "in spec.families, list only the address families that the peer supports",
-        (3, _) => "this is a bug in announcer, please report it",
+        (3, _) => "this is a bug in announcer; please report it",
         (4, _) => "check connectivity from this node to the peer",
         (6, 0) => "if the peer uses BFD, set bfd.enabled in the BGPPeerConfig",
         (6, 1) => "raise maximum-prefix on the router, or aggregate routes",

@@ -211,7 +211,7 @@ async fn keep_host_link(mut wanted: watch::Receiver<Option<HostLinkPlan>>, lifet
         };
         let error = outcome.err().map(|error| error.to_string());
         if let Some(text) = error.as_ref().filter(|text| last_error.as_ref() != Some(*text)) {
-            warn!("cannot add the VIPs to the interface from which the node's routing daemon advertises them: {text}");
+            warn!("cannot add the VIPs to the local interface for the node's routing daemon to advertise: {text}");
         }
         let pause = match (&error, &plan) {
             (Some(_), _) => MAX_DELAY,

@@ -31,7 +31,10 @@ pub(super) struct Negotiated {
 /// The reason for rejecting the peer's OPEN message.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum OpenError {
-    #[error("sent NOTIFICATION 2/2 (Bad Peer AS): the peer is in AS {0}; check peerASN")]
+    #[error(
+        "sent NOTIFICATION 2/2 (Bad Peer AS): the peer is in AS {0}; check that peerASN matches the router's AS \
+         number"
+    )]
     BadPeerAs(u32),
     #[error(
         "sent NOTIFICATION 2/7 (Unsupported Capability): the peer does not support 4-octet AS numbers (RFC 6793); \
@@ -40,7 +43,7 @@ pub(super) enum OpenError {
     NoFourOctetAs,
     #[error(
         "sent NOTIFICATION 2/7 (Unsupported Capability): the peer supports none of the address families in \
-         spec.families; activate one on the router"
+         spec.families; enable at least one of those families on the router"
     )]
     NoFamily,
 }

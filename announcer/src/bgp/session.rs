@@ -48,7 +48,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The reason that a session closed or did not reach Established.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SessionError {
-    #[error("cannot connect to the peer: {0}; check peerAddress, and that BGP is enabled on the router")]
+    #[error("cannot connect to the peer: {0}; check that peerAddress is correct and that BGP is enabled on the router")]
     Unreachable(io::Error),
     #[error(
         "timed out waiting for the BGP peer; check peerAddress, firewalls and the TCP MD5 password. If \

@@ -201,7 +201,8 @@ fn attribute(value: PathAttributeValue) -> PathAttribute {
         _ => (false, true),
     };
     let may_be_long = optional;
-    PathAttribute::from(optional, transitive, false, may_be_long, value).expect("the flags match the attribute type")
+    PathAttribute::from(optional, transitive, false, may_be_long, value)
+        .expect("the flags should match the attribute type")
 }
 
 #[cfg(test)]

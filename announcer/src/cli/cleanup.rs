@@ -129,8 +129,8 @@ impl Cleanup {
         }
         let links = links.into_iter().collect::<Vec<_>>().join(", ");
         eprintln!(
-            "waiting for the turn of {node} to detach XDP; nodes detach one at a time because it may take {links} \
-             down for a few seconds"
+            "waiting for {node}'s turn to detach XDP; nodes take turns because detaching may bring {links} down \
+             for a few seconds"
         );
         while !xdp_turn::is_turn_of(node, &cluster.node_names()) {
             std::thread::sleep(Duration::from_secs(1));

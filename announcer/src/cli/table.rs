@@ -132,9 +132,9 @@ pub(super) fn node(status: &Status) -> String {
         );
         out += &format!("Traffic to other nodes is encapsulated in UDP because {why}.\n");
     } else if status.firewall_detection_pending {
-        out += "Hypervisor firewall detection has not run yet. It needs an IPv4 Service with a TCP port that \
-             announcer forwards and that accepts traffic from the nodes. If the nodes are behind a hypervisor \
-             firewall (Proxmox VE, OpenStack), set ANNOUNCER_TUNNEL=always.\n";
+        out += "Hypervisor firewall detection has not run yet. It requires an IPv4 TCP Service that is forwarded by \
+             announcer and accepts traffic from the nodes. If the nodes are behind a hypervisor firewall (Proxmox \
+             VE, OpenStack), set ANNOUNCER_TUNNEL=always.\n";
     }
     if let Some(is_active) = status.bfd {
         out += if is_active { "BFD: active\n" } else { "BFD: no packets received from any router\n" };

@@ -56,7 +56,8 @@ impl TopQuery {
         let mut lines = BufReader::new(control::stream(&socket, &format!("{}/{}", path::TOP, self.interval))?).lines();
         for _ in 0..count {
             let line = lines.next().context(
-                "the agent stopped sending traffic statistics; it may have exited or be overloaded: check its log",
+                "the agent stopped sending traffic statistics; it may have exited or may be overloaded. Check the \
+                 agent's log",
             )?;
             let mut top: Top = serde_json::from_str(&line.context("the agent's response is truncated")?).context(
                 "cannot parse the agent's response: check that the agent and this command have the same version",
@@ -80,7 +81,7 @@ impl TopQuery {
     /// Applies the `--node` filter to the traffic statistics, and sorts the VIPs as `--sort` specifies.
     fn select(&self, top: &mut Top) -> anyhow::Result<()> {
         if let Some(node) = &self.node {
-            ensure!(!top.missing_nodes.contains(node), "the agent on node {node} does not respond");
+            ensure!(!top.missing_nodes.contains(node), "the agent on node {node} is not responding");
             ensure!(top.nodes.contains(node), "no agent on node {node}; nodes with an agent: {}", top.nodes.join(", "));
             for vip in &mut top.vips {
                 vip.nodes.retain(|name, _| name == node);

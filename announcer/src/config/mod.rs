@@ -44,7 +44,10 @@ pub const DEFAULT_REPLY_MARK: u32 = announcer_ebpf::abi::DEFAULT_MARK;
 pub enum ConfigError {
     #[error("cannot read the configuration file {path}: {source}; check --config (or ANNOUNCER_CONFIG)")]
     Read { path: PathBuf, source: std::io::Error },
-    #[error("invalid configuration file {path}: {message}\nThe keys are the flag names: see `announcer agent --help`")]
+    #[error(
+        "invalid configuration file {path}: {message}\nConfiguration keys have the same names as the command-line \
+         flags; see `announcer agent --help`"
+    )]
     File { path: PathBuf, message: String },
     #[error(
         "the node name is not set: use --node-name or NODE_NAME (in a DaemonSet: `fieldRef: {{fieldPath: \

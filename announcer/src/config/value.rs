@@ -51,7 +51,7 @@ pub enum Reply {
     Leader,
 }
 
-/// When packets between nodes are tunnelled.
+/// The tunnel mode (`--tunnel`), which determines when traffic between nodes is encapsulated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Tunnel {
@@ -148,13 +148,16 @@ pub(super) fn port(text: &str) -> Result<u16, String> {
 
 pub(super) fn namespace(text: &str) -> Result<String, String> {
     name(text).ok_or_else(|| {
-        format!("{text:?} is not a valid namespace: use at most 63 lower case letters, digits and '-', such as announcer-system")
+        format!(
+            "{text:?} is not a valid namespace: use at most 63 lowercase letters, digits and '-', such as \
+             announcer-system"
+        )
     })
 }
 
 pub(super) fn object(text: &str) -> Result<String, String> {
     name(text).ok_or_else(|| {
-        format!("{text:?} is not a valid Kubernetes object name: use at most 63 lower case letters, digits and '-'")
+        format!("{text:?} is not a valid Kubernetes object name: use at most 63 lowercase letters, digits and '-'")
     })
 }
 

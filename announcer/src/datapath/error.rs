@@ -19,7 +19,7 @@ pub enum Error {
          pod, set securityContext.capabilities.add)"
     )]
     NotPermitted { what: String },
-    #[error("{what}: the kernel lacks a feature that announcer needs (Linux 6.1 or newer): {source}")]
+    #[error("{what}: the kernel lacks a required feature (announcer needs Linux 6.1 or newer): {source}")]
     Kernel { what: String, source: anyhow::Error },
     #[error(
         "the pinned BPF map {path} has {found}, but this version of announcer expects {expected}; run `announcer \
@@ -41,13 +41,13 @@ pub enum Error {
     #[error("interface {link} no longer exists")]
     NoLink { link: String },
     #[error(
-        "interface {link} already has an XDP program ({program}) and supports only one; remove it with `ip link \
-         set dev {link} xdp off`, or select other interfaces with --interface"
+        "interface {link} already has an XDP program ({program}) and supports only one; remove that program with \
+         `ip link set dev {link} xdp off`, or select other interfaces with --interface"
     )]
     LinkTaken { link: String, program: String },
     #[error(
-        "interface {link} is a port of {kind} {master}, which receives its traffic; use --interface {master} \
-         instead"
+        "interface {link} is a port of {kind} {master}, so its traffic is delivered to {master}; use --interface \
+         {master} instead"
     )]
     Port { link: String, kind: String, master: String },
     #[error("cannot attach XDP to interface {link}: {source}")]

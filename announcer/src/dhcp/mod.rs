@@ -186,8 +186,8 @@ impl Wire {
         let link = in_network.or(chosen.first()).ok_or_else(|| {
             let pool = &message.client.pool;
             format!(
-                "spec.dhcp.interface of pool {pool} matches no interface on the node that allocates IPs; correct that \
-                 field"
+                "spec.dhcp.interface of pool {pool} does not match any interface on the allocator node; set it to \
+                 an interface that exists on that node"
             )
         })?;
         let socket = self

@@ -156,7 +156,7 @@ impl Announcer {
 
     fn send(&self, command: Command) {
         if self.commands.send(command).is_err() {
-            tracing::error!("the ARP/NDP announcement thread has exited: restart the agent");
+            tracing::error!("the ARP/NDP announcement thread has exited; restart the agent");
         }
     }
 }
@@ -243,7 +243,7 @@ fn group(vip_on_link: &VipOnLink) -> Option<Group> {
 fn join_groups(io: &mut impl PacketIo, groups: &BTreeSet<Group>) {
     match io.set_groups(groups) {
         Ok(0) => {}
-        Ok(changed) => tracing::debug!(changed, "updated multicast memberships of IPv6 VIPs"),
+        Ok(changed) => tracing::debug!(changed, "updated multicast memberships for IPv6 VIPs"),
         Err(error) => tracing::warn!("cannot join the solicited-node multicast group of an IPv6 VIP: {error}"),
     }
 }

@@ -33,15 +33,14 @@ use crate::datapath::pod_link::interface_name;
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
     #[error(
-        "no Ethernet interface matches --interface {}; this node has {}: use a pattern that matches the LAN \
-         interface",
+        "no Ethernet interface matches --interface {}; use a pattern that matches the LAN interface (available: {})",
         list(patterns),
         list(present)
     )]
     NoMatch { patterns: Vec<String>, present: Vec<String> },
     #[error(
-        "cannot detect the LAN interface because this node has no default route: select it with --interface \
-         (available: {})",
+        "cannot detect the LAN interface because this node has no default route; select an interface with \
+         --interface (available: {})",
         list(present)
     )]
     NoDefaultRoute { present: Vec<String> },
@@ -186,7 +185,7 @@ async fn follow(
             continue;
         }
         if table.links.is_empty() && !known.links.is_empty() {
-            tracing::warn!("all interfaces that announcer used on this node have been removed");
+            tracing::warn!("all interfaces that announcer was using on this node have been removed");
         }
         known = table;
         if events.send(StateEvent::Links(known.clone())).await.is_err() {

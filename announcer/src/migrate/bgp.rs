@@ -28,8 +28,8 @@ pub(super) const METALLB: [&str; 3] = [METALLB_PEER, METALLB_ADVERTISEMENT, META
 const PEER_LABEL: &str = "bgp-peer";
 
 /// Migration note for BGP peers that use a password.
-const PASSWORD: &str =
-    "store the password in Secret announcer-bgp in announcer's namespace, under the key that authSecretRef names";
+const PASSWORD: &str = "store the password in the Secret announcer-bgp in announcer's namespace, under the key specified by \
+     authSecretRef";
 
 /// Label selector for all generated objects except the BGPClusterConfigs.
 ///
@@ -43,8 +43,8 @@ pub(super) fn apply_sessions(provider: Provider) -> Step {
     let name = provider.name();
     let text = format!(
         "Apply the remaining objects to configure announcer's BGP sessions. If a session needs a password, create \
-         Secret announcer-bgp first. Each agent connects to the router as soon as {name} on the same node closes its \
-         own session."
+         the Secret announcer-bgp first. Each agent connects to the router as soon as {name} closes its BGP session \
+         on that node."
     );
     Step::new(&text, &["kubectl apply -f FILE"])
 }
@@ -62,7 +62,7 @@ pub(super) fn is_replaced(objects: &[Value], converted: &[Value]) -> bool {
 pub(super) fn keep_old_speaker(provider: Provider) -> Step {
     let text = format!(
         "Do not remove {} yet: its BGP configuration was not fully converted, so the router would lose all \
-         routes. Create a BGPClusterConfig and a BGPServiceAdvertisement manually first.",
+         routes. First create a BGPClusterConfig and a BGPServiceAdvertisement manually.",
         provider.name()
     );
     Step::new(&text, &[])
@@ -137,7 +137,7 @@ pub(super) fn of_cilium(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value> 
                 service.addresses.retain(|address| *address != ServiceAddress::ClusterIP);
                 notes.push(Note::on(
                     advertisement,
-                    "announcer does not advertise ClusterIPs: change these Services to type LoadBalancer",
+                    "announcer does not advertise ClusterIPs; change the selected Services to type LoadBalancer",
                 ));
             }
         }
@@ -153,7 +153,7 @@ pub(super) fn of_cilium(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value> 
     notes.extend(of_kind(objects, CILIUM_OLD).map(|old| {
         Note::on(
             old,
-            "this legacy resource is not converted: create a BGPClusterConfig with the same neighbors (see \
+            "this legacy resource was not converted; create a BGPClusterConfig with the same neighbors (see \
              docs/guides/bgp.md)",
         )
     }));
@@ -187,8 +187,8 @@ pub(super) fn of_metallb(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value>
     notes.extend(of_kind(objects, METALLB_BFD).map(|profile| {
         Note::on(
             profile,
-            "announcer follows the router's BFD intervals and supports only single-hop BFD without echo mode: \
-             configure the intervals on the router",
+            "announcer uses the router's BFD intervals, so configure them on the router. Only single-hop BFD \
+             without echo mode is supported",
         )
     }));
     converted
@@ -249,9 +249,9 @@ fn metallb_advertisement(advertisement: &Value, notes: &mut Vec<Note>) -> Option
     let restricted = ["ipAddressPools", "ipAddressPoolSelectors", "nodeSelectors"];
     for field in restricted.into_iter().filter(|field| spec[*field].as_array().is_some_and(|all| !all.is_empty())) {
         let text = format!(
-            "{field} is not supported: the IPs of all pools are advertised from all nodes with a session. \
-             Restrict Services with the advertisement's selector, and nodes with the BGPClusterConfig's \
-             nodeSelector"
+            "{field} is not supported: the IPs of all pools are advertised from every node that has a BGP \
+             session. Use the advertisement's selector to restrict Services, and the BGPClusterConfig's \
+             nodeSelector to restrict nodes"
         );
         notes.push(Note::on(advertisement, text));
     }
@@ -263,7 +263,7 @@ fn metallb_advertisement(advertisement: &Value, notes: &mut Vec<Note>) -> Option
     for alias in all.iter().filter(|text| !text.starts_with("large:") && !is_number(text)) {
         notes.push(Note::on(
             advertisement,
-            format!("community {alias} is a MetalLB alias: replace it with its numeric value"),
+            format!("community {alias} is a MetalLB alias; replace it with its numeric value"),
         ));
     }
     let length = |field: &str, whole: i64| spec[field].as_i64().filter(|length| *length < whole);
@@ -330,8 +330,8 @@ spec: {aggregationLength: 32, aggregationLengthV6: 64, localPref: 200, communiti
         BGPClusterConfig spare {"announcer.dev/apply":"last"} {"bgpInstances":[{"localASN":64500,"name":"metallb","peers":[{"autoDiscovery":{"mode":"Unnumbered","unnumbered":{"interface":"eth1"}},"name":"spare","peerASN":64501,"peerConfigRef":{"name":"spare"}}]}]}
         BGPPeerConfig spare {"families":[{"advertisements":{"matchLabels":{"bgp-peer/spare":"yes"}},"afi":"ipv4","safi":"unicast"},{"advertisements":{"matchLabels":{"bgp-peer/spare":"yes"}},"afi":"ipv6","safi":"unicast"}]}
         BGPServiceAdvertisement all {"bgp-peer/tor":"yes"} {"advertisements":[{"advertisementType":"Service","attributes":{"communities":{"large":["1:2:3"],"standard":["65535:65282"]},"localPreference":200},"service":{"addresses":["LoadBalancerIP"],"aggregationLengthIPv6":64}}]}
-        BGPPeer tor: store the password in Secret announcer-bgp in announcer's namespace, under the key that authSecretRef names
-        BGPAdvertisement all: community vpn is a MetalLB alias: replace it with its numeric value
+        BGPPeer tor: store the password in the Secret announcer-bgp in announcer's namespace, under the key specified by authSecretRef
+        BGPAdvertisement all: community vpn is a MetalLB alias; replace it with its numeric value
         "#);
     }
 

@@ -48,9 +48,9 @@ pub(super) fn convert(objects: &[Value]) -> Migration {
 /// whose pool is deleted.
 pub(super) fn stop() -> Vec<Step> {
     vec![Step::new(
-        "Disable Cilium LB IPAM. Do not delete its pools while it runs, or Services lose their IPs. If your Cilium \
-         chart has no enableLBIPAM value, scale deployment/cilium-operator to 0 instead, delete the \
-         CiliumLoadBalancerIPPools, then scale it back up.",
+        "Disable Cilium LB IPAM. Do not delete Cilium's pools while LB IPAM is running, or Services will lose \
+         their IPs. If your Cilium chart has no enableLBIPAM value, scale deployment/cilium-operator to 0 instead, \
+         delete the CiliumLoadBalancerIPPools, then scale the Deployment back up.",
         &[
             "helm -n kube-system upgrade cilium cilium/cilium --version <yours> --reuse-values --set enableLBIPAM=false \
            --set operator.rollOutPods=true",
@@ -60,8 +60,8 @@ pub(super) fn stop() -> Vec<Step> {
 
 pub(super) fn remove() -> Step {
     Step::new(
-        "Delete Cilium's policies and pools, which stops its announcements without a restart. Then disable L2 \
-         announcements in Cilium. Afterwards, you can reset ANNOUNCER_CLASSLESS to its default.",
+        "Delete Cilium's policies and pools so that Cilium stops announcing the IPs without a restart. Then disable \
+         L2 announcements in Cilium. Afterwards, you can reset ANNOUNCER_CLASSLESS to its default.",
         &[
             "kubectl delete ciliuml2announcementpolicies,ciliumloadbalancerippools --all",
             "helm -n kube-system upgrade cilium cilium/cilium --version <yours> --reuse-values --set l2announcements.enabled=false",

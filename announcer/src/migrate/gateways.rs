@@ -55,8 +55,8 @@ pub(super) fn pin(
     if !own.is_empty() {
         migration.notes.push(Note::new(
             abbreviated_list("Service", own),
-            "if announcer has no L2AnnouncementPolicy yet, create one for these Services before you begin: once \
-             any policy exists, only selected Services are announced",
+            "if announcer has no L2AnnouncementPolicy yet, create one for these Services before you begin. Once \
+             any policy exists, only Services selected by a policy are announced",
         ));
     }
     let is_selected = |(name, service): &(&ObjectName, &Service)| {
@@ -65,10 +65,10 @@ pub(super) fn pin(
     let others = served(state, settings).filter(is_selected).map(|(name, _)| name);
     let apply = format!("kubectl apply -f FILE -l '{}'", bgp::NOT_LAST);
     Some(Step {
-        text: "If the Cilium agents have restarted since you generated these objects, the Gateway IPs may have moved \
-             to other nodes: generate and apply the objects again first. The commands below wait until announcer \
-             announces each Gateway IP from its current node, which preserves connections, and then apply the \
-             remaining policies. Gateways cannot fail over until this step is complete."
+        text: "If the Cilium agents have restarted since you generated these objects, the Gateway IPs may have \
+             moved to other nodes; in that case, regenerate and reapply the objects first. To preserve \
+             connections, the commands below wait until announcer announces each Gateway IP from its current node, \
+             and then apply the remaining policies. Gateways cannot fail over until this step is complete."
             .to_owned(),
         commands: waits(&services).chain([apply]).chain(waits(others)).collect(),
     })

@@ -32,15 +32,24 @@ const INTERFACE: &str = "kube-vip.io/serviceInterface";
 
 /// The kube-vip annotations that announcer does not support, each with advice for the user.
 const UNSUPPORTED_ANNOTATIONS: [(&str, &str); 6] = [
-    ("kube-vip.io/egress", "announcer has no egress feature: outgoing connections from pods use the node's IP"),
-    ("kube-vip.io/serviceVLAN", "create the VLAN interface on the nodes, and select it with the agents' --interface"),
-    ("kube-vip.io/forwardUPNP", "announcer does not support UPnP: configure port forwarding on the router manually"),
-    ("kube-vip.io/loadbalancerHostname", "announcer does not send a host name to the DHCP server: use external-dns"),
-    ("kube-vip.io/ddns", "announcer does not send a host name to the DHCP server: use external-dns"),
+    ("kube-vip.io/egress", "announcer does not support egress IPs; outgoing connections from pods use the node's IP"),
+    (
+        "kube-vip.io/serviceVLAN",
+        "create the VLAN interface on the nodes, and select it with the agent's --interface flag",
+    ),
+    ("kube-vip.io/forwardUPNP", "announcer does not support UPnP; configure port forwarding on the router manually"),
+    (
+        "kube-vip.io/loadbalancerHostname",
+        "announcer does not send a host name to the DHCP server; use external-dns to create DNS records",
+    ),
+    (
+        "kube-vip.io/ddns",
+        "announcer does not send a host name to the DHCP server; use external-dns to create DNS records",
+    ),
     (
         "kube-vip.io/ignore",
-        "kube-vip ignores these Services, but announcer would handle them: re-create them with the \
-         loadBalancerClass of their load balancer",
+        "kube-vip ignores these Services, but announcer would handle them; re-create them with the \
+         loadBalancerClass of the load balancer that should handle them",
     ),
 ];
 
@@ -118,8 +127,8 @@ pub(super) fn convert(objects: &[Value], state: &ClusterState) -> Migration {
     if !migration.edits.is_empty() {
         let names = migration.edits.iter().map(|edit| edit.service.to_string()).collect();
         let text = "these Services have IPs from DHCP, and announcer does not take over their leases. The migration \
-             steps make the current IPs static: reserve them on the DHCP server so that it does not assign them to \
-             other hosts";
+             steps make the current IPs static. Reserve these IPs on the DHCP server so that they are not assigned \
+             to other hosts";
         migration.notes.push(Note::new(abbreviated_list("Service", names), text));
     }
     for (key, text) in UNSUPPORTED_ANNOTATIONS {
@@ -137,8 +146,8 @@ pub(super) fn convert(objects: &[Value], state: &ClusterState) -> Migration {
     let names: Vec<String> = served().filter(has_own_link).map(|(name, _)| name.to_string()).collect();
     if !names.is_empty() {
         let text = format!(
-            "{INTERFACE} is not supported: announcer announces an IP on the interfaces in its subnet. To override \
-             that, create an L2AnnouncementPolicy with spec.interfaces for these Services"
+            "{INTERFACE} is not supported: announcer announces each IP on the interfaces whose subnet contains \
+             it. To use other interfaces, create an L2AnnouncementPolicy with spec.interfaces for these Services"
         );
         migration.notes.push(Note::new(abbreviated_list("Service", names), text));
     }
@@ -173,7 +182,9 @@ fn sources(config: &Value, data: &BTreeMap<String, String>, notes: &mut Vec<Note
             match range(part, skip_ends) {
                 Some((first, _)) if first.is_unspecified() => notes.push(Note::on(
                     config,
-                    format!("{key} selects DHCP: for new Services, create a pool with `dhcp: {{}}`"),
+                    format!(
+                        "{key} uses DHCP; to assign DHCP addresses to new Services, create a pool with `dhcp: {{}}`"
+                    ),
                 )),
                 Some((first, last)) => ranges[usize::from(first.is_ipv6())].push((number(first), number(last))),
                 None => notes
@@ -292,7 +303,8 @@ fn unsupported_settings(config: &Value, data: &BTreeMap<String, String>) -> Vec<
     }
     if data.iter().any(|(key, value)| key.starts_with("allow-share-") && value == "true") {
         let text = "allow-share is not supported: Services share an IP only if they have the same \
-             announcer.dev/sharing-key annotation. The migration steps add it to Services that already share an IP";
+             announcer.dev/sharing-key annotation. The migration steps add this annotation to Services that \
+             already share an IP";
         notes.push(Note::on(config, text));
     }
     notes
@@ -317,9 +329,9 @@ fn fix_dhcp_address((name, service): (&ObjectName, &Service)) -> Option<ServiceE
 
 pub(super) fn stop() -> Vec<Step> {
     vec![Step::new(
-        "If a Service uses kube-vip's control plane VIP, give it another IP first; otherwise announcer would take \
-         over the VIP and reject connections to the API server. Then stop kube-vip's cloud provider, if it is \
-         installed. kube-vip itself keeps announcing.",
+        "If a Service uses kube-vip's control plane VIP, assign another IP to that Service first; otherwise \
+         announcer would take over the VIP and reject connections to the API server. Then stop kube-vip's cloud \
+         provider, if it is installed. kube-vip itself keeps announcing the IPs.",
         &["kubectl -n kube-system scale deployment/kube-vip-cloud-provider --replicas=0"],
     )]
 }
@@ -328,10 +340,10 @@ pub(super) fn stop() -> Vec<Step> {
 /// VIP. This must be the last step, because the restart moves that VIP.
 pub(super) fn remove() -> Step {
     Step::new(
-        "Disable kube-vip for Services; for a static pod, set the variable in its manifest. kube-vip restarts and keeps the \
-         control plane VIP. Delete kube-vip only if cp_enable is not true. If kube-vip advertises Services over BGP, \
-         configure announcer's sessions before this step (docs/guides/bgp.md). Afterwards, you can reset \
-         ANNOUNCER_CLASSLESS to its default.",
+        "Disable kube-vip for Services. If it runs as a static pod, set svc_enable=false in its manifest. \
+         kube-vip restarts and keeps the control plane VIP. Do not delete kube-vip if cp_enable is true. If \
+         kube-vip advertises Services over BGP, configure announcer's sessions before this step \
+         (docs/guides/bgp.md). Afterwards, you can reset ANNOUNCER_CLASSLESS to its default.",
         &["kubectl -n kube-system set env daemonset/kube-vip-ds svc_enable=false"],
     )
 }

@@ -122,8 +122,8 @@ fn namespaces(object: &Value, objects: &[Value], notes: &mut Vec<Note>) -> Optio
     notes.push(Note::on(
         object,
         format!(
-            "the namespaceSelectors are replaced with the namespaces that they currently match ({}): add future \
-             namespaces to the pool's serviceSelector",
+            "the namespaceSelectors were replaced with the namespaces that they currently match ({}); add any \
+             namespaces that you create later to the pool's serviceSelector",
             shown.join(", ")
         ),
     ));
@@ -182,10 +182,10 @@ fn policies(
             None => notes.push(Note::on(
                 object,
                 format!(
-                    "this advertisement is restricted to pool {}, but an L2AnnouncementPolicy selects Services, not \
-                     pools, so the converted policy applies to all pools. Each IP is announced on the interfaces in \
-                     its subnet. To restrict Services to certain nodes, select their labels in the policy's \
-                     serviceSelector",
+                    "this advertisement is restricted to pool {}, but an L2AnnouncementPolicy selects Services, \
+                     not pools, so the converted policy applies to all pools. Each IP is announced on the \
+                     interfaces whose subnet contains it. To restrict Services to certain nodes, match the \
+                     Services' labels in the policy's serviceSelector",
                     selected.join(", ")
                 ),
             )),
@@ -224,14 +224,15 @@ fn unsupported(objects: &[Value], pools: &[&Value]) -> Vec<Note> {
     for pool in pools.iter().filter(|pool| !l2.is_empty() && pool["kind"] == POOL && !on_lan.contains(name_of(pool))) {
         notes.push(Note::on(
             pool,
-            "MetalLB does not announce this pool over L2, but announcer does if a policy selects its Services. \
-             IPs outside the node subnets are reachable only if your router has a route for them",
+            "MetalLB does not announce this pool over L2, but announcer will announce its IPs for any Service \
+             that a policy selects. IPs outside the node subnets are reachable only if your router has a route for \
+             them",
         ));
     }
     let has_bgp = of_kind(objects, bgp::METALLB[0]).next().is_some();
     if l2.is_empty() && !pools.is_empty() && !has_bgp {
-        let text = "none found, so no L2AnnouncementPolicy was generated and nothing would be announced: create one with \
-             spec.loadBalancerIPs: true";
+        let text = "none found, so no L2AnnouncementPolicy was generated and no IPs would be announced; create a policy \
+             with `spec.loadBalancerIPs: true`";
         notes.push(Note::new("L2Advertisement", text));
     }
     let is_old = |object: &&Value| object["data"]["config"].as_str().is_some_and(|text| text.contains("address-pools"));
@@ -250,8 +251,9 @@ fn unsupported(objects: &[Value], pools: &[&Value]) -> Vec<Note> {
 pub(super) fn stop(objects: &[Value]) -> Vec<Step> {
     let namespace = of_kind(objects, POOL).find_map(|pool| pool["metadata"]["namespace"].as_str()).unwrap_or(NAMESPACE);
     vec![Step::new(
-        "Stop MetalLB's controller. Do not delete its pools first, or the Services lose their IPs. Its speakers \
-         keep announcing. (With Helm, the Deployment is named after the release: metallb-controller.)",
+        "Stop MetalLB's controller. Do not delete the MetalLB pools before this step, or the Services will lose \
+         their IPs. The speakers keep announcing the IPs. (With Helm, the Deployment is named after the release: \
+         metallb-controller.)",
         &[&format!("kubectl -n {namespace} scale deployment/controller --replicas=0")],
     )]
 }
@@ -259,7 +261,7 @@ pub(super) fn stop(objects: &[Value]) -> Vec<Step> {
 pub(super) fn remove() -> Step {
     Step::new(
         "Uninstall MetalLB with the tool that installed it. If you reach the API server through a Service, the \
-         connection may drop for a few seconds: run the command again. Afterwards, you can reset \
+         connection may drop for a few seconds; if it does, run the command again. Afterwards, you can reset \
          ANNOUNCER_CLASSLESS to its default.",
         &["helm -n metallb-system uninstall metallb   # or: kubectl delete -f <its manifest>"],
     )

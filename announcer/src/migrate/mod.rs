@@ -265,7 +265,8 @@ fn steps(
     };
     let bypass = Step::new(
         "If you reach the API server through a LoadBalancer Service, point your kubeconfig at a control plane node \
-         first, and switch back only when that Service works through announcer. Check that this command succeeds:",
+         first. Switch back only after you have verified that announcer serves that Service. Check that this command \
+         succeeds:",
         &["kubectl get nodes"],
     );
     let mut steps = vec![
@@ -286,13 +287,14 @@ fn steps(
     }
     steps.push(Step {
         text: format!(
-            "Install announcer with {} in the environment of its DaemonSet, or set the same environment on an \
-             existing installation. announcer takes over the Services with their current IPs.{}",
+            "Install announcer with {} in the environment of its DaemonSet, or update the environment of an \
+             existing installation. announcer takes over the Services and keeps their current IPs.{}",
             env.join(" and "),
             if settings.classes.is_empty() {
                 ""
             } else {
-                " A Service's class cannot be changed, so keep ANNOUNCER_CLASSES as long as such Services exist."
+                " A Service's loadBalancerClass is immutable, so keep ANNOUNCER_CLASSES set as long as any \
+                 Service uses a listed class."
             }
         ),
         commands: vec![

@@ -17,13 +17,13 @@ pub enum Error {
     )]
     Services { source: io::Error },
     #[error(
-        "cannot delete stale conntrack entries: {source}; UDP clients on this node or behind its VPN may keep sending \
-         to a removed pod; the kernel must support nf_conntrack_netlink"
+        "cannot delete stale conntrack entries: {source}. UDP clients on this node or on a VPN routed through it \
+         may keep sending to a removed pod. Check that the kernel supports nf_conntrack_netlink"
     )]
     Conntrack { source: io::Error },
     #[error(
-        "cannot check whether this node masquerades traffic: {source}; leaving the nftables chain that exempts \
-         replies from masquerading unchanged"
+        "cannot check whether this node masquerades traffic: {source}; not updating the nftables chain that \
+         exempts replies from masquerading"
     )]
     Inspect { source: io::Error },
     #[error(

@@ -7,6 +7,7 @@ use netlink_packet_netfilter::nftables::{
 };
 use rtnetlink::packet_core::DefaultNla;
 
+/// The packet header from which an nftables payload expression reads. The values are the kernel's
 /// `NFT_PAYLOAD_NETWORK_HEADER` and `NFT_PAYLOAD_TRANSPORT_HEADER`.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Header {

@@ -152,8 +152,8 @@ impl Reconciler {
             nftables::install(self.settings.mark, &rules::elements(endpoints))?;
             if self.is_installed {
                 info!(
-                    "another process removed the nftables chain that exempts replies from masquerading; \
-                     reinstalled it"
+                    "reinstalled the nftables chain that exempts replies from masquerading, because another \
+                     process removed it"
                 );
             }
             self.is_installed = true;

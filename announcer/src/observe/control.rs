@@ -63,11 +63,13 @@ pub enum ControlError {
          with the same --run-dir"
     )]
     NoAgent { socket: PathBuf, source: io::Error },
-    #[error("permission denied on {socket}: run this command as root or as the agent's user")]
+    #[error("permission denied on {socket}; run this command as root or as the agent's user")]
     NotAllowed { socket: PathBuf },
-    #[error("the connection to the agent on {socket} failed: {source}; see the agent's log")]
+    #[error("the connection to the agent at {socket} failed: {source}; see the agent's log")]
     Broken { socket: PathBuf, source: io::Error },
-    #[error("the agent at {socket} did not respond within 10 s; it may be hung or starved of CPU: check its log")]
+    #[error(
+        "the agent at {socket} did not respond within 10 s and may be hung or starved of CPU; check the agent's log"
+    )]
     Silent { socket: PathBuf },
     #[error("the agent at {socket} returned an error: {message}")]
     Refused { socket: PathBuf, message: String },

@@ -93,7 +93,7 @@ impl Health {
         (ahead.unsigned_abs() > CLOCK_TOLERANCE).then(|| {
             format!(
                 "the node's clock is {} s {side} the API server's, so tokens and advertised IPv6 prefixes expire \
-                 at the wrong time: synchronize both clocks with NTP",
+                 at the wrong time; synchronize both clocks with NTP",
                 ahead.unsigned_abs()
             )
         })
@@ -109,7 +109,7 @@ impl Health {
         if stuck <= STUCK_AFTER {
             return Ok(());
         }
-        Err(format!("the agent's event loop has been stuck for {} s: restart the agent", stuck.as_secs()))
+        Err(format!("the agent's event loop has been stuck for {} s; restart the agent", stuck.as_secs()))
     }
 
     /// Checks that the agent is ready.

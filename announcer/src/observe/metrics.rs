@@ -163,8 +163,8 @@ impl Default for Metrics {
         let node_state_changes = Family::<StateChange, Counter>::default();
         let help = "Number of times another node entered a state (up, stale, suspect or down), as seen by this node";
         registry.register("node_state_changes", help, node_state_changes.clone());
-        let help = "Time until this node announces a VIP after a failover, measured from the failed leader's last \
-             response, or from the election if the leader did not fail";
+        let help = "Time taken for this node to announce a VIP after a failover, measured from the failed leader's last \
+             response, or from the election if the previous leader did not fail";
         registry.register_with_unit("takeover", help, Unit::Seconds, takeover_seconds.clone());
         registry.register(
             "api_requests",
@@ -173,7 +173,8 @@ impl Default for Metrics {
         );
         registry.register(
             "peer_datagrams",
-            "Number of datagrams received from other agents, by result (accepted, or the reason for dropping)",
+            "Number of datagrams received from other agents, by result (accepted, or the reason the datagram was \
+             dropped)",
             peer_datagrams.clone(),
         );
         registry.register_with_unit(
@@ -355,8 +356,8 @@ impl Collector for ReadingsCollector {
                 ConstGauge::new(i64::try_from(count).unwrap_or(i64::MAX)).encode(metric.encode_family(&labels)?)?;
             }
         }
-        let help = "Datapath attach mode per interface (always 1); if another XDP program forced a fallback to tc, \
-             the occupant label names it";
+        let help = "Datapath attach mode per interface (always 1); if another XDP program forced a fallback to tc, the \
+             occupant label names that program";
         let mut metric = encoder.encode_descriptor("link_mode", help, None, MetricType::Gauge)?;
         for link in &readings.links {
             let labels = Labels([
@@ -373,7 +374,8 @@ impl Collector for ReadingsCollector {
             let labels = Labels([("namespace", namespace.clone()), ("service", name.clone())]);
             ConstGauge::new(1_i64).encode(metric.encode_family(&labels)?)?;
         }
-        let help = "Other hosts that use a VIP that this node announces or is about to announce (always 1)";
+        let help =
+            "Address conflicts: other hosts using a VIP that this node announces or is about to announce (always 1)";
         let mut metric = encoder.encode_descriptor("vip_conflict", help, None, MetricType::Gauge)?;
         for (vip, host) in &readings.conflicts {
             let labels = Labels([("vip", vip.to_string()), ("mac", host.mac.to_string()), ("link", host.link.clone())]);

@@ -65,7 +65,7 @@ pub struct Observer {
 
 /// Error returned when the agent's event loop does not respond to a query in time.
 #[derive(Debug, thiserror::Error)]
-#[error("the agent's event loop did not respond within {} s; check /healthz", ANSWER_TIMEOUT.as_secs())]
+#[error("the agent's event loop did not respond within {} s; check the agent's /healthz endpoint", ANSWER_TIMEOUT.as_secs())]
 pub struct NoResponse;
 
 impl Observer {

@@ -19,9 +19,10 @@ pub enum AgentRequest {
 /// # Errors
 /// Fails if that agent does not respond, returns an error, or runs an incompatible version.
 pub async fn send<T: DeserializeOwned>(others: &PeerClient, node: &str, request: &AgentRequest) -> Result<T, String> {
-    let answer = others.request(node, &to_bytes(request)).await.ok_or(
-        "the agent on that node does not respond; check the connectivity between agents with `announcer status`",
-    )?;
+    let answer = others
+        .request(node, &to_bytes(request))
+        .await
+        .ok_or("the agent on that node is not responding; check connectivity between agents with `announcer status`")?;
     postcard::from_bytes(&answer).unwrap_or_else(|_| Err("the agent on that node runs a different version".to_owned()))
 }
 

@@ -48,8 +48,8 @@ pub(super) fn routes(listen: IpAddr) -> Router<Observer> {
 fn refusal(listen: IpAddr, headers: &HeaderMap) -> Option<&'static str> {
     if !listen.is_loopback() {
         return Some(
-            "the status page is served only if --listen is a loopback address (the default): access it with `kubectl \
-             port-forward`",
+            "the status page is served only if --listen is a loopback address (the default); use `kubectl \
+             port-forward` to access the page",
         );
     }
     // Prevent DNS rebinding: any site can make its host name resolve to the user's own machine.
@@ -58,7 +58,7 @@ fn refusal(listen: IpAddr, headers: &HeaderMap) -> Option<&'static str> {
         let name = host.host().trim_matches(['[', ']']);
         name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()
     });
-    (!is_own).then_some("invalid Host header: open this page as http://localhost:PORT")
+    (!is_own).then_some("invalid Host header; open this page at http://localhost:PORT")
 }
 
 async fn page() -> Response {

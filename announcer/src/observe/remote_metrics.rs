@@ -138,13 +138,13 @@ impl Tokens {
 /// The reason for denying a metrics request.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum Refusal {
-    #[error("missing token: send the header Authorization: Bearer TOKEN")]
+    #[error("missing bearer token; set the header `Authorization: Bearer TOKEN`")]
     NoToken,
     #[error("the API server rejected the bearer token")]
     UnknownToken,
-    #[error("{0} is not allowed to get {PATH}: bind the ClusterRole announcer-metrics-reader to it")]
+    #[error("{0} is not allowed to get {PATH}; grant access by binding the ClusterRole announcer-metrics-reader")]
     NotAllowed(String),
-    #[error("too many requests with unverified bearer tokens: retry later")]
+    #[error("too many requests with unverified bearer tokens; retry later")]
     TooMany,
     #[error("the TokenReview request to the API server failed: {0}")]
     NoReview(String),

@@ -239,8 +239,8 @@ impl Task {
                 Err(error) => {
                     let port = self.settings.port;
                     self.report_error(format!(
-                        "cannot communicate with other agents: cannot bind UDP port {port}: {error}; free the port, \
-                         or set a different --peer-port on all agents"
+                        "cannot bind UDP port {port} to communicate with other agents: {error}; free the port, or \
+                         set a different --peer-port on all agents"
                     ))
                     .await;
                 }
@@ -251,7 +251,7 @@ impl Task {
         };
         let mut seed = [0; 32];
         if SystemRandom::new().fill(&mut seed).is_err() {
-            warn!("cannot communicate with other agents: cannot get random bytes from the kernel");
+            warn!("cannot communicate with other agents: reading random bytes from the kernel failed");
             return;
         }
         info!(port = self.settings.port, "listening for other agents");

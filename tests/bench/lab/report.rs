@@ -20,7 +20,8 @@ pub(super) struct Measured {
 pub(super) struct Report {
     cpu: usize,
     rounds: u32,
-    /// Results per path, starting with XDP, tc and kube-proxy in that order.
+    /// The name of each benchmarked forwarding path and its measurements, one per round. The first three entries are
+    /// XDP, tc and kube-proxy, in that order.
     paths: Vec<(&'static str, Vec<Measured>)>,
 }
 

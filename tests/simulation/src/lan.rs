@@ -65,8 +65,8 @@ impl Faults {
             })
     }
 
-    /// Whether the machines on both switch ports are running and frames pass in both directions, apart from random
-    /// loss.
+    /// Returns whether the machines on switch ports `a` and `b` can communicate: neither is paused, and the switch
+    /// passes frames in both directions. Random frame loss is ignored.
     pub(crate) fn reach_each_other(&self, a: Port, b: Port) -> bool {
         self.connects(a, b) && self.connects(b, a) && !self.is_paused(a) && !self.is_paused(b)
     }

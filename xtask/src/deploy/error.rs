@@ -46,16 +46,20 @@ impl fmt::Display for Error {
             ),
             Self::Query { context, cause } => write!(
                 f,
-                "cannot inspect the cluster of context {context}: {cause}\nCheck that the API server is reachable and \
-                 that you are a cluster administrator."
+                "cannot inspect the cluster for context {context}: {cause}\nCheck that the API server is \
+                 reachable and that you are a cluster administrator."
             ),
             Self::NoLinuxNodes { context } => {
-                write!(f, "context {context} has no Linux nodes; check the context, or pass --platform")
+                write!(
+                    f,
+                    "the cluster for context {context} has no Linux nodes; check that the context is correct, or \
+                     pass --platform"
+                )
             }
             Self::UnsupportedArchitecture { node, architecture } => write!(
                 f,
-                "node {node} has architecture {architecture}, but announcer supports only amd64 and arm64; install \
-                 with a kustomize overlay whose node affinity excludes it (see {GUIDE})"
+                "node {node} has architecture {architecture}, but announcer supports only amd64 and arm64; \
+                 install with a kustomize overlay whose node affinity excludes this node (see {GUIDE})"
             ),
             Self::MissingPullSecret { context, name } => write!(
                 f,

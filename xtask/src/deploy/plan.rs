@@ -121,7 +121,9 @@ impl<'a> Plan<'a> {
     pub(super) fn next_step(&self) -> String {
         const FIRST_SERVICE: &str = "docs/getting-started/first-service.md";
         let Some(Facts { context, .. }) = self.facts.filter(|_| self.action != Action::Print) else {
-            return format!("Next, commit the manifests to your GitOps repository and add an IP pool: {FIRST_SERVICE}");
+            return format!(
+                "Next, commit the manifests to your GitOps repository and add an IP pool (see {FIRST_SERVICE})."
+            );
         };
         let status = format!(
             "announcer is running. Check it with:\n  kubectl --context {context} -n {NAMESPACE} exec ds/announcer -- \
@@ -131,8 +133,8 @@ impl<'a> Plan<'a> {
             return status;
         }
         format!(
-            "{status}\nNext, create a LoadBalancerIPPool and a Service with `loadBalancerClass: announcer.dev/l2`: \
-             {FIRST_SERVICE}"
+            "{status}\nNext, create a LoadBalancerIPPool and a Service with `loadBalancerClass: announcer.dev/l2` \
+             (see {FIRST_SERVICE})."
         )
     }
 }
@@ -154,10 +156,10 @@ impl fmt::Display for Plan<'_> {
             Action::Install => writeln!(f, "Action:       install into namespace {NAMESPACE}"),
             Action::Upgrade => writeln!(
                 f,
-                "Action:       upgrade the installation in {NAMESPACE}; settings from an earlier `kubectl apply` are \
-                 replaced"
+                "Action:       upgrade the installation in {NAMESPACE}; settings from an earlier `kubectl apply` \
+                 will be replaced"
             ),
-            Action::Print => writeln!(f, "Action:       print the manifests; no cluster is changed"),
+            Action::Print => writeln!(f, "Action:       print the manifests without changing any cluster"),
         }
     }
 }

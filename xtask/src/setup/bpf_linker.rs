@@ -63,7 +63,10 @@ pub(crate) fn ensure(workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
         }
     };
     if llvm != needed {
-        eprintln!("setup: using LLVM {llvm} for bpf-linker, which is compatible with the compiler's LLVM {needed}");
+        eprintln!(
+            "setup: using LLVM {llvm} for bpf-linker; this version is compatible with the Rust compiler's LLVM \
+             {needed}"
+        );
     }
     eprintln!(
         "setup: building bpf-linker {VERSION} with LLVM {llvm} into {} (about a minute)",
@@ -122,7 +125,7 @@ fn compilers_llvm(compiler: &Path) -> Result<u32> {
         .output()
         .with_context(|| format!("cannot run {}; install Rust first", compiler.display()))?;
     llvm_major(&String::from_utf8_lossy(&output.stdout))
-        .with_context(|| format!("cannot find the LLVM version in the output of {} -vV", compiler.display()))
+        .with_context(|| format!("cannot find the LLVM version in the output of `{} -vV`", compiler.display()))
 }
 
 fn llvm_major(version: &str) -> Option<u32> {

@@ -95,7 +95,7 @@ fn fetch(workspace: &Workspace, old: &Path) -> Result<PathBuf> {
     make_executable(&dir.join("pkg/tool"))?;
     let program = dir.join("bin/go");
     if version(&program).is_none() {
-        bail!("cannot run the downloaded {}", program.display());
+        bail!("cannot run the downloaded Go binary {}", program.display());
     }
     Ok(program)
 }

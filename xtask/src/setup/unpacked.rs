@@ -27,7 +27,7 @@ pub(crate) struct Unpacked {
 
 /// The DNS server of the ecosystem tests.
 pub(crate) const KNOT: Unpacked =
-    Unpacked { name: "knot", packages: &["knot"], programs: &["knotd"], about: "knotd of Knot DNS" };
+    Unpacked { name: "knot", packages: &["knot"], programs: &["knotd"], about: "Knot DNS (knotd)" };
 
 /// Prometheus, which scrapes the metrics and validates them and the alert rules.
 pub(crate) const PROMETHEUS: Unpacked = Unpacked {
@@ -75,7 +75,7 @@ pub(crate) const BGP: Unpacked = Unpacked {
     name: "bgp",
     packages: &["frr", "bird2", "gobgpd"],
     programs: &["zebra", "bgpd", "bfdd", "bird", "birdc", "gobgpd", "gobgp"],
-    about: "zebra, bgpd and bfdd of FRR, bird and birdc, gobgpd and gobgp",
+    about: "FRR (zebra, bgpd, bfdd), BIRD (bird, birdc) and GoBGP (gobgpd, gobgp)",
 };
 
 /// faketime, which simulates wall clock jumps for one process.

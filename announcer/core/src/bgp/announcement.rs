@@ -96,7 +96,7 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
 pub fn missing_family(session: &str, family: Family) -> String {
     format!(
         "BGP session {session} carries no {family} routes; activate {family} for this neighbor on the router and \
-         give the nodes an {family} address, or remove {family} from `families` in the BGPPeerConfig"
+         assign an {family} address to each node, or remove {family} from `families` in the BGPPeerConfig"
     )
 }
 

@@ -99,8 +99,8 @@ impl<'a> AnnounceableCheck<'a> {
                      nothing; set loadBalancerIPs to true"
                 ),
                 None => format!(
-                    "{vip} is not announced: no L2AnnouncementPolicy selects this Service; add its labels to a \
-                     policy's serviceSelector"
+                    "{vip} is not announced: no L2AnnouncementPolicy selects this Service; change a policy's \
+                     serviceSelector to match the Service's labels"
                 ),
             }),
             // The Service has just been deleted.

@@ -120,7 +120,7 @@ impl fmt::Display for Obstacle {
             ),
             Self::LinkDown => f.write_str("interface is down, or the datapath is not attached to it"),
             Self::NoEndpoint => {
-                f.write_str("node has no ready endpoint of the Service, whose externalTrafficPolicy is Local")
+                f.write_str("node has no ready endpoint for the Service, and externalTrafficPolicy is Local")
             }
         }
     }

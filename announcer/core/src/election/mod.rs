@@ -188,8 +188,8 @@ impl fmt::Display for Reason {
             Self::HolderStays => "the current leader keeps the VIP",
             Self::Vacant => "the VIP had no leader",
             Self::HolderSuspect => {
-                "the leader is unreachable but keeps the VIP, because it hosts all endpoints or because VIPs \
-                 forwarded by kube-proxy or Cilium fail over only after 3 s"
+                "the leader is unreachable but keeps the VIP: either it hosts all endpoints, or kube-proxy or \
+                 Cilium forwards the traffic, in which case failover happens only after 3 s"
             }
             Self::HolderDead => "the former leader stopped responding",
             Self::HolderIneligible => "the former leader is no longer eligible to announce the VIP",

@@ -14,14 +14,15 @@ impl Chain<'_> {
         if let Some(who) = self.inside(client) {
             let text = cause!(
                 InClusterClient,
-                "{client} is {who}. In-cluster traffic to {} is handled by kube-proxy or \
-                 Cilium, not by announcer: test from a client outside the cluster.",
+                "{client} is {who}. In-cluster traffic to {} is handled by kube-proxy or Cilium, not by \
+                 announcer. Test from a client outside the cluster.",
                 join(addresses)
             );
             return self.broken(Step::Client, text);
         }
         if !service.admits(client) {
-            let remedy = if service.has_deny_list() { "remove it from the deny list in" } else { "add it to" };
+            let remedy =
+                if service.has_deny_list() { "remove the client from the deny list in" } else { "add the client to" };
             let text = cause!(
                 ClientDenied,
                 "{name} does not allow traffic from {client}: {remedy} \
@@ -33,8 +34,8 @@ impl Chain<'_> {
             let (own, theirs) = (Family::of(client), Family::of(addresses[0]));
             let text = cause!(
                 ClientFamilyMismatch,
-                "{client} is an {own} client, but {name} has only {theirs} addresses: add \
-                 {own} to `spec.ipFamilies`."
+                "{client} is an {own} client, but {name} has only {theirs} addresses. Add {own} to \
+                 `spec.ipFamilies`."
             );
             return self.broken(Step::Client, text);
         }

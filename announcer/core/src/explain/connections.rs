@@ -127,8 +127,8 @@ pub fn judge(
         if state.services.get(service).is_some_and(Service::is_cilium_proxy) {
             return broken(cause!(
                 ProxyRefused,
-                "Cilium{} rejects connections to port {} of {service}: check the status of the \
-                 Gateway or Ingress, and that the Cilium agent and Envoy are ready.",
+                "Cilium{} is rejecting connections to port {} of {service}. Check the status of the Gateway or \
+                 Ingress, and verify that the Cilium agent and Envoy are ready.",
                 on(&refusing),
                 port.port
             ));
@@ -151,7 +151,8 @@ pub fn judge(
                 return broken(cause!(
                     KernelPathTimeout,
                     "The connection to {vip} timed out. Traffic for {service} is forwarded by kube-proxy or \
-                     Cilium on {leader}, not by announcer. Check their forwarding rules and the pods."
+                     Cilium on {leader}, not by announcer. Check the forwarding rules on that node, and that the \
+                     pods accept connections."
                 ));
             }
             // This connection may have gone to a local pod, which cannot reply over the LAN.
@@ -159,8 +160,8 @@ pub fn judge(
             Target::Unknown(_) => {
                 return broken(cause!(
                     LeaderUnresponsive,
-                    "Connections from {local_node} to {vip} timed out, and the agent on the leader {leader} does \
-                     not respond. Start that agent or check its log."
+                    "Connections from {local_node} to {vip} timed out, and the agent on the leader {leader} is \
+                     not responding. Check that the agent is running, and look for errors in its log."
                 ));
             }
         };
@@ -169,13 +170,13 @@ pub fn judge(
         return broken(match observed.connections.get(client_port).map(|connection| connection.progress) {
             None => cause!(
                 RequestDropped,
-                "Packets from {local_node} to {vip} do not reach {node}, which runs pods of \
-                 {service}: check for a switch or firewall that drops them."
+                "Packets from {local_node} to {vip} do not reach {node}, which runs pods of {service}. Check \
+                 whether a switch or firewall is dropping the packets."
             ),
             Some(Progress::Delivered) if accepting.contains(node) => cause!(
                 PodUnresponsive,
-                "Pod {} of {service} on {node} is ready but does not respond, although other \
-                 pods on that node do: check that pod.",
+                "Pod {} of {service} on {node} is Ready but does not respond, although other pods on that node \
+                 do. Check that the pod is listening on the target port.",
                 pod.ip()
             ),
             Some(progress) => lost(state, path, (node, observed), client, progress),
@@ -205,8 +206,8 @@ fn remaining_causes<'p>(paths: impl IntoIterator<Item = &'p Path>) -> String {
         return "If a client still gets an error, check the application or the Gateway.".to_owned();
     }
     format!(
-        "NetworkPolicy {} may allow nodes but block clients: connect from a client, then run this command again \
-         with `--from CLIENT`.",
+        "NetworkPolicy {} may allow traffic from nodes but block external clients. Connect from a client, then \
+         run this command again with `--from CLIENT`.",
         join(policies)
     )
 }
@@ -234,8 +235,8 @@ fn has_pods_elsewhere(state: &ClusterState, path: &Path, local_node: &str) -> bo
 fn refused(path: &Path, nodes: &BTreeSet<&str>) -> Message {
     cause!(
         ConnectionRefused,
-        "Pods of {}{} refuse connections to port {}: check that the application listens on \
-         the Service's `targetPort`, and not only on 127.0.0.1.",
+        "Pods of {}{} refuse connections to port {}. Check that the application listens on the Service's \
+         `targetPort`, and not only on 127.0.0.1.",
         path.service,
         on(nodes),
         path.port.port
@@ -286,34 +287,36 @@ fn lost(
         return cause!(
             AsymmetricRoute,
             "{node} routes replies to {client} through {other}, but the requests arrive on {}, so the replies are \
-             lost: fix the route to {client} on {node}.",
+             lost. Fix the route to {client} on {node}.",
             join(links.iter().map(|link| &link.name))
         );
     }
     if is_delivered {
         let who = match path.network_policies.as_deref() {
-            None => "a NetworkPolicy or the host firewall blocks".to_owned(),
-            Some([]) => "no NetworkPolicy applies, so the host firewall or a CNI-specific policy blocks".to_owned(),
-            Some(names) => format!("NetworkPolicy {} selects the pods and probably blocks", names.join(" or ")),
+            None => "a NetworkPolicy or the host firewall is probably blocking".to_owned(),
+            Some([]) => "no NetworkPolicy applies, so the host firewall or a CNI-specific policy is probably blocking"
+                .to_owned(),
+            Some(names) => format!("NetworkPolicy {} selects the pods and is probably blocking", names.join(" or ")),
         };
         return cause!(
             BlockedByPolicy,
-            "Requests reach {node}, but the pods of {service} do not reply: {who} {client}. \
-             The client's source IP is preserved, so allow it in addition to node and pod IPs."
+            "Requests reach {node}, but the pods of {service} do not reply: {who} {client}. The client's source \
+             IP is preserved, so the rules must allow that IP as well as node and pod IPs."
         );
     }
     if !links.iter().any(|link| link.networks().any(|net| net.contains(vip))) {
         return cause!(
             StatefulFirewall,
-            "A stateful router or firewall drops the replies from {node} because routing is asymmetric: the requests \
-             go through {leader}. Run the agents with `--reply leader` to send replies along the same path."
+            "A stateful router or firewall is probably dropping the replies from {node} because routing is \
+             asymmetric: the requests go through {leader}. Run the agents with `--reply leader` to send replies \
+             along the same path."
         );
     }
     cause!(
         ReplyDropped,
-        "Pods on {node} reply, but the replies do not reach {client}. A switch or hypervisor drops packets from \
-         {node} with source IP {vip}. Allow the pool's IPs on every node's switch port (port security, IP source \
-         guard, Proxmox `ipfilter`)."
+        "Pods on {node} reply, but the replies do not reach {client}. A switch or hypervisor is probably dropping \
+         packets from {node} with source IP {vip}. Allow the pool's IPs on every node's switch port (port \
+         security, IP source guard, Proxmox `ipfilter`)."
     )
 }
 
@@ -354,17 +357,20 @@ pub fn of_client(state: &ClusterState, path: &Path, client: IpAddr, observed: &O
         if is_on_lan { client.to_string() } else { format!("the router between {client} and {vip}") },
         if vip.is_ipv4() { "ARP" } else { "neighbour" },
     );
-    let otherwise =
-        if is_on_lan { "" } else { " If the entry is correct, a firewall on the path drops the client's packets." };
+    let otherwise = if is_on_lan {
+        ""
+    } else {
+        " If the entry is correct, a firewall on the path is probably dropping the client's packets."
+    };
     let macs = join(near.iter().map(|link| link.mac));
     Finding::new(
         Step::Client,
         Verdict::Unknown,
         cause!(
             NoClientTraffic,
-            "No node has seen a connection from {client} to {vip} in the last two minutes. If \
-             {client} did try to connect, the {table} entry for {vip} on {holder} is probably stale: flush it. The \
-             correct MAC address is {macs}.{otherwise}"
+            "No node has seen a connection from {client} to {vip} in the last two minutes. If {client} did try to \
+             connect, the {table} entry for {vip} on {holder} is probably stale and should be flushed. The correct \
+             MAC address is {macs}.{otherwise}"
         ),
     )
 }
@@ -408,8 +414,8 @@ pub fn own_pods(local_node: &str, path: &Path, pods: OwnPods) -> Option<Finding>
         OwnPods { silent: 1.., .. } => {
             cause!(
                 PodUnresponsive,
-                "Pods of {service} on {local_node} are ready but do not respond to their own node: \
-                 check those pods."
+                "Pods of {service} on {local_node} are Ready but do not respond to connections from that node. \
+                 Check that they are listening on the target port."
             )
         }
         OwnPods { accepted: 1.., .. } => {
@@ -436,7 +442,7 @@ pub fn only_own_pods(local_node: &str, path: &Path) -> Finding {
     unseen(cause!(
         OnlyLocalPods,
         "All pods of {} are on {local_node}, so a test from this node would not take a client's path. Run this \
-         command on another node, but not on the one that announces {}.",
+         command on another node that does not announce {}.",
         path.service,
         path.vip
     ))
@@ -446,7 +452,11 @@ pub fn only_own_pods(local_node: &str, path: &Path) -> Finding {
 #[must_use]
 pub fn too_many(next: &Path) -> Finding {
     let port = SocketAddr::new(next.vip, next.port.port);
-    unseen(cause!(TooManyPorts, "{} has too many ports to test them all: specify one, such as {port}.", next.service))
+    unseen(cause!(
+        TooManyPorts,
+        "{} has too many ports to test in one run. Specify a single port, such as {port}.",
+        next.service
+    ))
 }
 
 /// Reports that a VIP is advertised only over BGP, so there is no L2 leader to send test packets to.
@@ -464,7 +474,7 @@ pub fn only_routed(vip: IpAddr) -> Finding {
 pub fn cannot_try(path: &Path) -> Finding {
     unseen(cause!(
         UntestableProtocol,
-        "This port of {} serves neither TCP nor DNS, so it cannot be tested: use the \
+        "This port of {} serves neither TCP nor DNS, so it cannot be tested automatically. Test it with the \
          application's own client.",
         path.service
     ))
@@ -475,8 +485,8 @@ pub fn cannot_try(path: &Path) -> Finding {
 pub fn not_admitted(local_node: &str, path: &Path) -> Finding {
     unseen(cause!(
         LocalNodeDenied,
-        "`spec.loadBalancerSourceRanges` of {} excludes {local_node}, so no test connection was \
-         opened: connect from an allowed client.",
+        "`spec.loadBalancerSourceRanges` of {} excludes {local_node}, so no test connection was opened. Test from \
+         an allowed client instead.",
         path.service
     ))
 }

@@ -144,19 +144,20 @@ fn lost(path: &Path, node: &str, outcome: &str) -> Message {
     match known {
         Some(Outcome::Expired) => cause!(
             HoldTimeExpired,
-            "The agent on {node} has been down for longer than --hold-time, so the node has stopped forwarding. Check \
-             the agent's log and restart it."
+            "The agent on {node} has been down for longer than --hold-time, so the node has stopped forwarding. \
+             Check the agent's log, then restart the agent."
         ),
         Some(Outcome::DropSourceRange) => {
             cause!(
                 ClientDenied,
-                "{node} drops the client's packets to {service}: check \
-                 `spec.loadBalancerSourceRanges`."
+                "{node} is dropping the client's packets to {service}. Check that `spec.loadBalancerSourceRanges` \
+                 allows the client."
             )
         }
         Some(Outcome::DropNodeUnreachable) => cause!(
             NodeUnreachable,
-            "{node} cannot reach a node that hosts pods of {service}: run `announcer status` to see which node is down."
+            "{node} cannot reach a node that hosts pods of {service}. Run `announcer status` to see which node is \
+             down."
         ),
         Some(
             Outcome::NotOurs
@@ -174,8 +175,7 @@ fn lost(path: &Path, node: &str, outcome: &str) -> Message {
         ),
         _ => cause!(
             PacketDropped,
-            "{node} drops packets for {vip} ({outcome}): inspect them with `kubectl announcer \
-             monitor {vip}`."
+            "{node} is dropping packets for {vip} ({outcome}). Inspect them with `kubectl announcer monitor {vip}`."
         ),
     }
 }

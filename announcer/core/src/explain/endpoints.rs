@@ -32,8 +32,8 @@ pub(super) fn judge(
         } else if service.has_selector {
             cause!(
                 NoMatchingPods,
-                "No running pod matches the selector of {name}: compare it with `kubectl -n \
-                 {namespace} get pods --show-labels`."
+                "No running pod matches the selector of {name}. Compare the selector with the output of `kubectl \
+                 -n {namespace} get pods --show-labels`."
             )
         } else {
             cause!(
@@ -49,8 +49,8 @@ pub(super) fn judge(
         if of_family().next().is_none() {
             return Err(cause!(
                 EndpointFamilyMismatch,
-                "{name} has an {family} address, but its pods do not: enable {family} \
-                 in the pod network, or remove {family} from `spec.ipFamilies`."
+                "{name} has an {family} address, but its pods do not. Enable {family} in the pod network, or \
+                 remove {family} from `spec.ipFamilies`."
             ));
         }
         for port in ports {
@@ -60,8 +60,8 @@ pub(super) fn judge(
             if pods.is_empty() {
                 return Err(cause!(
                     NoEndpointForPort,
-                    "No pod serves port {} of {name}: set `targetPort` to a port number or \
-                     to the name of a container port.",
+                    "No pod serves port {} of {name}. Set `targetPort` to a port number or to the name of a \
+                     container port.",
                     port.port
                 ));
             }
@@ -69,8 +69,8 @@ pub(super) fn judge(
                 let pods: BTreeSet<_> = pods.iter().map(|endpoint| endpoint.ip).collect();
                 return Err(cause!(
                     NoReadyEndpoints,
-                    "{name} has {}, but none is ready: check the readiness probes with \
-                     `kubectl -n {namespace} describe pods`.",
+                    "{name} has {}, but none is ready. Check the readiness probes with `kubectl -n {namespace} \
+                     describe pods`.",
                     if pods.len() == 1 { "1 pod".to_owned() } else { format!("{} pods", pods.len()) }
                 ));
             }
@@ -85,8 +85,8 @@ pub(super) fn judge(
     if !missing.is_empty() && missing.len() == by_node.len() {
         return Err(cause!(
             EndpointNodeMissing,
-            "All endpoints of {name} are on nodes that do not exist ({}): fix or delete \
-             its EndpointSlices.",
+            "All endpoints of {name} are on nodes that do not exist ({}). Fix or delete the Service's \
+             EndpointSlices.",
             join(missing)
         ));
     }
@@ -95,8 +95,8 @@ pub(super) fn judge(
         return Ok(format!("{name} has ready pods on {}.", join(by_node.keys().filter(|node| !node.is_empty()))));
     }
     Ok(format!(
-        "The pods of {name} are on nodes without announcer, so kube-proxy or Cilium on the announcing node forwards \
-         its traffic."
+        "The pods of {name} are on nodes without announcer, so kube-proxy or Cilium on the announcing node \
+         forwards the Service's traffic."
     ))
 }
 

@@ -41,14 +41,14 @@ pub fn neighbours(state: &ClusterState, path: &Path, answers: &NeighbourReplies)
     let (query, filter) = if vip.is_ipv4() {
         (
             "ARP requests",
-            "If its interface is Wi-Fi or a virtual NIC, enable promiscuous mode, or exclude the node in the \
-             L2AnnouncementPolicy",
+            "If the node uses Wi-Fi or a virtual NIC, enable promiscuous mode on that interface, or exclude the \
+             node from the L2AnnouncementPolicy",
         )
     } else {
         (
             "Neighbor Solicitations",
-            "A bridge or switch filters multicast: disable MLD snooping (Proxmox: `multicast_snooping`), or add \
-             an MLD querier",
+            "A bridge or switch is probably filtering multicast. Disable MLD snooping (Proxmox: \
+             `multicast_snooping`), or add an MLD querier",
         )
     };
     if answers.broadcast.is_empty() {
@@ -58,8 +58,8 @@ pub fn neighbours(state: &ClusterState, path: &Path, answers: &NeighbourReplies)
             cause!(
                 NoNeighbourReply,
                 "No ARP or NDP reply was received for {vip}, although {leader} announces it. A switch or \
-                 hypervisor drops the replies from {leader}. Allow the pool's IPs on every node's switch port \
-                 (port security, IP source guard, Proxmox `ipfilter`)."
+                 hypervisor is probably dropping the replies from {leader}. Allow the pool's IPs on every node's \
+                 switch port (port security, IP source guard, Proxmox `ipfilter`)."
             )
         });
     }
@@ -71,8 +71,8 @@ pub fn neighbours(state: &ClusterState, path: &Path, answers: &NeighbourReplies)
     if !strangers.is_empty() {
         return broken(cause!(
             AddressConflict,
-            "{vip} is also in use by {}, which is not a cluster node: remove the IP from that \
-             host or from the pool.",
+            "{vip} is also in use by {}, which is not a cluster node. Remove the IP from that host or from the \
+             pool.",
             join(strangers)
         ));
     }
@@ -86,10 +86,11 @@ pub fn neighbours(state: &ClusterState, path: &Path, answers: &NeighbourReplies)
         let (nodes, why) = if with_all_addresses.is_empty() {
             (
                 others_here,
-                "another load balancer announces it there (MetalLB speaker, Cilium L2 announcements, kube-vip)",
+                "another load balancer (MetalLB speaker, Cilium L2 announcements or kube-vip) is probably \
+                 announcing the same IP",
             )
         } else {
-            (with_all_addresses, "kube-proxy runs there in IPVS mode without `strictARP: true`")
+            (with_all_addresses, "kube-proxy is running in IPVS mode without `strictARP: true`")
         };
         let answer = if nodes.len() == 1 { "answers" } else { "answer" };
         let text = format!("{} also {answer} ARP or NDP for {vip}, whose leader is {leader}: {why}.", join(nodes));
@@ -99,8 +100,8 @@ pub fn neighbours(state: &ClusterState, path: &Path, answers: &NeighbourReplies)
     if owners.len() > 1 {
         return broken(cause!(
             MultipleInterfaces,
-            "{leader} answers ARP or NDP for {vip} on {}, which are on the same L2 segment: \
-             list only one of them in the policy's `interfaces`.",
+            "{leader} answers ARP or NDP for {vip} on {}, which are on the same L2 segment. List only one of \
+             these interfaces in the policy's `interfaces`.",
             join(owners.iter().map(|(_, link)| link))
         ));
     }
@@ -142,8 +143,8 @@ pub fn unseen(state: &ClusterState, local_node: &str, vip: IpAddr) -> Finding {
     } else {
         cause!(
             NoOtherNode,
-            "{local_node} announces {vip} itself, and its subnet has no other node to test ARP or NDP from. Test from \
-             a client instead."
+            "{local_node} announces {vip} itself, and there is no other node in the subnet from which to test ARP \
+             or NDP. Test from a client instead."
         )
     })
 }
@@ -153,7 +154,7 @@ pub fn unseen(state: &ClusterState, local_node: &str, vip: IpAddr) -> Finding {
 pub fn not_a_node(vip: IpAddr) -> Finding {
     let text = cause!(
         NotOnNode,
-        "L2 reachability of {vip} can only be tested from a node in its subnet: run `kubectl -n \
+        "L2 reachability of {vip} can only be tested from a node in the same subnet. Run `kubectl -n \
          announcer-system exec ds/announcer -- announcer explain {vip}`."
     );
     inconclusive(text)
@@ -164,7 +165,6 @@ pub fn not_a_node(vip: IpAddr) -> Finding {
 pub fn probe_failed(local_node: &str, error: &str) -> Finding {
     inconclusive(cause!(
         ProbeFailed,
-        "Cannot send probes from {local_node} ({error}): run this command as root or in the announcer \
-         pod."
+        "Cannot send probes from {local_node} ({error}). Run this command as root or in the announcer pod."
     ))
 }

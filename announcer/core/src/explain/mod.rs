@@ -235,7 +235,8 @@ impl<'a> Chain<'a> {
         if !service.load_balancer && service.external_ips.is_empty() {
             let of_gateway = service.labels.contains_key(GATEWAY_LABEL) || name.name.starts_with("cilium-gateway-");
             let remedy = if of_gateway {
-                "check the Service type that its GatewayClass configures (Cilium: CiliumGatewayClassConfig)"
+                "set the Service type to LoadBalancer in the GatewayClass parameters (for Cilium, the \
+                 CiliumGatewayClassConfig)"
             } else {
                 "set `type: LoadBalancer`"
             };
@@ -282,8 +283,8 @@ impl<'a> Chain<'a> {
         if let Some((external, owners)) = service.external_ips.iter().find_map(others) {
             let text = cause!(
                 ExternalIpInUse,
-                "{name} lists {external} in `spec.externalIPs`, but that IP is assigned to {owners}. Remove it, \
-                 and let {name} get an IP from a pool."
+                "{name} lists {external} in `spec.externalIPs`, but that IP is assigned to {owners}. Remove the \
+                 IP from that field, and use an IP from a pool instead."
             );
             return self.broken(Step::Address, text);
         }
@@ -391,8 +392,8 @@ impl<'a> Chain<'a> {
             BgpAnnouncement::Unwanted => {
                 let text = cause!(
                     OutsideNodeSubnets,
-                    "{leader} announces {vip}, which is outside the node subnets ({}). Clients can reach it only \
-                     if their router has an on-link route for it. Add that route, or use a pool within these \
+                    "{leader} announces {vip}, which is outside the node subnets ({}). Clients can reach this IP \
+                     only if their router has an on-link route to it. Add that route, or use a pool within these \
                      subnets.",
                     join(&networks)
                 );

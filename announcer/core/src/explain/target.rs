@@ -59,8 +59,7 @@ fn unassigned(state: &ClusterState, ip: IpAddr) -> Message {
         };
         return cause!(
             ClusterIp,
-            "{ip} is the ClusterIP of {name}, which is reachable only from inside the cluster: \
-             {others}."
+            "{ip} is the ClusterIP of {name} and is reachable only from inside the cluster; {others}."
         );
     }
     let holds = |blocks: &[crate::state::Block]| blocks.iter().any(|block| block.first <= ip && ip <= block.last);
@@ -89,15 +88,11 @@ fn by_host<'a>(state: &'a ClusterState, host: &str, addresses: &[IpAddr]) -> Res
     Err(match meant {
         Some((name, service)) => {
             let theirs = join(service.ingress.iter().map(|ingress| ingress.ip));
-            cause!(
-                DnsMismatch,
-                "{leads}, but {name} has {theirs}: fix the DNS record, or wait for its TTL to \
-                 expire."
-            )
+            cause!(DnsMismatch, "{leads}, but {name} has {theirs}. Fix the DNS record, or wait for its TTL to expire.")
         }
         None if addresses.is_empty() => {
-            cause!(DnsNotFound, "{leads}: add a DNS record, or specify the Service by name.")
+            cause!(DnsNotFound, "{leads}. Add a DNS record, or specify the Service by name.")
         }
-        None => cause!(DnsMismatch, "{leads}, which is not assigned to any Service: fix the DNS record."),
+        None => cause!(DnsMismatch, "{leads}, which is not assigned to any Service. Fix the DNS record."),
     })
 }

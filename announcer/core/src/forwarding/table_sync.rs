@@ -195,8 +195,8 @@ pub fn view_of_peers(
     frontends.into_iter().map(|frontend| (frontend, view_of_peers_for(frontend, lists, me, others))).collect()
 }
 
-/// Whether this node has a previous Maglev table that no node needs any more, so that the next update would drop it.
-/// See [`view_of_peers`] for the arguments.
+/// Returns whether this node still holds a superseded Maglev table that no node needs. The next update removes such
+/// tables. See [`view_of_peers`] for the arguments.
 #[must_use]
 pub fn is_any_unneeded(
     lists: &BTreeMap<NodeName, Arc<NodeTables>>,

@@ -48,8 +48,8 @@ pub fn are_used(state: &ClusterState, now: Moment) -> bool {
 #[must_use]
 pub fn missing(refused: HypervisorFirewall) -> String {
     format!(
-        "a hypervisor firewall drops {}, so clients cannot reach pods on other nodes; set ANNOUNCER_TUNNEL=auto \
-         on all agents, or disable the firewall (Proxmox, OpenStack)",
+        "a hypervisor firewall is dropping {}, so clients cannot reach pods on other nodes; set \
+         ANNOUNCER_TUNNEL=auto on all agents, or disable the firewall (Proxmox, OpenStack)",
         refused.refused()
     )
 }

@@ -97,7 +97,7 @@ fn of_cluster(state: &ClusterState, name: &str, cluster: &BgpClusterConfig) -> (
             Some((node, _)) => (
                 true,
                 StatusReason::BFDUnused,
-                format!("BGP sessions are established, but on {node} {}", bgp::BFD_UNUSED),
+                format!("BGP sessions are established, but there is a problem on {node}: {}", bgp::BFD_UNUSED),
             ),
             None => (true, StatusReason::BGPReady, "all BGP sessions are established".to_owned()),
         },
@@ -117,8 +117,8 @@ fn of_peer_config(state: &ClusterState, name: &str, config: &BgpPeerConfig) -> V
     } else if peers.any(|peer| peer.config.as_deref() == Some(name)) {
         (true, StatusReason::BGPConfigReady, "this BGPPeerConfig is used by at least one BGP peer".to_owned())
     } else {
-        let why =
-            "this BGPPeerConfig is not used by any BGP peer; name it in a peer's peerConfigRef in a BGPClusterConfig";
+        let why = "this BGPPeerConfig is not used by any BGP peer; reference it from a peer's peerConfigRef in a \
+             BGPClusterConfig";
         (true, StatusReason::BGPConfigUnused, why.to_owned())
     }
 }
@@ -143,8 +143,8 @@ fn of_advertisement(state: &ClusterState, object: &BgpAdvertisement) -> Verdict 
         )
     };
     let why = if !is_told {
-        "this advertisement is not used by any BGP peer; check that a BGPClusterConfig exists and is ready, and that \
-         `families` in its BGPPeerConfig selects this advertisement"
+        "this advertisement is not used by any BGP peer; check that a BGPClusterConfig exists and is ready, and \
+         that `families` in the peer's BGPPeerConfig selects this advertisement"
     } else if !is_selected() {
         "the selector matches no Service; correct the selector, or label the Services to advertise"
     } else {

@@ -15,7 +15,7 @@ impl Assignments<'_, '_> {
                 Ok(IpMode::Proxy) if is_left_to_kernel(state, claim.named) => claim.refusals.push(
                     Refusal::malformed(
                         "is not supported for a Service that kube-proxy or Cilium forwards, because in-cluster \
-                     clients could not reach it; using VIP instead",
+                         clients would be unable to reach the Service; falling back to ipMode VIP",
                     )
                     .at(names::IP_MODE_ANNOTATION, "Proxy"),
                 ),
@@ -31,7 +31,9 @@ fn requested(service: &Service) -> Result<IpMode, Refusal> {
     match service.annotations.get(names::IP_MODE_ANNOTATION).map(|text| text.trim()) {
         None | Some("" | "VIP") => Ok(IpMode::Vip),
         Some("Proxy") => Ok(IpMode::Proxy),
-        Some(text) => Err(Refusal::malformed("must be VIP or Proxy; using VIP").at(names::IP_MODE_ANNOTATION, text)),
+        Some(text) => {
+            Err(Refusal::malformed("must be VIP or Proxy; falling back to VIP").at(names::IP_MODE_ANNOTATION, text))
+        }
     }
 }
 

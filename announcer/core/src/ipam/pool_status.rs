@@ -101,7 +101,8 @@ fn pool_step(view: &PoolView<'_>, counts: PoolCounts) -> Option<Step> {
     let conflict = match conflict {
         Some(other) => {
             let message = format!(
-                "the pool overlaps {other} and allocates no new addresses; change the blocks to remove the overlap"
+                "the pool overlaps {other} and cannot allocate new addresses; change the blocks to remove the \
+                 overlap"
             );
             condition(
                 &pool.conditions,

@@ -157,15 +157,16 @@ fn not_served(service: &Service, settings: &IpamSettings) -> Unmet {
         (None, Classless::No) => (
             StatusReason::NoClass,
             format!(
-                "the Service has no loadBalancerClass and the agents run with --classless no; re-create it with \
-                 class {own}"
+                "the Service has no loadBalancerClass and the agents run with --classless no; re-create the \
+                 Service with class {own}"
             ),
         ),
         (None, _) => (
             StatusReason::AnotherAllocator,
             format!(
-                "the Service has no loadBalancerClass and another allocator manages such Services; re-create it \
-                 with class {own} or, if the other allocator has been removed, run all agents with --classless yes"
+                "the Service has no loadBalancerClass and another allocator manages such Services; re-create the \
+                 Service with class {own} or, if the other allocator has been removed, run all agents with \
+                 --classless yes"
             ),
         ),
     };

@@ -57,8 +57,8 @@ impl Refusal {
         Self::new(
             StatusReason::NoAdvertisedPrefix,
             format!(
-                "pool {pool} needs an IPv6 prefix, but no node has received one in a router advertisement; check \
-                 the router, or use full addresses in the pool"
+                "pool {pool} needs an IPv6 prefix, but no node has received one in a Router Advertisement; check \
+                 that the router advertises a prefix, or use full addresses in the pool"
             ),
         )
     }
@@ -97,8 +97,9 @@ impl Refusal {
         Self::new(
             StatusReason::AddressInUse,
             format!(
-                "cannot assign {ip}: another host on the LAN uses it; remove it from that host or request a different \
-                 address. If a router answers for all addresses (proxy ARP), set --conflict-detection no"
+                "cannot assign {ip}: another host on the LAN uses it; remove the address from that host, or \
+                 request a different address. If a router answers for all addresses (proxy ARP), set \
+                 --conflict-detection no"
             ),
         )
     }
@@ -164,8 +165,8 @@ impl Refusal {
         Self::new(
             StatusReason::PoolConflict,
             format!(
-                "the DHCP server leased {ip}, which is also in pool {pool}; remove the overlap from the pool or \
-                 the server's range"
+                "the DHCP server leased {ip}, which is also in pool {pool}; change the pool or the server's range \
+                 so that they do not overlap"
             ),
         )
     }
@@ -252,8 +253,8 @@ impl Refusal {
         Self::new(
             StatusReason::FamilyMismatch,
             format!(
-                "{ip} is an {family} address, but spec.ipFamilies does not include {family}; add it, or request \
-                 an address of the other family"
+                "{ip} is an {family} address, but spec.ipFamilies does not include {family}; add {family} to that \
+                 field, or request an address of the other family"
             ),
         )
     }
@@ -322,15 +323,15 @@ impl Refusal {
             SharingConflict::NotShared => Self::new(
                 StatusReason::AlreadyAllocated,
                 format!(
-                    "{ip} is in use by {by}; request a different address, release it from that Service, or give \
-                     both the same announcer.dev/sharing-key"
+                    "{ip} is in use by {by}; request a different address, release this one from that Service, or \
+                     give both Services the same announcer.dev/sharing-key"
                 ),
             ),
             SharingConflict::NotServed => Self::new(
                 StatusReason::AlreadyAllocated,
                 format!(
                     "{ip} is in the status of {by}, which announcer does not manage; request a different address, \
-                     or release it from that Service"
+                     or release this one from that Service"
                 ),
             ),
             SharingConflict::Namespace(unwilling) => Self::new(

@@ -43,9 +43,9 @@ impl ClusterState {
 /// interface, default route or Router Advertisement that it depends on is missing.
 pub(crate) fn find(state: &ClusterState, address: &BgpPeerAddress) -> Result<(IpAddr, u32), String> {
     match address {
-        BgpPeerAddress::Ip { ip, link: None } if is_link_local(*ip) => {
-            Err(format!("peer address {ip} is link-local; set peerInterface"))
-        }
+        BgpPeerAddress::Ip { ip, link: None } if is_link_local(*ip) => Err(format!(
+            "peer address {ip} is link-local; set peerInterface to the interface that connects to the peer"
+        )),
         BgpPeerAddress::Ip { ip, link: Some(name) } if is_link_local(*ip) => Ok((*ip, link(state, name)?.index)),
         BgpPeerAddress::Ip { ip, .. } => Ok((*ip, 0)),
         BgpPeerAddress::DefaultGateway(family) => {
@@ -82,7 +82,12 @@ fn is_link_local(ip: IpAddr) -> bool {
 
 fn link<'s>(state: &'s ClusterState, name: &str) -> Result<&'s Link, String> {
     let link = state.links.get(name).or_else(|| state.other_links.get(name));
-    link.ok_or_else(|| format!("interface {name} is missing or down on this node; check the name and the nodeSelector"))
+    link.ok_or_else(|| {
+        format!(
+            "interface {name} is missing or down on this node; check the interface name and the BGPClusterConfig's \
+         nodeSelector"
+        )
+    })
 }
 
 fn default_route(state: &ClusterState, family: Family) -> Result<(&Link, IpAddr), String> {

@@ -103,7 +103,7 @@ impl Endpoints {
                     of: "endpoints",
                     most: MAX_ENDPOINTS,
                     what: format!("endpoint {address}"),
-                    remedy: "run fewer LoadBalancer Service endpoints on this node",
+                    remedy: "reduce the number of LoadBalancer Service endpoints on this node",
                     service: Some((*service).clone()),
                 });
                 continue;

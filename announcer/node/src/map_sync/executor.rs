@@ -109,8 +109,8 @@ impl<S: Store> MapSync<S> {
         let names = Names::read(&journal, contents.id)?;
         if names.is_none() && !contents.services.is_empty() {
             warn!(
-                "the run directory has no record of which node each BPF map index refers to; identifying the nodes by \
-                 their name hashes instead, so existing connections are kept"
+                "the run directory has no record of which node each BPF map index refers to; identifying nodes by \
+                 the hashes of their names instead. Existing connections are not affected"
             );
         }
         let names = names.unwrap_or_default();

@@ -105,8 +105,8 @@ impl Ranges {
                         "the source ranges of Service {} (traffic from allowed clients may be dropped)",
                         backend.service
                     ),
-                    remedy: "reduce the number of loadBalancerSourceRanges in this or other Services (a deny list \
-                         counts as the ranges that remain allowed)",
+                    remedy: "reduce the number of loadBalancerSourceRanges in this or other Services (for a deny \
+                         list, the remaining allowed ranges count toward the limit)",
                     service: Some(backend.service.clone()),
                 });
                 continue;

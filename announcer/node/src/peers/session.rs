@@ -241,7 +241,7 @@ impl Sessions {
         let max_payload = datagram::max_payload(&self.node_name);
         let parts = bytes.len().div_ceil(max_payload).max(1);
         if parts > MAX_PARTS {
-            tracing::debug!(to, bytes = bytes.len(), "dropped a message to another agent: it exceeds the maximum size");
+            tracing::debug!(to, bytes = bytes.len(), "dropped an oversized message to another agent");
             return;
         }
         self.message_number = self.message_number.wrapping_add(1);

@@ -123,7 +123,10 @@ impl Monitor {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         self.query.run(0, |packet, frame, lost| {
             if lost > 0 {
-                eprintln!("announcer: {lost} packets not shown because the rate is too high; filter by IP address");
+                eprintln!(
+                    "announcer: {lost} packets not shown because the packet rate is too high; filter by IP \
+                     address to reduce it"
+                );
             }
             match self.output {
                 Output::Table => show::write(&line(packet, frame)),
@@ -172,7 +175,10 @@ impl Capture {
             let file = File::create(&self.write);
             Box::new(file.with_context(|| format!("cannot write to {}", self.write.display()))?)
         } else if stdout().is_terminal() {
-            bail!("refusing to write a binary capture to a terminal: use --write FILE, or pipe it to `tshark -r -`");
+            bail!(
+                "refusing to write a binary capture to a terminal: use --write FILE, or pipe the output to \
+                 `tshark -r -`"
+            );
         } else {
             Box::new(stdout())
         };

@@ -59,7 +59,7 @@ pub(super) struct AddressChange {
 impl Diff {
     pub(super) fn run(&self) -> anyhow::Result<ExitCode> {
         let pools = pools(objects::read(&self.file)?)?;
-        ensure!(!pools.is_empty() || self.file.is_empty(), "the files contain no LoadBalancerIPPool");
+        ensure!(!pools.is_empty() || self.file.is_empty(), "no LoadBalancerIPPool found in the input files");
         let state = self.query.cluster.with_api(async |api| self.query.cluster.state(&api, &[]).await)?;
         let report = compare(&state, &pools, &self.delete)?;
         show::print(self.query.output, &report, format_report)?;

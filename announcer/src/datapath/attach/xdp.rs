@@ -47,7 +47,7 @@ pub(super) fn attach(
                 Err(error) => {
                     info!(
                         link = link.name, ?mode, reason = %error,
-                        "cannot replace the attached XDP program in this attach mode"
+                        "cannot replace the attached XDP program in this mode"
                     )
                 }
             }
@@ -73,7 +73,7 @@ pub(super) fn attach(
                 }
                 info!(
                     link = link.name, ?mode, reason = %source,
-                    "cannot attach the XDP program in this attach mode"
+                    "cannot attach the XDP program in this mode"
                 );
                 reason = Some(source);
             }

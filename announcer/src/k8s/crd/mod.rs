@@ -40,7 +40,7 @@ pub fn crds() -> Vec<(String, String)> {
 }
 
 fn to_file(crd: &CustomResourceDefinition) -> (String, String) {
-    let yaml = serde_saphyr::to_string(crd).expect("a CustomResourceDefinition can always be serialized as YAML");
+    let yaml = serde_saphyr::to_string(crd).expect("a CustomResourceDefinition should be serializable as YAML");
     (format!("{}.yaml", crd.spec.names.plural), yaml)
 }
 

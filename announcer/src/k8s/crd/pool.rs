@@ -146,9 +146,9 @@ const START_BEFORE_STOP_V6: &str = concat!(
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("has(self.cidr) != has(self.start)")
-    .message("a block must have exactly one of cidr and start (with an optional stop)"))]
+    .message("exactly one of cidr or start must be set in each block"))]
 #[x_kube(validation = Rule::new("!has(self.stop) || has(self.start)")
-    .message("stop requires start; add start, or use cidr").field_path(".stop"))]
+    .message("stop may only be set with start; add start, or use cidr instead").field_path(".stop"))]
 #[x_kube(validation = Rule::new("!has(self.cidr) || isCIDR(self.cidr)")
     .message("cidr must be in CIDR notation, such as 10.0.10.0/24 or fd00::/112").field_path(".cidr"))]
 #[x_kube(validation = Rule::new("!has(self.start) || isIP(self.start)")
@@ -252,11 +252,12 @@ impl AddressBlock {
                 Ok(Range::Suffixes(SuffixBlock { first, last, interface }))
             }
             (None, None) if interface.is_some() => {
-                Err("interface: only valid for IPv6 suffixes such as ::1:10; remove it".to_owned())
+                Err("interface: only valid for IPv6 suffixes such as ::1:10; remove this field from the block"
+                    .to_owned())
             }
             (None, None) => Ok(Range::Addresses(block)),
             _ => Err(format!(
-                "start: {} and stop {} must both be IPv6 suffixes or both be full addresses",
+                "start: {} and stop {} must be either both IPv6 suffixes or both full addresses",
                 block.first, block.last
             )),
         }
@@ -272,7 +273,10 @@ impl AddressBlock {
                     .parse()
                     .map_err(|_| format!("cidr: {cidr:?} is not in CIDR notation, such as 10.0.10.0/24"))?;
                 if net != net.trunc() {
-                    return Err(format!("cidr: {cidr} has host bits set; use {}, or start and stop", net.trunc()));
+                    return Err(format!(
+                        "cidr: {cidr} has host bits set; use {}, or specify a range with `start` and `stop`",
+                        net.trunc()
+                    ));
                 }
                 Ok(state::Block { first: net.network(), last: net.broadcast(), cidr: Some(net) })
             }
@@ -287,7 +291,7 @@ impl AddressBlock {
                 }
                 Ok(state::Block { first, last, cidr: None })
             }
-            _ => Err("cidr or start: exactly one must be set, and stop requires start".into()),
+            _ => Err("cidr: exactly one of `cidr` or `start` must be set; `stop` may only be set with `start`".into()),
         }
     }
 }

@@ -78,7 +78,7 @@ pub(super) async fn run(client: Client, sender: mpsc::Sender<StateEvent>) {
             match new.xdp {
                 CiliumXdp::Unreadable => warn!(
                     "cannot read ConfigMap {NAME} to check whether Cilium uses XDP: {reason}. announcer will not use \
-                     XDP on nodes that run Cilium. If this is an RBAC error, apply deploy/ to update the ClusterRole"
+                     XDP on nodes that run Cilium. If access was denied, apply deploy/ to update the ClusterRole"
                 ),
                 CiliumXdp::Used => {
                     info!("Cilium uses XDP ({ACCELERATION}), so announcer will not attach its XDP program")

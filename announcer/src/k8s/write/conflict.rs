@@ -85,7 +85,7 @@ async fn write(api: &Api<Lease>, vip: IpAddr, record: &ConflictRecord) -> Result
     let params = PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
     let patch = Patch::Merge(patch(record));
     let lease = names::vip_lease(vip);
-    send(|| format!("record the address conflict of {vip}"), api.patch(&lease, &params, &patch)).await.map(drop)
+    send(|| format!("record the address conflict for {vip}"), api.patch(&lease, &params, &patch)).await.map(drop)
 }
 
 fn patch(record: &ConflictRecord) -> Value {

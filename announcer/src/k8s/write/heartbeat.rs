@@ -105,8 +105,8 @@ impl HeartbeatTimer {
         match error {
             Some(reason) if self.logged_error.as_deref() != Some(reason) => {
                 tracing::warn!(
-                    "cannot renew this node's heartbeat Lease: {reason}; its VIPs may fail over to other nodes \
-                     after 25 s"
+                    "cannot renew this node's heartbeat Lease: {reason}; this node's VIPs may fail over to other \
+                     nodes after 25 s"
                 );
             }
             None if self.logged_error.is_some() => {

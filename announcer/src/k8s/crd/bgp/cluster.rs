@@ -84,7 +84,7 @@ pub struct BGPInstance {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("has(self.peerAddress) != has(self.autoDiscovery)")
-    .message("exactly one of peerAddress and autoDiscovery must be set"))]
+    .message("exactly one of peerAddress or autoDiscovery must be set"))]
 #[x_kube(validation = Rule::new("!has(self.peerAddress) || isIP(self.peerAddress)")
     .message("peerAddress must be an IP address, such as 192.168.1.1").field_path(".peerAddress"))]
 pub struct BGPPeer {
@@ -117,7 +117,7 @@ pub struct BGPPeer {
 #[x_kube(validation = Rule::new("self.mode != 'DefaultGateway' || has(self.defaultGateway)")
     .message("mode DefaultGateway requires defaultGateway.addressFamily (ipv4 or ipv6)"))]
 #[x_kube(validation = Rule::new("self.mode != 'Unnumbered' || has(self.unnumbered) != has(self.defaultGateway)")
-    .message("mode Unnumbered requires exactly one of unnumbered.interface and defaultGateway.addressFamily"))]
+    .message("mode Unnumbered requires exactly one of unnumbered.interface or defaultGateway.addressFamily"))]
 pub struct AutoDiscovery {
     /// The discovery mode. DefaultGateway peers with the next hop of the default route. Unnumbered peers with the
     /// router that sends IPv6 router advertisements on an interface.

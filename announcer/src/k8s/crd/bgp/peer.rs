@@ -20,7 +20,8 @@ use crate::k8s::crd::LabelSelector;
     singular = "bgppeerconfig",
     shortname = "anbgppeer",
     category = "announcer",
-    doc = "BGPPeerConfig specifies the session settings for a BGP peer and the advertisements that it receives.",
+    doc = "BGPPeerConfig specifies the session settings for a BGP peer and which advertisements are sent to that \
+         peer.",
     status = "BGPConfigStatus",
     derive = "PartialEq",
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].status"),
