@@ -123,7 +123,7 @@ spec:
                             - message: mode DefaultGateway requires defaultGateway.addressFamily (ipv4 or ipv6)
                               rule: self.mode != 'DefaultGateway' || has(self.defaultGateway)
                             - message: >-
-                                mode Unnumbered requires exactly one of unnumbered.interface and
+                                mode Unnumbered requires exactly one of unnumbered.interface or
                                 defaultGateway.addressFamily
                               rule: self.mode != 'Unnumbered' || has(self.unnumbered) != has(self.defaultGateway)
                           name:
@@ -169,7 +169,7 @@ spec:
                         - name
                         type: object
                         x-kubernetes-validations:
-                        - message: exactly one of peerAddress and autoDiscovery must be set
+                        - message: exactly one of peerAddress or autoDiscovery must be set
                           rule: has(self.peerAddress) != has(self.autoDiscovery)
                         - fieldPath: .peerAddress
                           message: peerAddress must be an IP address, such as 192.168.1.1

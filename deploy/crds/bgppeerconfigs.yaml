@@ -28,8 +28,8 @@ spec:
     schema:
       openAPIV3Schema:
         description: >-
-          BGPPeerConfig specifies the session settings for a BGP peer and the
-          advertisements that it receives.
+          BGPPeerConfig specifies the session settings for a BGP peer and which
+          advertisements are sent to that peer.
         properties:
           spec:
             description: >-

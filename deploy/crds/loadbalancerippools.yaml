@@ -110,10 +110,10 @@ spec:
                       type: string
                   type: object
                   x-kubernetes-validations:
-                  - message: a block must have exactly one of cidr and start (with an optional stop)
+                  - message: exactly one of cidr or start must be set in each block
                     rule: has(self.cidr) != has(self.start)
                   - fieldPath: .stop
-                    message: stop requires start; add start, or use cidr
+                    message: stop may only be set with start; add start, or use cidr instead
                     rule: "!has(self.stop) || has(self.start)"
                   - fieldPath: .cidr
                     message: cidr must be in CIDR notation, such as 10.0.10.0/24 or fd00::/112
