@@ -182,6 +182,7 @@ fn controller_settings(settings: &Settings) -> controller::Settings {
     controller::Settings {
         node_name: settings.node_name.clone(),
         hold_time: settings.hold_time,
+        detection_time: settings.failure_detection_time,
         conflict_detection: settings.conflict_detection == ConflictDetection::Yes,
         classless: settings.classless,
         classes: settings.classes.clone(),

@@ -63,6 +63,8 @@ pub struct Settings {
     pub node_name: String,
     /// How long a datapath keeps forwarding without its agent.
     pub hold_time: Duration,
+    /// How long a node must be silent before it is Suspect.
+    pub detection_time: Duration,
     /// Whether duplicate address detection runs before a VIP is first announced.
     pub conflict_detection: bool,
     pub classless: Classless,
@@ -86,8 +88,8 @@ pub trait Maps {
     fn is_answered(&self, vip: IpAddr) -> bool;
     /// Whether the datapath hold time has expired or was never started.
     fn has_expired(&self) -> bool;
-    /// Returns the time since an agent last wrote its heartbeat timestamp to the datapath, or zero if no agent ever
-    /// has.
+    /// Returns the time since an agent last wrote its heartbeat timestamp to the datapath, or [`Duration::MAX`] if
+    /// no agent ever has.
     fn agent_silence(&self) -> Duration;
     /// Returns the programmed Maglev table histories, in the form in which they are sent to peers.
     fn tables(&self, fingerprints: &mut TableFingerprints) -> NodeTables;

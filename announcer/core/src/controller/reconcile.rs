@@ -70,7 +70,8 @@ impl Controller {
     }
 
     pub(super) fn election_settings(&self) -> ElectionSettings {
-        ElectionSettings { cilium_first: self.cilium_first, ..ElectionSettings::default() }
+        let detection_time = self.settings.detection_time;
+        ElectionSettings { cilium_first: self.cilium_first, detection_time, ..ElectionSettings::default() }
     }
 
     fn datapath_options(&self, now: Moment) -> DatapathOptions {

@@ -51,6 +51,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     net::IpAddr,
+    time::Duration,
 };
 
 pub use self::cache::ElectionCache;
@@ -74,11 +75,13 @@ pub struct ElectionSettings {
     /// Whether Cilium's XDP load balancer sees frames before announcer does. With `externalTrafficPolicy: Local` it
     /// forwards only to local endpoints, so the leader must have one.
     pub cilium_first: bool,
+    /// How long a node must be silent before it is Suspect.
+    pub detection_time: Duration,
 }
 
 impl Default for ElectionSettings {
     fn default() -> Self {
-        Self { load_percent: 125, cilium_first: false }
+        Self { load_percent: 125, cilium_first: false, detection_time: Duration::ZERO }
     }
 }
 
@@ -266,7 +269,7 @@ pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, time
         .map(|(vip, lease)| (*vip, index.own_links(*vip, lease)))
         .filter(|(_, links)| !links.is_empty())
         .collect();
-    let reachability = timers.reachability.update(state, now);
+    let reachability = timers.reachability.update(state, settings.detection_time, now);
     timers.backoff.update(&vips, state, now);
     let timer_ends = [timers.backoff.next_end(now), timers.handovers.next_end(now), timers.reachability.next_end(now)];
     let reprieve_ends = with_candidates.iter().map(|contest| contest.reprieve.and_then(Reprieve::end));

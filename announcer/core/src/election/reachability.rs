@@ -23,8 +23,6 @@ const REPORT_DELAY: Duration = Duration::from_secs(1);
 /// How long a third node must still reach a peer that this node cannot reach, before this node reports a network
 /// partition.
 const PARTITION_DELAY: Duration = Duration::from_millis(1_750);
-/// The maximum allowed value of `--failure-detection-time`.
-const MAX_DETECTION_TIME: Duration = Duration::from_secs(10);
 
 /// Timers that delay listing each unreachable peer in this node's heartbeat report.
 #[derive(Debug, Clone, Default)]
@@ -35,7 +33,7 @@ pub(super) struct ReachabilityTimers {
 
 impl ReachabilityTimers {
     /// Updates the timers, and returns the unreachable peers to list in this node's heartbeat report.
-    pub(super) fn update(&mut self, state: &ClusterState, now: Moment) -> Reachability {
+    pub(super) fn update(&mut self, state: &ClusterState, detection_time: Duration, now: Moment) -> Reachability {
         let old = std::mem::take(self);
         for peer in state.heartbeats.keys().filter(|node| **node != state.node_name) {
             let node_state = state.node_state(peer, now);
@@ -46,7 +44,7 @@ impl ReachabilityTimers {
                 self.suspects.insert(peer.clone(), due);
             }
             if is_silent && node_state == Some(NodeState::Suspect) && has_witness(state, peer, now) {
-                let due = Moment(now.0 + PARTITION_DELAY + detection_time(state, peer));
+                let due = Moment(now.0 + PARTITION_DELAY + detection_time);
                 self.partitioned_from.insert(peer.clone(), old.partitioned_from.get(peer).copied().unwrap_or(due));
             }
         }
@@ -72,15 +70,6 @@ fn has_witness(state: &ClusterState, peer: &str, now: Moment) -> bool {
             && state.is_agent_present(node)
             && state.heartbeats.get(node).is_some_and(|heartbeat| heartbeat.report.reachability.may_reach(peer))
     })
-}
-
-/// Returns how long this node's failure detector took to suspect `peer`.
-///
-/// This is also an upper bound on how much later other nodes suspect a failed node, because their probe interval is
-/// shorter than the detection time.
-fn detection_time(state: &ClusterState, peer: &str) -> Duration {
-    let times = state.suspected_since(peer).zip(state.datapath_of(peer).silent_since);
-    times.map_or(Duration::ZERO, |(suspected, silent)| suspected.since(silent)).min(MAX_DETECTION_TIME)
 }
 
 /// The partial network partitions (pairs of nodes that cannot reach each other) listed in the nodes' heartbeat reports.

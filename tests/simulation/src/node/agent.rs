@@ -127,7 +127,12 @@ impl Agent {
         peers.iter_mut().for_each(|peers| peers.set_addresses(node.run_directory.peer_addresses.clone(), now));
         let peering = Peering { error: (!has_key).then(|| "no peer key".to_owned()), ..Peering::default() };
         let previous_leases = node.run_directory.snapshot.as_ref().map(Snapshot::previous_leases);
-        let settings = controller::Settings { node_name: name, hold_time: HOLD_TIME, ..Default::default() };
+        let settings = controller::Settings {
+            node_name: name,
+            hold_time: HOLD_TIME,
+            detection_time: Timing::DEFAULT_DETECTION_TIME,
+            ..Default::default()
+        };
         Self {
             id,
             started: uptime,
