@@ -46,7 +46,8 @@ impl Controller {
         if !self.is_programmed || age.is_some_and(|age| age < STAMP_INTERVAL) {
             return;
         }
-        // A new agent has just listed all objects, so a short restart does not count.
+        // A new agent has just listed all objects, so a short restart does not count. A reboot does: the Maglev tables
+        // that only the peers remember arrive after the Kubernetes objects.
         let was_stalled = age.map_or_else(|| maps.agent_silence() >= LONG_ABSENCE, |age| age >= STALLED_AFTER);
         self.stamp(was_stalled || self.may_lack_tables(now), now);
         if was_stalled {

@@ -243,12 +243,12 @@ impl<S: Store> MapSync<S> {
         self.runtime.deadline
     }
 
-    /// Returns the time elapsed since the agent last wrote its liveness timestamp to the BPF maps, or zero if it never
-    /// has. `now` is in CLOCK_MONOTONIC.
+    /// Returns the time elapsed since the agent last wrote its liveness timestamp to the BPF maps, or
+    /// [`Duration::MAX`] if it never has. `now` is in CLOCK_MONOTONIC.
     #[must_use]
     pub fn agent_silence(&self, now: Duration) -> Duration {
         match self.runtime.agent_heartbeat {
-            0 => Duration::ZERO,
+            0 => Duration::MAX,
             stamp => now.saturating_sub(Duration::from_nanos(stamp)),
         }
     }
