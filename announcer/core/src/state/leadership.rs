@@ -141,7 +141,8 @@ impl ClusterState {
             leader.filter(|leader| Some(leader) != leader_before.as_ref() && *leader != self.node_name)
         {
             self.recent_takeovers.insert(vip, now);
-            if delivery == Delivery::Watch {
+            // A watch that resumes after an outage delivers old updates.
+            if delivery == Delivery::Watch && self.is_view_current_at(now) {
                 self.mark_alive(&leader, now);
             }
         }

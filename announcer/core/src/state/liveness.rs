@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use super::{ClusterState, Liveness, Mac, Moment, NodeReport, NodeState};
+use super::{ClusterState, Heartbeat, Liveness, Mac, Moment, NodeReport, NodeState};
 
 /// Interval at which each agent renews its heartbeat Lease.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
@@ -126,6 +126,8 @@ impl ClusterState {
         // preempting live leaders. Otherwise, later timeouts start to apply.
         let view_end = self.view_end().map(|end| Moment(end.0 + Duration::from_millis(1)));
         let of_nodes = self.heartbeats.keys().flat_map(|node| self.state_deadlines(node));
+        let unreachable = self.alive_but_unreachable.iter().filter_map(|node| self.heartbeats.get(node));
+        let of_nodes = of_nodes.chain(unreachable.map(Heartbeat::expiry));
         of_nodes.chain(end_of_cut_off).chain(view_end).filter(|deadline| *deadline > now).min()
     }
 
