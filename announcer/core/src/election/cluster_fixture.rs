@@ -34,6 +34,8 @@ pub(super) struct Cluster {
     pub(super) unreachable: BTreeSet<(usize, usize)>,
     /// Nodes that are powered off.
     pub(super) off: BTreeSet<usize>,
+    /// Nodes that report that their interface is down, although they still answer probes.
+    pub(super) without_carrier: BTreeSet<usize>,
     pub(super) has_api_server: bool,
     pub(super) now: Moment,
 }
@@ -55,6 +57,7 @@ impl Cluster {
             caches: (0..nodes).map(|_| ElectionCache::default()).collect(),
             unreachable: BTreeSet::new(),
             off: BTreeSet::new(),
+            without_carrier: BTreeSet::new(),
             has_api_server: true,
             now: at(NOW),
         }
@@ -146,7 +149,9 @@ impl Cluster {
     fn elect(&mut self, n: usize) -> Vec<(usize, Reason)> {
         let (state, election) = (&mut self.states[n], &mut self.elections[n]);
         self.caches[n].update(election, state, self.now, &ElectionSettings::default());
-        state.set_own_report(&NodeReport { reachability: election.reachability.clone(), ..report(n) });
+        let mut report = NodeReport { reachability: election.reachability.clone(), ..report(n) };
+        report.links[0].up = !self.without_carrier.contains(&n);
+        state.set_own_report(&report);
         let mut taken = Vec::new();
         for (index, (vip, decision)) in election.vips.iter().enumerate().filter(|(_, (_, decision))| decision.take_over)
         {

@@ -118,6 +118,10 @@ impl<'a> Contests<'a> {
                 contest.must_wait |= turns_passed == 0;
                 contest.turns_passed = turns_passed.saturating_sub(1);
             }
+        } else if placement.is_kernel_path && leader.is_some_and(|leader| self.has_lost_carrier(leader, vip)) {
+            // The first two time slots add up to the kernel path's delay.
+            contest.must_wait = turns_passed < 2;
+            contest.turns_passed = turns_passed.saturating_sub(2);
         }
         contest
     }
@@ -129,6 +133,14 @@ impl<'a> Contests<'a> {
     /// Returns the VIP's leader if there is no sign that it is alive.
     fn failed_leader(&self, vip: IpAddr) -> Option<&'a str> {
         self.state.leader(vip).0.filter(|leader| !self.state.may_be_alive(leader, self.now))
+    }
+
+    /// Whether `node` reports that none of its interfaces is up, or that one in the subnet of `vip` is down. The report
+    /// may arrive through another interface, or after a brief loss of carrier has already ended.
+    fn has_lost_carrier(&self, node: &str, vip: IpAddr) -> bool {
+        let links = self.state.heartbeats.get(node).map_or(&[][..], |heartbeat| &heartbeat.report.links);
+        links.iter().all(|link| !link.up)
+            || links.iter().any(|link| !link.up && link.networks().any(|network| network.contains(&vip)))
     }
 
     fn reprieve(&self, leader: &str, placement: &Placement<'_>) -> Option<Reprieve> {

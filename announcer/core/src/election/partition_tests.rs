@@ -57,6 +57,18 @@ fn vip_forwarded_by_kube_proxy_fails_over_only_after_three_seconds() {
 }
 
 #[test]
+fn vip_forwarded_by_kube_proxy_stays_on_leader_that_briefly_loses_carrier() {
+    let mut cluster = Cluster::new(3, &[(Some(0), &[1, 2])]);
+    cluster.edit(|state, _| use_kernel_path(state, 0));
+    cluster.without_carrier.insert(0);
+    assert_eq!(cluster.run(2_800), []);
+    cluster.without_carrier.clear();
+    assert_eq!(cluster.run(5_000), []);
+    cluster.without_carrier.insert(0);
+    assert_eq!(cluster.run(3_500).len(), 1);
+}
+
+#[test]
 fn vip_forwarded_by_kube_proxy_fails_over_when_heartbeat_lease_expires() {
     let mut state = state(2, &[Some(1)], at(NOW));
     use_kernel_path(&mut state, 0);
