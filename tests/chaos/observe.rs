@@ -2,9 +2,14 @@
 
 use std::{collections::BTreeMap, fs, net::IpAddr};
 
-use announcer::observe::status::{NodeStatus, Status, VipStatus};
+use announcer::{
+    datapath::Pins,
+    observe::status::{NodeStatus, Status, VipStatus},
+};
 use announcer_core::state::NodeState;
-use anyhow::Context;
+use announcer_ebpf::abi::{Addr, AffinityEntry, FlowKey, PeerEntry, PeerKey, SourceEntry, map};
+use anyhow::{Context, ensure};
+use aya::maps::{HashMap, LpmTrie, Map, MapData};
 
 use super::{
     history::{Resource, View},
@@ -57,6 +62,21 @@ pub(super) fn usage(cluster: &Cluster) -> anyhow::Result<Vec<(Resource, u64)>> {
         (Resource::Events, cluster.api().list(Kind::Event, None)?.len() as u64),
     ];
     let status: Status = serde_json::from_value(agent.json("status")?)?;
+    ensure!(!status.maps.is_empty(), "the agent reports no map usage");
+    usage.extend(counted_entries(agent)?.map(|(map, used)| (Resource::MapEntries(map.to_owned()), used as u64)));
     usage.extend(status.maps.into_iter().map(|map| (Resource::MapEntries(map.name), map.used)));
     Ok(usage)
+}
+
+/// Counts the entries of the pinned maps that `announcer status` does not report.
+fn counted_entries(agent: &Agent) -> anyhow::Result<[(&'static str, usize); 3]> {
+    let open = |name| MapData::from_pin(Pins::new(agent.bpffs()).map(name));
+    let affinities: HashMap<_, FlowKey, AffinityEntry> = Map::HashMap(open(map::AFFINITY)?).try_into()?;
+    let peers: HashMap<_, PeerKey, PeerEntry> = Map::HashMap(open(map::PEERS)?).try_into()?;
+    let sources: LpmTrie<_, Addr, SourceEntry> = Map::LpmTrie(open(map::SOURCES)?).try_into()?;
+    Ok([
+        ("affinities", affinities.keys().count()),
+        ("peers", peers.keys().count()),
+        ("sources", sources.keys().count()),
+    ])
 }

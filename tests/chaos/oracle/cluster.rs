@@ -61,16 +61,25 @@ pub(super) fn early_and_late(samples: &[u64]) -> Option<(u64, u64)> {
 }
 
 /// Checks that a resource's usage grew by at most 25%, plus a fixed allowance for fluctuations caused by faults.
+/// Resources that depend only on the cluster's objects must return to their initial usage in the last quarter.
 pub(super) fn growth(resource: &Resource, samples: &[u64]) -> Option<Violation> {
+    let violation = |early, late| Oracle::NoGrowth.violated(format!("{resource:?} grew from {early} to {late}"));
+    let returns = || {
+        let (first, lowest) = (*samples.first()?, *samples[samples.len() * 3 / 4..].iter().min()?);
+        (lowest > first).then(|| violation(first, lowest))
+    };
     let fluctuation = match resource {
+        Resource::Leases => return returns(),
+        Resource::MapEntries(map) if ["services", "vips", "peers", "sources"].contains(&map.as_str()) => {
+            return returns();
+        }
         Resource::MemoryKib => 2048,
-        Resource::Descriptors | Resource::Leases => 5,
+        Resource::Descriptors => 5,
         // Each Maglev table that a Service retains takes many slots.
         Resource::MapEntries(map) if map == "slots" => 16_384,
         Resource::MapEntries(_) => 200,
         Resource::Events => 30,
     };
     let (early, late) = early_and_late(samples)?;
-    (late > early + early / 4 + fluctuation)
-        .then(|| Oracle::NoGrowth.violated(format!("{resource:?} grew from {early} to {late}")))
+    (late > early + early / 4 + fluctuation).then(|| violation(early, late))
 }

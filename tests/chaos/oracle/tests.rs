@@ -195,3 +195,12 @@ fn only_sustained_growth_in_resource_usage_fails_soak_test(#[case] usage: fn(u64
     history.usage.insert(Resource::Descriptors, (0..100).map(usage).collect());
     assert_eq!(violated(&history), Vec::from_iter(is_violation.then_some(Oracle::NoGrowth)));
 }
+
+#[rstest]
+#[case::one_leaked(|sample| 9 + u64::from(sample > 50), true)]
+#[case::temporary(|sample| 9 + sample % 3, false)]
+fn single_leaked_lease_fails_soak_test(#[case] usage: fn(u64) -> u64, #[case] is_violation: bool) {
+    let mut history = history(&[]);
+    history.usage.insert(Resource::Leases, (0..100).map(usage).collect());
+    assert_eq!(violated(&history), Vec::from_iter(is_violation.then_some(Oracle::NoGrowth)));
+}
