@@ -2,12 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use announcer_core::state::node_state::OUT_OF_SERVICE_TAINT;
 use anyhow::ensure;
 use serde_json::json;
 
 use super::shared_cluster::{FETCH_TIMEOUT, Served, outcome};
 use crate::{
-    cluster::Cluster,
+    cluster::{Carrier, Cluster},
     kube::objects,
     lab::{
         POD_PORT, Shape,
@@ -28,6 +29,7 @@ pub(super) fn cases() -> Vec<Case> {
             .group("agents")
             .limit(150),
         Case::new(Suite::Lab, "datapath_stops_forwarding_when_agent_is_down_longer_than_hold_time", deadline).limit(90),
+        Case::new(Suite::Lab, "out_of_service_taint_resets_connections_to_powered_off_node", out_of_service).limit(120),
     ]
 }
 
@@ -91,6 +93,26 @@ fn cut_off(scope: &mut Scope) -> anyhow::Result<()> {
     let lost: Vec<_> = report.broken.iter().filter(|b| !b.contains(&format!("to p{}-", &old[1..]))).collect();
     eprintln!("held: {:?} whole, {} broken", report.whole, report.broken.len());
     ensure!(lost.is_empty(), "connections to pods of nodes that stayed broke: {lost:#?}");
+    Ok(())
+}
+
+fn out_of_service(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut served = Served::on(Cluster::new(scope.run, Shape { nodes: 2, clients: 1 })?)?;
+    served.wait_pods(&["p1-1", "p2-1"])?;
+    let (pace, timeout) = (Duration::from_millis(500), Duration::from_secs(60));
+    let held = Held::open_with_timeout(served.cluster.lab.client(), served.http(), 40, pace, timeout)?;
+    let wait_for_state = |cluster: &Cluster, state: &str| {
+        wait_for(&format!("n1 considers n2 {state}"), FAILOVER_TIMEOUT, || {
+            Ok(cluster.agents["n1"].json("status")?["nodes"][1]["state"] == state)
+        })
+    };
+    served.cluster.power_off("n2", Carrier::Lost)?;
+    wait_for_state(&served.cluster, "suspect")?;
+    served.cluster.control.kubectl_checked(&["taint", "node", "n2", &format!("{OUT_OF_SERVICE_TAINT}:NoExecute")])?;
+    wait_for_state(&served.cluster, "down")?;
+    let report = held.finish()?;
+    let is_reset = |why: &String| why.contains("to p2-1") && why.contains(&format!("os error {}", libc::ECONNRESET));
+    ensure!(!report.broken.is_empty() && report.broken.iter().all(is_reset), "{report:#?}");
     Ok(())
 }
 
