@@ -15,7 +15,7 @@ pub(crate) const WARM_UP: Duration = Duration::from_secs(25);
 /// Returns the fault schedule for `seed`: 2 to 8 nodes unless `nodes` is given, and a few bursts of overlapping faults.
 pub(crate) fn schedule(seed: u64, nodes: Option<usize>) -> Schedule {
     let random = &mut Random::seed_from_u64(seed);
-    let nodes = nodes.unwrap_or([2, 2, 3, 3, 3, 3, 4, 4, 5, 5, 6, 8][random.random_range(0..12)]);
+    let nodes = nodes.unwrap_or([2, 2, 3, 3, 3, 3, 4, 4, 5, 5, 6, 7, 8][random.random_range(0..13)]);
     let services: Vec<ServiceSpec> = (0..random.random_range(2..=5)).map(|_| service(random, nodes)).collect();
     let mut steps = Vec::new();
     for _ in 0..random.random_range(1..=3) {

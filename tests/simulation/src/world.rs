@@ -185,6 +185,8 @@ impl World {
         if is_slow_step {
             self.kubernetes.reconcile(&mut self.api, &self.faults, self.now);
         }
+        let is_vip_lease_missing = (0..self.kubernetes.services.len())
+            .any(|service| self.vip_of(service).is_some_and(|vip| self.api.vip_lease(vip).is_none()));
         for (id, node) in self.nodes.iter_mut().enumerate().filter(|(_, node)| !node.is_agent_stalled) {
             if let Some(report) = node.unsent_report.take_if(|_| self.faults.reaches_api(id)) {
                 self.api.renew_heartbeat(&node_name(id), report);
@@ -196,10 +198,11 @@ impl World {
             {
                 node.endpoints_received_at = self.now;
             }
-            // After a reboot, an agent learns of the other nodes only from their Leases.
+            // After a reboot, an agent learns of the other nodes and the VIPs only from their Leases.
             node.lacks_nodes =
                 (node.lacks_nodes || node.endpoints_version == 0) && self.api.heartbeats() < self.schedule.nodes;
-            if node.lacks_nodes {
+            node.lacks_vips = (node.lacks_vips || node.endpoints_version == 0) && is_vip_lease_missing;
+            if node.lacks_nodes || node.lacks_vips {
                 node.endpoints_received_at = self.now;
             }
             agent.events.extend(events);

@@ -57,6 +57,8 @@ pub(crate) struct Node {
     /// Whether this node may be unaware of another node: a heartbeat Lease was missing when its first agent after boot
     /// started, and a Lease is still missing.
     pub(crate) lacks_nodes: bool,
+    /// Like `lacks_nodes`, but for a VIP and its Lease.
+    pub(crate) lacks_vips: bool,
     /// A heartbeat Lease update that was still in the socket buffer when the agent was killed. The kernel sends it once
     /// the API server is reachable.
     pub(crate) unsent_report: Option<NodeReport>,

@@ -59,6 +59,7 @@ impl Binding {
         let have_endpoints_changed = world.kubernetes.services[pod.service].changed.1 != self.endpoints_version;
         self.home.survives(world)
             && pod.is_ready
+            && !world.may_be_unknown()
             && !(self.began_in_outage && have_endpoints_changed)
             && !(self.began_in_outage && world.recently_unhealthy(AFTERMATH) > 1)
     }
@@ -71,7 +72,7 @@ impl Binding {
         let (service, node) = (world.kubernetes.pods[self.home.pod].service, world.kubernetes.pods[self.home.pod].node);
         let history = &world.observations.nodes[node];
         let is_up = world.now - history.unhealthy_at.max(history.agentless_at) > RETURNS_AFTER;
-        if is_up && world.must_forward(service) && !world.is_split_in_way(service, path) && !world.may_be_unknown() {
+        if is_up && world.must_forward(service) && !world.is_split_in_way(service, path) {
             let (client, pod, node) = (flow.client.ip(), self.home.pod, node_name(node));
             world.violate(
                 Oracle::BindingLost,

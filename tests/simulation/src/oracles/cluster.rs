@@ -72,7 +72,7 @@ impl World {
 
     /// Describes a way in which the cluster has failed to converge, or returns `None` if there is none. `healed_for` is
     /// the time since the last fault ended.
-    fn divergence(&self, healed_for: Duration) -> Option<String> {
+    fn divergence(&mut self, healed_for: Duration) -> Option<String> {
         if healed_for < CONVERGED_AFTER {
             return None;
         }
@@ -80,7 +80,11 @@ impl World {
             let Some(vip) = self.vip_of(service) else { return Some(format!("service {service} has no IP address")) };
             let leaders = (0..self.nodes.len()).filter(|node| self.nodes[*node].answers_arp(vip, self.now));
             let leaders: Vec<String> = leaders.map(node_name).collect();
-            if !self.schedule.bgp && leaders.len() != 1 {
+            // In a planned handover, the old leader answers until it learns of the new one.
+            let is_handover = leaders.len() == 2 && self.observations.overlapping.insert(vip);
+            if leaders.len() == 1 {
+                self.observations.overlapping.remove(&vip);
+            } else if !self.schedule.bgp && !is_handover {
                 return Some(format!("the leaders of {vip} are {leaders:?}"));
             }
         }

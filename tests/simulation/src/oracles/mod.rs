@@ -8,7 +8,12 @@ mod binding;
 mod cluster;
 mod traffic;
 
-use std::{collections::BTreeMap, fmt, net::IpAddr, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    net::IpAddr,
+    time::Duration,
+};
 
 use announcer_core::forwarding::{Frontend, table_history::Table};
 
@@ -85,6 +90,8 @@ pub(crate) struct Observations {
     /// The most recent holder of each VIP's Lease, used to count leader changes.
     holders: BTreeMap<IpAddr, String>,
     moves: usize,
+    /// The VIPs that had two leaders at the last check.
+    overlapping: BTreeSet<IpAddr>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -122,7 +129,16 @@ impl World {
     pub(crate) fn on_fault_changed(&mut self, fault: Fault, begins: bool) {
         self.observe();
         self.observations.changed_at = self.now;
-        if self.has_unwitnessed_failure() {
+        let is_outage = matches!(
+            fault,
+            Fault::Silence(_)
+                | Fault::Unplug(_)
+                | Fault::Pause(_)
+                | Fault::PauseWithClockJump(_)
+                | Fault::SwitchOff
+                | Fault::Loss(..)
+        );
+        if self.has_unwitnessed_failure() || !begins && is_outage && self.has_unobserved_failure() {
             return self.allow_recovery(KEYLESS_FAILOVER);
         }
         let is_slow = match fault {
@@ -135,10 +151,6 @@ impl World {
             Fault::ApiDown | Fault::CutApi(_) | Fault::StallWatch(_) if self.schedule.keyless => true,
             _ => return,
         };
-        if is_slow && !begins && self.has_split() {
-            // A returning node can detect the split only after it has reconnected to a third node.
-            return self.allow_recovery(2 * SLOW_FAILOVER);
-        }
         let has_agent_changed = self.now - self.observations.agent_changed_at < SLOW_FAILOVER;
         let is_slow = is_slow || has_agent_changed || self.has_split();
         self.allow_recovery(if is_slow { SLOW_FAILOVER } else { FAILOVER });
@@ -224,6 +236,16 @@ impl World {
     /// Whether the node's datapath runs and exchanges frames with the router.
     fn is_reachable(&self, node: NodeId) -> bool {
         self.faults.reach_each_other(node, ROUTER) && self.nodes[node].is_forwarding(self.now)
+    }
+
+    /// Whether a node is unreachable, every other node has had an outage of its own since it failed, and the reachable
+    /// nodes are no majority. They receive its last Lease updates late, and cannot tell its failure from a partition.
+    fn has_unobserved_failure(&self) -> bool {
+        let nodes = &self.observations.nodes;
+        let (reachable, failed): (Vec<_>, Vec<_>) = (0..nodes.len()).partition(|node| self.is_reachable(*node));
+        let is_unobserved =
+            |node: &NodeId| reachable.iter().all(|other| nodes[*other].unhealthy_at > nodes[*node].failed_at);
+        !reachable.is_empty() && reachable.len() <= failed.len() && failed.iter().any(is_unobserved)
     }
 
     fn has_split(&self) -> bool {

@@ -17,6 +17,7 @@ use crate::{
 scenarios![
     connections_survive_agent_kills_during_endpoint_changes,
     connections_survive_brief_outage_of_only_backend_node,
+    connections_to_replaced_pod_are_reset_within_five_seconds,
     agent_restart_with_empty_run_directory_loses_no_packets,
     flows_stay_on_their_pods_when_session_affinity_is_toggled,
 ];
@@ -56,6 +57,16 @@ fn connections_survive_brief_outage_of_only_backend_node() {
         cluster.wait_for("the leader considers n2 alive", TIMEOUT, has_verdict(Liveness::Alive));
     }
     cluster.assert_nothing_lost();
+}
+
+fn connections_to_replaced_pod_are_reset_within_five_seconds() {
+    let mut cluster = Cluster::start("cluster 3 l2 seed 1\nservice n1");
+    cluster.open(FlowKind::Tcp, 10);
+    let (old, new) = (0, cluster.add_pod(1));
+    cluster.wait_for_pods(&[old, new]);
+    cluster.delete_pod(old);
+    cluster.wait_for("the pod is gone", 6 * TIMEOUT, |cluster| cluster.world.kubernetes.pods[old].is_gone);
+    cluster.wait_for("the connections are reset", Duration::from_secs(5), |cluster| cluster.client.broken.len() >= 10);
 }
 
 fn agent_restart_with_empty_run_directory_loses_no_packets() {
