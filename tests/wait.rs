@@ -4,10 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 
-/// Calls `check` every 20 ms until it returns a value. `what` describes the condition: "the Service has an address".
+/// Calls `check` every 20 ms until it returns a value. `what` describes the condition, for example "the Service has an
+/// address".
 ///
 /// # Errors
-/// Fails if `limit` passes first. The message includes `what` and the last error from `check`.
+/// Fails if `limit` elapses first. The message includes `what` and the last error from `check`.
 pub fn wait_until<T>(
     what: &str,
     limit: Duration,
@@ -32,7 +33,7 @@ pub fn wait_until<T>(
 /// Calls `check` every 20 ms until it returns `true`.
 ///
 /// # Errors
-/// Fails if `limit` passes first. The message includes `what` and the last error from `check`.
+/// Fails if `limit` elapses first. The message includes `what` and the last error from `check`.
 pub fn wait_for(what: &str, limit: Duration, mut check: impl FnMut() -> anyhow::Result<bool>) -> anyhow::Result<()> {
     wait_until(what, limit, || Ok(check()?.then_some(())))
 }

@@ -152,8 +152,10 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// A change updates a complete checksum and a partial one (a pseudo-header sum) differently, which the datapath
-        /// uses to tell them apart. Both formulas are from Linux (`inet_proto_csum_replace_by_diff`).
+        /// Changing a packet has a different effect on a complete checksum than on a partial one (a pseudo-header sum).
+        /// The datapath uses this difference to detect partial checksums.
+        ///
+        /// Both formulas are from Linux (`inet_proto_csum_replace_by_diff`).
         #[test]
         fn update_gives_different_results_for_complete_and_offloaded_checksums(old: u16, from: u32, to: u32) {
             let change = ChecksumDelta::word32(from, to);

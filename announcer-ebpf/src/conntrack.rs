@@ -66,19 +66,20 @@ use crate::{
 const TCP_TIMEOUT_MS: u64 = 5 * 24 * 3_600_000;
 /// How long a TCP flow is kept after the pod's FIN. A client that has disappeared never sends its own FIN.
 const POD_FIN_TIMEOUT_MS: u64 = 3_600_000;
-/// How long a flow is kept after a client RST whose sequence number is outside the window, unless TCP connections fill
-/// half of the flow table.
+/// How long a flow is kept after the client sends an RST whose sequence number is outside the window. A shorter timeout
+/// applies if TCP connections fill half of the flow table.
 const CLIENT_RESET_TIMEOUT_MS: u64 = 3_600_000;
 /// How long a flow is kept after a client RST whose sequence number is in the window.
 const VALIDATED_RESET_TIMEOUT_MS: u64 = 60_000;
 /// Minimum interval between updates of [`FlowEntry::seen`] in the flow table.
 const SEEN_INTERVAL_MS: u64 = 8_000;
-/// Interval between attempts to insert a flow into the flow table while that is full.
+/// Interval between attempts to insert a flow while the flow table is full.
 const INSERT_RETRY_INTERVAL_MS: u64 = 1_000;
 
-/// Size in bytes of the sequence number window that is used to validate the client's handshake ACK and its RSTs.
+/// Size in bytes of the range of sequence numbers, starting at the expected one, in which the client's handshake ACK or
+/// RST is considered genuine.
 ///
-/// A small window is enough, because few pods send data before the handshake completes (RFC 7413).
+/// A small range is enough, because few pods send data before the handshake completes (RFC 7413).
 const WINDOW: u32 = 1 << 16;
 
 /// The fields of a packet that the connection tracking state machine reads. Numbers are in host byte order.
@@ -95,7 +96,7 @@ impl Segment {
     /// The value that represents any UDP datagram, because the state machine reads no UDP header fields.
     pub const DATAGRAM: Self = Self { is_tcp: false, flags: 0, sequence: 0, ack: 0 };
 
-    /// Returns a TCP segment with these flags from [`transport`].
+    /// Returns a TCP segment. `flags` is a combination of the TCP flag constants in [`transport`].
     #[inline(always)]
     #[must_use]
     pub const fn tcp(flags: u8, sequence: u32, ack: u32) -> Self {
@@ -152,8 +153,10 @@ pub struct NewFlow {
     /// Whether the client also connects to pod IPs directly, so that the pod may already have a connection from the
     /// same client port. TCP only.
     pub may_be_direct: bool,
-    /// Whether a currently unreachable node may already have this UDP flow or the client's session affinity. If so, the
-    /// client's datagrams take the slow path until [`FlowState::make_firm`] is called.
+    /// Whether a node that is currently unreachable may already have an entry for this UDP flow, or a session affinity
+    /// entry for the client.
+    ///
+    /// If so, the client's datagrams take the slow path until [`FlowState::make_firm`] is called.
     pub is_provisional: bool,
 }
 
@@ -173,8 +176,10 @@ pub fn open(segment: Segment, flow: NewFlow, now: Ticks) -> FlowEntry {
     FlowEntry { state, answer, seen: now, ..FlowEntry::default() }
 }
 
-/// Prepares a half-open entry for the flow table and passes it to `insert`, which returns false if that table is full.
-/// The entry then stays half-open, and a later packet retries.
+/// Moves a half-open entry to the flow table, by clearing its half-open flags and passing it to `insert`.
+///
+/// `insert` must return false if the flow table is full. The entry then stays in the half-open table, and the insertion
+/// is retried when a later packet arrives.
 #[inline(always)]
 pub fn establish(entry: &mut FlowEntry, insert: impl FnOnce(&mut FlowEntry) -> bool) {
     let state = entry.state;
@@ -184,8 +189,10 @@ pub fn establish(entry: &mut FlowEntry, insert: impl FnOnce(&mut FlowEntry) -> b
     }
 }
 
-/// Returns how long after [`FlowEntry::seen`] the agent keeps a flow of this IP protocol. `is_crowded` means that TCP
-/// connections fill half of the flow table.
+/// Returns the idle timeout of a flow, measured from [`FlowEntry::seen`]. The agent removes the flow when this timeout
+/// expires.
+///
+/// `is_crowded` means that TCP connections fill half of the flow table.
 #[must_use]
 pub fn lifetime(state: FlowState, table: Table, protocol: u8, is_crowded: bool) -> Ticks {
     let is_connection = protocol == ip::TCP && state.has_any(CONFIRMED);

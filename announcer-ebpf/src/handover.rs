@@ -1,8 +1,10 @@
 //! Handover: forwarding a packet that has no local flow entry (a flow miss) to another node that may have one.
 //! [`crate::steering`] decides where the packet goes.
 
-/// The wire format of handover packets. They have a dedicated EtherType or, in a tunnel, a dedicated protocol number.
-/// The IP version field carries the address family and the search state ([`crate::steering::Route::state`]).
+/// The wire format of handover packets, which a node forwards to another node when it has no entry for their flow.
+///
+/// These packets have a dedicated EtherType or, in a tunnel, a dedicated IP protocol number. Their IP version field
+/// carries the address family and the state of the search for the flow's node ([`crate::steering::Route::state`]).
 pub mod wire {
     /// EtherType of a packet that is forwarded after a flow miss (IEEE 802 Local Experimental EtherType 1), in network
     /// byte order.
@@ -23,9 +25,11 @@ pub mod wire {
     /// Encapsulation overhead of a UDP tunnel in bytes: IPv4 and UDP headers, [`TUNNEL_MARK`], the inner protocol
     /// number, and two zero bytes.
     pub const UDP_TUNNEL_LEN: usize = 32;
-    /// TTL of UDP tunnel packets. They are never routed, so a lower TTL means that the sender is not a node on this
-    /// segment (GTSM, RFC 5082). This excludes pods, whose datagrams carry their node's MAC and often its IP, but have
-    /// been routed by that node.
+    /// TTL of UDP tunnel packets. Tunnel packets are never routed, so a lower TTL means that the sender is not a node
+    /// on this L2 segment (GTSM, RFC 5082).
+    ///
+    /// The TTL check keeps pods from sending tunnel packets. A pod's datagram has its node's MAC address and often its
+    /// node's IP address, but the node has routed it and therefore decremented its TTL.
     pub const UDP_TUNNEL_TTL: u8 = 255;
     /// The first payload byte of a UDP tunnel packet. It distinguishes tunnelled packets from datagrams between agents,
     /// which begin with a version number.
@@ -34,8 +38,8 @@ pub mod wire {
     /// sent in this form so that firewalls between the nodes treat them like client packets.
     pub const PROBE_IN_SEGMENT: u16 = u16::from_ne_bytes([TUNNEL_MARK, PROTOCOL_LIVENESS]);
 
-    /// Encodes the address family (1 bit) and the search state (3 bits) into the version nibble of an IP header's first
-    /// byte. The low nibble is preserved.
+    /// Encodes the address family (1 bit) and the state of the search for the flow's node (3 bits) into the Version
+    /// field, the high nibble of an IP header's first byte. The low nibble is preserved.
     #[inline(always)]
     #[must_use]
     pub const fn encode_first_byte(first_byte: u8, v6: bool, search: u8) -> u8 {

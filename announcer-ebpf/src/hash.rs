@@ -26,8 +26,10 @@ pub const fn addresses_v4(client: u32, vip: u32) -> u64 {
     client as u64 | (vip as u64) << 32
 }
 
-/// Folds a flow's client IPv6 address and VIP into one hash input word. The upper half of the client address is
-/// multiplied first; otherwise, a client could construct colliding addresses by changing both halves in the same way.
+/// Folds a flow's client IPv6 address and VIP into one hash input word.
+///
+/// The upper half of the client address is multiplied before it is combined with the lower half. Otherwise, a client
+/// could construct colliding addresses by changing both halves in the same way.
 #[inline(always)]
 #[must_use]
 pub const fn addresses_v6(key: &[u64; 4], client: Addr, vip: Addr) -> u64 {

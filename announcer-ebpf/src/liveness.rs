@@ -6,15 +6,15 @@ use crate::abi::{
 };
 use crate::packet::liveness::{ALIVE, LivenessMessage, PROBE, TAKEOVER, YIELDED};
 
-/// How long the local agent must have missed its heartbeat before the datapath accepts the node states that peers
-/// report.
+/// Time without a heartbeat from the local agent after which the datapath accepts peers' reports about the health of
+/// other nodes.
 pub const PEER_STATES_AFTER: Ticks = ticks_of_ms(1_000);
 
 /// Records `now` in `not_up_at` ([`crate::abi::TablesHeader::not_up_at`]) if `request` is a probe from a peer that does
 /// not consider this node healthy (Up).
 ///
-/// A node that recovers from an outage thus detects the outage before it receives client traffic again, even if its
-/// clock was paused.
+/// This lets a node detect that it has had an outage before client traffic reaches it again, even if its clock was
+/// paused during the outage.
 #[inline(always)]
 pub fn note_not_up(request: &LivenessMessage, not_up_at: &mut Ticks, now: Ticks) {
     if request.kind == PROBE && request.is_not_up() {
@@ -22,10 +22,12 @@ pub fn note_not_up(request: &LivenessMessage, not_up_at: &mut Ticks, now: Ticks)
     }
 }
 
-/// Updates a node's entry from a peer's `STATE` message about that node. Does nothing while the local agent is running.
+/// Updates a node's entry from a `STATE` message, in which a peer reports that node's health. Does nothing while the
+/// local agent is running.
 ///
-/// The message reports only "alive" or "suspect". A Stale node that is reported alive therefore stays Stale, and a Down
-/// node that is reported suspect stays Down.
+/// The message reports only whether the node responds to probes, so it never replaces a more specific state that agrees
+/// with it. A Stale node (one whose agent is absent or not ready) stays Stale if it responds. A Down node (one whose
+/// failure Kubernetes has confirmed) stays Down if it does not respond.
 #[inline(always)]
 pub fn apply_state(message: &LivenessMessage, node: &mut NodeEntry, runtime: &Runtime, now: Ticks) {
     let (kept, new) = if message.is_not_up() { (NODE_DOWN, 0) } else { (NODE_STALE, NODE_UP) };
@@ -34,11 +36,11 @@ pub fn apply_state(message: &LivenessMessage, node: &mut NodeEntry, runtime: &Ru
     }
 }
 
-/// Rewrites a liveness probe or a VIP takeover request into its reply. For a takeover request, `vip` is this node's
-/// entry for the VIP, if it has one.
+/// Rewrites a liveness probe or a VIP takeover request into its reply. Returns true if this node has given up the VIP,
+/// in which case the caller must notify the agent.
 ///
-/// A takeover request with a higher election term ends this node's leadership. The function then returns true, and the
-/// agent must be notified. If this node's term is equal or higher, it remains the leader and the reply carries that
+/// For a takeover request, `vip` is this node's entry for the VIP, if it has one. This node stops being the leader if
+/// the request has a higher election term than its own. Otherwise, it remains the leader, and the reply carries its own
 /// term.
 #[inline(always)]
 pub fn turn_into_reply(

@@ -8,8 +8,8 @@ use announcer::config::Flags;
 use clap::Args as _;
 use serde_json::Value;
 
-/// Agent flags that are not exposed under `settings` in the chart's values. They are set by the manifests or by other
-/// values, or refer to files that do not exist in the pod.
+/// Agent flags that are not exposed under `settings` in the Helm chart's values. Each is set by the manifests or by
+/// another chart value, or refers to a file that does not exist in the pod.
 const NOT_IN_VALUES: [&str; 9] = [
     "node-name",
     "kubeconfig",

@@ -146,8 +146,10 @@ fn answered(cluster: &Cluster, services: u32, begun: Instant, is_there: fn(&Valu
     })
 }
 
-/// Waits until the agent is idle, then returns its allocation time and API writes since `before`. `took` is the time
-/// until every Service had the expected status.
+/// Waits until the agent is idle, then returns the time spent on allocation and the number of API writes since the
+/// measurement `before`.
+///
+/// `took` is the time that it took for every Service to reach the expected status.
 fn work(cluster: &mut Cluster, took: Duration, before: Work) -> Result<Work> {
     let agent = agent(cluster)?;
     let (mut seen, mut last) = (before.writes, Instant::now());

@@ -87,7 +87,7 @@ impl fmt::Display for Fault {
 struct Measured {
     /// One entry for each of [`SERVICES`].
     seen: [ClientImpact; 2],
-    /// Time from the power loss until the router removed the node's next hop from its route.
+    /// Time from the power loss until the router removed the node as a next hop for the VIP.
     left: Duration,
     /// Time until the router's BFD detected the power loss.
     noticed: Duration,
@@ -342,7 +342,8 @@ impl Stage {
         Ok(Measured { seen: [own?, kernel?], left, noticed })
     }
 
-    /// Powers off a node. Returns the times until the router removed its next hop and until BFD detected the failure.
+    /// Powers off a node. Returns how long the router took to remove the node as a next hop, and how long BFD took to
+    /// detect the failure.
     fn power_off(&mut self, name: &str) -> Result<[Duration; 2]> {
         let begun = Timestamp::now();
         self.routed.cluster.power_off(name, Carrier::Kept)?;

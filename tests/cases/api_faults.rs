@@ -154,8 +154,10 @@ fn restarts(scope: &mut Scope) -> anyhow::Result<()> {
     background.finish()?.ensure_nothing()
 }
 
-/// Tests recovery from the deletion of a VIP's Lease. The Lease must be re-created with the announcing node as its
-/// holder, and the VIP may be without a single leader only briefly.
+/// Tests recovery from the deletion of a VIP's Lease.
+///
+/// The Lease must be re-created with the announcing node as its holder. Any period in which no node or multiple nodes
+/// answer for the VIP must be brief.
 fn deleted(scope: &mut Scope) -> anyhow::Result<()> {
     let served = &Gated::of(scope)?.served;
     let lease = names::vip_lease(served.vip.into());

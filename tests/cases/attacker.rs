@@ -42,8 +42,8 @@ const UNKNOWN_MAC: [u8; 6] = [2, 0x66, 0, 0, 0, 1];
 const FRAMES_PER_MS: usize = 100;
 /// The attacker's UDP source port.
 const PORT: u16 = 40_000;
-/// The pairs of EtherType and IP protocol number that mark a packet as forwarded by another node that had no flow entry
-/// for it.
+/// The (EtherType, IP protocol number) pairs that mark a packet as handed over. A node hands a packet over to another
+/// node if it has no entry for the packet's flow.
 const HANDED_OVER: [(u16, u8); 2] = [(0x88b5, 253), (0x88b6, 254)];
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -64,7 +64,7 @@ struct Target {
     /// The MAC and IP addresses of the VIP's leader.
     leader: End,
     peer: End,
-    /// A VIP that accepts all clients, unlike `closed`, whose source ranges exclude the attacker.
+    /// A VIP that accepts all clients. In contrast, the source ranges of the VIP `closed` exclude the attacker.
     open: IpAddr,
     closed: IpAddr,
 }
@@ -89,11 +89,13 @@ impl Target {
         all
     }
 
-    /// Builds the packets of the flood attack.
+    /// Builds the packets of the flood attack, which has two parts.
     ///
-    /// The first part spoofs the IP of `client`: a SYN and a RST from every ephemeral port, plus an ICMP error and a
-    /// fragment from every eighth port. The second part has two TCP segments from each spoofed source IP; half of these
-    /// use a node's source MAC.
+    /// The first part spoofs the IP of `client`. It contains a SYN and a RST from every ephemeral port, and an ICMP
+    /// error and a fragment from every eighth port.
+    ///
+    /// The second part contains two TCP segments from each of many spoofed source IPs. Half of these sources also spoof
+    /// a node's MAC address.
     fn floods(&self, client: IpAddr) -> impl Iterator<Item = Packet> {
         let (to, peer) = ((self.leader.0.0, self.open, 80), self.peer.0.0);
         let unreachable = if client.is_ipv4() { [3, 3] } else { [1, 4] };
@@ -142,7 +144,7 @@ fn spoofed(number: u32, like: IpAddr) -> IpAddr {
     }
 }
 
-/// Returns `v4` if `like` is an IPv4 address, and otherwise the same machine's IPv6 address.
+/// Returns a machine's address in the same IP family as `like`. `v4` is the machine's IPv4 address.
 fn address(v4: Ipv4Addr, like: IpAddr) -> IpAddr {
     if like.is_ipv4() { v4.into() } else { lan_v6(v4).into() }
 }

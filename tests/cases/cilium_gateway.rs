@@ -32,8 +32,8 @@ pub(super) fn cases() -> Vec<Case> {
     vec![case.group("dual-stack").limit(120)]
 }
 
-/// The forms of the EndpointSlice that Cilium creates for a Gateway or Ingress. Its placeholder endpoint is always
-/// IPv4.
+/// The variants of the EndpointSlice that Cilium creates for a Gateway or Ingress. The slice contains a placeholder
+/// endpoint, which always has an IPv4 address.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Slice {
     /// The slice has the label `kubernetes.io/service-name`, as in Cilium 1.20.5.

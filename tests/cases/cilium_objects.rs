@@ -76,7 +76,8 @@ pub(super) fn apply(cluster: &Cluster, name: &str, items: &Value) -> anyhow::Res
     cluster.control.kubectl_checked(&["apply", "--server-side", "-f", &file.display().to_string()])
 }
 
-/// Adds the `cilium-objects` component in a kustomize overlay, which lets the agents read Cilium's objects.
+/// Applies a kustomize overlay with the `cilium-objects` component. This component allows the agents to read Cilium's
+/// objects.
 pub(super) fn add_component(cluster: &Cluster) -> anyhow::Result<()> {
     let directory = cluster.lab.run.directory();
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy").canonicalize()?;

@@ -31,8 +31,8 @@ pub(super) fn cases() -> Vec<Case> {
     ]
 }
 
-/// Tests that announcer leaves the XDP hook free while Cilium's XDP acceleration is enabled. Cilium's agent exits if
-/// the hook is taken, which leaves the node without a CNI.
+/// Tests that announcer attaches no XDP program while Cilium's XDP acceleration is enabled. Cilium's agent exits if the
+/// XDP hook is already in use, and the node then has no working CNI plugin.
 fn left(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
     let setting = |value: &str| {

@@ -17,8 +17,8 @@ const SEND_INTERVAL: Duration = Duration::from_millis(20);
 /// Request timeout. It is shorter than the first SYN retransmission, so that a lost packet fails the request.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 
-/// Background load: one client keeps opening connections while another samples ARP for the VIP. Requires a lab with two
-/// clients.
+/// Background client traffic. One client keeps opening connections, while a second client periodically sends ARP
+/// requests for the VIP. Requires a lab with two clients.
 pub(super) struct BackgroundLoad {
     requests: Prober,
     arp: ArpSampler,

@@ -31,8 +31,8 @@ use crate::{
 };
 
 const WITHIN: Duration = Duration::from_secs(20);
-/// Maximum time for an address conflict to clear after the other host releases the address. That host is probed every 5
-/// s, and the final conflict check takes 2 s.
+/// Maximum time for an address conflict to clear after the conflicting host releases the address. announcer probes that
+/// host every 5 s, and then runs a final conflict check that takes 2 s.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) fn cases() -> Vec<Case> {
@@ -93,8 +93,10 @@ impl ConflictLab {
             .transpose()
     }
 
-    /// Waits until the Service's condition, an Event, a metric and `announcer vips` all report the conflicting host's
-    /// MAC address. Returns the condition's message.
+    /// Waits until the address conflict is reported with the conflicting host's MAC address, and returns the message of
+    /// the Service's condition.
+    ///
+    /// The conflict must appear in that condition, in an Event, in a metric and in the output of `announcer vips`.
     fn wait_reported(&self, service: &str, vip: IpAddr) -> anyhow::Result<String> {
         let mac = self.mac.to_string();
         let message = wait_until("the Service has an AddressConflict condition", WITHIN, || self.condition(service))?;
@@ -237,7 +239,7 @@ fn taken_v6(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.remove("six")
 }
 
-/// Counts the ARP requests that the leader sent to defend the VIP.
+/// Counts the ARP announcements that the leader sent to defend the VIP against a conflicting host.
 fn defences(seen: &[ObservedArp], vip: Ipv4Addr, leader: Mac) -> usize {
     seen.iter().filter(|frame| frame.request && frame.sender == vip && frame.sender_mac == leader).count()
 }
@@ -270,8 +272,9 @@ fn claimed(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.remove("claimed")
 }
 
-/// Tests that a datapath whose agent has stopped temporarily stops answering ARP for its VIP when another node
-/// announces that VIP. No peer key is configured.
+/// Tests that a node without a running agent yields its VIP to another node that announces the same VIP.
+///
+/// The datapath must stop answering ARP requests for the VIP, and resume later. No peer key is configured.
 fn inherited(scope: &mut Scope) -> anyhow::Result<()> {
     let lab = Lab::new(scope.run, Shape { nodes: 2, clients: 1 })?;
     let (node, heir) = (lab.node(1), lab.node(2));

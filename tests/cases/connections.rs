@@ -24,7 +24,7 @@ use crate::{
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const SEND_INTERVAL: Duration = Duration::from_secs(1);
-/// Indices of all ten pods. Indices 0 to 4 are each node's first pod, and 5 to 9 are each node's second pod.
+/// Indices of all ten pods. Indices 0 to 4 refer to the first pod on each node, and indices 5 to 9 refer to the second.
 const ALL: [usize; 10] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9];
 
 pub(super) fn cases() -> Vec<Case> {

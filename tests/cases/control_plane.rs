@@ -33,8 +33,8 @@ fn cluster(scope: &mut Scope) -> anyhow::Result<&mut Cluster> {
     scope.shared(|scope| Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 }))
 }
 
-/// Tests that another agent takes over IP allocation when the allocating node loses its API server connection but stays
-/// on the LAN.
+/// Tests that another agent takes over IP allocation when the node that allocates IPs loses its connection to the API
+/// server but remains reachable on the LAN.
 fn mute(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::new(scope.run, Shape { nodes: 3, clients: 1 })?;
     cluster.api().apply(&objects::service("before"))?;
@@ -76,7 +76,8 @@ fn takes_manifests(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns invalid pool blocks, each with the field that the validation error must name.
+/// Returns invalid address blocks for an IP pool. Each block is paired with the field that the validation error must
+/// mention.
 fn broken_blocks() -> Vec<(Value, &'static str)> {
     vec![
         (json!({}), "cidr"),

@@ -43,12 +43,12 @@ pub(super) fn cases() -> Vec<Case> {
     ]
 }
 
-/// One node's datapath, driven directly by the test.
+/// The datapath of one node. The test controls it directly, without an agent.
 pub(crate) struct Machine<'l> {
     lab: &'l Lab,
     node: &'l Node,
     pub(super) forwarder: Datapath,
-    /// Whether nodes use UDP tunnels, as they do behind hypervisor firewalls.
+    /// Whether the nodes forward packets to each other through UDP tunnels, as they do behind hypervisor firewalls.
     uses_tunnels: bool,
 }
 
@@ -179,7 +179,8 @@ pub(crate) fn start<'l>(lab: &'l Lab, leader: u8, pods: &[&Pod]) -> anyhow::Resu
     start_by(ModeSetting::Auto, false, lab, leader, pods)
 }
 
-/// Like [`start`], with a given attach mode and optionally with UDP tunnels between the nodes.
+/// Attaches and programs the datapath on every node, like [`start`]. The caller chooses the attach mode, and whether
+/// the nodes use UDP tunnels.
 pub(crate) fn start_by<'l>(
     mode: ModeSetting,
     uses_tunnels: bool,
@@ -314,7 +315,10 @@ fn no_bpffs(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Builds the forwarding state for `services` Services, each with a different distribution of endpoints over ten nodes.
+/// Builds the forwarding state for the given number of Services. Each Service distributes its endpoints differently
+/// over ten nodes.
+///
+/// The first `changed` Services have one additional endpoint on every node.
 fn many(services: u32, changed: u32) -> Forwarding {
     let mut plan = Forwarding { cluster_uid: Some("a-lab-of-its-own".into()), ..Forwarding::default() };
     let names: Vec<NodeName> = (1..=10).map(|n| NodeName::from(format!("n{n}"))).collect();

@@ -13,8 +13,8 @@ use crate::{
     wait::wait_for,
 };
 
-/// Maximum time for an agent to exit after SIGTERM. It is longer than the time that the agent waits for another node to
-/// take over its VIPs.
+/// Maximum time for an agent to exit after SIGTERM. A terminating agent first waits for another node to take over its
+/// VIPs, so this limit is longer than that wait.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
 

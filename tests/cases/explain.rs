@@ -58,18 +58,21 @@ pub(super) const WORKS: i32 = 0;
 pub(super) const BROKEN: i32 = 1;
 pub(super) const INCONCLUSIVE: i32 = 3;
 
-/// Runs `explain` on a node until it reports the expected result. See [`expect_of`].
+/// Runs `announcer explain` on a node repeatedly until it reports the expected result. [`expect_of`] describes `code`
+/// and `text`.
 pub(super) fn expect(cluster: &Cluster, node: &str, arguments: &[&str], code: i32, text: &str) -> anyhow::Result<()> {
     expect_of(arguments, code, text, || {
         cluster.agents[node].exec(&[&["explain", "--output", "json"], arguments].concat())
     })
 }
 
-/// Calls `run_explain`, which runs `explain --output json`, until the exit code is `code` and a finding matches `text`.
+/// Calls `run_explain` repeatedly until the command exits with `code` and reports a finding that matches `text`. The
+/// closure must run `announcer explain --output json`.
 ///
-/// `text` is `step/Reason`, followed by space-separated words that the message must contain. Unless all steps pass,
-/// only the first finding with the expected verdict is considered, because `explain` prints that finding as its
-/// summary.
+/// `text` has the form `step/Reason`, followed by space-separated words that the finding's message must contain.
+///
+/// If all steps pass, any finding may match. Otherwise, only the first finding with the expected verdict may match,
+/// because `explain` prints that finding as its summary.
 pub(super) fn expect_of(
     arguments: &[&str],
     code: i32,
@@ -126,7 +129,7 @@ fn traces(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
     Ok(traces)
 }
 
-/// Counts the flow entries of these clients on all nodes.
+/// Counts the flow table entries that belong to the given clients, summed over all nodes.
 fn flows_of(cluster: &Cluster, clients: &[IpAddr]) -> anyhow::Result<usize> {
     let is_theirs = |client: Addr| clients.contains(&client.ip());
     let mut count = 0;

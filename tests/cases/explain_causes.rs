@@ -35,7 +35,8 @@ pub(super) fn cases() -> Vec<Case> {
     .collect()
 }
 
-/// Tests `explain` on a fresh one-node installation that has no pool and whose XDP hook is taken by another program.
+/// Tests `explain` on a new single-node installation. The cluster has no IP pool, and another program occupies the
+/// node's XDP hook.
 fn on_a_lone_node(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
     let _other = Foreign::attach(&cluster.lab.node(1).namespace, "eth0", Place::Xdp)?;

@@ -138,8 +138,10 @@ impl Watch {
     }
 }
 
-/// Clears the `is_agent_silent` flag of every node. These tests run no agents, so the flag would otherwise change
-/// shortly after startup and be mistaken for a state change.
+/// Clears the `is_agent_silent` flag in every node's health state.
+///
+/// These tests run no agents, so the flag changes shortly after startup. Without this function, a test would mistake
+/// that for a change in the node's liveness.
 fn without_agent_silence(mut paths: BTreeMap<String, DatapathHealth>) -> BTreeMap<String, DatapathHealth> {
     for path in paths.values_mut() {
         path.is_agent_silent = false;

@@ -87,7 +87,8 @@ fn idle(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Measures API requests per second per agent during a window without changes.
+/// Measures the number of API requests per second that each agent sends while nothing in the cluster changes. The
+/// measurement lasts for `window`.
 fn rate(cluster: &Cluster, window: Duration) -> anyhow::Result<f64> {
     // Wait until the last change has settled and only heartbeats remain.
     let mut last = requests(cluster)?;

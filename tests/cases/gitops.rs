@@ -76,7 +76,7 @@ pub(super) fn cases() -> Vec<Case> {
     ]
 }
 
-/// Returns a one-node cluster whose agent has to generate the peer key.
+/// Returns a single-node cluster that has no peer key at first, so that the agent must generate one.
 fn cluster(scope: &mut Scope) -> anyhow::Result<&mut Cluster> {
     scope.shared(|scope| {
         let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
@@ -161,7 +161,8 @@ fn is_agent(manager: &str) -> bool {
     [MANAGER_IPAM, MANAGER_NODE].contains(&manager)
 }
 
-/// Returns the paths of the fields whose field manager matches `by`.
+/// Returns the paths of the fields in `object` that are owned by a field manager whose name satisfies the predicate
+/// `by`.
 fn written(object: &Value, by: fn(&str) -> bool) -> BTreeSet<String> {
     fn add(fields: &Value, path: &str, to: &mut BTreeSet<String>) {
         for (name, below) in fields.as_object().into_iter().flatten().filter(|(name, _)| *name != ".") {

@@ -38,8 +38,8 @@ pub(super) fn cases() -> Vec<Case> {
     ]
 }
 
-/// Tests IPv6 behind hypervisor firewalls. The nodes detect the firewalls over IPv4, then tunnel both address families
-/// over IPv4.
+/// Tests IPv6 Services behind hypervisor firewalls. The nodes detect the firewalls by using IPv4, and then send both
+/// IPv4 and IPv6 traffic through IPv4 tunnels.
 fn v6(scope: &mut Scope) -> anyhow::Result<()> {
     const BYTES: u64 = 20_000_000;
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 3, clients: 1 })?;
@@ -102,7 +102,8 @@ fn takeover_breaks(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until the 100 connections have been active for several flow table scans, which the agents run every 5 s.
+/// Waits until the test's 100 connections have been active for the duration of several flow table scans. The agents
+/// scan the flow table every 5 s.
 fn wait_steady(held: &Held) -> anyhow::Result<()> {
     let exchanged = held.exchanged() + 70 * 100;
     wait_for("the connections are in steady use", 2 * TIMEOUT, || Ok(held.exchanged() >= exchanged))
@@ -143,7 +144,8 @@ fn return_breaks(scope: &mut Scope) -> anyhow::Result<()> {
 }
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum time to detect a hypervisor firewall. Nodes probe every two seconds and require two consecutive failures.
+/// Maximum time to detect a hypervisor firewall. The nodes send a probe every two seconds, and assume a firewall after
+/// two consecutive probes fail.
 const MAX_DETECTION_TIME: Duration = Duration::from_secs(7);
 
 fn wait_for_tunnels(served: &Served, wanted: bool) -> anyhow::Result<()> {
@@ -182,11 +184,13 @@ fn port_blocked(scope: &mut Scope) -> anyhow::Result<()> {
     named(false)
 }
 
-/// Tests that connections survive when the nodes switch to UDP tunnels and back.
+/// Tests that connections survive when the nodes start using UDP tunnels, and when they stop again.
 ///
-/// The switch passes only IP and ARP, like some hypervisor firewalls. This makes the nodes use tunnels without
-/// affecting traffic to pods. The filter also drops liveness probes, so the nodes briefly suspect each other, and the
-/// VIP may move. A few packets may be lost then, but none when switching back.
+/// The LAN switch is configured to forward only IP and ARP frames, as some hypervisor firewalls do. This makes the
+/// nodes use tunnels, but does not affect traffic to pods.
+///
+/// The switch also drops liveness probes, so the nodes briefly suspect each other of having failed, and the VIP may
+/// move. A few packets may be lost during that time. No packets may be lost when the nodes stop using the tunnels.
 fn frames_dropped(scope: &mut Scope) -> anyhow::Result<()> {
     /// Maximum number of requests or datagrams that a client may lose: one second of its traffic.
     const MAX_LOST: usize = 50;

@@ -283,8 +283,8 @@ fn masqueraded(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Tests reusing a source port for both the VIP and the node port. The source IP is preserved, so the pod sees the same
-/// 5-tuple in both cases.
+/// Tests a client that uses the same source port to connect to the VIP and to the node port. The client's source IP is
+/// preserved, so the pod sees the same 5-tuple for both connections.
 fn node_port(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
     const NODE_PORT: u16 = 30_080;
     let cluster = &fixture.cluster;
@@ -409,7 +409,7 @@ fn outlives(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Binds a single-stack UDP socket to `port`, in the same address family as `like`.
+/// Binds a UDP socket to `port`. The socket uses only the IP family of the address `like`.
 fn udp(port: u16, like: IpAddr) -> std::io::Result<UdpSocket> {
     let any = if like.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { IpAddr::from(Ipv6Addr::UNSPECIFIED) };
     let socket = Socket::new(Domain::for_address((any, port).into()), Type::DGRAM, None)?;
@@ -433,7 +433,8 @@ fn wait_chain(node: &Node) -> anyhow::Result<()> {
     })
 }
 
-/// Waits until the node's conntrack entry for the flow from client port `port` to Service `late` has expired.
+/// Waits until the node's conntrack entry for a flow has expired. The flow goes from the client's source port `port` to
+/// Service `late`.
 fn wait_forgotten(node: &Node, port: u16) -> anyhow::Result<()> {
     wait_for("the conntrack entry expires", WAIT_TIMEOUT, || {
         let flows = node.namespace.run(|| std::fs::read_to_string("/proc/thread-self/net/nf_conntrack"))?;

@@ -48,8 +48,9 @@ fn served(scope: &mut Scope) -> anyhow::Result<&mut Served> {
     Ok(served)
 }
 
-/// Injects a fault on the VIP's leader and on another node. Waits until exactly one node announces the VIP and all pods
-/// are reachable, and checks that no agent exited.
+/// Injects a fault on the VIP's leader and on one other node, and checks that the cluster recovers.
+///
+/// Waits until exactly one node announces the VIP and all pods are reachable, then checks that no agent has exited.
 fn heals(scope: &mut Scope, event: Event) -> anyhow::Result<()> {
     let served = served(scope)?;
     let leader = served.cluster.node(&served.cluster.leader(served.vip)?)?.number;

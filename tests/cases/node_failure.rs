@@ -19,8 +19,8 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-/// Maximum failover time when a node failure is detected only by the expiry of its heartbeat Lease: the 25 s Lease
-/// duration plus a 5 s margin.
+/// Maximum failover time if a node failure is detected only when the node's heartbeat Lease expires. This is the Lease
+/// duration of 25 s plus a margin of 5 s.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn cases() -> Vec<Case> {

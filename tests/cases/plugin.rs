@@ -26,8 +26,8 @@ use crate::{
 
 const WITHIN: Duration = Duration::from_secs(20);
 
-/// A shell script that replaces kubectl. It logs each call to the file `calls`, and calls that block append their PID
-/// to the file `waiting`.
+/// A shell script that replaces kubectl. It logs each invocation to the file `calls`. An invocation that blocks also
+/// appends its PID to the file `waiting`.
 const KUBECTL: &str = r#"#!/bin/sh
 here=$(dirname "$0")
 echo "$*" >>"$here/calls"
@@ -60,7 +60,8 @@ struct Plugin {
 }
 
 impl Plugin {
-    /// Starts the plugin. `files` are marker files that control the fake kubectl.
+    /// Starts the kubectl plugin. `files` names the marker files to create; their presence changes how the fake kubectl
+    /// behaves.
     fn start(scope: &Scope, arguments: &[&str], files: &[&str]) -> anyhow::Result<Self> {
         fs::create_dir_all(scope.run.directory())?;
         let directory = tempfile::tempdir()?;

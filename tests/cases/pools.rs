@@ -28,8 +28,8 @@ pub(super) fn cases() -> Vec<Case> {
     ]
 }
 
-/// Creates a cluster with the Services `stays` and `moves`, which get IPs, and `stray`, which stays pending. Checks how
-/// `announcer pools` lists them.
+/// Creates a cluster with three Services, and checks how `announcer pools` lists them. The Services `stays` and `moves`
+/// get IPs, and the Service `stray` remains pending.
 fn list(scope: &Scope) -> anyhow::Result<Cluster> {
     let cluster = Cluster::new(scope.run, Shape { nodes: 1, clients: 1 })?;
     for name in ["stays", "moves"] {
@@ -57,10 +57,10 @@ fn list(scope: &Scope) -> anyhow::Result<Cluster> {
     Ok(cluster)
 }
 
-/// Checks that `announcer pools diff` predicts the new IP of Service `moves` when the pool shrinks. Returns the path of
-/// the smaller pool's manifest.
+/// Checks that `announcer pools diff` predicts the new IP that Service `moves` gets when the pool shrinks.
 ///
-/// Also applies the manifest, and waits for an Event that warns of the same IP change.
+/// Then applies the manifest of the smaller pool, and waits for an Event that warns of the same IP change. Returns the
+/// path of that manifest.
 fn diff_and_apply(scope: &Scope, cluster: &Cluster) -> anyhow::Result<PathBuf> {
     let smaller = objects::pool("lan", json!([{"start": pool_address(0)}, {"start": pool_address(9)}]));
     let mut document = smaller.clone();

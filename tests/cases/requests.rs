@@ -39,7 +39,8 @@ fn pool(name: &str, cidr: &str, rest: Value) -> Value {
     objects::pool_with(name, json!({"cidr": cidr}), rest)
 }
 
-/// Returns IP requests that must fail, as tuples of annotations, expected reason and expected message substring.
+/// Returns requests for IP addresses that must fail. Each tuple has the Service's annotations, the expected reason, and
+/// text that the message must contain.
 fn requests() -> Vec<(Value, &'static str, &'static str)> {
     let (free, own) = (pool_address(29).to_string(), node_address(1).to_string());
     vec![

@@ -93,7 +93,8 @@ fn directly(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Tests `explain` with a stateful router that drops the pod's replies because the requests were tunnelled.
+/// Tests `explain` with a router that runs a stateful firewall. The requests reach the pod through a tunnel, so the
+/// firewall sees only the pod's replies and drops them as invalid.
 fn half_seen(scope: &mut Scope) -> anyhow::Result<()> {
     let routed = Routed::of(scope)?;
     let leader = routed.cluster.leader(routed.to.ip())?;

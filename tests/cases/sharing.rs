@@ -42,8 +42,10 @@ fn sharing(name: &str, annotation: &str, port: u16) -> Value {
     service
 }
 
-/// Creates two Services that share an address, on port 80 (first pod) and port 8080 (second pod), and returns the
-/// address. Each case uses different names, because a re-created Service gets its previous address back.
+/// Creates two Services that share an IP address, and returns that address. One Service maps port 80 to the first pod,
+/// and the other maps port 8080 to the second pod.
+///
+/// Each test must use different Service names, because a re-created Service gets its previous address back.
 fn share(cluster: &Cluster, [front, back]: [&str; 2]) -> anyhow::Result<Ipv4Addr> {
     cluster.api().apply(&sharing(front, "lbipam.cilium.io/sharing-key", 80))?;
     cluster.api().apply(&sharing(back, "metallb.io/allow-shared-ip", 8080))?;

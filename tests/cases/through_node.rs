@@ -114,8 +114,10 @@ fn ranges(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Tests that packet marks set by other software are preserved. The node's firewall forwards VPN packets only if their
-/// mark is unchanged, and a pod behind a port forward must still see the client's source IP.
+/// Tests that announcer preserves packet marks that other software sets.
+///
+/// The node's firewall forwards packets from a VPN only if their mark is unchanged. In addition, a pod that is reached
+/// through a forwarded port must still see the client's source IP.
 fn foreign_marks(scope: &mut Scope) -> anyhow::Result<()> {
     let run = scope.run;
     let dual = DualStack::of(scope)?;
@@ -143,7 +145,8 @@ fn foreign_marks(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Tests that nodes and pods reach a VIP with `ipMode: Proxy`, which makes kube-proxy and Cilium ignore the VIP.
+/// Tests that nodes and pods can reach a VIP that has `ipMode: Proxy`. With this mode, kube-proxy and Cilium ignore the
+/// VIP.
 fn proxy(scope: &mut Scope) -> anyhow::Result<()> {
     let dual = DualStack::of(scope)?;
     let mode = |value: serde_json::Value| {

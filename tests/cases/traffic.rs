@@ -18,8 +18,8 @@ use crate::{
     runner::{Case, Scope, Suite, skip},
 };
 
-/// Request timeout that allows for one SYN retransmission. The retransmission is needed if the pod has a current or
-/// recent connection from the same source port.
+/// A request timeout that allows for one SYN retransmission. The client has to retransmit if the pod has, or recently
+/// had, another connection from the same source port.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(4);
 const MEGABYTES: u64 = 200;
 
@@ -42,8 +42,8 @@ pub(super) fn cases() -> Vec<Case> {
     .collect()
 }
 
-/// Checks that the tail call for the reply fast path is installed. Without it, replies are correct but slower, so no
-/// other test would fail.
+/// Checks that the BPF tail call to the fast path for replies is installed. Without the tail call, replies are slower
+/// but still correct, so no other test would detect that it is missing.
 fn has_tail_call(scope: &mut Scope) -> anyhow::Result<()> {
     for (node, agent) in &Served::of(scope)?.cluster.agents {
         // From user space, a program array reads as an array of program IDs.
@@ -53,7 +53,8 @@ fn has_tail_call(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Tests reusing a source port for the VIP and for a direct connection to the pod IP, as a metrics scraper might.
+/// Tests a client that uses the same source port to connect to the VIP and directly to the pod IP, as a metrics scraper
+/// might.
 fn directly(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
     let client = served.cluster.lab.client();
@@ -189,8 +190,8 @@ fn bulk(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Tests transfers with checksum offload disabled in the pods. A veth receiver does not verify offloaded checksums,
-/// which would hide an incorrect one.
+/// Tests transfers with checksum offload disabled in the pods. With offload enabled, the receiving end of a veth pair
+/// skips checksum verification, so an incorrect checksum would go unnoticed.
 fn pod_without_offload(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
     let pods: Vec<&Namespace> = served.cluster.pods.iter().map(|p| &p.namespace).collect();

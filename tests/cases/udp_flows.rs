@@ -86,8 +86,8 @@ impl<'n> Flows<'n> {
     }
 }
 
-/// Sets the Service's IPv4 and IPv6 endpoints. Each entry of `pods` is an index into the cluster's pods and that pod's
-/// state.
+/// Sets the Service's IPv4 and IPv6 endpoints. Each entry in `pods` consists of an index into the cluster's list of
+/// pods, and the endpoint state of that pod.
 fn set_endpoints(cluster: &Cluster, service: &str, pods: &[(usize, State)]) -> anyhow::Result<()> {
     let pods: Vec<_> = pods.iter().map(|(at, state)| (&cluster.pods[*at], *state)).collect();
     let apply = |family| cluster.api().apply(&objects::slice_of(service, &pods, family)).map(drop);

@@ -22,7 +22,7 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 /// Request timeout. It is shorter than the first SYN retransmission, so that a lost packet fails the request.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The steps, in order, in which an agent migrates the datapath to another BPF map layout.
+/// The steps that an agent performs, in order, to migrate the datapath to another BPF map layout.
 const STEPS: [&str; 6] =
     ["maps_created", "maps_populated", "egress_attached", "ingress_replaced", "flows_copied", "old_layout_retired"];
 
@@ -56,8 +56,10 @@ struct Load {
 }
 
 impl Load {
-    /// Starts the client traffic. Half of the connections are opened while the Service has a single pod, so they depend
-    /// on a previous Maglev table after the scale-up.
+    /// Starts the client traffic.
+    ///
+    /// Half of the connections are opened while the Service has a single pod. The Service is then scaled up, so these
+    /// connections depend on the nodes keeping the previous Maglev table.
     fn start(served: &Served, connections: usize) -> anyhow::Result<Self> {
         let (client, to) = (served.cluster.lab.client(), served.http());
         let interval = Duration::from_secs(1);
@@ -123,8 +125,8 @@ fn layouts(agent: &Agent) -> anyhow::Result<Vec<String>> {
     entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
-/// Waits until a node's agent is ready, checks that only the BPF maps of its own layout version are pinned, and returns
-/// that version.
+/// Waits until a node's agent is ready, and returns the BPF map layout version that the agent uses. Also checks that no
+/// maps of another version remain pinned.
 fn settled(served: &mut Served, node: &str) -> anyhow::Result<u64> {
     let agent = served.cluster.agent(node)?;
     agent.wait_ready(WAIT_TIMEOUT)?;

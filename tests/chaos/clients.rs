@@ -27,11 +27,12 @@ use crate::lab::{Namespace, PREFIX, client_address};
 
 /// Pause between two requests or messages of one client.
 const SEND_INTERVAL: Duration = Duration::from_millis(250);
-/// Number of clients of each kind for a Service with several pods. If the Service has session affinity, each client has
-/// its own source IP.
+/// Number of clients of each kind that send traffic to a Service with several pods. If the Service has session
+/// affinity, each client has its own source IP.
 const MAX_CLIENTS: u8 = 10;
-/// Number of messages after which half of the clients close their connection and open a new one, so that connections
-/// are also opened during faults.
+/// Number of messages that a short-lived connection exchanges before the client replaces it with a new one.
+///
+/// Half of the clients use short-lived connections, so that new connections are also opened during faults.
 const SHORT_LIVED_MESSAGES: u64 = 60;
 /// Placeholder end time for a connection stall that is still in progress.
 const UNFINISHED: Duration = Duration::MAX;
@@ -180,8 +181,8 @@ impl Sender {
         }
     }
 
-    /// Keeps a connection open, and reconnects when it breaks or has exchanged the number of messages given by
-    /// `messages`.
+    /// Keeps a connection open. Reconnects whenever the connection breaks, or after `messages` messages have been
+    /// exchanged on it.
     async fn hold(self, messages: u64) {
         loop {
             let opened = self.now();

@@ -73,8 +73,8 @@ impl Active {
 
     /// Returns the nftables script that makes the LAN's bridge drop frames according to the active faults.
     ///
-    /// The prerouting and postrouting hooks also see the frames of the gateway and the API server, which are on the
-    /// bridge itself.
+    /// The addresses of the gateway and the API server are on the bridge itself. The rules use the prerouting and
+    /// postrouting hooks, because these hooks also see the frames to and from those addresses.
     fn switch_rules(&self) -> String {
         let (mut ingress, mut forward, mut egress) = (String::new(), String::new(), String::new());
         for fault in &self.0 {
@@ -105,14 +105,15 @@ pub(super) struct Injector {
     /// The start time of each fault in `active`.
     started: Vec<Duration>,
     finished: Vec<Episode>,
-    /// Threads that each wait for an agent to become ready. They exit when `keeps_waiting` is dropped.
+    /// One thread for each agent startup, which waits for the agent to become ready. The threads also exit when
+    /// `keeps_waiting` is dropped.
     startups: Vec<JoinHandle<Episode>>,
     keeps_waiting: Arc<()>,
 }
 
 impl Injector {
-    /// Creates an injector for a healthy cluster. `pods[n - 1]` must run on node `n`, and the agents must reach the API
-    /// server through the proxy `gate`.
+    /// Creates a fault injector for a healthy cluster. The cluster's pod at index `n - 1` must run on node `n`, and the
+    /// agents must reach the API server through the proxy `gate`.
     pub(super) fn new(cluster: Cluster, gate: Gate, epoch: Instant) -> Self {
         let (started, finished, startups) = Default::default();
         Self {
@@ -162,8 +163,8 @@ impl Injector {
         Ok(episodes)
     }
 
-    /// Updates the test environment after the fault `changed` has started or ended. `before` holds the faults that were
-    /// active until then.
+    /// Updates the test environment after the fault `changed` has started or ended. `before` lists the faults that were
+    /// active before this change.
     fn apply(&mut self, before: &Active, changed: Fault) -> anyhow::Result<()> {
         let now = self.active.clone();
         // A node boots while the switch still blocks it, and is blocked before it loses power. Otherwise, its kernel
@@ -228,8 +229,8 @@ impl Injector {
         self.cluster.agent(&name)?.hold(now == AgentState::Stalled)
     }
 
-    /// Records `fault` as active from now until the node's agent is ready. The duration depends on the host's load, so
-    /// it is measured.
+    /// Records `fault` as active from now until the node's agent is ready. The startup time depends on the load on the
+    /// test host, so it is measured rather than assumed.
     fn record_until_ready(&mut self, node: NodeNumber, fault: Fault) {
         let (run, epoch, start) = (self.cluster.lab.run, self.epoch, self.epoch.elapsed());
         let keeps_waiting = Arc::downgrade(&self.keeps_waiting);
@@ -259,7 +260,7 @@ impl Injector {
     }
 }
 
-/// Writes the Service's EndpointSlice with the pods of the nodes that `is_endpoint` selects.
+/// Writes the Service's EndpointSlice. The slice lists the pod of each node for which `is_endpoint` returns true.
 pub(super) fn set_endpoints(
     cluster: &Cluster,
     service: Service,

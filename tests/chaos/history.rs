@@ -11,7 +11,7 @@ use super::{
 /// Client request timeout. It is long enough for one SYN retransmission.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The record of one chaos test round, which is checked for violations.
+/// Everything that was recorded during one round of a chaos test. The record is checked for violations afterwards.
 #[derive(Debug, Default)]
 pub(super) struct History {
     /// Number of nodes.
@@ -82,13 +82,14 @@ pub(super) struct Connection {
     /// The node that runs the connection's backend pod.
     pub(super) node: NodeNumber,
     pub(super) opened: Duration,
-    /// The periods in which a response took longer than [`REQUEST_TIMEOUT`], including a response that never arrived.
+    /// The periods in which the client waited longer than [`REQUEST_TIMEOUT`] for a response, whether or not the
+    /// response arrived in the end.
     pub(super) stalls: Vec<Range<Duration>>,
-    /// When the connection was reset, or received wrong data.
+    /// The time at which the connection was reset or received incorrect data, or `None` if neither happened.
     pub(super) broken: Option<Duration>,
 }
 
-/// The load balancer IPs of all Services at one time, by Service name.
+/// A snapshot of the load balancer IPs of all Services, keyed by Service name.
 #[derive(Debug, Clone)]
 pub(super) struct Assignment {
     pub(super) at: Duration,

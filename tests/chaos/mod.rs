@@ -28,8 +28,8 @@ use crate::runner::{Case, Scope, Suite};
 
 const DEFAULT_SEED: u64 = 1;
 const DEFAULT_DURATION: Duration = Duration::from_secs(25);
-/// Time added to a test case's limit, beyond its fault schedule, for creating the cluster and for recovery after the
-/// last fault.
+/// Time that a test case may take in addition to the length of its fault schedule. It covers creating the cluster and
+/// recovering after the last fault.
 const OVERHEAD: Duration = Duration::from_secs(240);
 /// Maximum number of violations to print. The runner shows only the end of a case's log.
 const MAX_SHOWN: usize = 20;

@@ -68,7 +68,7 @@ pub(super) fn usage(cluster: &Cluster) -> anyhow::Result<Vec<(Resource, u64)>> {
     Ok(usage)
 }
 
-/// Counts the entries of the pinned maps that `announcer status` does not report.
+/// Counts the entries in the pinned BPF maps for which `announcer status` reports no count.
 fn counted_entries(agent: &Agent) -> anyhow::Result<[(&'static str, usize); 3]> {
     let open = |name| MapData::from_pin(Pins::new(agent.bpffs()).map(name));
     let affinities: HashMap<_, FlowKey, AffinityEntry> = Map::HashMap(open(map::AFFINITY)?).try_into()?;

@@ -10,8 +10,8 @@ const LEADER: NodeNumber = 1;
 const BACKEND: NodeNumber = 2;
 const OTHER: NodeNumber = 3;
 
-/// Returns the name and fault schedule of each regression test. Faults that are meant to cause a failover last longer
-/// than the recovery deadline.
+/// Returns the name and fault schedule of each regression test. If a fault is meant to cause a failover, it lasts
+/// longer than the time that the cluster is given to recover.
 pub(super) fn all() -> Vec<(&'static str, Schedule)> {
     use Fault::{CableOut, Gap, LeasesDeleted, PowerLoss, Split};
     let leader_agent_killed = Fault::AgentKilled { node: LEADER, empties_run_dir: false };

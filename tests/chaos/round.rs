@@ -30,8 +30,8 @@ use crate::{
 
 /// Maximum time for a new cluster to serve all Services.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Fault-free period at the start of a test, used to determine the backend pod of each UDP flow and of each client with
-/// session affinity.
+/// Length of the fault-free period at the start of a test. During this period, the test learns which pod serves each
+/// UDP flow and each client with session affinity.
 const WARM_UP: Duration = PERSISTENCE.saturating_add(Duration::from_secs(1));
 /// Interval between samples of the cluster state. Sampling is skipped shortly before a fault starts or ends, so that it
 /// cannot delay the schedule.
@@ -152,10 +152,13 @@ impl Round {
         Ok(())
     }
 
-    /// Waits long enough for persistent failures to show in the clients' traffic, and then until the cluster has
-    /// converged or the recovery deadline has passed.
+    /// Waits for the cluster to recover after the last fault.
     ///
-    /// Missing the deadline is not an error here; the oracles report it.
+    /// First waits long enough for any persistent failure to show in the clients' traffic. Then waits until the cluster
+    /// has converged or the recovery deadline has passed.
+    ///
+    /// This function does not fail if the deadline passes. The later check of the recorded history reports that as a
+    /// violation.
     fn heal(&mut self, clients: &Clients) -> anyhow::Result<()> {
         let healed = Instant::now();
         sleep(DEADLINE + PERSISTENCE + REQUEST_TIMEOUT);

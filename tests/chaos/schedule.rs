@@ -37,11 +37,11 @@ pub(super) enum Fault {
         node: NodeNumber,
         percent: u8,
     },
-    /// The node loses power, and boots when the fault ends. It loses its pinned BPF objects, run directory, conntrack
-    /// state and its pods' connections.
+    /// The node loses power, and boots when the fault ends. Its pinned BPF objects, run directory and conntrack state
+    /// are lost, as are the connections of its pods.
     PowerLoss(NodeNumber, Carrier),
-    /// The agent is killed, and is restarted when the fault ends. If this fault outlasts a power loss of the same node,
-    /// the node boots without an agent.
+    /// The agent is killed, and is restarted when the fault ends. If the node boots after a power loss while this fault
+    /// is still active, the agent is not started at boot.
     AgentKilled {
         node: NodeNumber,
         empties_run_dir: bool,
@@ -50,7 +50,8 @@ pub(super) enum Fault {
     AgentStalled(NodeNumber),
     /// The API server is unavailable to the agents. The test can still change objects.
     ApiOutage(ApiFault),
-    /// All Leases with this value of the label `announcer.dev/kind` are deleted once, when the fault starts.
+    /// When the fault starts, all Leases whose `announcer.dev/kind` label has this value are deleted. They are deleted
+    /// only once.
     LeasesDeleted(&'static str),
     /// The node's pod is removed from the Service's EndpointSlice, but keeps running.
     EndpointRemoved(Service, NodeNumber),

@@ -39,7 +39,8 @@ pub enum Build {
     Usual,
     /// A build with the next BPF map layout version.
     NextLayout,
-    /// A build with the next BPF map layout version. The agent is killed after the named upgrade step.
+    /// A build with the next BPF map layout version, whose agent is killed after it completes the named step of the
+    /// datapath upgrade.
     NextLayoutKilled(&'static str),
     /// The normal build, run with a fake wall clock whose offset is controlled by `set_clock`.
     OwnClock,
@@ -98,8 +99,8 @@ pub(crate) fn binary_of(build: Build) -> anyhow::Result<PathBuf> {
 }
 
 impl Agent {
-    /// Starts an agent as its Pod would, with the ServiceAccount's token, its own bpffs directory and its own run
-    /// directory.
+    /// Starts an agent with the environment that it would have in its Pod: the ServiceAccount's token, its own bpffs
+    /// directory and its own run directory.
     pub fn start(lab: &Lab, node: &Node, kubeconfig: &Path, extra: &[&str]) -> anyhow::Result<Self> {
         Self::start_build(Build::Usual, lab, node, kubeconfig, extra)
     }
@@ -207,7 +208,8 @@ impl Agent {
         Ok(problems.into_iter().filter(|problem| problem.kind == kind).collect())
     }
 
-    /// Whether the node has a problem of this kind whose message contains `fact`, such as a port, flag or sysctl.
+    /// Whether the node reports a problem of this kind with a message that contains `fact`. For example, `fact` can be
+    /// a port number, a flag or the name of a sysctl.
     pub fn has_problem(&self, kind: ProblemKind, fact: &str) -> anyhow::Result<bool> {
         Ok(self.problems(kind)?.iter().any(|problem| problem.message.contains(fact)))
     }

@@ -34,12 +34,13 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for a Service to be assigned an IP.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A test cluster: a lab network with an API server, announcer's manifests, pods, and agents keyed by node name.
+/// A test cluster: a lab network with an API server, announcer's manifests, pods and agents. The agents are keyed by
+/// node name.
 #[derive(Debug)]
 pub struct Cluster {
     // Fields are dropped in this order, so agents and pods stop before their lab is removed.
     pub agents: BTreeMap<String, Agent>,
-    /// Flags for every agent, in addition to those passed when it is started.
+    /// Flags that every agent gets, in addition to the flags that are passed when an individual agent is started.
     pub flags: &'static [&'static str],
     pub pods: Vec<Pod>,
     pub control: ControlPlane,
@@ -235,8 +236,9 @@ impl Cluster {
         })
     }
 
-    /// Makes `node` the leader of every VIP whenever it is eligible. Without this, a VIP whose pods are all on a single
-    /// node would move to the node that runs them.
+    /// Makes `node` the preferred leader of every VIP, so that it is the leader whenever it is eligible.
+    ///
+    /// Without this preference, a VIP moves to another node if all of its backend pods run on that node.
     pub fn pin_leader(&self, node: &str) -> anyhow::Result<()> {
         let mut policy = objects::policy("all");
         policy["spec"]["preferredNodes"] =

@@ -8,7 +8,8 @@ use crate::lab::Pod;
 pub enum Carrier {
     /// The port goes down, and the switch flushes its MAC entries.
     Lost,
-    /// The port stays up, as it would if another switch were in between. Frames to the node are dropped silently.
+    /// The port stays up, as it would if the node were connected through a second switch. Frames to the node are
+    /// dropped silently.
     Kept,
 }
 

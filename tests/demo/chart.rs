@@ -16,8 +16,8 @@ const ROW_HEIGHT: usize = 30;
 const STYLE: &str = "text{font:13px system-ui,sans-serif;fill:#1f2328}.title{font-size:17px;font-weight:600}\
                      .note{fill:#59636e}.grid{stroke:#d8dee4}.fault{stroke:#cf222e;stroke-dasharray:4 3}";
 
-/// Draws an SVG chart with one row per pod and one for failures, marking the start time of each request. `fault` is the
-/// time at which `leader` was disconnected.
+/// Draws an SVG chart that marks the start time of each request. The chart has one row for each pod, and one row for
+/// failed requests. `fault` is the time at which `leader` was disconnected.
 pub(super) fn draw(probes: &[Probe], fault: Instant, leader: &str) -> Result<String, std::fmt::Error> {
     let ms = |at: Instant| {
         (at.saturating_duration_since(fault).as_secs_f64() - fault.saturating_duration_since(at).as_secs_f64()) * 1e3

@@ -15,8 +15,8 @@ pub(super) const NAME: &str = "cilium-gateway-home";
 pub(super) const LISTENERS: [(&str, u16); 4] = [("http", 80), (TLS, 443), ("mqtt", 1883), ("mqtts", 8883)];
 /// The TLS passthrough listener.
 pub(super) const TLS: &str = "tls";
-/// A hostname in the certificate of the TLS listener's backend. The API server is used as that backend, because it is a
-/// TLS server that every test cluster has.
+/// A hostname that is valid for the certificate of the TLS listener's backend. The tests use the API server as that
+/// backend, because it serves TLS and exists in every test cluster.
 pub(super) const TLS_HOST: &str = "kubernetes";
 const TLS_PORT: u16 = 6443;
 
@@ -41,8 +41,8 @@ pub(super) fn service(listeners: &[(&str, u16)]) -> Value {
     })
 }
 
-/// Builds the Gateway's EndpointSlices, without node names. They list a pod for the plaintext listeners and an external
-/// host for TLS.
+/// Builds the Gateway's EndpointSlices. The plaintext listeners have a pod as their endpoint, and the TLS listener has
+/// a host outside the cluster. The endpoints have no `nodeName`.
 pub(super) fn slices(pod: &Pod) -> [Value; 3] {
     let plain: Vec<(&str, u16)> =
         LISTENERS.iter().filter(|(name, _)| *name != TLS).map(|(name, _)| (*name, POD_PORT)).collect();

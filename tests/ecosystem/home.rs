@@ -77,7 +77,8 @@ impl Home {
         gateway::slices(&self.cluster.pods[0]).iter().try_for_each(|slice| self.cluster.api().apply(slice).map(drop))
     }
 
-    /// Applies Service `web`, requesting `addresses`, or any IPs if the set is empty.
+    /// Applies Service `web` with a request for the IPs in `addresses`. If the set is empty, the Service requests no
+    /// specific IPs.
     pub(super) fn serve_web(&self, addresses: &BTreeSet<IpAddr>) -> anyhow::Result<()> {
         let mut service = objects::dual_stack_service(WEB, Family::V4);
         service["metadata"]["annotations"] = published(WEB);

@@ -18,14 +18,15 @@ use crate::{
 
 const NAMESPACE: &str = "metallb-system";
 const SPEAKER: &str = "speaker";
-/// The hold time in this test: how long the datapath keeps forwarding without its agent.
+/// How long the datapath keeps forwarding packets without its agent in this test. This hold time is unrelated to the
+/// BGP hold time.
 const HOLD: Duration = Duration::from_secs(4);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the speaker to load its configuration.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The resource kinds that MetalLB's speaker watches, with their plurals and versions. The last version is the storage
-/// version.
+/// The resource kinds that MetalLB's speaker watches, each with its plural name and its API versions. The last version
+/// in each list is the storage version.
 const KINDS: [(&str, &str, &[&str]); 8] = [
     ("BFDProfile", "bfdprofiles", &["v1beta1"]),
     ("BGPAdvertisement", "bgpadvertisements", &["v1beta1"]),

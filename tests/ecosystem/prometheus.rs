@@ -27,7 +27,8 @@ use crate::{
 
 const PORT: u16 = 7963;
 const FLAGS: &[&str] = &["--metrics-port", "7963", "--flows", "1024"];
-/// Timeout for an alert to fire, with the rule's `for` clause removed.
+/// Timeout for an alert to fire. The test removes the `for` clause from the alerting rule, so that clause adds no
+/// delay.
 const FIRES_WITHIN: Duration = Duration::from_secs(45);
 
 pub(super) fn cases() -> Vec<Case> {

@@ -28,8 +28,8 @@ pub(crate) fn set_up(cluster: &Cluster, node: &Node) -> anyhow::Result<Box<dyn A
     Ok(Box::new(()))
 }
 
-/// Raises the interface's GSO and GRO size limits, like `ip link set eth0 gso_ipv4_max_size …`, which older versions of
-/// `ip` do not support.
+/// Raises the interface's GSO and GRO size limits. This is equivalent to `ip link set eth0 gso_ipv4_max_size …`, but
+/// older versions of `ip` do not support that option.
 fn allow_large_packets(machine: &Namespace) -> anyhow::Result<()> {
     machine.run(|| {
         let mut message = LinkMessage::default();

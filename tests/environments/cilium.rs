@@ -22,8 +22,8 @@ pub(super) const ENVIRONMENT: Environment = Environment {
 
 /// Simulates the host datapath of Cilium 1.19-dev (`bpf_host.c`) on a node.
 ///
-/// The simulated tc program accepts Service frames that the switch flooded. The kernel then resets their connections,
-/// as the pod selected by Cilium would.
+/// If the switch floods a frame of a Service connection to this node, the simulated tc program accepts the frame, and
+/// the kernel resets the connection. With the real Cilium, the backend pod that Cilium selects would send that reset.
 fn set_up(_: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
     node.namespace.sysctl("ipv4/conf/all/arp_ignore", "1")?;
     let mut lines = vec![

@@ -49,8 +49,8 @@ pub(super) const ENVIRONMENTS: [Environment; 5] = [
     },
 ];
 
-/// Options of a hypervisor firewall. It always lets clients reach the Service, and allows outbound connections from the
-/// VM.
+/// The configuration of a hypervisor firewall. In every configuration, the firewall allows clients to reach the Service
+/// and allows outbound connections from the VM.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Rules {
     /// Drops packets in conntrack state INVALID, even on allowed ports.
@@ -59,7 +59,8 @@ pub(crate) struct Rules {
     only_ip: bool,
 }
 
-/// Anti-spoofing scope: which outbound packets must have the VM's IP or a pool IP as their source.
+/// Which outbound packets the firewall checks for a spoofed source IP. A packet passes the check if its source is the
+/// VM's IP or an IP from the pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Sources {
     Any,
@@ -118,10 +119,10 @@ fn set_up(cluster: &Cluster, node: &Node, rules: Rules) -> anyhow::Result<Box<dy
     Ok(Box::new(hypervisor))
 }
 
-/// A simulated hypervisor: a network namespace that bridges a node to the LAN. Its conntrack entries survive a reboot
-/// of the node.
+/// A simulated hypervisor: a network namespace that bridges a node to the LAN. The hypervisor's conntrack entries
+/// survive a reboot of the node.
 ///
-/// Its port on the LAN's switch reuses the name of the node's port.
+/// The hypervisor's port on the LAN switch has the name that the node's own port would otherwise have.
 #[derive(Debug)]
 pub(crate) struct Hypervisor(pub(crate) Namespace);
 

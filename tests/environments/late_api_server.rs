@@ -20,7 +20,7 @@ pub(super) const ENVIRONMENT: Environment = Environment {
 
 const LATE: Duration = Duration::from_secs(10);
 
-/// The thread that unblocks the API server. It is joined on drop.
+/// The thread that makes the API server reachable again. Dropping this value joins the thread.
 struct Opening(Option<JoinHandle<()>>);
 
 impl Drop for Opening {

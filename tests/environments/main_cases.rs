@@ -25,7 +25,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum failover time. If only Lease expiry detected the failure, failover would take at least 25 s.
 const MAX_FAILOVER_TIME: Duration = Duration::from_secs(3);
 
-/// Total number of reboots in the repeated reboot test, alternating between two nodes.
+/// Total number of reboots in the test that repeatedly reboots the leader. The reboots alternate between two nodes.
 const REBOOTS: usize = 3;
 
 type Body = fn(Environment, &mut Scope) -> anyhow::Result<()>;
@@ -40,7 +40,7 @@ pub(super) const MAIN_CASES: [(&str, Body); 6] = [
     ("datapath upgrade loses no traffic", datapath_upgraded),
     ("connections survive repeated leader reboots", all_rebooted),
 ];
-/// Number of leading entries of [`MAIN_CASES`] that also run in the `lab` suite.
+/// Number of test cases, counted from the start of [`MAIN_CASES`], that also run in the `lab` suite.
 const IN_LAB: usize = 2;
 
 pub(super) fn case_name(environment: &str, what: &str) -> String {
@@ -175,7 +175,7 @@ fn backend_lost(environment: Environment, scope: &mut Scope) -> anyhow::Result<(
     Ok(())
 }
 
-/// Applies `change` to each node's agent and checks that no request or connection is lost.
+/// Calls `change` for each node in turn to disrupt its agent, and checks that no request or connection is lost.
 fn unnoticed(
     environment: Environment,
     scope: &mut Scope,
@@ -207,8 +207,10 @@ fn datapath_upgraded(environment: Environment, scope: &mut Scope) -> anyhow::Res
     unnoticed(environment, scope, |cluster, node| cluster.replace_agent(node, Build::Usual, &[]))
 }
 
-/// Checks that all connections survive repeated leader reboots. The pod's node never reboots and is never the leader.
-/// Leadership alternates between the other two nodes, so it returns to a former leader.
+/// Checks that all connections survive when the VIP's leader is rebooted repeatedly.
+///
+/// The node that runs the pod is never rebooted and is never the leader. Leadership alternates between the other two
+/// nodes, so the test also covers a former leader that becomes the leader again.
 fn all_rebooted(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
     let fixture = Fixture::of(environment, scope)?;
     let cluster = &fixture.served.cluster;

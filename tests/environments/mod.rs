@@ -35,7 +35,7 @@ struct Environment {
     description: &'static str,
     /// The agent flags that users set in this environment.
     flags: &'static [&'static str],
-    /// Sets up a node after each boot. The returned value is kept alive until the node's next boot.
+    /// Sets up a node after each boot. The value that this function returns is not dropped until the node boots again.
     set_up: fn(&Cluster, &Node) -> anyhow::Result<Box<dyn Any>>,
 }
 
@@ -57,8 +57,8 @@ const ENVIRONMENTS: [Environment; 15] = [
     hypervisor_firewall::ENVIRONMENTS[4],
 ];
 
-/// Returns the test cases of the `environments` suite: the common cases for each environment, and the test of BGP
-/// sessions during clock jumps.
+/// Returns the test cases of the `environments` suite. These are the common cases for each environment, and a test of
+/// BGP sessions while the wall clock jumps.
 #[must_use]
 pub fn all() -> Vec<Case> {
     ENVIRONMENTS.into_iter().flat_map(main_cases::in_environment).chain([behind_router::case()]).collect()

@@ -22,8 +22,10 @@ reports the setting.
 
 ";
 
-/// Writes `ENVIRONMENTS.md`. `results` maps the name of each case that ran to its notes, or to `None` if it failed.
-/// Table cells for cases that did not run keep their previous values.
+/// Writes `ENVIRONMENTS.md`.
+///
+/// `results` has an entry for each test case that ran, keyed by the name of the case. The value is the case's notes if
+/// it passed, or `None` if it failed. Table cells for cases that did not run keep their previous values.
 ///
 /// # Errors
 /// Fails if the file cannot be written.

@@ -9,7 +9,7 @@ use crate::lab::{Node, pod_address, pod_v6};
 /// The cluster's pod CIDRs, as configured in kube-proxy.
 pub(super) const PODS: [&str; 2] = ["10.244.0.0/16", "fd00:244::/32"];
 
-/// Installs the masquerade rules that flannel (`--ip-masq`) has on a node, for both families.
+/// Installs the IPv4 and IPv6 masquerade rules that flannel creates on a node when it runs with `--ip-masq`.
 pub fn masquerade(node: &Node, rules: Rules) -> anyhow::Result<()> {
     let base = pod_address(node.number, 0);
     for (family, cluster, pods) in

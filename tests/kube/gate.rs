@@ -54,7 +54,7 @@ pub enum ApiFault {
 /// A reverse proxy between agents and the API server. Accepts HTTP and forwards over TLS with the caller's credentials.
 #[derive(Debug)]
 pub struct Gate {
-    /// Dropping this sender stops the proxy thread.
+    /// Sends the current fault to the proxy thread. Dropping this sender stops the thread.
     fault: watch::Sender<ApiFault>,
     calls: Arc<AtomicU64>,
 }
@@ -165,7 +165,8 @@ async fn pass(ProxyState { client, mut faults, .. }: ProxyState, request: Reques
     Ok(Response::from_parts(head, if is_watch { until_changed(body, faults, fault) } else { body }))
 }
 
-/// Streams a watch response until the injected fault changes, or until the fault's time limit for watches expires.
+/// Streams a watch response until the injected fault changes. If the fault limits the duration of watches, the stream
+/// ends after that duration instead.
 fn until_changed(body: Body, mut faults: watch::Receiver<ApiFault>, fault: ApiFault) -> Body {
     let mut after = faults.clone();
     let end = async move {

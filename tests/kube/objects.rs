@@ -119,8 +119,8 @@ pub fn slice_of(service: &str, pods: &[(&Pod, State)], family: Family) -> Value 
     })
 }
 
-/// Builds an IP pool with the given blocks (`{"cidr": …}` or `{"start": …, "stop": …}`). The pool has no cooldown,
-/// because consecutive tests reuse addresses.
+/// Builds an IP pool with the given blocks (`{"cidr": …}` or `{"start": …, "stop": …}`). Released addresses are
+/// available again without a cooldown period, because consecutive tests reuse them.
 #[must_use]
 pub fn pool(name: &str, blocks: Value) -> Value {
     let spec = json!({"blocks": blocks, "cooldownSeconds": 0});

@@ -287,8 +287,8 @@ struct Start<'c> {
 }
 
 impl Start<'_> {
-    /// Starts an API server on `node`, or in the LAN namespace if `node` is `None`. The one in the LAN namespace must
-    /// be started first, because it generates the certificate.
+    /// Starts an API server on `node`, or in the LAN namespace if `node` is `None`. Start the server in the LAN
+    /// namespace first, because it generates the certificate that all servers use.
     fn apiserver(&self, lab: &Lab, node: Option<&Node>) -> anyhow::Result<Process> {
         let (namespace, address) = node.map_or((&lab.lan, API_SERVER), |node| (&node.namespace, node.address));
         let mut command = namespace.command(&self.binaries.kube_apiserver);

@@ -18,8 +18,10 @@ use crate::{
     runner::Scope,
 };
 
-/// Starts an HTTP server that serves up to four requests from the directory `files`, and returns its URL. Files whose
-/// name ends with the suffix `corrupted` get one extra byte.
+/// Starts an HTTP server for the directory `files`, and returns its URL. The server stops after four requests.
+///
+/// To simulate a corrupted download, the server appends one byte to each file whose name ends with the value of
+/// `corrupted`.
 fn serve(files: PathBuf, corrupted: &'static str) -> anyhow::Result<String> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let url = format!("http://{}", listener.local_addr()?);

@@ -114,8 +114,8 @@ impl Kubernetes {
         self.cluster.wait_served(self.vip()?)
     }
 
-    /// Writes a kustomize overlay for the directory `name` of deploy/, which selects the locally imported image, and
-    /// returns the overlay's path.
+    /// Writes a kustomize overlay for the subdirectory `name` of deploy/, and returns the overlay's path. The overlay
+    /// selects the image that was imported locally.
     pub(super) fn overlay(&self, name: &str) -> anyhow::Result<String> {
         let directory = self.cluster.lab.run.directory().join("overlays").join(name);
         fs::create_dir_all(&directory)?;
@@ -161,8 +161,8 @@ impl Kubernetes {
         Ok(pods.filter_map(|pod| pod["metadata"]["name"].as_str()).map(str::to_owned).collect())
     }
 
-    /// Waits until every agent has the peer key and receives probe replies from all other nodes, which enables fast
-    /// failure detection.
+    /// Waits until fast failure detection is active. This requires that every agent has the peer key and receives probe
+    /// replies from all other nodes.
     pub(super) fn wait_for_peers(&self) -> anyhow::Result<()> {
         for pod in self.pod_names(SYSTEM, AGENTS, None)? {
             // The timeout allows for the kubelet's delay in mounting the Secret.

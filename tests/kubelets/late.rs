@@ -21,8 +21,8 @@ use crate::{
 const OUTAGE: Duration = Duration::from_secs(180);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// nft command that drops traffic to the API server's ClusterIP before kube-proxy translates it. The kubelet does not
-/// use that IP.
+/// An `nft` command that drops traffic to the API server's ClusterIP before kube-proxy's rules translate the address.
+/// The kubelet is not affected, because it does not use the ClusterIP.
 const CUT: &str = "nft add table inet lab ; \
                    add chain inet lab out { type filter hook output priority raw ; } ; \
                    add rule inet lab out ip daddr 10.96.0.1 drop";
@@ -88,8 +88,8 @@ fn agents(kubernetes: &Kubernetes) -> anyhow::Result<Vec<Value>> {
     pods["items"].as_array().cloned().context("no list of pods")
 }
 
-/// Checks that, on a node whose access to the API server was blocked with [`cut`], the cleanup pod deletes the node's
-/// Lease once access is restored.
+/// Checks that the cleanup pod deletes the node's Lease once the API server is reachable again. The caller must have
+/// blocked the node's access to the API server with [`cut`].
 pub(super) fn cleaned_up(kubernetes: &Kubernetes, node: &Node) -> anyhow::Result<()> {
     let labels = "app.kubernetes.io/name=announcer-cleanup";
     let pods = kubernetes.pod_names(SYSTEM, labels, Some(&node.name))?;

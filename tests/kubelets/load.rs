@@ -12,7 +12,7 @@ use crate::{
 /// request.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
-/// Failed requests that are closer together than this count as one outage.
+/// Failed requests count as a single outage if the time between them is shorter than this duration.
 const OUTAGE_GAP: Duration = Duration::from_secs(2);
 
 /// Continuous client traffic that runs while a test disrupts the cluster.

@@ -19,7 +19,7 @@ use crate::{
 const SOCKET: &str = "/run/containerd/containerd.sock";
 /// Name of the kubelet configuration file in a node's directory.
 const KUBELET_SETTINGS: &str = "kubelet.json";
-/// The image of all containers other than announcer's, including the pod sandboxes.
+/// The image that is used for the pod sandboxes and for all containers except announcer's.
 pub(super) const GUEST: &str = "announcer-guest";
 
 /// One node's containerd and kubelet.
@@ -183,7 +183,7 @@ fn containerd_settings(directory: &Path) -> anyhow::Result<String> {
     ))
 }
 
-/// Returns a routed CNI configuration, in which pod IPs are reachable from the whole LAN.
+/// Returns a CNI configuration with native routing, in which pod IPs are reachable from the whole LAN.
 fn pod_network(node: u8) -> Value {
     json!({
         "cniVersion": "0.4.0",

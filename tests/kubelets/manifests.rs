@@ -30,7 +30,8 @@ const PRIORITY: u64 = 2_000_001_000;
 /// Bit mask of CAP_NET_ADMIN, CAP_NET_RAW, CAP_PERFMON and CAP_BPF.
 const CAPABILITIES: u64 = 1 << 12 | 1 << 13 | 1 << 38 | 1 << 39;
 
-/// Maximum memory use in MiB of an agent and its BPF maps, given a pod memory limit of 96 MiB and up to four CPUs.
+/// Maximum memory, in MiB, that an agent and its BPF maps may use on a node with up to four CPUs. The value applies to
+/// a pod with a memory limit of 96 MiB.
 const MAX_MEMORY_MIB: u64 = 48;
 const SERVICES: usize = 10;
 

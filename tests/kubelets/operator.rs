@@ -119,10 +119,11 @@ pub(super) fn api_server_unreachable(scope: &mut Scope) -> anyhow::Result<()> {
     operator.expect(&CHECK, 0, "3 nodes")
 }
 
-/// Runs the command that docs/troubleshooting.md gives for use on a node, and checks that it reports the API server
-/// outage.
+/// Runs the command that docs/troubleshooting.md tells operators to run directly on a node, and checks that it reports
+/// the API server outage.
 ///
-/// The agent's PID replaces the command's `pgrep` lookup, because the test nodes share a PID namespace.
+/// The documented command finds the agent with `pgrep`. This function substitutes the agent's PID, because the test
+/// nodes share a PID namespace and `pgrep` could find another node's agent.
 fn on_a_node(agent: u32) -> anyhow::Result<()> {
     const FINDER: &str = "$(pgrep -ox announcer)";
     let line = ON_A_NODE.text()?.replace(FINDER, &agent.to_string());

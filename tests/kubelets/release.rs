@@ -44,7 +44,8 @@ pub(super) fn registries(kubernetes: &Kubernetes) -> anyhow::Result<Vec<Process>
     machines.map(|(name, machine)| registry(lab.run, name, machine)).collect()
 }
 
-/// Starts the registries and pushes the image with the documented commands, skipping the build and TLS verification.
+/// Starts the registries, and pushes the image by running the documented commands. The image build is skipped, and TLS
+/// verification is disabled.
 fn pushed(kubernetes: &Kubernetes) -> anyhow::Result<Vec<Process>> {
     let registries = registries(kubernetes)?;
     let mut terminal = Terminal::new(&kubernetes.cluster)?;
@@ -237,8 +238,8 @@ pub(super) fn filled_in(_: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts a registry on a machine's loopback interface, where containerd allows plain HTTP. All registries of a run
-/// share their storage.
+/// Starts an image registry on a machine's loopback interface, because containerd allows plain HTTP for loopback
+/// addresses. All registries in a test run share their storage.
 fn registry(run: RunId, name: &str, machine: &Namespace) -> anyhow::Result<Process> {
     let settings = run.directory().join("registry.yaml");
     let files = run.directory().join("registry");

@@ -9,11 +9,11 @@ use anyhow::Context;
 
 use super::RunId;
 
-/// Creates a cgroup named `part` for a test run in every cgroup hierarchy, and returns its path relative to their
-/// roots.
+/// Creates a cgroup named `part` for a test run in every cgroup hierarchy. Returns the cgroup's path relative to the
+/// root of a hierarchy.
 ///
-/// The cgroup gets the maximum CPU weight. Otherwise, each host process would weigh as much as all pods together, and
-/// would starve them when many start at once.
+/// The test run's parent cgroup gets the maximum CPU weight. Otherwise, a single host process would get as much CPU
+/// time as all pods together, and the pods would be starved when many of them start at once.
 pub fn create(run: RunId, part: &str) -> std::io::Result<String> {
     let path = format!("{}/{part}", name(run));
     for root in hierarchies() {
@@ -29,7 +29,8 @@ pub fn create(run: RunId, part: &str) -> std::io::Result<String> {
     Ok(format!("/{path}"))
 }
 
-/// Runs `start` in a new cgroup with a memory limit of `bytes`, so that the processes it spawns are limited like a pod.
+/// Runs the closure `start` in a new cgroup that has a memory limit of `bytes`. The limit applies to the processes that
+/// the closure spawns, as a pod's limit applies to its containers.
 pub fn with_memory_limit<T>(
     run: RunId,
     part: &str,
@@ -90,11 +91,12 @@ pub fn processes(run: RunId, part: &str) -> Vec<u32> {
     found
 }
 
-/// Returns the memory usage of a process's cgroup in bytes, including kernel memory such as BPF maps, but not page
-/// cache.
+/// Returns the memory usage of a process's cgroup, in bytes. The value includes kernel memory such as BPF maps, and
+/// excludes the page cache.
 ///
-/// The kubelet also counts active page cache. It is excluded here because the tests' agent is a debug build: its code
-/// alone can fill a 96 MiB limit when read from disk, whereas an optimized agent had 1 MiB of active cache.
+/// The kubelet, in contrast, also counts the active page cache. This function excludes it because the tests run a debug
+/// build of the agent, whose code alone can fill a 96 MiB limit when it is read from disk. For comparison, an optimized
+/// build was measured at 1 MiB of active page cache.
 pub fn memory(process: u32) -> anyhow::Result<u64> {
     let path = format!("/proc/{process}/cgroup");
     let text = fs::read_to_string(&path).with_context(|| path.clone())?;

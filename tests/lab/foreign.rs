@@ -43,7 +43,8 @@ struct Load {
     count: u32,
     instructions: u64,
     license: u64,
-    /// Verifier log level, size and buffer, kernel version and flags; all zero.
+    /// Unused fields, which are all zero: the verifier's log level, log size and log buffer, the kernel version, and
+    /// the flags.
     none: [u64; 3],
     name: [u8; 16],
 }
@@ -60,8 +61,8 @@ struct Attach {
 }
 
 impl Foreign {
-    /// Attaches a BPF program that accepts every packet. On a tc hook, later programs are skipped, as they are after
-    /// Cilium's programs.
+    /// Attaches a BPF program that accepts every packet. On a tc hook, this prevents later programs in the chain from
+    /// running, as Cilium's programs do.
     pub fn attach(namespace: &Namespace, link: &str, place: Place) -> anyhow::Result<Self> {
         Self::with_flags(namespace, link, place, "foreign", 0)
     }

@@ -30,7 +30,8 @@ pub(super) fn save_dropped(run: RunId) {
     }
 }
 
-/// Returns the paths of the agent logs in a directory, including saved logs, whose names start with the run number.
+/// Returns the paths of the agent logs in a directory. The result includes logs that were saved from earlier labs;
+/// their file names start with the run number.
 #[must_use]
 pub fn agents(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();

@@ -6,7 +6,8 @@ impl Lab {
     /// Adds a node that is a virtual machine rather than a network namespace. Connect it to the LAN with
     /// [`Lab::add_tap`].
     ///
-    /// Unplugging its cable or blocking its switch port requires a tap device with the node's name.
+    /// Give the tap device the same name as the node if the test needs to unplug the node's cable or block its switch
+    /// port.
     pub fn add_machine(&mut self) -> &Node {
         let number = u8::try_from(self.nodes.len() + 1).unwrap_or(u8::MAX);
         self.nodes.push(Node {

@@ -41,7 +41,8 @@ impl Namespace {
             .collect()
     }
 
-    /// Registers this process's network namespace under the name `part` of the test run, so that `ip` can refer to it.
+    /// Registers this process's own network namespace as the test run's namespace `part`, so that `ip` commands can
+    /// refer to it by name.
     pub fn own(run: RunId, part: &str) -> anyhow::Result<Self> {
         let name = run.namespace(part);
         ip_batch(None, &[format!("netns attach {name} {}", std::process::id())])?;
@@ -83,8 +84,10 @@ impl Namespace {
         })
     }
 
-    /// Builds a command that runs in this network namespace. Unlike `ip netns exec`, it does not remount /sys, so bpffs
-    /// stays visible and /sys/class/net shows the host's interfaces.
+    /// Builds a command that runs in this network namespace.
+    ///
+    /// Unlike `ip netns exec`, the command does not remount /sys. As a result, bpffs stays visible, and /sys/class/net
+    /// shows the host's interfaces.
     #[must_use]
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new(program);

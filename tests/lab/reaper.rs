@@ -25,7 +25,7 @@ const NETNS: &str = "/run/netns";
 const KEEP: &str = "keep";
 const PIDS: &str = "pids";
 
-/// Records a lab process, so that it can be killed even after its parent has died.
+/// Records the PID of a lab process, so that the cleanup can kill the process even after its parent has exited.
 pub fn record_process(run: RunId, pid: u32) -> std::io::Result<()> {
     let mut file = fs::File::options().create(true).append(true).open(run.directory().join(PIDS))?;
     writeln!(file, "{pid} {}", start_time(pid).unwrap_or(0))
@@ -110,8 +110,10 @@ pub fn end_node(run: RunId, name: &str) {
     end_processes(|| members(run, name, std::slice::from_ref(&namespace)));
 }
 
-/// Returns the PID and start time of every running process that is in the run's namespaces or cgroups, or was recorded
-/// for the run.
+/// Returns the PID and start time of each running process that belongs to the test run.
+///
+/// A process belongs to the run if it is in one of the run's namespaces or cgroups, or if its PID was recorded for the
+/// run.
 fn processes(run: RunId, namespaces: &[PathBuf]) -> BTreeSet<(u32, u64)> {
     let mut found = members(run, "", namespaces);
     for line in fs::read_to_string(run.directory().join(PIDS)).unwrap_or_default().lines() {

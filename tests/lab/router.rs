@@ -14,8 +14,8 @@ pub const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 25, 150, 3);
 
 /// A remote client that reaches the nodes through routers.
 ///
-/// With [`Far::new`], it is two hops from the LAN. Only the link between the routers has an MTU below 1500, so both
-/// ends depend on path MTU discovery.
+/// A client that is created with [`Far::new`] is two routers away from the LAN. Only the link between those routers has
+/// an MTU below 1500, so both the client and the pods depend on path MTU discovery.
 #[derive(Debug)]
 pub struct Far {
     /// The router adjacent to the nodes.

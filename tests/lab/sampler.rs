@@ -23,7 +23,8 @@ use super::{
 
 /// Sends periodic ARP requests for an address in the background.
 ///
-/// Use a machine that sends no other traffic to the address, because its kernel also receives the replies.
+/// Run the sampler on a machine that sends no other traffic to the address. The machine's kernel also receives the ARP
+/// replies, which could affect that traffic.
 #[derive(Debug)]
 pub struct ArpSampler {
     stop: Arc<AtomicBool>,
@@ -31,7 +32,8 @@ pub struct ArpSampler {
 }
 
 impl ArpSampler {
-    /// Starts sending a request every `pace`, which is also the reply timeout.
+    /// Starts sending ARP requests at the interval `pace`. The same interval is the timeout for the replies to each
+    /// request.
     pub fn start(requester: &Namespace, address: Ipv4Addr, pace: Duration) -> anyhow::Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
@@ -110,7 +112,8 @@ impl Answers {
         self.time(|answering| answering > 1)
     }
 
-    /// Returns the MAC addresses that took turns as the only ARP responder, in chronological order.
+    /// Returns the sequence of MAC addresses that answered, in chronological order and without consecutive duplicates.
+    /// Only requests that exactly one MAC address answered are considered.
     #[must_use]
     pub fn in_turn(&self) -> Vec<Mac> {
         let alone = self.samples.iter().map(Sample::answering).filter(|answering| answering.len() == 1);

@@ -92,8 +92,8 @@ pub fn datagrams(
         .with_context(|| format!("datagrams to {address}:{port}"))
 }
 
-/// Captures frames on `listener`'s interface until the filter `pick` has accepted `count` of them, and returns the
-/// bytes that it extracted.
+/// Captures frames on the interface of `listener`, and passes each frame to the closure `pick`. Stops when `pick` has
+/// returned bytes for `count` frames, and returns those bytes.
 pub fn record(
     listener: &Namespace,
     count: usize,
@@ -183,7 +183,7 @@ pub(super) fn open_with(link: &NetworkInterface, timeout: Duration) -> anyhow::R
     }
 }
 
-/// Returns the interface's IPv4 address and an ARP request from it for `address`.
+/// Returns the interface's IPv4 address, and an ARP request for `address` that has the interface as its sender.
 pub(super) fn request(link: &NetworkInterface, address: Ipv4Addr) -> anyhow::Result<(Ipv4Addr, Vec<u8>)> {
     let own = link.ips.iter().find_map(|ip| match ip.ip() {
         std::net::IpAddr::V4(ip) => Some(ip),
@@ -246,8 +246,10 @@ pub(super) fn parse(frame: &[u8]) -> Option<ObservedArp> {
     })
 }
 
-/// Returns the namespace's counters from /proc/net/snmp and /proc/net/netstat (named like `Tcp.InCsumErrors`) and from
-/// /proc/net/snmp6 (named like `Udp6InErrors`).
+/// Returns the network counters of the namespace.
+///
+/// Counters from /proc/net/snmp and /proc/net/netstat have names such as `Tcp.InCsumErrors`. Counters from
+/// /proc/net/snmp6 have names such as `Udp6InErrors`.
 pub fn counters(namespace: &Namespace) -> anyhow::Result<BTreeMap<String, u64>> {
     let (text, v6) = namespace.run(|| -> std::io::Result<_> {
         // /proc/net shows the process's namespace, so read the thread's instead.

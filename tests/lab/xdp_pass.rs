@@ -13,7 +13,8 @@ use aya::{
 
 use super::{Namespace, RunId};
 
-/// Attaches `announcer_pass` in native mode to `ports` and pins the BPF links, so that they survive in a kept lab.
+/// Attaches the XDP program `announcer_pass` to `ports` in native mode. The BPF links are pinned, so that the program
+/// stays attached if the lab is kept after this process exits.
 pub(super) fn attach(run: RunId, namespace: &Namespace, ports: &[String]) -> anyhow::Result<()> {
     if OBJECT.is_empty() {
         bail!("built without eBPF programs: run `cargo xtask setup`, then build again");

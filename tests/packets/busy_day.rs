@@ -148,7 +148,8 @@ impl Site {
         self.segment(port, |_| {})
     }
 
-    /// Advances a connection by one minute: it stays idle, sends a segment, or closes with a FIN or either side's RST.
+    /// Advances a connection by one simulated minute. The connection stays idle, sends a segment, or closes. It closes
+    /// either with a FIN, or with an RST from the client or the pod.
     fn advance(&mut self, port: u16) -> Result<()> {
         let Some(connection) = self.open.get_mut(&port) else { return Ok(()) };
         let (pod, vip) = (connection.pod, connection.vip);

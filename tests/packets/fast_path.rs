@@ -28,7 +28,8 @@ static SCENES: [(&str, Arrange); 5] = [
     ("empty Maglev table", |_| Ok(ServiceEntry { newest: TableRef::default(), ..served_by(0, one(1)) })),
 ];
 
-/// Generates a random TCP or UDP packet from a client or a VIP leader. The set of flows is small, so most flows recur.
+/// Generates a random TCP or UDP packet that arrives from a client or from a VIP's leader. The packet belongs to a
+/// small set of flows, so most flows occur more than once.
 fn usual(random: &mut Random, lan: &Lan) -> Vec<u8> {
     let mac = *random.of(&[CLIENT_MAC, CLIENT_MAC, NODE_MACS[1], NODE_MACS[2]]);
     let client = *random.of(&[lan.client, lan.client, lan.stranger, lan.nodes[1]]);

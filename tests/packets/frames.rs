@@ -227,10 +227,11 @@ impl Packet {
         self.hop(from, to).ttl(ttl)
     }
 
-    /// Converts the packet to a handover frame, which a node sends to the next possible backend node when it has no
-    /// entry for the flow.
+    /// Converts the packet to a handover frame. A node that has no flow entry for a packet sends such a frame to the
+    /// next backend node that may have one.
     ///
-    /// Sets the EtherType, and encodes the IP family and the search state in the IP version field.
+    /// Sets the EtherType, and overwrites the IP version field with the IP family and `search`, the progress of the
+    /// search for the node that has the flow.
     #[must_use]
     pub fn handed(mut self, ether_type: u16, search: u8) -> Self {
         self.eth.ether_type = EtherType(ether_type);

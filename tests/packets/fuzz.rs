@@ -35,10 +35,10 @@ pub const CASES: [(&str, Hook, &Lan); 4] = [
 /// Number of frames between counter checks.
 const ROUND: u32 = 1_000;
 
-/// Datapath outcomes that guarantee an unmodified frame.
+/// The datapath outcomes for which the frame must be unmodified.
 ///
-/// `KernelPath` is not one of them, because a frame that another node handed over is converted back to an IP packet
-/// before it is passed to the kernel.
+/// `KernelPath` is not one of them. If another node redirected the frame to this node, the datapath converts it back to
+/// a regular IP packet before passing it to the kernel.
 const UNTOUCHED: [Outcome; 7] = [
     Outcome::NotOurs,
     Outcome::Expired,
@@ -79,7 +79,7 @@ static SCENES: [(&str, Arrange); 8] = [
     }),
 ];
 
-/// Returns the seed frames, which exercise the datapath's deeper branches.
+/// Returns the seed frames that the fuzzer mutates. They reach branches of the datapath that random bytes rarely reach.
 fn seeds(lan: &Lan) -> Vec<Vec<u8>> {
     let (client, leader, vip) = (lan.from(), lan.via_leader(), lan.to());
     let back = (CLIENT_MAC, lan.client, CLIENT_PORT);
@@ -235,7 +235,7 @@ impl VerdictCounts {
         }
     }
 
-    /// Checks that the observed verdicts match the increase of the outcome counters, and that frames with an
+    /// Checks that the observed verdicts match the increase in the outcome counters, and that frames with an
     /// [`UNTOUCHED`] outcome are unmodified.
     fn check(&self, hook: Hook, before: &BTreeMap<Outcome, u64>, after: &BTreeMap<Outcome, u64>) -> Result<()> {
         let more = |outcome: &Outcome| {

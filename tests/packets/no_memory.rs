@@ -19,11 +19,11 @@ const AMPLE: u64 = 1 << 30;
 /// Number of connections to open. Their flow entries need 4 MiB, far more than the kernel preallocates.
 const CONNECTIONS: u16 = 30_000;
 
-/// Checks that connections are served in both directions when allocating their flow entry fails, and that they get an
-/// entry once memory is available.
+/// Checks that packets are still forwarded in both directions if the kernel cannot allocate a connection's flow entry,
+/// and that the connection gets an entry once memory is available.
 ///
 /// # Errors
-/// Fails if a connection is not served or gets no entry, or if no allocation failed.
+/// Fails if a connection is not served or gets no entry, or if the test caused no allocation failure.
 pub fn play(scope: &mut Scope) -> Result<()> {
     // Dropping the lab removes the cgroup, even if the case fails.
     let _lab = Lab::new(scope.run, Shape { nodes: 1, clients: 1 })?;

@@ -46,13 +46,13 @@ pub struct Expect {
     /// A function that validates the output frame, for frames whose bytes depend on the current time.
     judge: Option<Judge>,
     outcome: Outcome,
-    /// The expected increase of the counters of [`VIP_INDEX`]. Other VIPs' counters must not change.
+    /// The expected increase in the counters of the VIP at [`VIP_INDEX`]. The counters of other VIPs must not change.
     counted: VipCounters,
 }
 
 impl Expect {
     /// Creates the expected result for a packet. If `frame` is `None`, the frame must be unmodified. `counted` is the
-    /// expected increase of the VIP's counters.
+    /// expected increase in the VIP's counters.
     pub fn new(verdict: Verdict, frame: Option<Vec<u8>>, outcome: Outcome, counted: VipCounters) -> Self {
         Self { verdict, frame, judge: None, outcome, counted }
     }
@@ -125,7 +125,7 @@ pub fn answered(outcome: Outcome, frame: impl Frame) -> Expect {
     Expect::new(Verdict::Tx, Some(frame.frame()), outcome, counted)
 }
 
-/// Expects the datapath itself to reply with a frame that passes the validation function `judge`.
+/// Expects the datapath itself to send a reply, and validates that reply with the function `judge`.
 pub fn judged(outcome: Outcome, judge: Judge) -> Expect {
     Expect { judge: Some(judge), ..Expect::new(Verdict::Tx, None, outcome, VipCounters::default()) }
 }
@@ -144,8 +144,8 @@ pub fn replied(frame: impl Frame) -> Expect {
     Expect::new(Verdict::Pass, Some(frame), Outcome::ReplyTranslated, counted)
 }
 
-/// Expects a translated reply that leaves through a different interface than the request arrived on, because the
-/// ingress interface has no known gateway.
+/// Expects a pod's reply to be translated to `frame`, and to leave through a different interface than the one that
+/// received the request. This happens if the receiving interface has no known gateway.
 pub fn replied_by_other_link(frame: impl Frame) -> Expect {
     Expect { outcome: Outcome::ReplyByOtherLink, ..replied(frame) }
 }

@@ -168,7 +168,7 @@ impl Lan {
     }
 }
 
-/// Returns a Maglev table with a single entry, which maps every flow to the node or endpoint with index `owner`.
+/// Returns a single-entry Maglev table that maps every flow to the node or endpoint with index `owner`.
 pub fn one(owner: u32) -> TableRef {
     TableRef { base: owner, rows: 1 }
 }
@@ -242,7 +242,8 @@ impl Rig {
         Ok(())
     }
 
-    /// Writes the simulated LAN's nodes, pod CIDRs and interface to the BPF maps, and sets a ten-minute hold time.
+    /// Writes the simulated LAN's nodes, pod CIDRs and interface to the BPF maps, and allows the datapath to forward
+    /// for ten minutes without an agent.
     pub fn set_up(&mut self) -> Result<()> {
         let now = monotonic_ns()?;
         let runtime = Runtime {
@@ -331,8 +332,8 @@ impl Rig {
         self.node_entry(index, NodeEntry { mac: NODE_MACS[index as usize], flags, addr, ..NodeEntry::default() })
     }
 
-    /// Writes the BPF map entry of node `index`. In the order in which nodes are searched for a flow, node 1 comes
-    /// before this node, and all other nodes come after it.
+    /// Writes the BPF map entry for node `index`, including its position in the order in which nodes are searched for a
+    /// flow. Node 1 comes before this node, and all other nodes come after this node.
     pub fn node_entry(&mut self, index: u32, entry: NodeEntry) -> Result<()> {
         let rank = if index == 1 { 1 } else { u64::from(index) + 2 };
         Ok(self.maps.set_node(LINK * MAX_NODES + index, &NodeEntry { rank, ..entry })?)
@@ -437,7 +438,7 @@ impl Rig {
         self.map(map::FLOWS)
     }
 
-    /// Returns a half-open flow and its array index.
+    /// Looks up `key` in the half-open flow table, and returns the entry's array index and the entry.
     fn half_open(&mut self, key: &FlowTableKey) -> Result<Option<(u32, HalfOpenFlow)>> {
         let places = self.maps.runtime().half_open;
         let hash = places.hash(key);
@@ -451,7 +452,7 @@ impl Rig {
         Ok(None)
     }
 
-    /// Ages the client's session affinity entry by `ms`.
+    /// Moves the timestamp of the client's session affinity entry `ms` milliseconds into the past.
     pub fn age_affinity(&mut self, ms: u64) -> Result<()> {
         let key = self.lan.flow_key(0, TCP);
         let mut affinities: HashMap<_, FlowKey, AffinityEntry> = self.map(map::AFFINITY)?;
@@ -459,7 +460,7 @@ impl Rig {
         Ok(affinities.insert(key, AffinityEntry { seen: ago(ms)?, ..entry }, 0)?)
     }
 
-    /// Sets the timestamps of the fragment entries to `ms` ago.
+    /// Sets the timestamp of every entry in the fragment table to `ms` milliseconds ago.
     pub fn age_fragments(&mut self, ms: u64) -> Result<()> {
         let mut fragments: HashMap<_, FragmentKey, FragmentEntry> = self.map(map::FRAGMENTS)?;
         let all = fragments.iter().collect::<std::result::Result<Vec<_>, _>>()?;

@@ -21,8 +21,10 @@ const PROXMOX: &str = "docs/guides/proxmox.md";
 const TALOS: &str = "docs/guides/talos.md";
 const TROUBLESHOOTING: &str = "docs/troubleshooting.md";
 
-/// Declares a constant for each documentation code block that a test runs. `TAKEN` does not refer to these constants,
-/// so the compiler warns about any that no test uses.
+/// Declares a constant for each documentation code block that a test runs.
+///
+/// The `TAKEN` list repeats the values instead of referring to the constants, so that the compiler warns about any
+/// constant that no test uses.
 macro_rules! taken {
     ($($name:ident: $page:ident $words:literal,)*) => {
         $(pub(crate) const $name: Place = Place($page, $words);)*

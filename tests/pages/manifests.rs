@@ -8,7 +8,7 @@ use super::{
     blocks::{ARGO_HEALTH, NOT_RUN, SCRAPE_CONFIG},
 };
 
-/// Substrings by which to recognize manifests that need third-party CRDs. They are API groups, and the path of one
+/// Substrings that identify manifests that need third-party CRDs. Each is an API group, except for one path of a
 /// kustomize component.
 const THIRD_PARTY: [&str; 6] = [
     "argoproj.io/",

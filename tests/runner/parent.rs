@@ -64,7 +64,7 @@ pub struct Options {
 struct Unit {
     names: VecDeque<String>,
     alone: bool,
-    /// Number of job slots that the child process counts for, out of the `--jobs` limit on concurrent cases.
+    /// Number of job slots that the child process occupies. `--jobs` sets the total number of slots.
     weight: usize,
     /// Sum of the time limits of the unit's cases.
     limit: Duration,
@@ -74,7 +74,7 @@ struct Running {
     unit: Unit,
     run: RunId,
     child: Child,
-    /// Start time of the current case, or of the child before its first case.
+    /// Start time of the current test case. Before the first case starts, this is the start time of the child process.
     since: Instant,
     limit: Duration,
     timed_out: bool,
@@ -167,8 +167,8 @@ fn default_slots() -> usize {
     (2 * processors).min(fit)
 }
 
-/// Groups the cases into one [`Unit`] per child process, ordered by descending time limit to minimize the total run
-/// time. Units that must run exclusively come last.
+/// Groups the cases into one [`Unit`] per child process. The units with the longest time limits come first, to minimize
+/// the total run time. Units that must run exclusively come last.
 fn units(selected: &[&Case], repeat: u32) -> VecDeque<Unit> {
     let mut all = VecDeque::new();
     for _ in 0..repeat {

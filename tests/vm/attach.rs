@@ -94,8 +94,10 @@ fn replaced(_: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that the attachment and map entries are migrated from a BPF map layout that differs only in its version
-/// number. This needs the same kernel operations as a real layout change.
+/// Checks that the datapath's attachment and map entries are migrated from one BPF map layout to another.
+///
+/// The two layouts differ only in their version number, but the migration needs the same kernel operations as a real
+/// layout change.
 fn taken_over(_: &mut Scope) -> anyhow::Result<()> {
     set_up(INTERFACE)?;
     open()?.attach(&read(INTERFACE)?)?;

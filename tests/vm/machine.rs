@@ -64,7 +64,7 @@ pub(super) enum Nics {
     },
 }
 
-/// The location and name prefix of a VM's files.
+/// The run ID, log directory and VM name that determine the paths of a VM's files.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Place<'a> {
     pub(super) run: RunId,
@@ -145,7 +145,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Executes a command other than a test case and returns its output.
+    /// Executes a command in the VM and returns its output. Not used for commands that run a test case.
     pub(super) fn execute(&mut self, order: &Order) -> anyhow::Result<String> {
         match self.order(order, COMMAND_TIMEOUT)? {
             (notes, Verdict::Passed) => Ok(notes.join("\n")),
@@ -210,8 +210,10 @@ impl Drop for Machine {
     }
 }
 
-/// Builds the kernel command line. It enables lockdown, as Talos does, and stops the VM on a panic, an oops or a
-/// one-minute CPU stall (emulated CPUs are slow). Arguments after `--` go to init.
+/// Builds the kernel command line. Arguments after `--` are passed to init.
+///
+/// The command line enables kernel lockdown, as Talos does. It stops the VM on a panic, an oops or a CPU stall. The
+/// stall timeout is one minute, because emulated CPUs are slow.
 fn command_line(variables: &str, modules: &[String]) -> String {
     let kernel = "console=ttyS0 lockdown=confidentiality random.trust_cpu=on panic=-1 oops=panic softlockup_panic=1 \
                   watchdog_thresh=60 rcupdate.rcu_cpu_stall_timeout=60 sysctl.kernel.panic_on_rcu_stall=1";

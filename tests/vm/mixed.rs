@@ -20,8 +20,8 @@ use crate::{
     wait::wait_for,
 };
 
-/// Number of bytes to upload in the transfer test. An emulated pod receives about 10 MB/s and sends more slowly, so the
-/// download is smaller.
+/// Number of bytes to upload in the transfer test. A pod in an emulated VM receives about 10 MB/s. It sends more
+/// slowly, so the test downloads fewer bytes than it uploads.
 const UP: u64 = 30_000_000;
 const DOWN: u64 = 5_000_000;
 const CONNECTIONS: usize = 1_000;

@@ -45,13 +45,14 @@ type Body = Box<dyn Fn(&mut Scope) -> anyhow::Result<()>>;
 /// Timeout for one case. Emulated CPUs on a busy host have taken more than a minute.
 const LIMIT: Duration = Duration::from_secs(240);
 
-/// Maximum number of failed packet tests before the run stops. Each failure may reload the datapath.
+/// Maximum number of failed packet tests before the run stops. The limit saves time, because the datapath may be
+/// reloaded after each failure.
 const MAX_FAILED_ROWS: usize = 5;
 
-/// Packet tests that are skipped on the oldest kernel when run through tc, because decapsulating a packet of the other
-/// IP family requires Linux 6.4.
+/// Packet tests whose tc variants are skipped on the oldest kernel. They decapsulate a packet whose inner and outer IP
+/// families differ, which requires Linux 6.4.
 const NOT_ON_OLDEST: [&str; 3] = [
-    "packet is decapsulated when tunnel uses other IP family",
+    "packet is decapsulated when inner and outer IP families differ",
     // UDP tunnels have an outer IPv4 header.
     "UDP tunnel packet from same L2 segment is delivered, over IPv6",
     "packet redirected by another node through UDP tunnel is delivered to pod, over IPv6",

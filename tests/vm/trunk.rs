@@ -12,8 +12,8 @@ use nix::net::if_::if_nametoindex;
 
 use crate::lab::Namespace;
 
-/// The `bpf(2)` command that loads a program. This and the following commands, program types and attach types are from
-/// `linux/bpf.h`.
+/// The `bpf(2)` command that loads a program. This value, and the command, program type and attach types below, are
+/// from `linux/bpf.h`.
 const PROG_LOAD: c_long = 5;
 const LINK_CREATE: c_long = 28;
 const SCHED_CLS: u32 = 3;
@@ -93,7 +93,7 @@ fn descriptor(of: &OwnedFd) -> io::Result<u32> {
     u32::try_from(of.as_raw_fd()).map_err(io::Error::other)
 }
 
-/// Calls `bpf(2)` with the leading fields of `bpf_attr` and returns the new file descriptor.
+/// Calls `bpf(2)` and returns the new file descriptor. `fields` holds the first fields of `bpf_attr`, as 64-bit words.
 fn bpf(command: c_long, fields: &[u64]) -> io::Result<OwnedFd> {
     let size = size_of_val(fields);
     // SAFETY: the kernel reads `size` bytes of `fields` and the program and C string they point to, which outlive the

@@ -19,17 +19,17 @@ use crate::{
 const NODE: &str = "n1";
 const BYTES: u64 = 10_000_000;
 
-/// An uplink configuration built from the node's NICs `eth0` and `eth1`.
+/// A configuration of a node's connection to the LAN, built from its NICs `eth0` and `eth1`.
 struct Uplink {
     what: &'static str,
     /// The interface that has the node's IP.
     link: &'static str,
-    /// `ip` commands that create the uplink on the node. They avoid the name `bond0`, which the bonding driver creates
-    /// when it is loaded.
+    /// `ip` commands that create the uplink on the node. They avoid the name `bond0`, because the bonding driver
+    /// creates an interface with that name when it is loaded.
     made: &'static [&'static str],
     /// `ip` commands to run in the LAN namespace.
     lan: &'static [&'static str],
-    /// VLAN ID for which the LAN's switch port is a trunk, or `None` for an access port.
+    /// The VLAN ID that the LAN's switch port carries as a trunk, or `None` for an access port.
     vlan: Option<u16>,
     /// Interfaces that must keep an MTU of 9,000 while the agent runs.
     large: &'static [&'static str],

@@ -78,7 +78,8 @@ impl Workspace {
         self.target.join(target).join(profile.dir()).join(name)
     }
 
-    /// Returns a cargo command that runs in the workspace root, without xtask's own package variables.
+    /// Returns a cargo command that runs in the workspace root. The environment variables that cargo sets for the xtask
+    /// package are removed, because they would cause unnecessary rebuilds.
     pub(crate) fn cargo(&self) -> Command {
         let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         command.current_dir(&self.root);
@@ -92,8 +93,8 @@ impl Workspace {
         command
     }
 
-    /// Takes the lock that prevents concurrent runs from installing tools at the same time. Dropping the file releases
-    /// it.
+    /// Acquires the lock that prevents concurrent xtask runs from installing tools at the same time. Dropping the
+    /// returned file releases the lock.
     ///
     /// # Errors
     /// Fails if the target directory is not writable.

@@ -14,8 +14,9 @@ pub struct BloomFilter {
     pub vips: [u64; (FILTER_ADDR_BITS / 64) as usize],
     /// The Bloom filter of local endpoint addresses, indexed by [`addr_bit`].
     ///
-    /// At egress, only packets from matching addresses are looked up in the flow table. The filter also holds the
-    /// endpoints' node ports, indexed by the port number in network byte order.
+    /// At egress, a packet is looked up in the flow table only if its source address matches this filter. The filter
+    /// also holds the node ports of the local endpoints. The bit index of a node port is the port number in network
+    /// byte order.
     pub endpoints: [u64; (FILTER_ADDR_BITS / 64) as usize],
     /// The Bloom filter of peer MAC addresses, indexed by [`mac_bit`].
     pub peers: [u64; (FILTER_MAC_BITS / 64) as usize],
@@ -28,8 +29,9 @@ impl Default for BloomFilter {
     }
 }
 
-/// Returns a 32-bit hash of an IPv4 address in network byte order, for the Bloom filter and the hash index. Fibonacci
-/// hashing: adjacent addresses get distant hashes.
+/// Returns a 32-bit hash of an IPv4 address in network byte order, for the Bloom filter and the hash index.
+///
+/// The function uses Fibonacci hashing, so the hashes of adjacent addresses are far apart.
 #[inline(always)]
 #[must_use]
 pub const fn hash_addr_v4(addr: u32) -> u32 {

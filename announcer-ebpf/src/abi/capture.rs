@@ -7,17 +7,19 @@ pub const CAPTURED_HEAD: usize = 512;
 /// A packet to or from a VIP, captured for `announcer monitor` and `announcer capture`. Ingress frames are captured as
 /// received, egress frames as sent.
 ///
-/// For a longer frame, `rest_len` more bytes follow this record. They are taken from the end of the processed frame,
-/// which is safe because the datapath only modifies headers.
+/// If the frame does not fit in `head`, `rest_len` more bytes follow this record. These bytes are copied from the end
+/// of the frame after the datapath has processed it. They still match the original frame, because the datapath modifies
+/// only headers.
 #[derive(Debug, Clone, Copy)]
 #[repr(C)]
 pub struct CapturedPacket {
     /// The time of the capture, as CLOCK_MONOTONIC in ns.
     pub time: u64,
-    /// The packet's 5-tuple, as the client sees it. It is all zeros for ARP, NDP and ICMP errors from pods; parse the
-    /// frame instead.
+    /// The packet's 5-tuple, as the client sees it. For ARP packets, NDP packets and ICMP errors from pods, this field
+    /// is all zeros, and the reader must parse the frame instead.
     pub flow: FlowKey,
-    /// The IP address of the local pod that receives or sent the packet. Unspecified if no local pod is involved.
+    /// The IP address of the local pod that is the packet's destination or source. Unspecified if no local pod is
+    /// involved.
     pub pod: Addr,
     pub pod_port: u16,
     /// Index of the node that the packet was forwarded to, or `NO_NODE`.

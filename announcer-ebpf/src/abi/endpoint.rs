@@ -12,8 +12,10 @@ pub const ENDPOINT_PRESENT: u16 = 1 << 1;
 /// entry per Service. The datapath ignores these bits.
 pub const ENDPOINT_SERVICE: u16 = !(ENDPOINT_READY | ENDPOINT_PRESENT);
 
-/// An entry of [`super::Tables::endpoints`]: a local pod's address and port for one Service. The entry is written once
-/// per generation; afterwards only its flags change. The port, flags and generation share one 64-bit word.
+/// An entry in [`super::Tables::endpoints`]: a local pod's address and port for one Service.
+///
+/// After the entry has been written, only its flags change, until it is reused for another endpoint with a new
+/// `generation`. The port, flags and generation share one 64-bit word.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct EndpointEntry {

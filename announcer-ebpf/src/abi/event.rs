@@ -4,7 +4,8 @@ use super::{Addr, plain};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub enum EventKind {
-    /// Address conflict: another MAC address claims, in ARP or NDP, a VIP that this node announces or is probing.
+    /// Address conflict: a host with another MAC address has claimed a VIP in an ARP or NDP packet. This node either
+    /// announces that VIP or is running duplicate address detection for it.
     ForeignClaim = 1,
     /// The datapath has stopped announcing a VIP because a peer claimed it with a higher election term.
     Yielded = 2,

@@ -34,11 +34,14 @@ pub struct ReplyKey {
     pub protocol: u8,
 }
 
-/// Key of `FLOWS`, in network byte order. Its hash also selects the slot of a half-open flow.
+/// Key of `FLOWS`, in network byte order. The hash of the key also selects a flow's slot in the half-open flow table.
 ///
-/// A client rarely uses one source port for several destinations at once, so its address and port identify the flow in
-/// both directions, with a single entry under [`FlowTableKey::of_port`]. A flow that shares its client port with
-/// another flow has two entries: [`FlowTableKey::of_request`] and [`FlowTableKey::of_reply`].
+/// A client rarely uses one source port for several destinations at once. The client's address and port are therefore
+/// usually enough to identify a flow in both directions, and the flow has a single entry, with the key
+/// [`FlowTableKey::of_port`].
+///
+/// A flow that shares its client port with another flow has one entry per direction, with the keys
+/// [`FlowTableKey::of_request`] and [`FlowTableKey::of_reply`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct FlowTableKey {
@@ -48,7 +51,8 @@ pub struct FlowTableKey {
     pub protocol: u8,
     /// The packet direction that this key matches: [`BOTH_WAYS`], [`REQUESTS`] or [`REPLIES`].
     pub direction: u8,
-    /// Hash of the VIP and its port for [`REQUESTS`], of the pod and its port for [`REPLIES`], otherwise 0.
+    /// Distinguishes flows that share a client port. For [`REQUESTS`], this is a hash of the VIP and its port. For
+    /// [`REPLIES`], it is a hash of the pod's address and port. Otherwise, it is 0.
     pub other_end: u32,
 }
 
@@ -115,7 +119,8 @@ pub struct FlowEntry {
     /// The endpoint's [`super::EndpointEntry::generation`] when it was selected. The entry is stale if the generation
     /// has changed since.
     pub generation: u32,
-    /// Time of the flow's last packet in either direction. In the flow table it lags by up to 8 s.
+    /// The time of the flow's last packet in either direction. For an entry in the `FLOWS` map, this field is not
+    /// updated for every packet, so it can be up to 8 s behind.
     pub seen: Ticks,
     pub state: FlowState,
     /// Index of the flow's VIP in the `VIP_COUNTERS` map.
@@ -124,14 +129,15 @@ pub struct FlowEntry {
     pub leader: u16,
     /// Index of the interface on which the flow's last packet arrived, plus 1. 0 if the interface is unknown.
     pub link: u16,
-    /// A TCP sequence number that [`crate::conntrack`] uses to tell the real client from a spoofed one; host byte
-    /// order.
+    /// A TCP sequence number, in host byte order, that [`crate::conntrack`] uses to distinguish the real client's
+    /// packets from spoofed ones. Its meaning depends on the state of the flow:
     ///
     /// - Until the pod replies: the client's last sequence number or, if the flow had no SYN, its last ACK number.
     /// - Until the client acknowledges the pod's reply: the ACK number that is expected from the client.
     /// - Afterwards: the client's next sequence number, lagging by up to 16 KiB.
     ///
-    /// For UDP, the field holds the time of the client's first datagram to the pod IP since its last one to the VIP.
+    /// For UDP, the field instead holds the time at which the client switched from sending to the VIP to sending
+    /// directly to the pod IP.
     pub answer: u32,
     /// The IP protocol number. This field and `direction` are set only for half-open flows, whose slot does not store
     /// the full [`FlowTableKey`].
@@ -161,22 +167,25 @@ pub const TAIL_CALL_KNOWN_REPLY: u32 = 0;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct AffinityEntry {
-    /// Identifies the endpoint, like the field of the same name in [`FlowEntry`].
+    /// `endpoint` and `generation` together identify the client's endpoint, as they do in [`FlowEntry`].
     pub endpoint: u16,
     /// 1 if the client has had more than one flow or datagram, otherwise 0.
     pub has_returned: u8,
-    /// 1 if another node may have an older entry for this client, which takes precedence, otherwise 0.
+    /// 1 if another node may have an older affinity entry for this client, otherwise 0. The older entry would take
+    /// precedence over this one.
     pub is_provisional: u8,
-    /// Identifies the endpoint, like the field of the same name in [`FlowEntry`].
+    /// `endpoint` and `generation` together identify the client's endpoint, as they do in [`FlowEntry`].
     pub generation: u32,
     /// When the client last opened a connection.
     pub seen: Ticks,
 }
 
 impl AffinityEntry {
-    /// Returns the session affinity entry that pins the client of `flow` to the flow's pod, to replace `previous`.
+    /// Returns a session affinity entry that pins the client of `flow` to the flow's pod. `previous` is the entry that
+    /// it replaces, if there is one.
     ///
-    /// If `previous` is for the same pod and is not provisional, the new entry is not provisional either.
+    /// An entry is provisional if another node may have an older entry for the client. If `previous` is for the same
+    /// pod and is not provisional, the new entry is not provisional either.
     #[inline(always)]
     #[must_use]
     pub fn of(flow: &FlowEntry, previous: Option<&Self>, has_returned: bool) -> Self {
@@ -193,9 +202,10 @@ pub const UDP_TIMEOUT_MS: u64 = 120_000;
 /// How long a closed flow (RST from the pod, or FIN from both sides) is kept, so that late packets still match it.
 pub const CLOSED_TIMEOUT_MS: u64 = 10_000;
 
-/// Grace period after a Maglev table is added to a Service's history. Other nodes may not have the table yet, so TCP
-/// segments with no flow entry are dropped instead of reset, and the client retransmits them. The period covers the
-/// announcement of the table to all nodes, which is spread over up to 2 s.
+/// Grace period after a Service gets an additional Maglev table, during which other nodes may not have that table yet.
+///
+/// During this period, a TCP segment that has no flow entry is dropped instead of causing a reset, and the client
+/// retransmits it. The period is long enough for the table to reach all nodes, which takes up to 2 s.
 pub const TABLES_SETTLE_MS: u64 = 3_000;
 
 plain!(FlowKey = 40, FlowTableKey = 24, FlowEntry = 48 + SPARE, KnownReply = 24, AffinityEntry = 12);

@@ -9,8 +9,9 @@ pub const FRAGMENT_TIMEOUT_MS: u64 = 30_000;
 /// Key of the `FRAGMENTS` map: the header fields that identify a fragmented packet (RFC 791, RFC 8200 4.5), and the
 /// node-to-node hop (handover) by which the packet arrived.
 ///
-/// The search for the node that has a packet's flow can visit a node several times. Each visit has its own entry, so
-/// later fragments take the same hops as the first one, and stop where it was dropped or lost.
+/// If a node has no entry for a packet's flow, the packet is forwarded from node to node in search of that entry, and
+/// can reach the same node several times. Each visit has its own entry in this map. Later fragments therefore take the
+/// same hops as the first fragment, and go no further than it did if it was dropped or lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct FragmentKey {
@@ -20,8 +21,8 @@ pub struct FragmentKey {
     pub id: u32,
     /// Protocol number of the packet, from the first fragment. 0 for IPv6.
     pub protocol: u8,
-    /// The [`crate::steering::Route::id`] of the hop by which another node forwarded the packet after a flow miss, or 0
-    /// if the packet did not arrive that way.
+    /// If another node forwarded the packet because it had no entry for the flow, this is the
+    /// [`crate::steering::Route::id`] of that hop. Otherwise, it is 0.
     pub handover: u8,
     /// Index of the node that forwarded the packet to this node after a flow miss. 0 if `handover` is 0.
     pub sender: u16,
@@ -38,7 +39,9 @@ pub struct FragmentEntry {
     pub seen: Ticks,
     /// The [`PacketRoute`], as an integer.
     pub route: u8,
-    /// The state of the search for the flow's node, which is encoded in fragments that are forwarded after a flow miss.
+    /// The state of the search for the node that has the flow's entry. It is encoded in each fragment that this node
+    /// forwards as part of that search.
+    ///
     /// At egress, the field holds the flow's [`super::FlowEntry::link`] instead.
     pub search: u8,
     /// Index of the node that the fragments are sent to.
@@ -53,7 +56,7 @@ pub enum PacketRoute {
     Local = 1,
     /// Forwarded by the leader to the backend node.
     Forwarded = 2,
-    /// Forwarded after a flow miss to another node that may have the flow entry.
+    /// This node has no entry for the flow, so the packet is forwarded to another node that may have one.
     HandedOver = 3,
     /// Forwarded as a new flow to another backend node, which must accept it.
     HandedOverNew = 4,

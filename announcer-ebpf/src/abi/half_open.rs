@@ -66,8 +66,10 @@ impl HalfOpenFlow {
         flow.answer as u64 | end
     }
 
-    /// Returns how suitable this slot is for inserting `key`; the slot with the highest value is used. The slot that
-    /// already holds `key` ranks highest, then a free slot, then the least recently seen flow.
+    /// Returns a score for storing `key` in this slot. The caller uses the slot with the highest score.
+    ///
+    /// A slot that already holds `key` scores highest, followed by a free slot. Among the other slots, the one whose
+    /// flow has been idle the longest scores highest.
     #[inline(always)]
     #[must_use]
     pub const fn rank(&self, key: &FlowTableKey, hash: u32, now: Ticks) -> u64 {
@@ -99,8 +101,8 @@ impl HalfOpenFlow {
         self.flow.check == 0
     }
 
-    /// Returns the flow's key with [`FlowTableKey::other_end`] set to 0. The slot does not store that field; only the
-    /// checksum covers it.
+    /// Returns the flow's key with [`FlowTableKey::other_end`] set to 0. The slot does not store that field, although
+    /// the field contributes to the slot's checksum.
     #[inline(always)]
     #[must_use]
     pub const fn key(&self) -> FlowTableKey {

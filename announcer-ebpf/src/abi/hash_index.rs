@@ -6,8 +6,10 @@ pub const BUCKETS: u32 = 32_768;
 /// Number of entries per bucket.
 pub const BUCKET_ENTRIES: usize = 8;
 
-/// A bucket of [`super::Tables::hash_index`]: one cache line of entries. A key can be in either of two buckets
-/// ([`KeyHash`]), so no bucket overflows before all are nearly full (Azar et al., Balanced Allocations, 1994).
+/// A bucket in [`super::Tables::hash_index`]: one cache line of entries.
+///
+/// A key can be stored in either of two buckets ([`KeyHash`]). As a result, a bucket overflows only when all buckets
+/// are nearly full (Azar et al., Balanced Allocations, 1994).
 ///
 /// The upper 32 bits of an entry are the key's tag, a fingerprint taken from its hash. The lower 32 bits are an index
 /// into the Service array or, for a key with protocol 0, into the VIP array. An entry of 0 is free. Tags can collide,

@@ -11,14 +11,15 @@ pub struct TablesHeader {
     /// The interfaces that the datapath is attached to. An index into this array is called an interface slot.
     pub links: [LinkEntry; MAX_LINKS as usize],
     pub bloom_filter: BloomFilter,
-    /// The UDP entry quotas of the `FLOWS` and `AFFINITY` maps, indexed by `QUOTA_*`. The datapath writes them, so they
-    /// are kept out of the cache lines that are read for every packet.
+    /// The limits on the number of UDP entries in the `FLOWS` and `AFFINITY` maps, indexed by `QUOTA_*`. The datapath
+    /// writes to this field, so it is placed outside the cache lines that are read for every packet.
     pub udp_quotas: [Quota; 2],
     /// A Bloom filter of the clients that have sent a SYN to a pod IP or a node port. The datapath sets the bits and
     /// never clears them, because such a connection can last indefinitely.
     pub direct_clients: DirectClients,
-    /// The last time that a peer's liveness probe reported that the peer does not consider this node healthy (Up). The
-    /// datapath writes this field, so it is not part of `runtime`, which the agent overwrites.
+    /// The last time that this node received a liveness probe from a peer that does not consider it healthy (Up).
+    ///
+    /// The datapath writes this field. It is not part of `runtime`, because the agent overwrites that struct.
     pub not_up_at: Ticks,
     #[doc(hidden)]
     pub _pad: u32,
@@ -31,8 +32,10 @@ pub struct Runtime {
     /// The key of the flow hash, derived from the UID of the namespace kube-system. It is the same on every node and
     /// never changes.
     pub flow_hash_key: [u64; 4],
-    /// The CLOCK_MONOTONIC time in ns at which the datapath hold time expires. After it, the node behaves as if
-    /// announcer were not installed. 0 means that the datapath has not been started.
+    /// The time until which the datapath keeps forwarding without its agent, as CLOCK_MONOTONIC in ns.
+    ///
+    /// This is the end of the datapath hold time. After it, the node behaves as if announcer were not installed. 0
+    /// means that the datapath has not been started.
     pub deadline: u64,
     /// A bit set of `RUNTIME_*` flags. While any flag is set, all packets take the slow path.
     pub flags: u32,
@@ -61,7 +64,8 @@ pub struct Runtime {
     pub _pad: u32,
 }
 
-/// Set by the datapath when its hold time has expired. The agent clears the flag after extending the deadline.
+/// Runtime flag: the datapath has stopped forwarding, because the agent did not extend `deadline` in time. The datapath
+/// sets this flag, and the agent clears it after extending the deadline.
 pub const RUNTIME_EXPIRED: u32 = 1 << 0;
 /// Runtime flag: a packet capture is running; see [`super::CapturedPacket`].
 pub const RUNTIME_CAPTURING: u32 = 1 << 1;
@@ -80,11 +84,11 @@ pub struct CaptureFilter {
 
 /// Packets for a port without a Service are dropped silently, not rejected with a TCP reset or an ICMP error.
 pub const POLICY_SILENT: u64 = 1 << 0;
-/// Policy flag: replies to flows that arrived through a tunnel are sent back through the leader node that tunnelled the
-/// requests.
+/// Policy flag: if the VIP's leader tunnels a flow's requests to this node, the replies are sent back through that
+/// leader.
 pub const POLICY_REPLY_BY_LEADER: u64 = 1 << 1;
-/// Policy flag: an upgrade is still copying flow entries from the previous version's maps. A missing flow entry
-/// therefore does not prove that the flow belongs to another node.
+/// Policy flag: an upgrade is still copying flow entries from the previous version's maps. Until it finishes, a flow
+/// may belong to this node even though the flow table has no entry for it.
 pub const POLICY_COPYING: u64 = 1 << 2;
 
 /// Policy flag: nodes on the same L2 segment are reached over UDP tunnels (see [`super::NODE_BY_UDP`]), and replies

@@ -13,10 +13,13 @@ use super::{
 };
 
 /// The format version of the BPF map keys and values, which defines what their fields mean. An agent reads only maps
-/// that have its own format version.
+/// whose format version equals its own.
 ///
-/// Increment it if a field changes meaning so that an old value would misdirect packets, if a new field is mandatory,
-/// or if hash functions or array strides change.
+/// Increment the version in any of these cases:
+///
+/// - The meaning of a field changes, so that an old value would misdirect packets.
+/// - A mandatory field is added.
+/// - A hash function or an array stride changes.
 pub const FORMAT: u32 = 5;
 const _: () = assert!(
     MAX_NODES == 1_024 && BUCKETS == 32_768,
@@ -41,7 +44,7 @@ pub struct Field {
     pub offset: usize,
     /// Size of the field in bytes.
     pub size: usize,
-    /// Name of the record type if the field is one record or an array of them.
+    /// If the field is a struct or an array of structs, the name of that struct type.
     pub of: Option<&'static str>,
 }
 

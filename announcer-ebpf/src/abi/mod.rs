@@ -78,21 +78,21 @@ pub mod map {
     /// The flow table. `HashMap<FlowTableKey, FlowEntry>`, not preallocated: flows whose client has sent a second
     /// packet. Entries are never evicted; the agent removes expired ones.
     pub const FLOWS: &str = "FLOWS";
-    /// `Array<HalfOpenFlow>`, `BPF_F_MMAPABLE`: the half-open flow table, for flows that the client has not confirmed
-    /// yet. New entries evict old ones.
+    /// The half-open flow table. `Array<HalfOpenFlow>`, `BPF_F_MMAPABLE`: flows that are not established yet, such as
+    /// TCP connections with an incomplete handshake. New entries evict old ones.
     pub const HALF_OPEN: &str = "HALF_OPEN";
     /// `Array<u32>`, indexed by [`super::shared_ports_index`]: tracks the clients that use one source port for several
     /// flows.
     ///
-    /// The value is the start time of the client's most recent such flow, or 0 if there is none. The agent clears the
-    /// entry when these flows have ended.
+    /// The value is the time at which the client last opened a flow from a port that was already in use, or 0 if the
+    /// client has no such flow. The agent clears the entry when these flows have ended.
     pub const SHARED_PORTS: &str = "SHARED_PORTS";
     /// `HashMap<FlowKey, AffinityEntry>`, not preallocated: each client's endpoint under session affinity.
     pub const AFFINITY: &str = "AFFINITY";
     /// `LruHashMap<FragmentKey, FragmentEntry>`: the forwarding decision for the first fragment of each packet.
     pub const FRAGMENTS: &str = "FRAGMENTS";
-    /// `ProgramArray`, 1 entry: the tail call target of the egress fast path. The kernel empties it unless it is
-    /// pinned.
+    /// `ProgramArray`, 1 entry: the program that the egress fast path runs by a tail call. This map must be pinned,
+    /// because the kernel otherwise clears it.
     pub const TAIL_CALLS: &str = "TAIL_CALLS";
     /// `PerCpuArray<KnownReply>`, 1 entry: the arguments of the tail call that rewrites a reply on the egress fast
     /// path.
@@ -133,7 +133,8 @@ pub mod program {
 /// The bit of the packet mark (fwmark) that announcer uses by default. The agent can be configured to use another bit.
 pub const DEFAULT_MARK: u32 = 0x1000;
 
-/// Asserts the sizes at compile time, and lets the agent's map handles treat the types as plain data.
+/// Asserts the size of each type at compile time, and marks the types as plain data so that the agent can read and
+/// write them in BPF maps.
 macro_rules! plain {
     ($($name:ty = $size:expr),+ $(,)?) => {$(
         const _: () = assert!(core::mem::size_of::<$name>() == $size);
@@ -145,7 +146,8 @@ macro_rules! plain {
 }
 pub(crate) use plain;
 
-/// A coarse time in units of 2^24 ns (16.8 ms) of CLOCK_MONOTONIC; compare by `wrapping_sub` (wraps after 834 days).
+/// A coarse CLOCK_MONOTONIC time, in units of 2^24 ns (16.8 ms). The value wraps around after 834 days, so use
+/// `wrapping_sub` to compare two times.
 pub type Ticks = u32;
 
 /// Shift that turns nanoseconds into [`Ticks`].
@@ -157,8 +159,10 @@ pub const fn ticks_of_ms(ms: u64) -> Ticks {
     ((ms * 1_000_000) >> TICK_SHIFT) as Ticks
 }
 
-/// Returns the number of ticks from `then` to `now`. Returns 0 if `then` is less than a minute in the future, because
-/// the datapath's coarse clock can differ from the agent's clock by a tick.
+/// Returns the number of ticks from `then` to `now`.
+///
+/// Returns 0 if `then` is later than `now` by less than a minute. A timestamp can be in the future because the
+/// datapath's coarse clock can differ from the agent's clock by a tick.
 #[inline(always)]
 #[must_use]
 pub const fn elapsed(now: Ticks, then: Ticks) -> Ticks {

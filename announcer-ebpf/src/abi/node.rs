@@ -9,8 +9,10 @@ pub const NO_NODE: u16 = u16::MAX;
 
 /// Node flag: there is a known path to the node, so the `mac` and `addr` fields of its entry are valid.
 pub const NODE_HAS_PATH: u16 = 1 << 0;
-/// Node flag: the node is Up, which means that its datapath answers probes and its agent is running. A node without any
-/// of the [`NODE_STATE`] flags is Suspect.
+/// Node flag: the node is Up, which means that its datapath answers probes and its agent is running.
+///
+/// A node without any of the [`NODE_STATE`] flags is Suspect: it does not respond, but Kubernetes has not confirmed a
+/// failure.
 pub const NODE_UP: u16 = 1 << 1;
 /// The entry describes the local node.
 pub const NODE_SELF: u16 = 1 << 2;
@@ -19,12 +21,14 @@ pub const NODE_REMOTE: u16 = 1 << 3;
 
 /// The node is on the same L2 segment but is reached over a UDP tunnel, for example because of a hypervisor firewall.
 pub const NODE_BY_UDP: u16 = 1 << 4;
-/// Set with [`NODE_BY_UDP`] if IPv6 packets also use the UDP tunnel. Before Linux 6.4, a tc program cannot decapsulate
-/// IPv6 from IPv4.
+/// Node flag: IPv6 packets also use the UDP tunnel. It is set only together with [`NODE_BY_UDP`].
+///
+/// IPv6 needs its own flag because, before Linux 6.4, a tc program cannot decapsulate an IPv6 packet from an IPv4
+/// tunnel.
 pub const NODE_V6_BY_UDP: u16 = 1 << 5;
 
-/// Node flag: the node is Stale, which means that its datapath answers probes, but its agent is absent or not ready, so
-/// its tables may be outdated.
+/// Node flag: the node is Stale, which means that its datapath answers probes but its agent is absent or not ready. The
+/// node's tables may therefore be outdated.
 pub const NODE_STALE: u16 = 1 << 6;
 /// The node is Down: Kubernetes confirms its failure, so its connections may be reset.
 pub const NODE_DOWN: u16 = 1 << 7;
@@ -71,7 +75,7 @@ impl Reachability {
     }
 }
 
-/// An entry of [`super::Tables::nodes`]: how to reach a node from one interface.
+/// An entry in [`super::Tables::nodes`], which describes how to reach a node from one local interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct NodeEntry {
@@ -80,8 +84,8 @@ pub struct NodeEntry {
     pub mac: [u8; 6],
     /// A bit set of `NODE_*` flags.
     pub flags: u16,
-    /// A hash of the node's name. It determines the order in which nodes are searched for a flow; see
-    /// [`crate::steering`]. 0 if the entry is unused.
+    /// A hash of the node's name, or 0 if the entry is unused. When a packet is forwarded from node to node in search
+    /// of its flow entry, the nodes are visited in the order of this hash; see [`crate::steering`].
     pub rank: u64,
     #[cfg(feature = "next-layout")]
     #[doc(hidden)]

@@ -1,8 +1,10 @@
 use super::plain;
 
-/// Limits the number of UDP entries in a map. Spoofed UDP clients are indistinguishable from real ones, so capacity
-/// must be reserved for TCP. The datapath counts insertions; whenever the agent scans the map, it counts the remaining
-/// entries and updates the limit.
+/// Limits the number of UDP entries in a map, which reserves the remaining capacity for TCP.
+///
+/// The limit is needed because spoofed UDP clients cannot be distinguished from real ones. The datapath counts the
+/// entries that it inserts. Whenever the agent scans the map, it counts the UDP entries that remain and updates the
+/// limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct Quota {

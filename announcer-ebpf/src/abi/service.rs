@@ -6,8 +6,8 @@ use crate::hash::row;
 pub const MAX_SERVICES: u32 = 65_536;
 /// Maximum number of previous Maglev tables that are kept for a Service.
 pub const MAX_EARLIER_TABLES: usize = 16;
-/// Number of fallback lists that are stored after each multi-node Maglev table. A fallback is a node that takes a flow
-/// if the node that the table selects is unavailable.
+/// Number of fallback lists that are stored after each Maglev table with more than one node. A fallback node receives a
+/// flow if the node that the table selects is unavailable.
 pub const FALLBACK_ROWS: u32 = 32;
 /// Maximum number of fallback nodes in each fallback list of a Maglev table. Shorter lists are padded with [`NO_NODE`].
 pub const FALLBACKS: u32 = 8;
@@ -25,13 +25,15 @@ pub const SERVICE_KERNEL_PATH: u16 = 1 << 1;
 pub const SERVICE_SOURCE_RANGES: u16 = 1 << 2;
 /// Service flag: Kubernetes lists no usable endpoint, so the datapath may reject packets.
 ///
-/// An empty Maglev table is not sufficient for that, because the table is also empty while the endpoints' nodes have no
-/// heartbeat Lease yet.
+/// The datapath cannot infer this from an empty Maglev table. The table is also empty if the Service has endpoints, but
+/// their nodes have not created their heartbeat Leases yet.
 pub const SERVICE_NO_ENDPOINTS: u16 = 1 << 3;
 
-/// Some node holds UDP flows or session affinities that the Maglev table assigns to another node (displaced flows).
+/// Flag: at least one node has displaced flows. These are UDP flows or session affinities that the Maglev table assigns
+/// to a different node.
 pub const DISPLACED_FLOWS: u16 = 1 << 0;
-/// A Suspect node holds UDP flows or session affinities that the Maglev table assigns to another node.
+/// Flag: a node that does not respond (is Suspect) has UDP flows or session affinities that the Maglev table assigns to
+/// a different node.
 pub const DISPLACED_ON_SUSPECT: u16 = 1 << 1;
 
 /// The lookup key for a Service port, in network byte order. With port and protocol 0, the key identifies the VIP
@@ -56,8 +58,10 @@ impl ServiceKey {
     }
 }
 
-/// A Maglev table: `rows` consecutive slots from `base`. Each slot holds a node index, or an endpoint index for
-/// [`ServiceEntry::local_endpoints`].
+/// The location of a Maglev table, which occupies `rows` consecutive slots starting at `base`.
+///
+/// Each slot holds a node index. In the table [`ServiceEntry::local_endpoints`], each slot holds an endpoint index
+/// instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct TableRef {
@@ -80,10 +84,11 @@ impl TableRef {
         }
     }
 
-    /// Calls `visit` for each fallback node of a flow hash, in order of preference. A fallback takes the flow if the
-    /// primary, the node that this Maglev table selects, is unavailable.
+    /// Calls `visit` for each fallback node of a flow hash, in order of preference.
     ///
-    /// The fallbacks can include the primary. A table of one node has no fallbacks.
+    /// The node that this Maglev table selects for the hash is called the primary. A fallback node receives the flow if
+    /// the primary is unavailable. The list of fallback nodes can include the primary itself. A table with only one
+    /// node has no fallback nodes.
     #[inline(always)]
     pub fn for_each_fallback(self, hash: u32, slot: impl Fn(u32) -> u16, mut visit: impl FnMut(u16)) {
         if self.rows < 2 {
@@ -119,14 +124,17 @@ impl TableRef {
 #[repr(C)]
 pub struct EarlierTable {
     pub table: TableRef,
-    /// When a newer Maglev table superseded this one. UDP flows ignore a table that was superseded more than the UDP
-    /// flow timeout ago.
+    /// The time at which a newer Maglev table replaced this one. Once the UDP flow timeout has elapsed since then, this
+    /// table is no longer used for UDP flows.
     pub superseded: Ticks,
 }
 
-/// An entry of [`super::Tables::services`]. Entries are immutable: to update a Service, the agent writes a new entry
-/// and then points the hash index at it with a single write. The Maglev tables and the local endpoints therefore change
-/// atomically. The first cache line holds all fields that most packets need.
+/// An entry in [`super::Tables::services`], which describes one port of a Service.
+///
+/// Entries are immutable. To update a Service, the agent writes a new entry and then points the hash index at it with a
+/// single write. The Maglev tables and the local endpoints therefore change atomically.
+///
+/// The first cache line holds all fields that most packets need.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct ServiceEntry {
@@ -139,8 +147,8 @@ pub struct ServiceEntry {
     pub flags: u16,
     /// Number of valid entries in `earlier`, which is sorted newest first.
     pub earlier_len: u16,
-    /// The Maglev table of the Service's ready endpoints on this node or, if there are none, of its terminating
-    /// endpoints that are still serving.
+    /// The Maglev table of the Service's ready endpoints on this node. If this node has no ready endpoints, the table
+    /// holds the terminating endpoints that are still serving.
     pub local_endpoints: TableRef,
     /// When this node last added a Maglev table to `newest` or `earlier`. Removing a table does not count.
     pub table_added: Ticks,
@@ -157,9 +165,11 @@ pub struct ServiceEntry {
 }
 
 impl ServiceEntry {
-    /// Returns a copy of this entry that denies all clients, by selecting the always-empty source range group 0. The
-    /// agent writes the copy in place if it cannot program a Service's source ranges. This is the only case in which an
-    /// entry is modified.
+    /// Returns a copy of this entry that denies all clients. The copy refers to source range group 0, which is always
+    /// empty.
+    ///
+    /// If the agent cannot program a Service's source ranges, it overwrites the existing entry with this copy. This is
+    /// the only case in which an entry is modified in place.
     #[must_use]
     pub const fn denying_all_clients(self) -> Self {
         Self { flags: self.flags | SERVICE_SOURCE_RANGES, source_ranges: 0, ..self }

@@ -11,29 +11,31 @@ pub const MAX_RANGES: u32 = 65_536;
 pub struct SourceEntry {
     /// The [`SourceKind`], as an integer.
     pub kind: u16,
-    /// Index of the node with this address, if announcer runs there, or [`super::NO_NODE`]. Tunnelled packets are
-    /// accepted only from such nodes.
+    /// Index of the node that has this address, or [`super::NO_NODE`] if the address does not belong to a node that
+    /// runs announcer. Tunnelled packets are accepted only from nodes that run announcer.
     pub node: u16,
 }
 
 /// The kind of host that a source IP address belongs to.
 ///
-/// If a frame from another node has the source IP of a node or pod, that node originated the frame instead of
-/// forwarding it for a client. Such a frame is load-balanced like a client's.
+/// If a frame arrives from another node and its source IP belongs to a node or pod, the sending node originated the
+/// frame and is not forwarding it for a client. Such a frame is load-balanced in the same way as a frame from a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u16)]
 pub enum SourceKind {
     Node = 1,
     Pod = 2,
-    /// A node on the same L2 segment as this node. Only replies, not client requests, arrive from such a node through
-    /// an IP-in-IP tunnel.
+    /// A node on the same L2 segment as this node. An IP-in-IP packet from such a node always carries a reply, never a
+    /// client request.
     Neighbour = 3,
     /// A router whose BFD control packets this node answers. Client traffic may also use this source address.
     Router = 4,
 }
 
-/// Key data of the `RANGES` map. The trie prefix length is 32 (for the group) plus the address prefix length, which is
-/// 128 for a single address and 96 + n for an IPv4 /n.
+/// Key data of the `RANGES` map.
+///
+/// The prefix length in the trie is 32 bits for the group, plus the prefix length of the address. The address prefix
+/// length is 128 for a single address, and 96 + n for an IPv4 /n prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct RangeKey {

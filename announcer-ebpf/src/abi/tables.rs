@@ -5,12 +5,13 @@ use super::{
     SLOTS_PER_WORD, ServiceEntry, TablesHeader, VipEntry,
 };
 
-/// The datapath's configuration as the agent sees it: three maps, mmapped contiguously. Array lengths are powers of
-/// two, so masking keeps every index in bounds. Never held by value.
+/// The agent's view of the datapath's configuration: three BPF maps that are mapped contiguously into memory.
 ///
-/// `TABLES` holds everything before [`Tables::services`], so a program needs one lookup plus pointer arithmetic.
-/// `SERVICES` and `SLOTS` hold the rest. They are smaller on nodes with little memory; the lengths here are the
-/// maximum.
+/// This struct is never held by value. Its array lengths are powers of two, so masking an index keeps it in bounds.
+///
+/// The `TABLES` map holds all fields before [`Tables::services`], so a BPF program can reach any of them with one map
+/// lookup and pointer arithmetic. The `SERVICES` and `SLOTS` maps hold the remaining fields. These two maps are smaller
+/// on nodes with little memory; the lengths that are declared here are the maximums.
 #[repr(C)]
 #[expect(missing_debug_implementations, reason = "never held by value")]
 pub struct Tables {
@@ -20,13 +21,14 @@ pub struct Tables {
     pub _pad: [u64; TO_PAGE / 8],
     /// The hash table that maps Service and VIP keys to entry indices.
     pub hash_index: [Bucket; BUCKETS as usize],
-    /// Indexed by the result of a lookup in `hash_index`. Entry 0 is never used.
+    /// The entries that `hash_index` refers to by index. Entry 0 is never used.
     pub vips: [VipEntry; MAX_VIPS as usize],
-    /// Indexed by interface slot * [`MAX_NODES`] + node index.
+    /// The entries that describe how to reach each node from each local interface. The index is interface slot *
+    /// [`MAX_NODES`] + node index.
     pub nodes: [NodeEntry; (MAX_LINKS * MAX_NODES) as usize],
     /// The local endpoints, which flow entries refer to by index.
     pub endpoints: [EndpointEntry; MAX_ENDPOINTS as usize],
-    /// Indexed by the result of a lookup in `hash_index`. Entry 0 is never used.
+    /// The entries that `hash_index` refers to by index. Entry 0 is never used.
     pub services: [ServiceEntry; MAX_SERVICES as usize],
     /// Backing storage for all Maglev tables, both of nodes and of local endpoints. Each element holds four 16-bit
     /// slots.
@@ -38,7 +40,7 @@ pub const PAGE: usize = 4_096;
 /// Number of padding bytes between the end of the header and the next page boundary.
 const TO_PAGE: usize = PAGE - size_of::<TablesHeader>() % PAGE;
 
-/// The value of the map `TABLES`: the beginning of [`Tables`], 4.2 MiB.
+/// Value of the `TABLES` map: the first 4.2 MiB of [`Tables`].
 #[repr(C)]
 #[expect(missing_debug_implementations, reason = "never held by value")]
 pub struct MainTables([u64; offset_of!(Tables, services) / 8]);

@@ -3,8 +3,8 @@ use super::{Addr, Ticks, plain, ticks_of_ms};
 /// Length of [`super::Tables::vips`] and of `VIP_COUNTERS`. Entry 0 is never used.
 pub const MAX_VIPS: u32 = 16_384;
 
-/// An entry of [`super::Tables::vips`]. Its hash index key is the address with port and protocol 0. `leader_links` and
-/// `flags` share one 64-bit word.
+/// An entry in [`super::Tables::vips`]. In the hash index, its key is the VIP with port 0 and protocol 0.
+/// `leader_links` and `flags` share one 64-bit word.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct VipEntry {
@@ -14,13 +14,13 @@ pub struct VipEntry {
     pub leader_links: u32,
     /// A bit set of `VIP_*` flags. The upper 16 bits hold the timestamp for [`VIP_YIELDED`].
     pub flags: u32,
-    /// The election term of this node's claim, as written by the agent. If the datapath has since yielded the VIP to a
-    /// peer, this is the peer's higher term.
+    /// The election term in which this node became the VIP's leader, as written by the agent. If a peer has since taken
+    /// over the VIP, the datapath replaces the value with the peer's higher term.
     pub term: u64,
 }
 
-/// At least one Service of the VIP uses the kernel path: packets for unknown ports and protocols are passed up, not
-/// rejected.
+/// VIP flag: kube-proxy or Cilium handles at least one of the VIP's Services. Packets for unknown ports and protocols
+/// are therefore passed to the kernel instead of being rejected.
 pub const VIP_KERNEL_PATH: u32 = 1 << 0;
 /// This node is running duplicate address detection before it becomes the leader. The agent is notified of every host
 /// that claims the address.
@@ -34,8 +34,8 @@ pub const VIP_YIELDED: u32 = 1 << 2;
 /// dropped.
 pub const VIP_PASS_REQUESTS: u32 = 1 << 3;
 
-/// Position of an 11-bit field in the flags: the leader's node index plus 1 if replies must return through the leader
-/// ([`super::NODE_BY_UDP`]), otherwise 0.
+/// Bit position of an 11-bit field in the VIP flags. If replies must return through the leader
+/// ([`super::NODE_BY_UDP`]), the field holds the leader's node index plus 1. Otherwise, it holds 0.
 const LEADER_SHIFT: u32 = 4;
 const LEADER_MASK: u32 = 0x7FF;
 const _: () = assert!(super::MAX_NODES < LEADER_MASK && LEADER_MASK << LEADER_SHIFT < 1 << 16);

@@ -7,8 +7,8 @@ use super::{
 };
 use crate::abi::{FlowEntry, Ticks, elapsed, ticks_of_ms};
 
-/// How long a UDP client must send only to the pod IP, and not to the VIP, before the datapath stops translating the
-/// replies of its active flow.
+/// The delay before the datapath stops translating the replies of an active UDP flow, after the client has switched
+/// from sending to the VIP to sending only to the pod IP.
 ///
 /// Games and VoIP clients send at shorter intervals than this.
 const CONTEST_MS: u64 = 500;
@@ -16,11 +16,12 @@ const CONTEST_MS: u64 = 500;
 /// Updates a flow entry when its client sends a SYN or datagram directly to the pod IP. Returns true if the entry must
 /// be removed, so that the pod's replies are not translated.
 ///
-/// `may_be_translated` means that the SYN may have been sent to the VIP and already translated to the pod IP.
+/// `may_be_translated` means that the SYN may not be a direct one: the client may have sent it to the VIP, and its
+/// destination may already have been translated to the pod IP.
 ///
-/// Datagrams to the pod IP are easy to spoof, so a single one does not affect an active UDP flow. Translation of its
-/// replies stops only after the client has sent exclusively to the pod IP for 500 ms, and resumes with the next
-/// datagram to the VIP.
+/// Datagrams to the pod IP are easy to spoof, so a single one does not affect an active UDP flow. The datapath stops
+/// translating the flow's replies only after the client has sent exclusively to the pod IP for 500 ms. Translation
+/// resumes with the next datagram to the VIP.
 #[inline(always)]
 #[must_use]
 pub fn on_direct_request(

@@ -184,7 +184,8 @@ fn check(holds: impl Fn(&Step) -> Option<bool>) {
     assert!(covered > 0, "the property should apply to at least one state transition");
 }
 
-/// The protection against spoofed packets ends with the pod's FIN, because the client may then reuse its port.
+/// An established connection is protected against spoofed packets only until the pod sends FIN, because the client may
+/// then reuse its port.
 #[test]
 fn off_path_attacker_cannot_close_or_redirect_established_connection() {
     check(|&Step { before, event, after }| {
@@ -232,8 +233,10 @@ fn reply_from_pod_keeps_connection_open_after_client_rst() {
     });
 }
 
-/// Returns whether a transition results in `skipped`, the flow entry as it would be if the update were skipped. The
-/// fields `seen` and `answer` may differ by their permitted lag.
+/// Returns whether a transition leaves the flow entry effectively unchanged.
+///
+/// `skipped` is the entry as it would be if the update were skipped. The fields `seen` and `answer` are not updated for
+/// every packet, so they may differ from `skipped` by their maximum lag.
 fn changes_nothing(step: &Step, skipped: FlowEntry) -> bool {
     step.after.is_some_and(|Flow { entry, table, .. }| {
         (table, entry.state) == (step.before.table, skipped.state)

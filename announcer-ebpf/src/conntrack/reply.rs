@@ -12,13 +12,14 @@ use crate::{
     packet::transport::{ACK, FIN, RST, SYN},
 };
 
-/// Number of client bytes that the pod must acknowledge before [`FlowEntry::answer`] is updated.
+/// Number of additional bytes from the client that the pod must acknowledge before [`FlowEntry::answer`] is updated
+/// again.
 pub(super) const SEQUENCE_STEP: u32 = 1 << 14;
 
 /// How a packet from a pod relates to the flow entry with the same addresses and ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplyMatch {
-    /// The packet is a reply of the entry's flow, and must be translated.
+    /// The packet is a reply that belongs to the entry's flow, so it must be translated.
     SameFlow,
     /// The entry's connection has ended, and the pod is accepting a direct connection (to the pod IP instead of the
     /// VIP). The caller must remove the entry.
@@ -44,18 +45,19 @@ pub fn match_reply(entry: &FlowEntry, segment: Segment) -> ReplyMatch {
     ReplyMatch::SameFlow
 }
 
-/// Returns whether a TCP segment from the pod belongs to a connection that the client opened to the pod IP from the
-/// same port.
+/// Returns whether a TCP segment from the pod belongs to a direct connection: one that the client opened to the pod IP,
+/// from the same port as this flow.
 ///
-/// Without this check, a spoofed segment to the VIP could hijack that connection's replies.
+/// Without this check, a spoofed segment to the VIP could hijack the replies of the direct connection.
 ///
-/// The segment belongs to another connection if its ACK number is far from `answer`. For a client that never connects
-/// directly, such a mismatch indicates a stale connection on the pod. This function then returns false, so that the
-/// client receives the segment and resets the stale connection immediately.
+/// The segment belongs to a direct connection if its ACK number is far from the entry's `answer` field. There are two
+/// special cases:
 ///
-/// For a flow that was picked up mid-connection, the pod's ACK number may be far ahead of the data that the client
-/// retransmits. The pod's sequence number is therefore compared with the client's ACK number instead; they match at the
-/// latest when the pod retransmits.
+/// - If the client never connects directly, a mismatch means that the pod has a stale connection. The function then
+///   returns false, so that the client receives the segment and resets the stale connection immediately.
+/// - If the entry was created in the middle of a connection, without a SYN, the pod's ACK number may be far ahead of
+///   the data that the client retransmits. The function then compares the pod's sequence number with the client's ACK
+///   number instead. These numbers match no later than the pod's next retransmission.
 #[inline(always)]
 const fn is_other_connection(entry: &FlowEntry, segment: Segment) -> bool {
     let number = if entry.state.has_any(ADOPTED) { segment.sequence } else { segment.ack };
@@ -70,9 +72,10 @@ pub const fn note_port_taken(entry: &mut FlowEntry) {
     entry.state = entry.state.with(PORT_TAKEN);
 }
 
-/// Returns whether the egress fast path may translate a pod's reply for this flow table entry. The reply must be a UDP
-/// datagram, or a TCP segment without SYN, FIN and RST. If the result is true, the fast path calls [`follow_ack`]
-/// instead of [`on_reply`].
+/// Returns whether the egress fast path may translate a pod's reply for this flow table entry.
+///
+/// The reply must be a UDP datagram, or a TCP segment in which none of SYN, FIN and RST is set. If the result is true,
+/// the fast path calls [`follow_ack`] instead of [`on_reply`].
 #[inline(always)]
 #[must_use]
 pub const fn is_steady_for_reply(entry: &FlowEntry, is_tcp: bool, now: Ticks) -> bool {
@@ -82,7 +85,8 @@ pub const fn is_steady_for_reply(entry: &FlowEntry, is_tcp: bool, now: Ticks) ->
         && !is_idle_for(entry, SEEN_INTERVAL_MS, now)
 }
 
-/// Keeps track of the client's sequence number through the pod's ACK number. Has no effect on a UDP flow.
+/// Updates the entry's estimate of the client's next sequence number from the ACK number in a pod's reply. Has no
+/// effect on a UDP flow.
 #[inline(always)]
 pub const fn follow_ack(entry: &mut FlowEntry, ack: u32) {
     if lags_behind(entry, ack) {
@@ -95,8 +99,9 @@ const fn lags_behind(entry: &FlowEntry, ack: u32) -> bool {
     entry.state.has_any(CONFIRMED) && ack.wrapping_sub(entry.answer) >= SEQUENCE_STEP
 }
 
-/// Returns whether a pod's reply changes the flow entry, so that the slow path must call [`on_reply`]. Not valid for a
-/// reply to a half-open UDP flow, which the reply may establish.
+/// Returns whether a pod's reply changes the flow entry, in which case the slow path must call [`on_reply`].
+///
+/// Do not use this function for a half-open UDP flow, because it does not detect that the reply may establish the flow.
 #[inline(always)]
 #[must_use]
 pub const fn reply_needs_update(entry: &FlowEntry, segment: Segment, now: Ticks) -> bool {
@@ -109,9 +114,9 @@ pub const fn reply_needs_update(entry: &FlowEntry, segment: Segment, now: Ticks)
 
 /// Updates a flow entry for a reply from the pod.
 ///
-/// `may_establish` means that the entry is half-open and serves both directions of the flow. Such a UDP flow becomes
-/// established if the pod keeps replying, so that a stream from the pod does not depend on a second datagram from the
-/// client.
+/// `may_establish` means that the entry is half-open and serves both directions of the flow. A UDP flow with such an
+/// entry becomes established if the pod keeps replying. The pod can therefore stream data to a client that has sent
+/// only one datagram.
 #[inline(always)]
 pub const fn on_reply(entry: &mut FlowEntry, may_establish: bool, segment: Segment, now: Ticks) -> Update {
     if may_establish && !segment.is_tcp {

@@ -12,8 +12,11 @@ use crate::{
     packet::transport::{ACK, FIN, RST, SYN},
 };
 
-/// Size in bytes of the window in which the client's ACK number confirms a flow that was picked up mid-connection. The
-/// window is large because the pod may have a lot of data in flight.
+/// Size in bytes of the range of client ACK numbers that establish a flow whose entry was created in the middle of a
+/// connection, without a SYN.
+///
+/// The range starts at the sequence number of the pod's first reply. An ACK number in this range proves that the
+/// client's address is not spoofed. The range is large because the pod may have a lot of data in flight.
 const ADOPTED_WINDOW: u32 = 1 << 20;
 
 /// How a packet from a client relates to the flow entry with the same addresses and ports.
@@ -55,8 +58,8 @@ pub fn match_request(
 
 /// Returns whether a client's TCP segment on a half-open flow fails to acknowledge the pod's reply.
 ///
-/// If so, the half-open flow may be spoofed and the real connection may be on another node, which must be searched
-/// first.
+/// If so, a spoofed packet may have created the half-open entry, and the real connection may be on another node. The
+/// other nodes must then be searched for the flow before the segment is delivered to a local pod.
 #[inline(always)]
 #[must_use]
 pub const fn lacks_answer(entry: &FlowEntry, segment: Segment) -> bool {
@@ -64,7 +67,9 @@ pub const fn lacks_answer(entry: &FlowEntry, segment: Segment) -> bool {
 }
 
 /// Returns whether the ingress fast path may deliver a client's packet for this flow table entry without calling
-/// [`on_request`]. The packet must be a UDP datagram, or a TCP segment without SYN, FIN and RST.
+/// [`on_request`].
+///
+/// The packet must be a UDP datagram, or a TCP segment in which none of SYN, FIN and RST is set.
 #[inline(always)]
 #[must_use]
 pub fn is_steady_for_request(entry: &FlowEntry, now: Ticks) -> bool {
@@ -130,8 +135,9 @@ const fn state_after(entry: &FlowEntry, segment: Segment) -> FlowState {
         .with_if(segment.has_any(RST), if is_validated { RESET } else { CLIENT_RESET })
 }
 
-/// Returns whether a client's segment acknowledges the pod's reply on a flow that is not established yet, which proves
-/// that the client's address is not spoofed.
+/// Returns whether a client's segment acknowledges the pod's reply. Applies to flows that are not established yet.
+///
+/// Such an acknowledgement proves that the client's address is not spoofed.
 #[inline(always)]
 const fn acknowledges_reply(entry: &FlowEntry, segment: Segment, window: u32) -> bool {
     entry.state.has_any(ANSWERED) && segment.ack.wrapping_sub(entry.answer) < window

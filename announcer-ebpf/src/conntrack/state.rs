@@ -5,7 +5,8 @@ use self::flag::{
     POD_RESET, PROVISIONAL, PROVISIONAL_AFFINITY, RESET_VALIDATED,
 };
 
-/// The bits of a [`FlowState`]. Upgrades copy them, so a change in meaning requires a new `abi::FORMAT`.
+/// The bits of a [`FlowState`]. An upgrade copies these bits to the new maps, so increment `abi::FORMAT` if the meaning
+/// of a bit changes.
 pub(super) mod flag {
     /// The client sent FIN.
     pub(crate) const CLIENT_FIN: u16 = 1 << 0;
@@ -23,12 +24,15 @@ pub(super) mod flag {
     /// The pod has replied with a packet other than an RST. For a half-open UDP flow, the pod has replied to the most
     /// recent request.
     pub(crate) const ANSWERED: u16 = 1 << 6;
-    /// The flow did not begin with a SYN: it is UDP, or was picked up mid-connection because no node had an entry.
+    /// The flow did not begin with a SYN. It is either a UDP flow, or an existing TCP connection that this node
+    /// accepted because no node had an entry for it.
     pub(crate) const ADOPTED: u16 = 1 << 7;
     /// The client has acknowledged the pod's reply. Until then a TCP flow may be spoofed, and stays half-open.
     pub(crate) const CONFIRMED: u16 = 1 << 8;
-    /// Set with [`CLIENT_RESET`] if the RST's sequence number is in the window. Each RST overwrites this flag, so if an
-    /// attacker scans sequence numbers, the next wrong guess clears it again.
+    /// Set together with [`CLIENT_RESET`] if the RST's sequence number is in the window.
+    ///
+    /// Each RST overwrites this flag. If an attacker tries many sequence numbers and one of them is in the window, the
+    /// next wrong guess clears the flag again.
     pub(crate) const RESET_VALIDATED: u16 = 1 << 9;
     /// Set on a UDP flow if the client has sent a datagram directly to the pod IP since its last datagram to the VIP.
     pub(crate) const CONTESTED: u16 = 1 << 10;
@@ -55,8 +59,8 @@ pub(super) mod flag {
 #[repr(transparent)]
 pub struct FlowState(u16);
 
-/// A summary of a [`FlowState`]; [`super`] lists the transitions. If several phases apply, the one that is declared
-/// last takes precedence.
+/// The stage of a flow's lifecycle, derived from its [`FlowState`]. See [`super`] for the transitions. If several
+/// phases apply, the one that is declared last takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
     /// A packet from the client was delivered to the pod.
@@ -163,13 +167,13 @@ impl FlowState {
         self.has_any(PROVISIONAL)
     }
 
-    /// Records that no other node has this UDP flow or its client's session affinity.
+    /// Records that no other node has an entry for this UDP flow, or a session affinity entry for its client.
     #[inline(always)]
     pub const fn make_firm(&mut self) {
         *self = self.without(PROVISIONAL | PROVISIONAL_AFFINITY);
     }
 
-    /// Returns whether the pod has sent RST, or both sides FIN.
+    /// Returns whether the pod has sent RST, or both sides have sent FIN.
     #[inline(always)]
     pub(super) const fn is_closed(self) -> bool {
         self.has_any(POD_RESET) || self.among(CLIENT_FIN | POD_FIN) == CLIENT_FIN | POD_FIN

@@ -28,8 +28,8 @@ const DOWN: u8 = 1;
 const INIT: u8 = 2;
 const UP: u8 = 3;
 
-/// Derives the local session state from the router's state. A router that is no longer [`DOWN`] has received our
-/// packets.
+/// Derives the local BFD session state from the state that the router reports. A router that has advanced from [`DOWN`]
+/// to Init or Up has received this node's packets.
 #[inline(always)]
 const fn state_after(theirs: u8) -> u8 {
     match theirs {
@@ -39,8 +39,11 @@ const fn state_after(theirs: u8) -> u8 {
     }
 }
 
-/// Rewrites a control packet into its reply. Returns false, leaving the packet unchanged, if it is invalid or for
-/// another session. The reply uses the router's transmit interval, because one is sent for each packet received.
+/// Rewrites a BFD control packet into its reply. Returns false, leaving the packet unchanged, if the packet is invalid
+/// or belongs to another session.
+///
+/// This node sends one reply for each packet that it receives, so the reply advertises the same transmit interval as
+/// the router.
 ///
 /// # Safety
 /// The frame slice must be at least [`LEN`] bytes long.

@@ -148,9 +148,11 @@ pub unsafe fn turn_into_reply(ip: impl Frame) {
     }
 }
 
-/// Restores the version/IHL byte, which is overwritten when a packet is forwarded after a flow miss. If the kernel or a
-/// NIC segmented a GRO packet in transit, the header checksum covers the overwritten byte and is corrected here. GRO
-/// packets have no IP options.
+/// Restores the version/IHL byte, which a node overwrites when it forwards a packet for which it has no flow entry.
+///
+/// If the kernel or a NIC segmented a GRO packet in transit, it computed the header checksum from the overwritten byte.
+/// In that case, this function also corrects the checksum. Only headers without IP options need this correction,
+/// because GRO packets have no options.
 ///
 /// # Safety
 /// The frame slice must be at least [`MIN_LEN`] bytes long.

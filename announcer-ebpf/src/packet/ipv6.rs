@@ -22,7 +22,7 @@ const ROUTING: u8 = 43;
 const FRAGMENT: u8 = 44;
 const DESTINATION_OPTIONS: u8 = 60;
 
-/// Maximum number of extension headers to parse. RFC 8200 4.1 defines six before L4.
+/// Maximum number of extension headers to parse. RFC 8200 4.1 lists six that can precede the L4 header.
 const MAX_EXTENSIONS: u32 = 6;
 
 /// Mask of the Fragment Offset field in the IPv6 Fragment header, in network byte order.

@@ -18,16 +18,20 @@ pub const LEN: usize = 56;
 pub const STATE: u8 = 0;
 /// The kind of liveness message that checks whether the receiver's datapath is alive.
 pub const PROBE: u8 = 1;
-/// The reply to [`PROBE`]. In reply to [`TAKEOVER`], it rejects the takeover: the replying node is still the VIP's
-/// leader, with an equal or higher election term, which the reply carries.
+/// The kind of liveness message that replies to a [`PROBE`], or that rejects a [`TAKEOVER`].
+///
+/// A node rejects a takeover if it is still the VIP's leader with an equal or higher election term. The reply then
+/// carries that term.
 pub const ALIVE: u8 = 2;
 /// The kind of liveness message that notifies a VIP's former leader that the sender is now the leader.
 pub const TAKEOVER: u8 = 3;
 /// The reply that accepts a [`TAKEOVER`].
 pub const YIELDED: u8 = 4;
 
-/// A flag in [`LivenessMessage::silence`] of a request. In a [`PROBE`], it means that the sender does not consider the
-/// receiver alive. In a [`STATE`], it means that the reported node is suspect instead of alive.
+/// A flag that a request can carry in [`LivenessMessage::silence`].
+///
+/// In a [`PROBE`], it means that the sender does not consider the receiver alive. In a [`STATE`] message, it means that
+/// the node whose health is reported is suspected of having failed.
 pub const NOT_UP: u32 = 1;
 
 /// Returns whether a node-to-node frame whose payload starts with this byte is a liveness message, as opposed to a
@@ -52,10 +56,11 @@ pub struct LivenessMessage {
     /// In a takeover request, the VIP that is taken over. In a [`STATE`] message, an IP address of the node whose
     /// health is reported. Unspecified in a probe.
     pub vip: Addr,
-    /// In a takeover request or its reply, the election term of the claim to the VIP.
+    /// In a takeover request or its reply, the election term of the sender's claim to the VIP.
     ///
-    /// In a probe, its reply or a [`STATE`] message that passes through a router, this field instead holds the IPv4
-    /// address of the request's receiver in network byte order. If such a message is not routed, the field is 0.
+    /// Probes, probe replies and [`STATE`] messages use this field differently. If the message passes through a router,
+    /// the field holds the IPv4 address of the node that the request is sent to, in network byte order. Otherwise, it
+    /// is 0.
     pub term: u64,
 }
 
@@ -80,9 +85,11 @@ impl LivenessMessage {
         self.term != 0 && (self.kind == STATE || self.vip.is_unspecified())
     }
 
-    /// Returns the authentication tag of a message. The tag covers the source and destination MAC addresses, so the
-    /// message cannot be replayed to another node or back to its sender. Routers rewrite MACs, so a routed probe relies
-    /// on the probed node's IP address instead.
+    /// Returns the authentication tag of a message.
+    ///
+    /// The tag covers the source and destination MAC addresses, so the message cannot be replayed to another node or
+    /// back to its sender. Routers rewrite MAC addresses, so the tag of a routed probe covers the probed node's IP
+    /// address instead.
     #[inline(always)]
     #[must_use]
     pub fn tag(&self, key: [u64; 2], from: Mac, to: Mac) -> u64 {

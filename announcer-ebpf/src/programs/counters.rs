@@ -55,17 +55,20 @@ pub(super) fn count_outcome(index: u32, outcome: u32, bytes: u32) {
     });
 }
 
-/// Returns the current time. If the datapath hold time has expired, returns `None` and sets [`RUNTIME_EXPIRED`] for the
-/// code paths that do not read the clock.
+/// Returns the current time, or `None` if the agent has been absent for longer than the datapath may keep forwarding
+/// without it (the hold time).
+///
+/// In that case, the function also sets [`RUNTIME_EXPIRED`], so that code paths that do not read the clock stop
+/// forwarding as well.
 #[inline(always)]
 pub(super) fn now() -> Option<Ticks> {
     now_by(TABLES.get_ptr(0)?.cast())
 }
 
-/// Like [`now`], for callers that already have the tables' header, which saves a lookup.
+/// Returns the current time like [`now`], but saves a map lookup for callers that already have the tables' header.
 ///
-/// The coarse clock changes only once per jiffy, so one packet per jiffy reads it and caches it for all CPUs. Reading
-/// jiffies is cheap because the kernel inlines that helper.
+/// The kernel's coarse clock changes only once per jiffy. The datapath therefore reads it once per jiffy and caches the
+/// result for all CPUs. Reading jiffies is cheap, because the kernel inlines that helper.
 #[inline(always)]
 pub(super) fn now_by(tables_header: *const TablesHeader) -> Option<Ticks> {
     let runtime: *mut Runtime = tables_header.cast_mut().cast();

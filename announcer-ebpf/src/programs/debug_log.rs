@@ -21,7 +21,7 @@ mod on {
     #[map]
     static LAST_OUTCOME: PerCpuArray<u32> = PerCpuArray::with_max_entries(1, 0);
 
-    /// Stores the outcome for the log line.
+    /// Stores a packet's outcome, so that it can be included in the packet's debug log line.
     #[inline(always)]
     pub(in crate::programs) fn record_outcome(outcome: u32) {
         if let Some(last) = LAST_OUTCOME.get_ptr_mut(0) {
@@ -30,7 +30,7 @@ mod on {
         }
     }
 
-    /// Writes the log line.
+    /// Writes the debug log line for a frame.
     #[inline(always)]
     pub(in crate::programs) fn log_frame(ctx: &XdpContext) {
         announcer_log_frame(ctx.ctx);

@@ -80,8 +80,8 @@ pub(super) trait Hook: GlobalFunctions {
     /// BIG TCP, the length may not fit in the IP length field, which is then 0.
     fn big_tcp_len(self) -> u32;
 
-    /// Sets `skb->protocol` to the frame's current EtherType, after the EtherType has been restored. Must be called
-    /// before [`Self::adjust_room`].
+    /// Sets `skb->protocol` to the EtherType in the frame. Call this function after restoring a forwarded frame's
+    /// original EtherType, and before calling [`Self::adjust_room`].
     fn set_packet_type(self) -> bool;
 
     /// Returns whether XDP has already seen this frame, and therefore already handled ARP, NDP and liveness messages.
@@ -99,8 +99,8 @@ pub(super) trait Hook: GlobalFunctions {
         }
     }
 
-    /// Converts an outcome to an XDP or tc action. `restored` is true if another node forwarded the frame with one of
-    /// announcer's own EtherTypes, and the original EtherType has been restored.
+    /// Converts an outcome to an XDP or tc action. `restored` is true if the frame arrived from another node with one
+    /// of announcer's own EtherTypes, and this program has restored its original EtherType.
     fn into_action(self, outcome: u32, restored: bool) -> i32;
 
     /// Counts the outcome of a packet and returns the program's action.

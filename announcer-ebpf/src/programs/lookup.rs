@@ -46,7 +46,8 @@ pub(super) fn link(tables_header: *const TablesHeader) -> *const LinkEntry {
     unsafe { (&raw const (*tables_header).links).cast::<LinkEntry>().add(link_slot() as usize) }
 }
 
-/// Returns a flow's ingress interface, given a non-zero [`FlowEntry::link`](announcer_ebpf::abi::FlowEntry::link).
+/// Returns the entry for the interface on which a flow's requests arrive. `link` is the flow's
+/// [`FlowEntry::link`](announcer_ebpf::abi::FlowEntry::link), and must not be 0.
 #[inline(always)]
 pub(super) fn link_of_flow(tables_header: *const TablesHeader, link: u16) -> *const LinkEntry {
     // SAFETY: a map value; the slot is kept within the array.
@@ -74,8 +75,9 @@ pub(super) fn mac_and_flags(node: *const NodeEntry) -> (Mac, u16) {
     (Mac::from_word(word), (word >> 48) as u16)
 }
 
-/// Returns the entry that describes how to reach a node from the interface that this program is attached to. `NO_NODE`
-/// maps to the last node's entry, so callers must exclude it.
+/// Returns the entry that describes how to reach a node from the interface that this program is attached to.
+///
+/// `index` must not be `NO_NODE`, which would return the entry of the last node.
 #[inline(always)]
 pub(super) fn node(tables: *const Tables, index: u16) -> *const NodeEntry {
     node_on(tables, link_slot(), index)
@@ -267,8 +269,8 @@ fn find_index(tables: *const Tables, key_hash: KeyHash, is_of_key: impl Fn(u32) 
 
 /// Looks up the node, pod or router that an IP address belongs to.
 ///
-/// The result is a reference instead of a value, because LLVM may emit instructions that use the uninitialized payload
-/// of `None`, which the verifier rejects.
+/// The function returns a reference instead of a value. With a value, LLVM may emit instructions that read the
+/// uninitialized payload of `None`, and the verifier rejects such instructions.
 #[inline(always)]
 pub(super) fn find_source(addr: Addr) -> Option<&'static SourceEntry> {
     SOURCES.get(Key::new(128, addr))

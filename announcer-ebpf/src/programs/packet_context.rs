@@ -57,17 +57,18 @@ pub(crate) struct PacketContext {
     pub(super) v6: u8,
     /// Non-zero if `FLOWS` has a possibly stale entry for this flow.
     pub(super) stale: u8,
-    /// The packet direction of the flow table key under which the flow was found; see
+    /// The `direction` field of the key under which the flow's entry was found; see
     /// [`announcer_ebpf::abi::FlowTableKey`].
     pub(super) direction: u8,
     /// Non-zero if any flow entry exists for the client's address and port.
     pub(super) port_in_use: u8,
-    /// Non-zero if another node's entry for this flow would override the local one, so other nodes are searched first.
+    /// Non-zero if this node has an entry for the flow, but an entry on another node would take precedence. The other
+    /// nodes are then searched before the local entry is used.
     pub(super) tentative: u8,
-    /// Non-zero if the packet is accepted although an unresponsive node may already have its flow; see
-    /// [`announcer_ebpf::steering::MissAction::Accept`].
+    /// Non-zero if this node accepts the packet even though an unresponsive node may already have an entry for its
+    /// flow; see [`announcer_ebpf::steering::MissAction::Accept`].
     pub(super) provisional: u8,
-    /// The selected endpoint's index, and the client port that the pod will see.
+    /// Index of the selected endpoint. `client_port` holds the client port that this endpoint's pod will see.
     pub(super) endpoint: u16,
     pub(super) client_port: u16,
     /// Index of the node to forward the packet to. `route` holds the [`PacketRoute`], and `to_search` holds the search
@@ -86,16 +87,18 @@ pub(crate) struct PacketContext {
     pub(super) tcp_sequence: u32,
     /// A client port that the pod already uses for another connection, or 0.
     pub(super) taken_port: u16,
-    /// If the client is reusing the source port of a recent connection to the VIP, this is the client port that the pod
-    /// (`endpoint`) saw for that connection. Otherwise, it is 0.
+    /// The client port that the pod (`endpoint`) saw for the client's previous connection to the VIP. It is set only if
+    /// the new connection reuses that connection's source port, and is otherwise 0.
     pub(super) reopened_port: u16,
     /// Scratch space for selecting the node that gets the packet. It is stored here because it does not fit on the BPF
     /// stack.
     pub(super) owners: OwnerSummary,
 }
 
-/// Return codes that select the next processing step for a packet. Each slow path function returns its successor to
-/// [`super::ingress::slow_path`] instead of calling it, which keeps the stack shallow.
+/// Return codes that select the next processing step for a packet.
+///
+/// Slow path functions do not call each other. Each one returns the code of the next step to
+/// [`super::ingress::slow_path`], which keeps the stack shallow.
 pub(super) mod next {
     /// Slow path step: parse the packet's headers.
     pub(in crate::programs) const PARSE: u32 = 64;
@@ -272,8 +275,10 @@ impl PacketContext {
 
 /// The packet came from a client, so this node acts as the leader.
 pub(super) const FROM_CLIENT: u8 = 0;
-/// The source MAC matches the peer Bloom filter. Unless the match is a false positive or the peer is itself the client,
-/// the peer is the leader and has selected this node as the backend node.
+/// The source MAC matches the Bloom filter of peers. This usually means that the peer is the VIP's leader and has
+/// selected this node as the backend node.
+///
+/// However, the match can be a false positive, or the peer can itself be the client.
 pub(super) const FROM_PEER: u8 = 1;
 /// The packet was forwarded by a node that has no flow entry for it.
 pub(super) const HANDED_OVER: u8 = 2;

@@ -18,8 +18,9 @@ pub(super) struct PacketPointer {
 impl PacketPointer {
     /// Returns a pointer to the packet of an XDP program.
     ///
-    /// The reads are volatile, so that the optimizer passes the context itself to functions instead of its `data` and
-    /// `data_end` fields. These fields are declared as 32-bit integers, but the kernel turns them into pointers.
+    /// The context's `data` and `data_end` fields are declared as 32-bit integers, but the kernel turns them into
+    /// pointers. They are read with volatile loads, so that the optimizer passes the context itself to functions,
+    /// instead of these two fields.
     #[inline(always)]
     pub(super) fn of_xdp(ctx: *mut xdp_md) -> Self {
         // SAFETY: the kernel passes a valid context.

@@ -82,8 +82,9 @@ fn has_plain_headers(frame: PacketPointer) -> bool {
 /// Sets `skb->protocol` to the frame's current EtherType. Returns 1 on success and 0 on failure. This is a BPF global
 /// function.
 ///
-/// No helper does this directly, so two VLAN tags are pushed and popped. The second push moves the first tag into the
-/// packet data, and popping an in-band tag sets `skb->protocol` to the EtherType that follows it.
+/// No BPF helper sets this field directly, so the function pushes two VLAN tags and pops them again. The second push
+/// moves the first tag from the packet's metadata into its data. When the kernel pops a tag from the data, it sets
+/// `skb->protocol` to the EtherType that follows the tag.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn announcer_set_packet_type(skb: *mut __sk_buff) -> u32 {

@@ -26,19 +26,21 @@ use crate::abi::{
 pub trait Maps {
     fn runtime(&self) -> &Runtime;
 
-    /// Returns the last time that a peer reported that it does not consider this node healthy; see
+    /// Returns when a peer last reported that it considers this node unhealthy. See
     /// [`crate::abi::TablesHeader::not_up_at`].
     fn not_up_at(&self) -> Ticks;
 
-    /// Returns the slot at `index` in the storage that all Maglev tables share, or [`NO_NODE`] if there is no such
-    /// slot.
+    /// Returns the node index that is stored at position `index` of the array that holds all Maglev tables, or
+    /// [`NO_NODE`] if there is no such position.
     fn slot(&self, index: u32) -> u16;
 
-    /// Returns a node's entry. The result for [`NO_NODE`] is ignored.
+    /// Returns the entry for the node with this index. If `index` is [`NO_NODE`], the caller ignores the result.
     fn node(&self, index: u16) -> NodeEntry;
 
-    /// Adds every node that may have a flow (its owners) to `summary`. The datapath overrides this method to make the
-    /// same calls through BPF global functions, which the verifier checks only once.
+    /// Adds the flow's owners to `summary`. The owners are the nodes that the Maglev tables list for the flow.
+    ///
+    /// The datapath overrides this method with one that does the same work in BPF global functions, because the
+    /// verifier checks each global function only once.
     #[inline(always)]
     fn summarize(&self, service: &ServiceEntry, hash: u32, mut summary: OwnerSummary) -> OwnerSummary {
         for_each_owner(service, hash, |index| self.slot(index), |node, role| summary.add(node, &self.node(node), role));
@@ -46,7 +48,7 @@ pub trait Maps {
     }
 }
 
-/// The kinds of packets that are distinguished when selecting the node that gets a packet.
+/// The type of a packet, as far as it affects which node the packet is sent to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PacketKind {
     /// A TCP segment that opens a connection.
@@ -70,8 +72,8 @@ pub struct Route {
 }
 
 impl Route {
-    /// The route of a packet that has not been forwarded after a flow miss. Such a packet comes directly from the
-    /// client, or from the node that first received it.
+    /// The route of a packet that is not part of a search for its flow. Such a packet comes directly from the client,
+    /// or from the node through which it entered the cluster.
     pub const DIRECT: Self = Self { kind: PacketRoute::Forwarded, state: 0 };
     /// The route of a packet whose flow was not found on any node. The receiver must deliver the packet to a local pod,
     /// and never forwards it again.
@@ -80,15 +82,17 @@ impl Route {
     /// if it has the flow, and drops it otherwise.
     pub const LAST_RESORT: Self = Self::search(4);
 
-    /// Search state bit: the search for the flow is in its second pass, which also visits fallback nodes. The first
-    /// pass visits only the nodes that the Maglev tables select (the primaries).
+    /// Search state bit: the search for the flow is in its second pass.
+    ///
+    /// The first pass visits only the primary nodes, which the Maglev tables select for the flow. The second pass also
+    /// visits their fallback nodes.
     pub const SECOND_SWEEP: u8 = 1;
     /// Search state bit: the flow may be on a node that the search does not visit.
     pub const INCOMPLETE: u8 = 2;
-    /// Search state bits of a packet that a node has sent back because it does not know the Service. The receiver
-    /// continues the search on that node's behalf.
+    /// Search state bits: a node has returned the packet to its sender, because that node does not know the Service.
     ///
-    /// These bits include the "incomplete" bit, which distinguishes them from [`Self::LAST_RESORT`].
+    /// The original sender then continues the search from that node's position in the search order. The value includes
+    /// the "incomplete" bit, so that it differs from the state of [`Self::LAST_RESORT`].
     pub const RETURNED: u8 = 4 | Self::INCOMPLETE;
 
     /// Returns the route of a packet that is forwarded in search of the node that has its flow. `state` holds the
@@ -142,11 +146,13 @@ pub enum Selection {
     Drop(Outcome),
 }
 
-/// Selects the backend node for a packet from a client. The order of preference is:
+/// Selects the backend node for a packet from a client.
 ///
-/// 1. the first Up node, or else the first Stale node, among the flow's nodes in the newest Maglev table;
-/// 2. an Up or Stale node among the flow's nodes in an earlier table, unless the packet is a SYN;
-/// 3. a Suspect or Down node of the flow, so that a wrongly suspected node still receives its traffic.
+/// Each Maglev table lists a primary node and several fallback nodes for the packet's flow. The order of preference is:
+///
+/// 1. the first Up node that the newest table lists or, if there is none, the first Stale node;
+/// 2. an Up or Stale node that an earlier table lists, unless the packet is a SYN;
+/// 3. a listed node that is Suspect or Down, so that a node that is wrongly suspected still receives its traffic.
 #[inline(always)]
 pub fn select_node(maps: &impl Maps, service: &ServiceEntry, packet: &Packet) -> Selection {
     let mut node = service.newest.primary(packet.hash, |index| maps.slot(index));

@@ -15,11 +15,11 @@ pub struct Role {
     pub is_primary: bool,
 }
 
-/// Calls `visit` for each node that may have a flow: the primary and then the fallbacks of each Maglev table, newest
-/// table first.
+/// Calls `visit` for each node that may hold the flow with hash `hash`. It visits the Maglev tables from newest to
+/// oldest, and in each table the primary node before the fallback nodes.
 ///
-/// A node that is listed several times is visited each time. `slot` reads a slot from the storage that all Maglev
-/// tables share.
+/// A node that is listed several times is visited each time. `slot` reads one element of the array that holds all
+/// Maglev tables.
 #[inline(always)]
 pub fn for_each_owner(service: &ServiceEntry, hash: u32, slot: impl Fn(u32) -> u16, mut visit: impl FnMut(u16, Role)) {
     visit_table(service.newest, true, hash, &slot, &mut visit);
@@ -66,7 +66,7 @@ impl Best {
     }
 }
 
-/// Tracks which of the nodes that have been added comes first in the search order, that is, has the lowest rank.
+/// Tracks the lowest-ranked of the nodes that have been added. The search for a flow visits that node first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub(super) struct Lowest {
@@ -86,39 +86,42 @@ impl Lowest {
     }
 }
 
-/// A summary of the nodes that may have a flow (its owners), with the facts that are needed to choose a packet's next
-/// hop.
+/// A summary of a flow's owners, which are the nodes that the Maglev tables list for the flow. It holds the information
+/// that is needed to choose a packet's next hop.
 ///
-/// The search candidates exclude this node and the packet's sender, because neither has an entry for the flow.
+/// This node and the packet's sender are never chosen as the next node to search, because neither has an entry for the
+/// flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub struct OwnerSummary {
-    /// The node rank that the current pass of the flow search has reached, or 0 at the start of a pass.
+    /// The position of the search for the flow, which visits nodes in ascending order of rank. It is the rank that the
+    /// current pass has reached, or 0 at the start of a pass.
     position: u64,
     sender: u16,
-    /// Whether this node has a local endpoint that can accept new flows. If not, this node is not considered for the
-    /// field `newest`.
+    /// Whether this node has a local endpoint that can accept new flows. If not, this node is never stored in `newest`.
     can_accept: bool,
 
-    /// The healthiest of the flow's nodes in the newest Maglev table. If that node responds, it accepts new flows.
+    /// The healthiest node that the newest Maglev table lists for the flow. New flows go to this node if it is
+    /// responsive.
     pub(super) newest: Best,
-    /// The healthiest of the flow's nodes in the earlier Maglev tables.
+    /// The healthiest node that any earlier Maglev table lists for the flow.
     pub(super) earlier: Best,
     /// The first responsive node that the Maglev tables list for the flow, other than this node and the packet's
     /// sender.
     pub(super) first_listed: u16,
-    /// The first of the flow's nodes that is Suspect but still has a known path, other than this node and the packet's
-    /// sender.
+    /// The first Suspect node that the Maglev tables list for the flow and to which a path is known. This node and the
+    /// packet's sender are excluded.
     pub(super) suspect: u16,
-    /// Whether any of the flow's nodes, other than this node and the packet's sender, is Suspect. Nodes without a known
-    /// path also count.
+    /// Whether the Maglev tables list a node for the flow that is Suspect, or to which no path is known. This node and
+    /// the packet's sender are excluded.
     pub(super) has_suspect: bool,
     pub(super) has_suspect_primary: bool,
     /// Whether the newest Maglev table selects this node as the flow's primary node.
     pub(super) is_newest_primary: bool,
-    /// The next primary node to search: the lowest-ranked responsive one above `position`.
+    /// The next primary node to search: the responsive primary node with the lowest rank greater than `position`.
     pub(super) next_primary: Lowest,
-    /// The next primary or fallback node to search: the lowest-ranked responsive one above `position`.
+    /// The next node to search in the second pass: the responsive primary or fallback node with the lowest rank greater
+    /// than `position`.
     pub(super) next_owner: Lowest,
     /// The lowest-ranked responsive primary or fallback node, other than this node and the sender.
     pub(super) lowest_owner: Lowest,

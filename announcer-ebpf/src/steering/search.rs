@@ -32,19 +32,21 @@ use crate::abi::{
 use crate::conntrack::{self, Segment, Table};
 use crate::liveness::agent_silence;
 
-/// Maximum time since the agent's last heartbeat for which the datapath considers its Maglev tables up to date.
+/// Maximum age of the agent's last heartbeat. If the heartbeat is older, the datapath assumes that its Maglev tables
+/// may be outdated.
 const MAX_AGENT_SILENCE: Ticks = ticks_of_ms(3_000);
-/// How long a node considers its Maglev tables possibly outdated after it has lost contact with its peers.
+/// How long after a loss of contact with its peers a node assumes that its Maglev tables may be outdated.
 const CATCH_UP_TIME: Ticks = ticks_of_ms(8_000);
-/// Time that other nodes need to count and report the flows that they accepted in this node's place while it was
-/// unreachable.
+/// How long it takes until this node learns of flows that were redirected to other nodes while it was unreachable.
+/// Those nodes must first count and report the flows.
 const DISPLACED_REPORT_TIME: Ticks = ticks_of_ms(20_000);
 
-/// The local state that may tie a packet's client to a pod on this node, although the packet counts as a flow miss: an
-/// unconfirmed flow entry, or session affinity.
+/// The local state that may assign a client to a pod on this node, even though no confirmed flow entry matches the
+/// packet. This is either an unconfirmed flow entry or a session affinity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Bindings {
-    /// Whether this node has an entry for the flow that another node's entry would override; see [`is_tentative`].
+    /// Whether this node has an unconfirmed entry for the flow. If another node also has an entry, that entry takes
+    /// precedence. See [`is_tentative`].
     pub is_tentative: bool,
     pub affinity: Affinity,
 }
@@ -54,8 +56,8 @@ pub struct Bindings {
 pub enum Affinity {
     #[default]
     None,
-    /// The affinity was recorded while another node might already have had one for this client. That node's affinity
-    /// takes precedence.
+    /// This node created the affinity at a time when it could not rule out that another node already had one for the
+    /// client. If another node does, that node's affinity takes precedence.
     Provisional,
     Firm,
 }
@@ -79,8 +81,10 @@ impl Affinity {
 pub enum MissAction {
     /// Deliver the packet to a local pod, selected by the unconfirmed flow entry, session affinity or the flow hash.
     Accept {
-        /// Whether a Suspect node may already have the flow or the client's session affinity. If so, a new UDP flow
-        /// entry or affinity entry is provisional until a packet is accepted without this flag.
+        /// Whether a Suspect node may already have the flow or the client's session affinity.
+        ///
+        /// If so, a new UDP flow entry or affinity entry is marked as provisional, which lets the other node's entry
+        /// take precedence. The mark is cleared when a later packet is accepted without this flag.
         is_provisional: bool,
     },
     Forward {
@@ -92,13 +96,14 @@ pub enum MissAction {
     Drop(Outcome),
 }
 
-/// Returns whether other nodes must be searched for a packet's flow, although this node has `entry` for it. This
-/// applies to:
+/// Returns whether the local flow entry `entry` is unconfirmed, so that other nodes must still be searched for the
+/// packet's flow. An entry is unconfirmed in two cases:
 ///
-/// - a UDP flow that was accepted while an unresponsive node might have had it;
-/// - a half-open connection whose reply the segment does not acknowledge, if another node may have the real connection.
-///   The SYN may have been spoofed, or retransmitted to two nodes. This does not apply during an upgrade, when the
-///   reply may simply not have been recorded.
+/// - It belongs to a UDP flow that this node accepted while another node, which might have had the flow, was
+///   unresponsive.
+/// - It belongs to a half-open TCP connection, `segment` does not acknowledge the pod's reply, and another node may
+///   have the real connection. The SYN may have been spoofed, or retransmitted to a second node. This case does not
+///   apply during an upgrade, because the reply may not have been recorded then.
 #[inline(always)]
 #[must_use]
 pub fn is_tentative(
@@ -203,10 +208,11 @@ pub fn on_flow_miss(
     }
 }
 
-/// Returns the route on which to send a forwarded packet back to its sender if this node does not know the Service, or
-/// `None` to drop the packet.
+/// Handles a forwarded packet for a Service that this node does not know. Returns the route with which to send the
+/// packet back to its sender, or `None` to drop the packet.
 ///
-/// A node whose agent is not running does not learn of new Services, but must not cut short the search for their flows.
+/// A node does not learn of new Services while its agent is not running. Returning the packet lets the search for its
+/// flow continue on other nodes.
 #[inline(always)]
 #[must_use]
 pub fn on_unknown_service(route: Route) -> Option<Route> {
@@ -241,8 +247,8 @@ fn last_resort(owners: &OwnerSummary) -> MissAction {
     }
 }
 
-/// Returns whether this node's flow table, Maglev tables or node states may be outdated, so that it cannot conclude
-/// that no node has the flow.
+/// Returns whether this node's flow table, Maglev tables or node states may be outdated. If so, an unsuccessful search
+/// does not prove that the flow does not exist.
 #[inline(always)]
 fn is_unsettled(maps: &impl Maps, service: &ServiceEntry, kind: PacketKind, now: Ticks) -> bool {
     agent_silence(maps.runtime(), now) > MAX_AGENT_SILENCE
@@ -251,7 +257,8 @@ fn is_unsettled(maps: &impl Maps, service: &ServiceEntry, kind: PacketKind, now:
         || (kind == PacketKind::Segment && elapsed(now, service.table_added) < ticks_of_ms(TABLES_SETTLE_MS))
 }
 
-/// Returns the time since this node was last out of touch with its peers, as noticed by its agent or by a peer.
+/// Returns the time since this node last lost contact with its peers, whether its own agent or a peer detected the
+/// loss.
 #[inline(always)]
 fn since_disturbed(maps: &impl Maps, now: Ticks) -> Ticks {
     elapsed(now, maps.runtime().disturbed_at).min(elapsed(now, maps.not_up_at()))

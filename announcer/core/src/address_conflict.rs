@@ -19,23 +19,24 @@ use crate::state::{ConflictingHost, Moment};
 
 /// Probe timeout for an address without a known conflict.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
-/// Probe timeout for an address with a known conflict. Hosts in power-saving mode may reply slowly, and a longer
-/// timeout costs nothing here.
+/// Probe timeout for an address with a known conflict. It is longer because hosts in power-saving mode may reply
+/// slowly, and waiting for them delays nothing else.
 const CONFLICT_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between a conflicting host's reply and the next probe.
 const REPROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// Minimum average interval between conflict probes, which limits them to 50 per second. With many conflicts, for
-/// example behind a proxy ARP router, each host is therefore probed less often.
+/// Minimum average interval between probes of conflicting hosts, which limits the total rate to 50 probes per second.
+///
+/// If there are many conflicts, for example because a router uses proxy ARP, each address is probed less often.
 const MIN_PROBE_SPACING: Duration = Duration::from_millis(20);
 /// Delay after a probe's timeout before checking whether the probe has completed.
 const PROBE_END_DELAY: Duration = Duration::from_millis(10);
-/// Interval at which to check a conflict probe that is still running after its expected end.
+/// Polling interval for a conflict probe that has not completed by the expected time.
 const LATE_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A VIP that needs conflict detection and that this node announces or is about to announce.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Candidate {
-    /// Whether the VIP has never had a leader, so that this is its first announcement.
+    /// Whether the VIP is being announced for the first time, that is, it has never had a leader.
     pub first: bool,
     /// The conflicting host recorded in the VIP's Lease, if any.
     pub recorded: Option<ConflictingHost>,
@@ -110,11 +111,13 @@ pub fn describe_conflict(vip: IpAddr, host: &ConflictingHost, led: bool) -> Stri
 }
 
 impl Conflicts {
-    /// Advances all checks to `now`, and returns the conflicts that have been resolved.
+    /// Advances conflict detection for all addresses to `now`, and returns the conflicts that have been resolved.
     ///
-    /// - `candidates`: the VIPs to check. Keep a VIP in this map until it is announced and its Lease has no conflict.
-    /// - `announces`: whether this node should announce a VIP. Checks for other VIPs are dropped.
-    /// - `probing`: the addresses with a probe in flight.
+    /// - `candidates` holds the VIPs to check. The caller must include a VIP until the VIP is announced and its Lease
+    ///   records no conflict.
+    /// - `announces` returns whether this node should announce a VIP. If it returns false, that VIP's check is
+    ///   cancelled.
+    /// - `probing` holds the addresses that have a probe in flight.
     pub fn update(
         &mut self,
         candidates: &BTreeMap<IpAddr, Candidate>,
@@ -158,8 +161,8 @@ impl Conflicts {
         queries
     }
 
-    /// Records that `host` claims `vip`, which this node announces (`led`) or is about to announce. Returns whether
-    /// this is a new conflict.
+    /// Records that `host` claims `vip`, and returns whether this is a new conflict. `led` is true if this node already
+    /// announces the VIP, and false if it is about to.
     pub fn observe_claim(&mut self, vip: IpAddr, host: ConflictingHost, led: bool, now: Moment) -> bool {
         if led {
             let new = || AddressCheck { withheld: false, host: None, phase: Phase::Due(Target::AllHosts) };
@@ -201,8 +204,7 @@ impl Conflicts {
         })
     }
 
-    /// Returns the latest time at which [`update`](Self::update) must be called again, or `None` if no timer is
-    /// running.
+    /// Returns the deadline for the next call to [`update`](Self::update), or `None` if no timer is running.
     #[must_use]
     pub fn next_deadline(&self, now: Moment) -> Option<Moment> {
         let next = |check: &AddressCheck| match check.phase {

@@ -12,7 +12,8 @@ use crate::{
 
 /// Maximum number of problems listed per combination of severity and object kind.
 const MAX_PER_GROUP: usize = 20;
-/// Grace period before this node's own overdue heartbeat is reported as a problem.
+/// How long the API server may be late in sending back this node's own heartbeat Lease update before a problem is
+/// reported.
 const HEARTBEAT_OVERDUE: Duration = Duration::from_secs(10);
 
 /// Returns one problem for each failing API watch.
@@ -108,7 +109,7 @@ pub fn cluster_problems(state: &ClusterState, now: Moment) -> Vec<Problem> {
     problems
 }
 
-/// Whether `condition` is an announcer Service condition that reports a failure.
+/// Whether `condition` is one of the conditions that announcer sets on a Service, and indicates a failure.
 fn is_bad(condition: &Condition) -> bool {
     match condition.kind.as_str() {
         names::CONDITION_IPAM | names::CONDITION_ANNOUNCED => !condition.status,
@@ -117,8 +118,8 @@ fn is_bad(condition: &Condition) -> bool {
     }
 }
 
-/// Returns the cluster's problems, truncated for display, and the number of omitted problems. That number includes
-/// problems that nodes omitted from their reports.
+/// Returns the cluster's problems, truncated for display, and the number of problems that are not listed. That number
+/// includes the problems that nodes had already omitted from their own reports.
 #[must_use]
 pub fn summary(state: &ClusterState, now: Moment) -> (Vec<Problem>, usize) {
     let mut groups = BTreeMap::<(Severity, ObjectKind), Vec<Problem>>::new();

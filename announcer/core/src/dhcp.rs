@@ -31,7 +31,7 @@ pub struct DhcpLeaseRequest {
     pub interface: Option<String>,
     /// The address to request. If `None`, any offered address is accepted.
     pub address: Option<Ipv4Addr>,
-    /// The address and DHCP lease that the agent that previously allocated IPs obtained, if any.
+    /// The address and DHCP lease that were obtained by the previous IP allocator, if any.
     pub held: Option<(Ipv4Addr, DhcpLease)>,
     /// An address to decline because another host uses it.
     pub declined: Option<Ipv4Addr>,
@@ -125,7 +125,8 @@ impl DhcpClients {
         messages
     }
 
-    /// Stops all clients without releasing their leases, so that the next allocator agent can renew them.
+    /// Stops all clients without releasing their leases, so that the next agent to become the IP allocator can renew
+    /// them.
     pub fn hand_over(&mut self) {
         self.0.clear();
     }

@@ -14,8 +14,9 @@ pub struct HealthCheck {
     pub service: ObjectName,
     /// Number of pods with a ready endpoint on this node.
     ///
-    /// The Service of a Cilium Gateway or Ingress reports 1, because Cilium's proxy runs on every node. The exception
-    /// is a Gateway that has ready pod endpoints (TCPRoutes, UDPRoutes), which are counted as usual.
+    /// For the Service of a Cilium Gateway or Ingress, the value is 1, because Cilium's proxy runs on every node.
+    /// However, if a Gateway has ready pod endpoints (for TCPRoutes or UDPRoutes), those pods are counted as for any
+    /// other Service.
     pub local_endpoints: usize,
 }
 

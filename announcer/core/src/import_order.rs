@@ -42,8 +42,8 @@ fn imports<'c>(code: &'c str, root: &str) -> BTreeSet<&'c str> {
     found
 }
 
-/// Asserts that the source file or directory at `path` imports none of the `forbidden` modules. `root` is the relative
-/// module path from there to the crate root, such as `super::super::`.
+/// Asserts that the source file or directory at `path` imports none of the `forbidden` modules. `root` is the module
+/// path from that code to the crate root, such as `super::super::`.
 fn check(path: &Path, root: &str, forbidden: &[&str]) {
     let name = path.file_stem().unwrap().to_str().unwrap();
     if name.ends_with("tests") || ["fixtures", "properties"].contains(&name) {

@@ -158,8 +158,8 @@ pub const CILIUM_GATEWAY_LABEL: &str = "io.cilium.gateway/owning-gateway";
 /// Label of Cilium's shared and dedicated Ingress Services. The value is `true`.
 pub const CILIUM_INGRESS_LABEL: &str = "cilium.io/ingress";
 
-/// Prefix for the names of Cilium's pools and policies, which share a map with announcer's own. It cannot collide:
-/// names of API objects have no slash.
+/// Prefix for the names of Cilium's pools and policies, which are stored in the same maps as announcer's own. Names
+/// cannot collide, because Kubernetes object names never contain a slash.
 pub const CILIUM_PREFIX: &str = "cilium.io/";
 
 const VIP_PREFIX: &str = "vip-";

@@ -43,7 +43,7 @@ pub enum ProblemKind {
     AttachFailed,
     /// The forwarding plan cannot be written to the BPF maps.
     MapUpdateFailed,
-    /// The agent cannot renew the datapath's hold timer.
+    /// The agent cannot extend the time for which the datapath keeps forwarding without it (`--hold-time`).
     DeadlineUpdateFailed,
     /// The agent's liveness timestamp cannot be written to the datapath.
     TimestampUpdateFailed,
@@ -224,8 +224,8 @@ impl Problem {
 
 /// Sorts `problems` and keeps at most `max` of them. Returns the number omitted.
 ///
-/// One problem of each kind is kept before a second of any kind, so that many similar problems cannot hide a different
-/// one.
+/// The first problem of each kind takes priority over further problems of any kind, so that many similar problems
+/// cannot hide a different one.
 pub fn truncate(problems: &mut Vec<Problem>, max: usize) -> usize {
     problems.sort();
     let omitted = problems.len().saturating_sub(max);
@@ -238,11 +238,11 @@ pub fn truncate(problems: &mut Vec<Problem>, max: usize) -> usize {
     omitted
 }
 
-/// Deserializes the problems in a node report, which may come from another version. Entries that cannot be read
-/// are skipped.
+/// Deserializes the problems in a node report, which may come from another version of announcer. Entries that cannot be
+/// parsed are skipped.
 ///
 /// # Errors
-/// The input is not a list.
+/// Fails if the input is not a list.
 pub(crate) fn deserialize_lenient<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Problem>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]

@@ -68,7 +68,7 @@ reasons! {
     NoNode: "None of the nodes that the policy selects can announce IP addresses.",
     NoOverlap: "The pool does not overlap an older pool.",
     NoPool: "No pool has addresses of the required IP family or type.",
-    NotAnnounced: "No node announces the Service's address; the message says why.",
+    NotAnnounced: "No node announces the Service's address. See the condition's message for details.",
     NothingToAnnounce: "The policy announces nothing because neither loadBalancerIPs nor externalIPs is enabled.",
     OtherClass: "announcer does not handle the Service's loadBalancerClass.",
     OutOfIPs: "The matching pools have no free IP addresses.",

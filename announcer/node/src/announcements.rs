@@ -8,8 +8,9 @@ use std::{
 
 use announcer_core::state::Mac;
 
-/// Send times of the initial burst of ARP or NDP announcements, relative to the VIP takeover. Several are sent because
-/// the first frame may be lost, or a switch port may still be in the learning state.
+/// When to send each of the initial ARP or NDP announcements, measured from when this node takes over the VIP.
+///
+/// Several are sent because the first frame may be lost, or a switch port may still be in the learning state.
 const INITIAL_ANNOUNCEMENTS: [Duration; 6] = [
     Duration::ZERO,
     Duration::from_millis(100),
@@ -20,8 +21,8 @@ const INITIAL_ANNOUNCEMENTS: [Duration; 6] = [
 ];
 /// Interval between refresh announcements. Shorter than typical MAC table ageing (300 s) and ARP cache timeouts.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval between announcements of a VIP whose previous leader still answers ARP or NDP requests for it. Each
-/// announcement suppresses the previous leader's replies for 10 s.
+/// Interval between announcements of a VIP while its previous leader still answers ARP or NDP requests for it. Each
+/// announcement stops the previous leader from replying for 10 s.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum jitter subtracted from the refresh interval, to spread out the announcements of VIPs that failed over
 /// together.
@@ -54,8 +55,8 @@ pub struct Schedule {
 #[derive(Debug)]
 struct Entry {
     device: LinkDevice,
-    /// When the initial announcement burst last started: when this node became the VIP's leader, or at a later restart
-    /// of the burst.
+    /// When the initial burst of announcements started. This is when this node became the VIP's leader, unless the
+    /// burst has been restarted since.
     since: Duration,
     next: Duration,
 }

@@ -16,7 +16,7 @@ use crate::{
 };
 
 impl Agent {
-    /// Carries out the controller's pending actions, including those that result from them.
+    /// Performs the controller's pending actions. If they cause further actions, performs those too.
     pub(super) fn act(&mut self) {
         let mut actions = self.controller.take_actions();
         while !actions.is_empty() {

@@ -43,8 +43,8 @@ impl Agent {
 
     /// Returns each configured BGP session with its error, or with `None` if it is established.
     ///
-    /// Until its first connection attempt finishes, a session keeps the state from the last node report, which may
-    /// predate an agent restart.
+    /// Until a session's first connection attempt finishes, its state is taken from this node's heartbeat Lease. That
+    /// state may have been written before the agent restarted.
     pub(super) fn bgp_sessions(&self) -> BTreeMap<String, Option<String>> {
         let reported = self
             .controller
@@ -63,7 +63,8 @@ impl Agent {
         self.speaker.states().into_iter().chain(self.speaker.refused()).filter_map(session).collect()
     }
 
-    /// Returns the BGP sessions that have not negotiated a required address family, each with that family.
+    /// Returns the BGP sessions that have not negotiated a required address family. Each session is mapped to the
+    /// missing family.
     pub(super) fn bgp_missing_families(&self) -> BTreeMap<String, Family> {
         self.speaker.states().into_iter().filter_map(|(name, state)| Some((name, state.missing_family?))).collect()
     }

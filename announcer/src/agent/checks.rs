@@ -17,8 +17,10 @@ use super::{
 };
 
 impl Agent {
-    /// Checks for node problems that trigger no event, such as clock skew. Also deletes the heartbeat Leases of this
-    /// node's previous names, and retries failed datapath attachments.
+    /// Checks for node problems that can be found only by polling, such as clock skew.
+    ///
+    /// Also deletes the heartbeat Leases that this node created under previous names, and retries attaching the
+    /// datapath where that has failed.
     pub(super) fn run_periodic_checks(&mut self) {
         let now = self.clock.now();
         self.delete_former_leases(now);

@@ -8,7 +8,8 @@ use tokio::sync::mpsc;
 use super::{bpf_events::BpfEvents, shutdown::ShutdownContext, tick::Agent};
 use crate::observe::Query;
 
-/// Maximum number of events to apply per iteration, so that a burst cannot delay the reaction to a lost endpoint.
+/// Maximum number of events to apply in one iteration of the event loop, so that a burst of events cannot delay the
+/// reaction to the loss of an endpoint.
 const MAX_BATCH: usize = 4_096;
 
 /// A request to shut the agent down: the signal that was received, and the node's state at that time.

@@ -15,7 +15,7 @@ use crate::{
 pub(super) struct HeartbeatTask {
     pub(super) api: kube::Client,
     pub(super) sender: Option<watch::Sender<HeartbeatStatus>>,
-    /// Number of times that something other than this agent deleted the heartbeat Lease.
+    /// Number of times that the heartbeat Lease was deleted by an API client other than this agent.
     pub(super) times_lost: u64,
 }
 

@@ -47,7 +47,8 @@ impl Agent {
     }
 }
 
-/// Returns the interfaces to use for DHCP: the selected interfaces that are up, those with a default route first.
+/// Returns the interfaces to use for DHCP, which are the selected interfaces that are up. Interfaces with a default
+/// route are listed first.
 fn dhcp_links(state: &ClusterState) -> Vec<DhcpLink> {
     let mut links: Vec<&Link> = state.links.values().filter(|link| link.up).collect();
     links.sort_by_key(|link| link.gateways.is_empty());

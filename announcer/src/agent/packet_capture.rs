@@ -114,7 +114,7 @@ impl Agent {
     }
 }
 
-/// Returns a filter that matches at least the union of the two filters.
+/// Returns a filter that matches every packet that either filter matches. It may also match other packets.
 fn common(one: PacketFilter, other: PacketFilter) -> PacketFilter {
     PacketFilter {
         address: one.address.filter(|address| Some(*address) == other.address),

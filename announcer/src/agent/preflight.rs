@@ -136,8 +136,8 @@ pub(super) fn takeover_problem(breaks: bool) -> Option<&'static str> {
     )
 }
 
-/// Returns the warning about asymmetric routing, where replies leave through a different interface than the requests
-/// arrived on. `links` are the interfaces that announcer uses on this node.
+/// Returns the warning about asymmetric routing: replies leave through a different interface than the one on which the
+/// requests arrived. `links` are the interfaces that announcer uses on this node.
 pub(super) fn return_path_problem<'l>(links: impl Iterator<Item = &'l Link>) -> String {
     let lacks_router = |link: &&Link| [Family::V4, Family::V6].iter().any(|family| link.gateway(*family).is_none());
     let without: Vec<&str> = links.filter(lacks_router).map(|link| link.name.as_str()).collect();

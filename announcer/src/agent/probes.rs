@@ -55,7 +55,7 @@ impl Agent {
                 .reaches_no_datapath(now, |node| self.controller.forwarding().is_on_segment(node)))
         .then_some(
             "no other node is responding to this agent's liveness probes, so failover relies on Kubernetes Leases \
-             and takes up to 40 s instead of 0.3 s; check that firewalls and switches allow EtherType 0x88B5 and \
+             and takes up to 30 s instead of 0.3 s; check that firewalls and switches allow EtherType 0x88B5 and \
              the agents' UDP port between nodes",
         )
     }

@@ -16,7 +16,7 @@ const MAX_REPORTED_CHARS: usize = 400;
 /// The current problems, by kind.
 #[derive(Debug)]
 pub(super) struct Problems {
-    /// The reference to this node, used as the affected object of problems that do not name another one.
+    /// A reference to this node. It is the affected object of any problem that does not specify one.
     node: Object,
     by_kind: BTreeMap<ProblemKind, BTreeSet<Problem>>,
 }
@@ -63,8 +63,10 @@ impl Problems {
         self.by_kind.insert(kind, new);
     }
 
-    /// Returns the most severe problems for the node report, and the number of problems omitted. Advisory problems are
-    /// excluded, because every agent computes them locally.
+    /// Returns the most severe problems, to be published in this node's heartbeat Lease, and the number of problems
+    /// that were omitted.
+    ///
+    /// Advisory problems are not published, because every agent computes them itself.
     pub(super) fn for_report(&self) -> (Vec<Problem>, usize) {
         let mut problems: Vec<Problem> = self.iter().filter(|problem| !problem.kind.is_advisory()).cloned().collect();
         let omitted = truncate(&mut problems, MAX_REPORTED);

@@ -7,13 +7,13 @@ use tracing::warn;
 
 use super::tick::Agent;
 
-/// Interval between datapath integrity checks. It limits how long a VIP's traffic is dropped if another process
-/// detaches the datapath on the leader node.
+/// Interval between datapath integrity checks. If another process detaches the datapath on a VIP's leader node, this
+/// interval limits how long the VIP's traffic is dropped.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Agent {
-    /// Checks the datapath every [`CHECK_INTERVAL`] and repairs it. If it cannot be reattached to an interface, the
-    /// next election moves that interface's VIPs to other nodes.
+    /// Checks the datapath every [`CHECK_INTERVAL`] and repairs it. If the datapath cannot be reattached to an
+    /// interface, the next election moves that interface's VIPs to other nodes.
     ///
     /// # Errors
     /// Fails if the maps are no longer pinned. The agent must then be restarted.

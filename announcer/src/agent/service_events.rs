@@ -34,8 +34,8 @@ pub(super) fn service_paths(state: &ClusterState, forwarding: &Forwarding) -> BT
     claimed.map(|(name, _)| (name.clone(), path(&reasons.remove(name).unwrap_or_default()))).collect()
 }
 
-/// Returns a Service's forwarding path. `ports` has one entry per port: the reason why the port uses the kernel path,
-/// or `None` if it uses the datapath.
+/// Returns a Service's forwarding path. `ports` has one entry for each port: the reason why kube-proxy or Cilium
+/// forwards the port (the kernel path), or `None` if the datapath forwards it.
 fn path(ports: &[Option<KernelPath>]) -> PathStatus {
     let why: BTreeSet<KernelPath> = ports.iter().copied().flatten().collect();
     let by_design =
@@ -125,10 +125,11 @@ impl CapacityRefusals {
 pub(super) struct LeaderEvents(BTreeMap<IpAddr, u64>);
 
 impl LeaderEvents {
-    /// Returns the VIPs for which this node has just become leader, each with the reason and the Events to publish on
-    /// its Services.
+    /// Returns the VIPs for which this node has just become the leader. Each comes with the reason for the election
+    /// result and the Events to publish on the VIP's Services.
     ///
-    /// `claimed` lists the VIPs that this node announces but whose Leases do not name it as the holder yet.
+    /// `claimed` lists the VIPs that this node already announces, although their Leases do not name this node as the
+    /// holder yet.
     pub(super) fn update<'a>(
         &mut self,
         state: &ClusterState,

@@ -45,10 +45,10 @@ impl Shutdown {
     }
 }
 
-/// The state of this node and its DaemonSet, fetched directly from the API server at shutdown.
+/// The state of this node and of the agent's DaemonSet, fetched directly from the API server at shutdown.
 ///
-/// The watches may be out of date at that point, because a node that is shutting down stops its pods before the watches
-/// report the shutdown.
+/// The watches may be out of date at that point. When a node shuts down, it stops its pods before the watches report
+/// the shutdown.
 #[derive(Debug, Default)]
 pub(super) struct ShutdownContext {
     /// Whether the agent's DaemonSet was deleted, in which case the agent will not be restarted on this node.
@@ -115,8 +115,10 @@ impl Agent {
         false
     }
 
-    /// Whether the agent may exit during a graceful shutdown. That is the case once other nodes have taken over every
-    /// VIP that they can and routers have stopped sending traffic, or after a timeout.
+    /// Whether the agent may exit during a graceful shutdown.
+    ///
+    /// The agent may exit once routers have stopped sending traffic to this node, and every VIP for which another node
+    /// is eligible has moved. It may also exit after a timeout.
     pub(super) fn may_exit(&mut self) -> bool {
         let Shutdown::WaitingForTakeover { since, from_routers } = &mut self.shutdown else { return false };
         let since = *since;

@@ -16,7 +16,7 @@ use super::tick::Agent;
 
 /// Name of the snapshot file in the run directory.
 pub(crate) const FILE: &str = "cluster";
-/// Delay after startup before the saved snapshot is loaded, so that peers can first report newer state.
+/// Time to wait after startup before loading the saved snapshot, so that peers can report more recent state first.
 const LOAD_DELAY: Duration = Duration::from_secs(3);
 
 /// Loads the snapshot saved before the agent restarted and sends it to the event loop. Newer data from the API server

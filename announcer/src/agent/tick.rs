@@ -63,7 +63,8 @@ pub(super) struct Agent {
     pub(super) metrics: Arc<Metrics>,
     /// The running packet capture, if any.
     pub(super) packet_capture: Option<PacketCapture>,
-    /// Value of the [`abi::Outcome::ReplyByOtherLink`] counter at the last flow table scan.
+    /// Value of the [`abi::Outcome::ReplyByOtherLink`] counter at the last flow table scan. It counts replies that left
+    /// through a different interface than the one on which the request arrived.
     pub(super) replies_by_other_links: Option<u64>,
     pub(super) next_verification: Moment,
     pub(super) bfd: BfdWatch,
@@ -169,8 +170,8 @@ impl Agent {
         self.health.set_ready(self.controller.missing_for_readiness());
     }
 
-    /// Prepares for the agent's exit: restarts the hold time, during which the datapath keeps forwarding without an
-    /// agent, and saves the cluster state snapshot.
+    /// Prepares for the agent's exit. Restarts the period during which the datapath keeps forwarding without an agent
+    /// (the hold time), and saves a snapshot of the cluster state.
     pub(super) fn extend_deadline_on_exit(&mut self) {
         self.controller.restart_hold_timer(&self.datapath, self.clock.now());
         self.act();

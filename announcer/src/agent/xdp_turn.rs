@@ -9,8 +9,10 @@ use jiff::Timestamp;
 
 /// Length of the time slot in which a node may attach or detach XDP.
 const TURN: Duration = Duration::from_secs(15);
-/// Window at the start of a node's time slot in which an XDP change may begin. It is short enough for the link to come
-/// back up before the next slot, even with a few seconds of clock skew.
+/// How long after the start of its time slot a node may still begin to attach or detach XDP.
+///
+/// The window is short enough for the link to come back up before the next slot begins, even with a few seconds of
+/// clock skew.
 const START_WINDOW: Duration = Duration::from_secs(5);
 /// Maximum number of time slots. In larger clusters, nodes share slots so that all nodes finish within five minutes.
 const MAX_TURNS: usize = 20;

@@ -110,8 +110,9 @@ impl Notification {
     }
 }
 
-/// Returns the name of a NOTIFICATION's error subcode, or of its code if the subcode has none (RFC 4271 section 4.5,
-/// RFC 4486, RFC 5492, RFC 6608, RFC 7313, RFC 8538, RFC 9234, RFC 9384).
+/// Returns the name of a NOTIFICATION's error subcode. If the subcode has no name, returns the name of the error code.
+///
+/// Sources: RFC 4271 section 4.5, RFC 4486, RFC 5492, RFC 6608, RFC 7313, RFC 8538, RFC 9234 and RFC 9384.
 const fn error_name(code: u8, subcode: u8) -> &'static str {
     match (code, subcode) {
         (1, 1) => "Connection Not Synchronized",

@@ -27,7 +27,8 @@ use tokio::time::sleep;
 /// The interface alias (`IFLA_IFALIAS`) that marks the VIP export interface as created by announcer. An interface
 /// without this alias is never deleted.
 const ALIAS: &str = "announcer";
-/// Polling interval for an IPv6 address's local route, which the kernel adds asynchronously even without DAD.
+/// Polling interval while waiting for the local route of a new IPv6 address. The kernel adds the route asynchronously,
+/// even if duplicate address detection is disabled.
 const LOCAL_ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_LOCAL_ROUTE_POLLS: u32 = 100;
 
@@ -55,8 +56,8 @@ struct HostLink {
     is_up: bool,
 }
 
-/// Makes the VIP export interface have exactly the VIPs in `wanted`, creating it if necessary. Renews addresses that
-/// have used a quarter of their `lifetime`.
+/// Sets the addresses of the VIP export interface to exactly `wanted`, and creates the interface if necessary. Renews
+/// an address once a quarter of its `lifetime` has passed.
 pub(super) async fn set(wanted: &BTreeSet<IpAddr>, lifetime: Duration) -> Result<(), HostLinkError> {
     let handle = connect()?;
     let link = match HostLink::find(&handle).await? {
@@ -170,8 +171,9 @@ impl HostLink {
         request.execute().await
     }
 
-    /// Deletes the address's route from the `local` table. The kernel restores that route when the interface flaps. If
-    /// `is_new`, waits for the route to appear first.
+    /// Deletes the address's route from the `local` table. The kernel adds the route again when the interface flaps.
+    ///
+    /// If `is_new` is true, the address has just been added, so this call first waits for the route to appear.
     async fn remove_local_route(&self, ip: IpAddr, is_new: bool) -> Result<(), Error> {
         for _ in 0..MAX_LOCAL_ROUTE_POLLS {
             let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(ip, max_prefix_len(ip));

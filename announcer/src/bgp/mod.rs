@@ -50,7 +50,8 @@ pub(crate) struct SessionState {
     pub(crate) routes: Option<usize>,
     /// The cause of the last failure, and its remedy.
     pub(crate) error: Option<String>,
-    /// An address family that has routes to advertise which this session cannot carry, if any.
+    /// An address family that this session cannot carry, although there are routes of that family to advertise. `None`
+    /// if there is no such family.
     pub(crate) missing_family: Option<Family>,
 }
 
@@ -75,7 +76,8 @@ pub(crate) struct Speaker {
     /// How long the datapath keeps forwarding without its agent (`--hold-time`). VIPs that are exported to the node's
     /// routing daemon get this address lifetime, so they expire when forwarding stops.
     hold_time: Duration,
-    /// Whether the agent has restarted with its datapath still running, so that peers may hold stale routes.
+    /// Whether the agent has restarted while its datapath kept running. If so, peers may still hold stale routes from
+    /// the previous run.
     is_restart: bool,
 }
 

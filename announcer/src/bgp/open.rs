@@ -55,7 +55,9 @@ fn address_type(family: Family) -> AddressType {
     }
 }
 
-/// Builds the OPEN message. For `restart_time`, see
+/// Builds the OPEN message.
+///
+/// `restart_time` is the graceful restart time in seconds; see
 /// [`Routes::restart_time`](announcer_core::bgp::Routes::restart_time). `is_restart` sets the Restart State bit (RFC
 /// 4724).
 pub(super) fn message(settings: &SessionSettings, restart_time: Option<u16>, is_restart: bool) -> BgpMessage {

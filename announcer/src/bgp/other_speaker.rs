@@ -23,9 +23,11 @@ struct Connection {
     inode: u64,
 }
 
-/// Returns the local address of a BGP connection that another process has between `source` and `peer`, regardless of
-/// which side opened it. If `source` is `None`, the kernel's default source IP for `peer` is used. Blocks while reading
-/// the socket table.
+/// Looks for a BGP connection between `source` and `peer` that belongs to another process, and returns its local
+/// address.
+///
+/// Either side may have opened the connection. If `source` is `None`, the kernel's default source IP for `peer` is
+/// used. The call blocks while it reads the socket table.
 ///
 /// # Errors
 /// Fails if there is no route to `peer`, or if /proc cannot be read.

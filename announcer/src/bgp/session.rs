@@ -98,7 +98,7 @@ impl SessionError {
         }
     }
 
-    /// Whether the error persists until an operator fixes it, so that fast retries are pointless.
+    /// Whether the error persists until an operator fixes its cause. Retrying quickly does not help with such an error.
     pub(super) fn needs_operator(&self) -> bool {
         match self {
             Self::Notification(notification) => notification.code != 6,
@@ -114,14 +114,17 @@ pub(super) struct SessionInputs {
     pub(super) passwords: PathBuf,
     /// The routes to advertise. Dropping the sender closes the session.
     pub(super) routes: watch::Receiver<Arc<Routes>>,
-    /// Whether the peer may hold stale routes from a previous agent run.
+    /// Whether the peer may still hold stale routes that a previous agent process advertised.
     pub(super) is_restart: bool,
 }
 
 /// Connects to the peer, advertises all routes, and then sends incremental updates until the session is deconfigured.
 ///
-/// Calls `report` with the number of advertised prefixes and the address family, if any, that the session cannot carry.
-/// # Errors The session cannot be established, or closes for a reason other than being deconfigured.
+/// Calls `report` with the number of advertised prefixes. If some routes cannot be advertised over this session, the
+/// second argument is their address family.
+///
+/// # Errors
+/// Fails if the session cannot be established, or closes for a reason other than being deconfigured.
 pub(super) async fn run(
     settings: &SessionSettings,
     inputs: &mut SessionInputs,
@@ -287,8 +290,8 @@ mod tests {
 
     use super::*;
 
-    /// Runs a BGP session against a fake peer that `behave` implements. Returns the session's error and the number of
-    /// times that it reported its advertised routes.
+    /// Runs a BGP session against a fake peer that `behave` implements. Returns the error that ended the session, and
+    /// the number of times that the session called its `report` callback.
     async fn session<F: Future<Output = ()>>(behave: impl FnOnce(TcpStream) -> F) -> (SessionError, usize) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let settings = settings(listener.local_addr().unwrap().port());

@@ -29,8 +29,9 @@ struct TcpMd5Sig {
 /// Maximum length of a TCP MD5 password in bytes (`TCP_MD5SIG_MAXKEYLEN`).
 const MAX_PASSWORD: usize = 80;
 
-/// Delay between sending the Router Advertisement and connecting to the peer. FRR rejects the connection until zebra
-/// has notified bgpd.
+/// Delay between sending the Router Advertisement and connecting to the peer.
+///
+/// FRR rejects the connection until its zebra daemon has processed the advertisement and notified bgpd.
 const ROUTER_ADVERTISEMENT_DELAY: Duration = Duration::from_millis(250);
 
 /// Returns the peer's socket address, including the scope ID for a link-local address.
@@ -68,9 +69,10 @@ pub(super) async fn connect(settings: &SessionSettings, password: Option<&[u8]>)
     Ok(stream)
 }
 
-/// Sends a unicast Router Advertisement so that the peer learns this node's link-local address. With unnumbered BGP
-/// (`neighbor eth1 interface …`), FRR accepts a session only from that address and derives the IPv4 next hop from it.
-/// The router lifetime is 0, so the node does not become a default router (RFC 4861 section 4.2).
+/// Sends a unicast Router Advertisement so that the peer learns this node's link-local address.
+///
+/// With unnumbered BGP (`neighbor eth1 interface …`), FRR accepts a session only from that address and derives the IPv4
+/// next hop from it. The router lifetime is 0, so the node does not become a default router (RFC 4861 section 4.2).
 fn send_router_advertisement(mut router: SocketAddrV6) -> io::Result<usize> {
     const ADVERTISEMENT: [u8; 16] = [134, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     // Receivers drop NDP packets with a lower hop limit, since they may be from off-link.

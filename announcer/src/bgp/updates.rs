@@ -25,7 +25,8 @@ use super::open::Negotiated;
 
 /// Maximum number of prefixes per UPDATE, so that it fits in 4,096 bytes with all attributes.
 const MAX_PREFIXES: usize = 72;
-/// Maximum number of communities per route, as `[standard, large]`. Together they take 2,560 bytes.
+/// Maximum number of communities per route, as `[standard, large]`. With both at their maximum, the communities take up
+/// 2,560 bytes.
 const MAX_COMMUNITIES: [usize; 2] = [256, 128];
 /// Default value of the `LOCAL_PREF` attribute on iBGP sessions. Most routers use the same default.
 const LOCAL_PREFERENCE: u32 = 100;
@@ -47,8 +48,10 @@ struct NextHops {
 }
 
 impl NextHops {
-    /// Selects a next hop for each address family: the session's local address if it is of that family, otherwise
-    /// another address of the same interface.
+    /// Selects a next hop for each address family.
+    ///
+    /// The session's local address is the next hop for its own family. For the other family, the next hop is another
+    /// address on the same interface.
     fn new(links: &[Vec<IpNet>], local: IpAddr) -> Self {
         let link = links.iter().find(|link| link.iter().any(|net| net.addr() == local));
         // Skip /32 and /128 addresses: they may be loopback addresses, which the peer cannot resolve as on-link.
@@ -70,7 +73,8 @@ impl NextHops {
 /// The Adj-RIB-Out: the attributes and next hop of each advertised prefix.
 pub(super) type AdjRibOut = BTreeMap<IpNet, (RouteAttributes, IpAddr)>;
 
-/// Returns the desired Adj-RIB-Out, omitting routes that the session cannot carry.
+/// Returns the desired Adj-RIB-Out. A route is omitted if its address family was not negotiated or has no usable next
+/// hop.
 pub(super) fn wanted(context: &Context, routes: &Routes) -> AdjRibOut {
     let next_hops = NextHops::new(&routes.links, context.local);
     let v6 = next_hops.v6.map(IpAddr::V6);

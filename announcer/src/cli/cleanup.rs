@@ -270,7 +270,7 @@ mod tests {
         assert!(error.contains(&format!("pid {}", std::process::id())), "{error}");
     }
 
-    /// Deletes a Lease on a server that ignores the first `unanswered` requests.
+    /// Deletes a Lease from a test API server that does not respond to the first `unanswered` requests.
     fn delete_at(unanswered: usize, wait: bool) -> anyhow::Result<bool> {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let dir = tempfile::tempdir().unwrap();

@@ -4,8 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 
 use anyhow::Context;
 
-/// Ports on which the test server listens. They are the unprivileged target ports of Service ports 80 (TCP) and 53
-/// (UDP).
+/// Ports on which the test server listens. The test Service maps its ports 80 (TCP) and 53 (UDP) to these unprivileged
+/// ports.
 const TCP: u16 = 8080;
 const UDP: u16 = 5353;
 

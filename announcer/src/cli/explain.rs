@@ -213,8 +213,10 @@ impl LocalNode<'_> {
     }
 
     fn who_answers(&self, state: &ClusterState, path: &Path, leader: Mac) -> std::io::Result<NeighbourReplies> {
-        /// Maximum number of nodes without an agent whose MAC addresses are resolved, to find out whether one of them
-        /// answers ARP or NDP for the VIP.
+        /// Maximum number of agentless nodes to probe.
+        ///
+        /// The MAC addresses of nodes that run no agent are resolved to find out whether one of these nodes answers ARP
+        /// or NDP requests for the VIP.
         const MAX_NODES: usize = 8;
         let who_has = |address, host| client_probe::who_has(&self.interface, address, host);
         let broadcast = who_has(path.vip, None)?;
@@ -315,8 +317,10 @@ fn own_pods(state: &ClusterState, path: &Path, local_node: &str) -> Option<Findi
     connections::own_pods(local_node, path, pods)
 }
 
-/// Returns this node's name and the interface through which it reaches `vip`. Returns `None` if this machine is not a
-/// cluster node, or if only other nodes are in the VIP's subnet.
+/// Returns this node's name and the interface through which the node reaches `vip`.
+///
+/// Returns `None` if this machine is not a cluster node, or if other nodes have an interface in the VIP's subnet and
+/// this node does not.
 fn own_interface(state: &ClusterState, vip: IpAddr) -> Option<(String, Interface)> {
     let interfaces = client_probe::interfaces();
     let served = state.heartbeats.iter().flat_map(|(node, heartbeat)| {
@@ -393,8 +397,9 @@ impl Report {
         Self { passed, summary, findings }
     }
 
-    /// Returns an exit code that also indicates why a check was incomplete (4 to 6). The kubectl plugin uses it to
-    /// decide whether to repeat the command on another node.
+    /// Returns the exit code for `--detailed-exit-code`, in which codes 4 to 6 indicate why a check was incomplete.
+    ///
+    /// The kubectl plugin uses the code to decide whether to repeat the command on another node.
     fn detailed_code(&self) -> u8 {
         let has = |reason| self.findings.iter().any(|finding| finding.reason == Some(reason));
         let first_unseen = self.findings.iter().find(|finding| finding.verdict == Verdict::Unknown);

@@ -39,8 +39,10 @@ pub(super) fn write(text: &str) -> anyhow::Result<()> {
     }
 }
 
-/// Whether the reader of standard output has disconnected. Long-running commands check this because they are not killed
-/// when the `kubectl exec` that started them exits.
+/// Whether the process that reads standard output has disconnected.
+///
+/// Long-running commands use this to decide when to exit, because they are not killed when the `kubectl exec` session
+/// that started them ends.
 pub(super) fn is_abandoned() -> bool {
     let output = stdout();
     let mut wait = [PollFd::new(output.as_fd(), PollFlags::empty())];

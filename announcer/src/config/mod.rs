@@ -27,7 +27,7 @@ pub const DEFAULT_LISTEN: &str = "127.0.0.1:7962";
 pub const DEFAULT_NAMESPACE: &str = "announcer-system";
 /// Default UDP port for traffic between agents.
 pub const DEFAULT_PEER_PORT: u16 = 7962;
-/// Default datapath hold time: how long the datapath keeps forwarding while the agent is down.
+/// Default for `--hold-time`, which is how long the datapath keeps forwarding while the agent is down.
 pub const DEFAULT_HOLD_TIME: Duration = Duration::from_secs(600);
 
 /// Default packet mark bit that exempts replies from masquerading.
@@ -84,7 +84,7 @@ pub struct Settings {
     pub namespace: String,
     /// How long the datapath keeps forwarding without its agent.
     pub hold_time: Duration,
-    /// How long another node's datapath must be unresponsive before this node suspects that it has failed.
+    /// How long another node's datapath must be unresponsive before this node suspects that the other node has failed.
     pub failure_detection_time: Duration,
     /// Whether to handle Services that have no `spec.loadBalancerClass`.
     pub classless: Classless,
@@ -108,7 +108,8 @@ pub struct Settings {
     /// The packet mark bit that exempts replies from masquerading.
     pub reply_mark: u32,
     pub log_format: LogFormat,
-    /// Name of the agent DaemonSet. If `None`, the agent does not check at shutdown whether it is being uninstalled.
+    /// Name of the agent DaemonSet. At shutdown, the agent checks this DaemonSet to find out whether announcer is being
+    /// uninstalled. `None` disables the check.
     pub daemonset: Option<String>,
 }
 

@@ -72,10 +72,10 @@ pub enum LogFormat {
     Json,
 }
 
-/// Valid range of the hold time, which is how long the datapath keeps forwarding without its agent.
+/// Valid range of `--hold-time`, which is how long the datapath keeps forwarding while the agent is down.
 ///
-/// With a shorter time, a busy agent could fail to restart the timer before it expires. With a longer one, a node
-/// without an agent would forward with very stale state.
+/// The agent restarts this timer periodically. With a shorter time, the timer could expire while the agent is merely
+/// busy. With a longer time, a node whose agent is down would forward traffic based on very stale state.
 const HOLD_TIMES: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(24 * 3600);
 
 /// Valid range of the number of flow table entries. At the maximum size, the table uses 2.25 GiB of kernel memory.

@@ -14,8 +14,8 @@ use super::Error;
 /// `BPF_FS_MAGIC` of <linux/magic.h>.
 const BPF_FS_MAGIC: u64 = 0xCAFE_4A11;
 
-/// Name of a directory that marks the pins of a BPF map layout version as incomplete: they are being created or
-/// removed.
+/// Name of a marker directory that exists while the pins of a BPF map layout version are being created or removed, and
+/// are therefore incomplete.
 const UNFINISHED: &str = "unfinished";
 
 /// The paths of the pinned maps and BPF links of one BPF map layout version: `<bpffs>/v8/<MAP>` and
@@ -92,7 +92,8 @@ impl Pins {
     /// Creates the pin directories, after checking that they are on a BPF file system.
     ///
     /// # Errors
-    /// Returns [`Error::NotBpffs`] if they are not, or [`Error::File`] if a directory cannot be created.
+    /// Returns [`Error::NotBpffs`] if the path is not on a BPF file system, or [`Error::File`] if a directory cannot be
+    /// created.
     pub fn create(&self) -> Result<(), Error> {
         let links = self.links();
         let existing = links.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("/"));

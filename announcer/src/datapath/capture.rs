@@ -85,8 +85,8 @@ impl CapturedPackets {
 
 /// Parses a capture record and reconstructs the frame as it was before the datapath modified it.
 ///
-/// The record contains a copy of the frame's original first bytes. The rest of the frame is taken from the data that
-/// follows the record.
+/// The start of the frame, which the datapath may have modified, is restored from a copy in the record. The rest of the
+/// frame is taken from the data that follows the record.
 fn read_record(bytes: &[u8]) -> Option<(CapturedPacket, Vec<u8>)> {
     let (record, rest) = bytes.split_at_checked(size_of::<CapturedPacket>())?;
     // SAFETY: `record` has exactly the size of this plain data type, and the read is unaligned.

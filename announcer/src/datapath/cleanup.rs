@@ -44,8 +44,8 @@ pub fn links_to_interrupt(bpffs: &Path) -> Result<BTreeSet<String>, Error> {
 /// repeatedly, but must not be called while an agent is running.
 ///
 /// # Errors
-/// Fails if something cannot be removed. Also fails, without touching anything, if `bpffs` is not on a BPF file system,
-/// so that a wrong setting cannot delete files.
+/// Fails if a pin, directory or file cannot be removed. Also fails, without removing anything, if `bpffs` is not on a
+/// BPF file system. This check prevents a wrong path from deleting unrelated files.
 pub fn cleanup(bpffs: &Path, run_dir: &Path) -> Result<Cleaned, Error> {
     let mut cleaned = Cleaned::default();
     if bpffs.exists() {

@@ -13,8 +13,8 @@ const ETHTOOL_SFLAGS: u32 = 0x26;
 const ETH_FLAG_RXVLAN: u32 = 1 << 8;
 const GET_VLAN_REALDEV_NAME_CMD: i32 = 8;
 
-/// Drivers, as named by `ethtool -i`, that may deliver packets with partial checksums, because the sender is on the
-/// same host.
+/// Drivers that may deliver packets with partial checksums, because the sender is on the same host. The names are those
+/// that `ethtool -i` shows.
 const PARTIAL_CHECKSUM_DRIVERS: [&str; 9] =
     ["veth", "virtio_net", "vmxnet3", "hv_netvsc", "vif", "tun", "macvlan", "bridge", "openvswitch"];
 /// Drivers of virtual interfaces that receive frames from another device. That device may already have stripped the

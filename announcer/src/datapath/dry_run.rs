@@ -16,11 +16,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{Error, Pins, load::load_copy, pinned_id};
 
-/// Runs test frames through the datapath of this node's interfaces.
+/// Performs dry runs: passes test frames through a private copy of this node's datapath, without affecting real
+/// traffic.
 #[derive(Debug, Clone)]
 pub struct DryRun {
     pins: Pins,
-    /// The datapath's configuration entry for each interface, with the entry's index in the BPF map.
+    /// The datapath's configuration for each interface, as (index in the BPF map, entry).
     links: Vec<(u32, LinkEntry)>,
 }
 
@@ -31,7 +32,7 @@ pub struct DryRun {
 /// for the kernel's BTF.
 #[derive(Debug, Default)]
 pub struct LoadedCopies {
-    /// The [`pinned_id`] of the configuration maps that the copies share.
+    /// Identifies the set of configuration maps that the datapath copies share; see [`pinned_id`].
     maps_id: u32,
     by_slot: BTreeMap<u32, CopiedPrograms>,
 }
@@ -51,8 +52,8 @@ impl DryRun {
         Self { pins, links }
     }
 
-    /// Runs each frame through a private copy of the datapath, as if it had arrived on the interface that has its
-    /// destination MAC.
+    /// Runs each frame through a private copy of the datapath, as if the frame had arrived on the interface whose MAC
+    /// address is the frame's destination.
     ///
     /// The copy is reused from `copies` if possible; otherwise, it is loaded and added to `copies`. Earlier runs do not
     /// affect the result.
@@ -81,7 +82,7 @@ impl DryRun {
     }
 }
 
-/// A private copy of one interface's programs, unloaded on drop.
+/// A private copy of one interface's BPF programs, used for dry runs. Dropping the value unloads the programs.
 #[derive(Debug)]
 struct CopiedPrograms {
     object: Ebpf,

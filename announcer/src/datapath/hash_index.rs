@@ -9,8 +9,10 @@ use super::mmap::{HASH_INDEX, SERVICES, TablesView, VIPS, WordStore};
 
 const SLOTS_PER_BUCKET: u32 = BUCKET_ENTRIES as u32;
 
-/// Number of used slots in a key's first-choice bucket at which an insertion also considers the second-choice bucket.
-/// The first is preferred because the datapath searches it first.
+/// Number of used slots at which a key's first bucket counts as nearly full.
+///
+/// Each key has two candidate buckets. A new key goes into the first, because the datapath searches that one first. If
+/// the first is nearly full, the key goes into the bucket with fewer used slots.
 const FIRST_BUCKET_LIMIT: usize = BUCKET_ENTRIES - 2;
 
 /// Error returned when both hash buckets for a key are full.

@@ -88,15 +88,16 @@ pub fn load_tail_calls(object: &mut Ebpf) -> Result<(), Error> {
     set.map_err(|error| Error::of_map(map::TAIL_CALLS, error))
 }
 
-/// The BPF maps that hold the configuration written by the agent. The private copy of the datapath that traces
-/// synthetic packets shares these maps.
+/// The BPF maps that hold the configuration written by the agent. They are shared with the private copy of the datapath
+/// that is used to trace synthetic packets.
 ///
-/// The datapath only reads them, with one exception: a synthetic UDP datagram may count against the quota for UDP flow
-/// entries until the next flow table scan.
+/// The copy only reads these maps, with one exception: a synthetic UDP datagram may count against the quota for UDP
+/// flow entries until the next flow table scan.
 const CONFIG_MAPS: [&str; 6] = [map::TABLES, map::SERVICES, map::SLOTS, map::PEERS, map::SOURCES, map::RANGES];
 
-/// Loads a private copy of the eBPF object for the interface in `slot`. The copy shares the pinned configuration maps,
-/// and gets minimal private instances of all other maps. No program is loaded into the kernel yet.
+/// Loads a private copy of the eBPF object for the interface in `slot`. No program is loaded into the kernel yet.
+///
+/// The copy shares the pinned configuration maps, and gets minimal private instances of all other maps.
 ///
 /// # Errors
 /// Fails if a map is not pinned, has an unexpected key or value size, or cannot be created.

@@ -132,7 +132,7 @@ impl Maps {
         self.tables.forget_direct_clients();
     }
 
-    /// Overwrites the last time that a peer's liveness probe reported this node as unhealthy. Only for tests; in
+    /// Sets the time at which a peer's liveness probe last reported this node as unhealthy. Only for tests; in
     /// production, the datapath maintains this timestamp.
     pub fn set_not_up_at(&mut self, at: Ticks) {
         self.tables.set_not_up_at(at);
@@ -190,8 +190,9 @@ impl Maps {
     }
 }
 
-/// Sets the hash key and mask of the table of half-open connections. The random key is generated once and lasts as long
-/// as the maps.
+/// Initializes the hash key and the index mask for the table of half-open connections, which has `places` slots.
+///
+/// The key is generated randomly, and is kept for the lifetime of the BPF maps.
 fn init_half_open_table(tables: &mut Tables, places: u32) -> Result<(), Error> {
     let runtime = tables.runtime();
     let HalfOpenPlaces { mut key, .. } = runtime.half_open;
@@ -406,7 +407,7 @@ impl Store for Maps {
     }
 }
 
-/// Length in bits of the source range group ID, which precedes the address in a `RANGES` key.
+/// Length in bits of the ID that precedes the address in a `RANGES` key. The ID identifies a group of source ranges.
 const GROUP_BITS: u32 = 32;
 /// Length in bits of the IPv4-mapped prefix in an [`Addr`].
 const MAPPED_BITS: u32 = 96;
@@ -433,8 +434,10 @@ fn range_key(group: u32, net: IpNet) -> Key<RangeKey> {
 /// event loop.
 const MAX_REMOVED: usize = 16_384;
 
-/// Removes the map entries for which `keep` returns false, unless the datapath has changed them in the meantime.
-/// Returns false if the removal limit was reached and more entries may remain.
+/// Removes the map entries for which `keep` returns false. An entry is kept if the datapath has changed it since it was
+/// read.
+///
+/// Returns false if `MAX_REMOVED` was reached, in which case there may be more entries to remove.
 fn retain<K: Pod, V: Pod>(
     name: &'static str,
     map: &MapData,

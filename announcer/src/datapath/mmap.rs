@@ -42,7 +42,7 @@ pub(super) trait WordStore: fmt::Debug {
     }
 }
 
-/// A memory region into which the values of several BPF maps are mmapped. It is accessed as atomic 64-bit words.
+/// A memory region that contains the mmapped values of several BPF maps. The region is accessed as atomic 64-bit words.
 pub(super) struct MappedWords {
     start: NonNull<AtomicU64>,
     count: usize,
@@ -79,10 +79,10 @@ pub(super) fn map_tables(
     Ok((words, sizes))
 }
 
-/// The ID and sizes of the maps in [`PARTS`], as reported by the kernel.
+/// The ID and sizes of the BPF maps listed in [`PARTS`], as reported by the kernel.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TablesInfo {
-    /// The ID of map `TABLES`.
+    /// The kernel's ID of the `TABLES` map.
     pub(super) id: u32,
     /// Number of entries in [`Tables::services`], including the unused entry 0.
     pub(super) services: u32,

@@ -19,9 +19,11 @@ use super::{
 
 /// Typed access to the `TABLES` map.
 ///
-/// Service entries are copy-on-write, except in [`Self::deny_all_clients`]: the new state is written to a free entry, a
-/// single-word write points the hash index at it, and the old entry is freed after a grace period. VIP, node and
-/// endpoint entries are updated in place, and fields that must change atomically share one word.
+/// Service entries are copy-on-write. The new state is written to a free entry, and a single-word write then points the
+/// hash index at that entry. The old entry is freed after a grace period. The only exception is
+/// [`Self::deny_all_clients`], which updates an entry in place.
+///
+/// VIP, node and endpoint entries are updated in place. Fields that must change together are stored in the same word.
 #[derive(Debug)]
 pub(super) struct Tables<W = MappedWords> {
     memory: TablesView<W>,
@@ -44,7 +46,8 @@ impl<W: WordStore> Tables<W> {
         tables
     }
 
-    /// Calls `each` for every entry number stored in the hash index, with the Service or VIP entry that it refers to.
+    /// Calls `each` for every used slot in the hash index. The arguments are the entry index stored in the slot, and
+    /// the Service or VIP entry at that index.
     fn for_each_entry(&self, mut each: impl FnMut(u32, Option<ServiceEntry>, Option<VipEntry>)) {
         hash_index::for_each(&self.memory, |index, can_have_slot| {
             let service = self.memory.read(SERVICES, index);
@@ -86,8 +89,8 @@ impl<W: WordStore> Tables<W> {
 
     /// Updates a Service's entry in place so that it denies all clients.
     ///
-    /// The entry must have the source range flag set and refer to the empty source range group 0. Every entry already
-    /// meets one of these two conditions, so only one word changes and the update is atomic.
+    /// An entry denies all clients if its source range flag is set and it refers to source range group 0, which is
+    /// empty. Every entry already meets one of these two conditions, so only one word changes and the update is atomic.
     pub(super) fn deny_all_clients(&mut self, key: &ServiceKey) {
         if let Some(index) = hash_index::find(&self.memory, key)
             && let Some(entry) = self.memory.read(SERVICES, index)
@@ -143,8 +146,9 @@ impl<W: WordStore> Tables<W> {
         self.memory.read(UDP_QUOTAS, map as u32).unwrap_or_default()
     }
 
-    /// Sets the maximum number of UDP entries in the BPF map that `map` (a `QUOTA_*` index) selects. The current count
-    /// is left untouched, because the datapath updates it concurrently.
+    /// Sets the maximum number of UDP entries in a BPF map. `map` is the `QUOTA_*` constant for that map.
+    ///
+    /// The current number of entries is not written, because the datapath updates it concurrently.
     pub(super) fn set_udp_limit(&mut self, map: usize, limit: u64) {
         self.memory.write_part(UDP_QUOTAS, map as u32, std::mem::offset_of!(Quota, limit), &limit);
     }

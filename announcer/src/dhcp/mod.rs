@@ -26,7 +26,7 @@ use crate::l2::packet_socket;
 
 /// Maximum size of a received frame, in bytes.
 const MAX_FRAME: usize = 1_600;
-/// Maximum time to sleep before reading the wall clock again, because it may jump.
+/// Maximum time to sleep before reading the wall clock again. The limit is needed because the wall clock may jump.
 const MAX_SLEEP: Duration = Duration::from_secs(60);
 
 /// A node interface on which DHCP messages can be sent.
@@ -71,8 +71,10 @@ impl DhcpTask {
         Self { desired, task: tokio::spawn(run(receiver, events)) }
     }
 
-    /// Sets the DHCP leases to maintain, and releases all others. `None` means that another node now allocates IPs and
-    /// renews the leases, so they are not released.
+    /// Sets the DHCP leases to maintain, and releases all others.
+    ///
+    /// If `requests` is `None`, no lease is released, because another node has taken over IP allocation and now renews
+    /// the leases.
     pub fn set(&self, requests: Option<&[DhcpLeaseRequest]>, links: impl FnOnce() -> Vec<DhcpLink>) {
         let desired = requests.map(|requests| DesiredState { requests: requests.to_vec(), links: links() });
         self.desired.send_if_modified(|old| {
@@ -142,7 +144,7 @@ fn now() -> Duration {
 struct Wire {
     links: Vec<DhcpLink>,
     sockets: BTreeMap<u32, AsyncFd<Socket>>,
-    /// The last send error of each DHCP client, keyed by client MAC address.
+    /// The last error that occurred when sending a message for each DHCP client, keyed by client MAC address.
     unsent: BTreeMap<Mac, String>,
 }
 

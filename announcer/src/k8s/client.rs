@@ -57,8 +57,10 @@ impl std::fmt::Debug for ApiServer {
     }
 }
 
-/// Timeout for opening a TCP connection to the API server. It is short because SYN retransmissions back off
-/// exponentially, so after an outage a new attempt connects sooner than a pending one.
+/// Timeout for opening a TCP connection to the API server.
+///
+/// The timeout is short because SYN retransmissions back off exponentially. After an outage, a new attempt therefore
+/// connects sooner than one that is still pending.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -66,7 +68,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// every request.
 ///
 /// # Errors
-/// The kubeconfig is invalid, or there is none and the process is not running in a pod.
+/// Fails if the kubeconfig is invalid, or if there is no kubeconfig and the process is not running in a pod.
 pub async fn connect(kubeconfig: Option<PathBuf>, count: RequestCounter) -> Result<ApiServer, ConnectError> {
     let config = match &kubeconfig {
         Some(path) => {
@@ -86,7 +88,7 @@ pub async fn connect(kubeconfig: Option<PathBuf>, count: RequestCounter) -> Resu
 /// ServiceAccount, and `~/.kube/config`.
 ///
 /// # Errors
-/// No cluster configuration is found, or it is invalid.
+/// Fails if no cluster configuration is found, or if the configuration is invalid.
 pub async fn connect_like_kubectl(kubeconfig: Option<PathBuf>) -> Result<ApiServer, ConnectError> {
     let uncounted: RequestCounter = Arc::new(|_, _| {});
     let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
@@ -117,7 +119,8 @@ async fn build_client(
 /// Sends one request to check that the API server accepts the credentials.
 ///
 /// # Errors
-/// The credentials are rejected, or the server is unreachable. The agent can still start in the latter case.
+/// Fails if the credentials are rejected or the API server is unreachable. An unreachable server does not prevent the
+/// agent from starting.
 pub async fn check_credentials(api: &ApiServer) -> Result<(), ConnectError> {
     let url = api.url.clone();
     match timeout(REQUEST_TIMEOUT, api.client.apiserver_version()).await {

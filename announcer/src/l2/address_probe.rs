@@ -17,7 +17,8 @@ pub struct AddressProbe {
     pub links: BTreeMap<VipOnLink, LinkDevice>,
     /// Destination MAC address for a unicast probe. If `None`, the probe is broadcast (ARP) or multicast (NDP).
     pub host: Option<Mac>,
-    /// Time after the first frame at which the address is considered free if no host has replied.
+    /// How long to wait for a reply, measured from the first probe. If no host replies within this time, the address is
+    /// considered free.
     pub timeout: Duration,
 }
 

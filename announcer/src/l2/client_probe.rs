@@ -131,7 +131,8 @@ fn mac(bytes: &[u8], at: usize) -> Option<Mac> {
 }
 
 /// Sends a test request to `vip` from each source port in `own_ports`, with `leader` as the destination MAC address.
-/// Returns a map from each source port that received a reply to whether the connection was refused.
+///
+/// The result has an entry for each source port that received a reply. The value is true if the connection was refused.
 ///
 /// # Errors
 /// Fails if the interface does not exist or has no address in the VIP's IP family, or if the process lacks

@@ -40,8 +40,10 @@ pub(super) fn probe(vip: Ipv6Addr, mac: Mac, host: Option<Mac>) -> Vec<u8> {
 /// Builds an MLDv1 report (RFC 2710), which makes switches with MLD snooping forward `group` to this node. All such
 /// switches support version 1.
 ///
-/// The agent does not join the group through a socket, because the kernel would leave it when the agent exits while the
-/// datapath keeps running. `source` is the link-local address, or `::` if there is none.
+/// The agent does not join the group through a socket, because that membership would end when the agent exits. The
+/// datapath keeps running without the agent and still needs the group's traffic.
+///
+/// `source` is the link-local address, or `::` if there is none.
 pub(super) fn report(group: Ipv6Addr, source: Ipv6Addr, mac: Mac) -> Vec<u8> {
     let report = 131;
     let message = [&[report, 0, 0, 0, 0, 0, 0, 0][..], &group.octets()].concat();

@@ -108,9 +108,11 @@ impl Announcer {
 
     /// Sets the VIPs to announce and the multicast groups to join, replacing the previous ones.
     ///
-    /// `announce` holds all VIPs whose leader is this node. New VIPs, and those whose device has changed, are announced
-    /// immediately in a burst; the others are refreshed every minute. `listen` holds the interfaces that must receive
-    /// Neighbor Solicitations for an IPv6 VIP, regardless of its leader.
+    /// `announce` holds all VIPs whose leader is this node. If a VIP is new, or the index or addresses of its interface
+    /// have changed, a burst of announcements is sent immediately. The other VIPs are announced again every minute.
+    ///
+    /// `listen` holds the interfaces that must receive Neighbor Solicitations for an IPv6 VIP, regardless of which node
+    /// is the VIP's leader.
     pub fn set(&mut self, announce: BTreeMap<VipOnLink, LinkDevice>, listen: BTreeMap<VipOnLink, LinkDevice>) {
         self.send(Command::Set { announce, listen });
     }

@@ -44,8 +44,8 @@ pub(super) fn set(wanted: &BTreeSet<Group>) -> io::Result<usize> {
     result.map(|()| changed)
 }
 
-/// Parses the kernel's multicast membership table and returns the static solicited-node memberships, all of which
-/// announcer treats as its own.
+/// Parses the kernel's multicast membership table and returns the static memberships in solicited-node groups.
+/// announcer assumes that it created all such memberships.
 fn own_entries(table: &str) -> BTreeSet<Group> {
     let entry = |line: &str| {
         let mut columns = line.split_ascii_whitespace();

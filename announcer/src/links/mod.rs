@@ -78,8 +78,8 @@ pub async fn link_to(address: IpAddr) -> Option<String> {
 /// Watches interfaces, addresses and default routes. The first [`StateEvent::Links`] is sent before this function
 /// returns.
 ///
-/// If `interfaces` is empty, the interfaces with a default route are selected. While there is no default route, the
-/// function falls back to `served`, the interfaces that were in use before the agent restarted.
+/// If `interfaces` is empty, the interfaces with a default route are selected. `served` lists the interfaces that were
+/// in use before the agent restarted; they are selected instead while there is no default route.
 ///
 /// # Errors
 /// Fails if a netlink request fails, no interface matches, or no default route appears within 30 seconds.

@@ -63,8 +63,8 @@ pub fn listen(events: mpsc::Sender<StateEvent>) -> io::Result<RouterAdvertisemen
 }
 
 impl RouterAdvertisements {
-    /// Sends Router Solicitations on the interfaces with these indexes, once per interface. An unsolicited
-    /// advertisement can take up to 30 minutes to arrive.
+    /// Starts sending Router Solicitations on the interfaces with these indexes, skipping any from earlier calls.
+    /// Without a solicitation, a Router Advertisement can take up to 30 minutes to arrive.
     pub fn solicit(&mut self, links: impl IntoIterator<Item = u32>) {
         for link in links {
             if !self.solicited_links.contains(&link) {

@@ -13,8 +13,8 @@ use ipnet::{IpNet, Ipv6Net};
 
 use super::LinkError;
 
-/// Names of interfaces that hold Service IPs instead of node IPs: the one that kube-proxy uses in IPVS mode, and the
-/// one that announcer uses to expose VIPs to routing daemons.
+/// Names of the interfaces that hold Service IPs instead of node IPs. kube-proxy uses the first in IPVS mode. announcer
+/// uses the second to expose VIPs to routing daemons.
 const SERVICE_LINKS: [&str; 2] = ["kube-ipvs0", HOST_LINK];
 
 const LOOPBACK: &str = "lo";
@@ -39,7 +39,7 @@ pub(super) struct RawAddress {
     pub(super) settled: bool,
 }
 
-/// An entry of the kernel's neighbour table.
+/// An entry in the kernel's neighbour table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Neighbour {
     /// Interface index.
@@ -47,7 +47,7 @@ pub(super) struct Neighbour {
     pub(super) ip: IpAddr,
     /// The neighbour's MAC address, or `None` if resolution is incomplete or has failed.
     pub(super) mac: Option<Mac>,
-    /// Whether the entry is recently confirmed or static.
+    /// Whether the entry is static, or the kernel has recently confirmed that the neighbour is reachable.
     pub(super) fresh: bool,
 }
 
@@ -55,7 +55,7 @@ pub(super) struct Neighbour {
 pub(super) struct RawLink {
     pub(super) index: u32,
     pub(super) name: String,
-    /// The alias (which Talos uses to name interfaces) and the alternative names (such as `enx<MAC>`).
+    /// The interface's other names: its alias (Talos names interfaces this way) and its altnames, such as `enx<MAC>`.
     pub(super) aliases: Vec<String>,
     /// The interface's MAC address, or `None` if it is not an Ethernet interface.
     pub(super) mac: Option<Mac>,
@@ -248,8 +248,8 @@ fn served_next_hops<'a>(
     })
 }
 
-/// Keeps the last known MAC address of next hops whose neighbour entries were garbage-collected, until they are
-/// resolved again.
+/// Restores a next hop's last known MAC address if the kernel has garbage-collected its neighbour entry. That MAC
+/// address is used until the next hop is resolved again.
 pub(super) fn keep_forgotten_next_hops(table: &mut LinkTable, known: &LinkTable, snapshot: &NetlinkSnapshot) {
     for (link, gateway) in served_next_hops(snapshot, &table.links) {
         let is_forgotten = !snapshot.neighbours.iter().any(|entry| (entry.link, entry.ip) == (link.index, gateway));

@@ -23,8 +23,10 @@ const METALLB_ADVERTISEMENT: &str = "BGPAdvertisement";
 const METALLB_BFD: &str = "BFDProfile";
 pub(super) const METALLB: [&str; 3] = [METALLB_PEER, METALLB_ADVERTISEMENT, METALLB_BFD];
 
-/// Prefix of the label by which a converted BGPPeerConfig selects the advertisements that MetalLB restricted to that
-/// peer.
+/// Prefix of the label that ties a converted advertisement to a BGP peer.
+///
+/// MetalLB can restrict an advertisement to certain peers. The converted advertisement gets one label for each of those
+/// peers, and each peer's BGPPeerConfig selects its own label.
 const PEER_LABEL: &str = "bgp-peer";
 
 /// Migration note for BGP peers that use a password.

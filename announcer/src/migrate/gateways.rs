@@ -20,14 +20,16 @@ use crate::k8s::crd::{L2AnnouncementPolicy, L2AnnouncementPolicySpec};
 /// Query for the Leases that Cilium creates, one for each Service that it announces.
 pub(super) const LEASES: ObjectQuery = ObjectQuery { group: "coordination.k8s.io", kind: "Lease", only: None };
 const HOSTNAME: &str = "kubernetes.io/hostname";
-/// Label for the L2AnnouncementPolicies that are applied only after the Gateway IPs are pinned to their current nodes.
-/// [`FIRST`] selects the objects that are applied before them.
+/// Label for the L2AnnouncementPolicies to apply in the second phase, after the Gateway IPs are pinned to their current
+/// nodes. The selector [`FIRST`] matches the objects of the first phase.
 const SECOND: (&str, &str) = ("announcer.dev/apply", "second");
 pub(super) const FIRST: &str = "!announcer.dev/apply";
 
-/// Adds an L2AnnouncementPolicy for each Gateway and Ingress, which pins its IP to the node that holds its Cilium
-/// Lease. Returns the migration step that applies the remaining policies. If `objects` contains no such Lease, changes
-/// nothing and returns `None`.
+/// Keeps the IP of each Gateway and Ingress on the node that currently announces it, by adding an L2AnnouncementPolicy
+/// that selects only the holder of its Cilium Lease.
+///
+/// Returns the migration step that applies the remaining policies. If `objects` contains no such Lease, changes nothing
+/// and returns `None`.
 pub(super) fn pin(
     migration: &mut Migration,
     objects: &[Value],

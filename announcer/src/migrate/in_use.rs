@@ -16,8 +16,8 @@ use kube::ResourceExt;
 use super::{Migration, Note, Provider, default_pool, served};
 use crate::k8s::crd::{AddressBlock, LoadBalancerIPPool, LoadBalancerIPPoolSpec};
 
-/// Adds a pool for the IPs that Services already use but that are outside all other pools. The new pool's IPs are
-/// assigned only to Services that request them.
+/// Adds a pool for the IPs that Services already use and that no other pool contains. The new pool's IPs are assigned
+/// only to Services that request them.
 pub(super) fn add_pool(provider: Provider, migration: &mut Migration, state: &ClusterState, settings: &IpamSettings) {
     let name = format!("{}-in-use", provider.name().to_lowercase());
     // The pool of an earlier migration is ignored, so that a second run gives the same result.

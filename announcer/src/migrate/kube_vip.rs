@@ -154,8 +154,10 @@ pub(super) fn convert(objects: &[Value], state: &ClusterState) -> Migration {
     migration
 }
 
-/// Parses the address range keys of kube-vip's ConfigMap. For each namespace, the first existing key of
-/// `cidr-<namespace>`, `cidr-global`, `range-<namespace>` and `range-global` applies.
+/// Parses the address range keys in kube-vip's ConfigMap.
+///
+/// Each namespace uses the first of these keys that exists: `cidr-<namespace>`, `cidr-global`, `range-<namespace>`,
+/// `range-global`.
 fn sources(config: &Value, data: &BTreeMap<String, String>, notes: &mut Vec<Note>) -> Vec<Source> {
     let of = |kind: &str| -> BTreeSet<String> {
         let names = data.keys().filter_map(|key| key.strip_prefix(kind)).filter(|name| *name != GLOBAL);
@@ -217,9 +219,9 @@ fn range(text: &str, skip_ends: bool) -> Option<(IpAddr, IpAddr)> {
 
 /// Converts the address ranges in kube-vip's ConfigMap to pools.
 ///
-/// kube-vip's ranges may overlap but pools may not, so the ranges are split into disjoint parts. Each part goes to a
-/// pool that selects all namespaces allowed to use it. An IP that is already assigned is also made available to its
-/// Service's namespace.
+/// kube-vip's ranges can overlap but pools cannot, so the ranges are split into disjoint parts. Each part is added to a
+/// pool that selects all namespaces that are allowed to use that part. If a Service already has an IP from a range, the
+/// pool with that IP also selects the Service's namespace.
 fn pools(sources: &[Source], state: &ClusterState) -> Vec<LoadBalancerIPPool> {
     let mut by_scope = BTreeMap::<Scope, Vec<_>>::new();
     for (i, family) in [Family::V4, Family::V6].into_iter().enumerate() {
@@ -310,8 +312,8 @@ fn unsupported_settings(config: &Value, data: &BTreeMap<String, String>) -> Vec<
     notes
 }
 
-/// Returns the edit that makes a Service with a DHCP-assigned IP request that IP statically. Returns `None` for other
-/// Services.
+/// For a Service whose IP was assigned by DHCP, returns an edit that requests the same IP statically. Returns `None`
+/// for other Services.
 fn fix_dhcp_address((name, service): (&ObjectName, &Service)) -> Option<ServiceEdit> {
     let is_any_address =
         |text: &String| text.split(',').any(|part| part.trim().parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()));
@@ -336,8 +338,10 @@ pub(super) fn stop() -> Vec<Step> {
     )]
 }
 
-/// Returns the step that disables kube-vip for Services. kube-vip is not deleted, because it may hold the control plane
-/// VIP. This must be the last step, because the restart moves that VIP.
+/// Returns the step that disables kube-vip for Services.
+///
+/// kube-vip is not deleted, because it may hold the control plane VIP. This must be the last step, because it restarts
+/// kube-vip, which moves the control plane VIP.
 pub(super) fn remove() -> Step {
     Step::new(
         "Disable kube-vip for Services. If it runs as a static pod, set svc_enable=false in its manifest. \

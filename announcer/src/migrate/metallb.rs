@@ -130,8 +130,10 @@ fn namespaces(object: &Value, objects: &[Value], notes: &mut Vec<Note>) -> Optio
     Some(all)
 }
 
-/// Computes the announcer priority of each MetalLB pool. Pools with a `serviceAllocation` come first, ordered by their
-/// MetalLB priority (unset is last), followed by all other pools.
+/// Computes the announcer priority of each MetalLB pool.
+///
+/// Pools with a `serviceAllocation` take precedence over all other pools. They are ordered by their MetalLB priority,
+/// and those without a priority come last among them.
 fn priorities(pools: &[&Value]) -> Vec<i32> {
     let rank = |pool: &&Value| {
         let allocation = &pool["spec"]["serviceAllocation"];
@@ -144,8 +146,10 @@ fn priorities(pools: &[&Value]) -> Vec<i32> {
     pools.iter().map(priority).collect()
 }
 
-/// Converts one L2Advertisement to policies. Policies are additive, so each combination of ORed selectors becomes a
-/// separate policy.
+/// Converts one L2Advertisement to L2AnnouncementPolicies.
+///
+/// An L2Advertisement has lists of selectors, of which any one can match. Each combination of selectors becomes a
+/// separate policy, which is equivalent because policies are additive.
 fn policies(
     object: &Value,
     pools: &[&Value],

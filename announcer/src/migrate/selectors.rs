@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::k8s::crd::{LabelSelector, LabelSelectorOperator, LabelSelectorRequirement};
 
-/// Parses a list of ORed selectors, skipping invalid entries.
+/// Parses a list of alternative label selectors (a logical OR), skipping invalid entries.
 pub(super) fn list(value: &Value) -> Vec<LabelSelector> {
     let entries = value.as_array().map(Vec::as_slice).unwrap_or_default();
     entries.iter().filter_map(read).collect()
@@ -16,7 +16,7 @@ pub(super) fn read(value: &Value) -> Option<LabelSelector> {
     serde_json::from_value(value.clone()).ok()
 }
 
-/// Merges ORed selectors into one equivalent selector. `None` if that is not possible.
+/// Returns one selector that matches an object if any of `selectors` does, or `None` if they cannot be merged.
 pub(super) fn union(selectors: &[LabelSelector]) -> Option<LabelSelector> {
     let [first, rest @ ..] = selectors else { return Some(LabelSelector::default()) };
     if rest.iter().all(|other| other == first) {

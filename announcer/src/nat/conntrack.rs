@@ -41,7 +41,7 @@ pub(super) struct UdpFlows {
 
 impl UdpFlows {
     /// Records the Services that the nftables table translates, and schedules conntrack cleanup for each UDP frontend
-    /// that is new, was removed, or has lost an endpoint.
+    /// (VIP and port) that is new, was removed, or has lost an endpoint.
     ///
     /// The cleanup deletes all flows of a removed frontend, because its endpoints are no longer tracked.
     pub(super) fn set_services(&mut self, services: &BTreeMap<Frontend, NodeService>) {
@@ -89,8 +89,10 @@ impl UdpFlows {
         Ok(())
     }
 
-    /// Returns whether a conntrack entry is stale: it is a UDP flow to a frontend that is scheduled for cleanup, and
-    /// its reply source is not one of that frontend's serving endpoints.
+    /// Returns whether a conntrack entry is stale.
+    ///
+    /// An entry is stale if it is a UDP flow to a frontend that is scheduled for cleanup, and the source of its reply
+    /// tuple is not a serving endpoint of that frontend.
     fn is_stale(&self, entry: &[ConntrackAttribute]) -> bool {
         let (mut frontend, mut endpoint) = (None, None);
         for attribute in entry {

@@ -67,7 +67,7 @@ pub struct Settings {
 pub struct ServedHere {
     /// Addresses of endpoints on this node. Their replies must not be masqueraded.
     pub endpoints: BTreeSet<IpAddr>,
-    /// Address, port and protocol of each local endpoint. The masquerade exemption applies only to these sources.
+    /// Address, port and protocol of each local endpoint. Only packets from these sources are exempt from masquerading.
     pub endpoint_ports: BTreeSet<(SocketAddr, Protocol)>,
     /// Indexes of the interfaces on which client traffic arrives. They are never treated as pod interfaces.
     pub uplinks: BTreeSet<u32>,

@@ -12,8 +12,8 @@ use rtnetlink::{
 /// Receive timeout. The kernel responds immediately, so this only keeps a bug from blocking the thread.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum size in bytes of a netlink datagram that is sent with the default send buffer (net.core.wmem_default, 208
-/// KiB). The buffer is enlarged for larger datagrams.
+/// Maximum size in bytes of a netlink datagram for which the default socket send buffer (net.core.wmem_default, 208
+/// KiB) is used. The buffer is enlarged before a larger datagram is sent.
 const MAX_DEFAULT_DATAGRAM: usize = 64 * 1024;
 
 /// A netlink request: the header flags (including NLM_F_REQUEST) and the message.

@@ -28,8 +28,10 @@ pub(super) fn links(served: &ServedHere) -> io::Result<BTreeSet<u32>> {
     Ok(links.difference(&served.uplinks).copied().collect())
 }
 
-/// Returns whether a route lookup error means that the endpoint has no route: the pod was deleted, the route type is
-/// unreachable, prohibit or blackhole, or this node lacks the address family.
+/// Returns whether a route lookup error means that the endpoint has no route.
+///
+/// This happens if the pod was deleted, if this node does not support the address family, or if the route has the type
+/// `unreachable`, `prohibit` or `blackhole`.
 fn is_unreachable(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error(),

@@ -8,8 +8,8 @@ use tracing::info;
 use super::{Error, ServedHere, Settings, conntrack::UdpFlows, nftables, pod_links, rules, services, sets::Elements};
 use crate::datapath::pod_link;
 
-/// Interval between checks that detect and restore a flushed nftables chain. If nothing has changed, a check reads only
-/// the ruleset generation ID.
+/// Interval between checks for whether announcer's nftables chain was flushed and must be restored. If nothing has
+/// changed, a check reads only the ruleset generation ID.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay before retrying after a failure. It is long because the usual cause is missing kernel support, and each
 /// attempt loads BPF programs.
@@ -31,10 +31,10 @@ pub(super) struct Reconciler {
     checked_version: Option<RulesetVersion>,
     /// The local endpoints at the time of the last successful reconciliation of the nftables chain.
     checked_endpoints: BTreeSet<(SocketAddr, Protocol)>,
-    /// Whether the masquerade exemption chain is needed, because other software may masquerade packets. `None` until
-    /// the first check.
+    /// Whether the chain that exempts replies from masquerading is needed. It is needed if other software may
+    /// masquerade packets. `None` until the first check.
     is_needed: Option<bool>,
-    /// Whether this process has installed the masquerade exemption chain.
+    /// Whether this process has installed the chain that exempts replies from masquerading.
     is_installed: bool,
     /// Pod interfaces to which this process has attached the tc program that marks replies.
     attached: BTreeSet<u32>,
@@ -164,8 +164,10 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Attaches the tc program that marks replies to these interfaces, and detaches it from all others. Returns the
-    /// first error, with the names of all interfaces that failed.
+    /// Attaches the tc program that marks replies to each interface in `links`, and detaches the program from all other
+    /// interfaces.
+    ///
+    /// On failure, returns the first error together with the names of all affected interfaces.
     fn reconcile_programs(&mut self, links: &BTreeSet<u32>) -> Result<(), Error> {
         let Settings { pins, sizes, mark } = &self.settings;
         let gone: Vec<u32> = pod_link::pinned(pins).difference(links).copied().collect();

@@ -38,23 +38,23 @@ use super::{
     sets::{self, Elements, FAMILIES, Family, INET_PROTO, INET_SERVICE, fields, octets},
 };
 
-/// Name of the nftables table (family inet) for the masquerade exemption.
+/// Name of the nftables table (family inet) that exempts replies from masquerading.
 pub(super) const TABLE: &str = "announcer";
 const CHAIN: &str = "replies";
 /// Base name of the local endpoint sets, without the IP family suffix.
 const ENDPOINTS: &str = "endpoints";
 
-/// Packet mark bits that announcer's rules ignore, because CNIs may set them on a pod's packet in addition to
-/// announcer's bit.
+/// Packet mark bits that announcer's rules ignore, because a CNI plugin may set them on a packet that also has
+/// announcer's mark bit.
 ///
-/// Calico uses 0xFFFF0000, Cilium 0xFFFF0F00 and AWS VPC CNI 0x80 (<https://github.com/fwmark/registry>). If any other
-/// bit is set in addition to announcer's, the mark belongs to other software.
+/// Calico uses 0xFFFF0000, Cilium 0xFFFF0F00 and AWS VPC CNI 0x80 (<https://github.com/fwmark/registry>). If a packet
+/// has announcer's bit and any other bit outside this mask, its mark is treated as belonging to other software.
 const SHARED_MARK_BITS: u32 = 0xFFFF_0F80;
 
 /// The netfilter subsystem ID of nf_tables (`NFNL_SUBSYS_NFTABLES`), used in the header of a batch.
 const NFTABLES: u16 = 10;
-/// Priority of the masquerade exemption chain, just before the standard `srcnat` priority (100) that other software
-/// uses.
+/// Priority of the chain that exempts replies from masquerading. The chain runs just before other software's chains at
+/// the standard `srcnat` priority (100).
 const PRIORITY: u32 = 99;
 
 // From <linux/netfilter/nf_tables.h>.

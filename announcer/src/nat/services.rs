@@ -95,7 +95,7 @@ const TRANSLATED: &str = "translated";
 /// Timeout in milliseconds of a conntrack ID in the [`TRANSLATED`] set. The ID is needed only until the flow's first
 /// packet reaches the postrouting hook.
 const TRANSLATED_TIMEOUT_MS: u64 = 2_000;
-/// Maximum number of elements of [`TRANSLATED`]. While the set is full, new flows are not translated.
+/// Maximum number of elements in the [`TRANSLATED`] set. While the set is full, new flows are not translated.
 const MAX_TRANSLATED: u32 = 1 << 18;
 
 /// Returns the nftables set and map elements for these Services.
@@ -235,10 +235,10 @@ fn translated() -> SetMessage {
     SetMessage { attributes }
 }
 
-/// Returns the set user data that makes `nft` print the set's key type as `typeof ct id`.
+/// Returns the user data for an nftables set that makes `nft` print the set's key type as `typeof ct id`.
 ///
-/// Without it, `nft` could not load the output of `nft list ruleset`. The constants are from libnftnl's udata.h and
-/// from nftables' expression.h and ct.c.
+/// Without this data, `nft` could not load the output of `nft list ruleset`. The constants are from libnftnl's udata.h
+/// and from nftables' expression.h and ct.c.
 fn typeof_ct_id() -> Vec<u8> {
     const SET_KEY_BYTE_ORDER: u8 = 0;
     const BIG_ENDIAN: u32 = 2;

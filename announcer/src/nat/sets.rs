@@ -71,8 +71,9 @@ impl Family {
     }
 }
 
-/// The elements of nftables sets and maps, indexed by set name and element key. The value is the end of an interval or
-/// a map's data, and `None` for a plain set element.
+/// The elements of nftables sets and maps, indexed by set name and element key.
+///
+/// The value is the end of the interval for an interval set, the mapped data for a map, and `None` for a plain set.
 pub(super) type Elements = BTreeMap<(String, Vec<u8>), Option<Element>>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -26,8 +26,10 @@ fn weight(accept: &str, media_type: &str) -> f32 {
     accept.split(',').filter_map(of_range).fold(0.0, f32::max)
 }
 
-/// Converts OpenMetrics to [text format 0.0.4](https://prometheus.io/docs/instrumenting/exposition_formats/). The
-/// samples are unchanged. Family names include the sample suffix, and the `UNIT` and `EOF` lines are dropped.
+/// Converts OpenMetrics to [text format 0.0.4](https://prometheus.io/docs/instrumenting/exposition_formats/).
+///
+/// The samples are unchanged. The metric names in the `HELP` and `TYPE` lines get the same suffix as their samples,
+/// such as `_total`. The `UNIT` and `EOF` lines are dropped.
 fn prometheus_text(openmetrics: &str) -> String {
     let mut text = String::with_capacity(openmetrics.len());
     let mut help = "";

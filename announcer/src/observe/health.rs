@@ -30,8 +30,9 @@ pub struct Health {
     listen_error: Mutex<Option<String>>,
     /// The error of the `--metrics-port` server, if any.
     remote_metrics_error: Mutex<Option<String>>,
-    /// Seconds by which this node's clock was ahead of the API server's, for each of the last two API responses. Two
-    /// samples are kept because one response may have been delayed.
+    /// Offset of this node's clock from the API server's in the last two API responses, in seconds.
+    ///
+    /// A positive value means that this node is ahead. Two samples are kept because one response may have been delayed.
     clock_ahead: Mutex<[i64; 2]>,
 }
 

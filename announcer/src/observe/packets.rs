@@ -36,7 +36,7 @@ pub struct Packet {
     pub node: String,
     pub link: String,
     pub hook: Hook,
-    /// What the datapath did with the packet, named as in the label of `announcer_packets_total`.
+    /// What the datapath did with the packet. The values are those of the `outcome` label of `announcer_packets_total`.
     pub outcome: String,
     /// The flow that the packet belongs to. `None` for packets without a flow, such as ARP requests.
     pub flow: Option<Flow>,
@@ -60,7 +60,8 @@ pub struct Flow {
     pub service: Option<String>,
 }
 
-/// The hook at which a packet was captured. Ingress frames are captured before modification, egress frames after.
+/// The BPF hook at which a packet was captured. Ingress frames are captured before the datapath modifies them, and
+/// egress frames afterwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Hook {

@@ -19,8 +19,8 @@ use serde::Serialize;
 use super::{NoResponse, Observer, http::unavailable, status::Status, top::Top};
 
 const PAGE: &str = include_str!("page.html");
-/// Placeholder in the status page's HTML that is replaced with a random Content Security Policy nonce, so that the
-/// browser runs no other scripts.
+/// Placeholder for the Content Security Policy nonce in the status page's HTML. It is replaced with a random value, so
+/// that the browser runs only the page's own scripts.
 const NONCE: &str = "NONCE";
 /// Interval over which the traffic rates on the status page are averaged.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -36,8 +36,8 @@ const MAX_PER_CALLER: usize = 4;
 /// Minimum interval between TokenReview requests for bearer tokens that are not cached. These requests share the
 /// agent's API rate limit with its Lease updates.
 const MIN_REVIEW_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a successfully authorized bearer token is cached. While the API server is unreachable, expired entries
-/// remain valid.
+/// How long a successfully authorized bearer token is cached. While the API server is unreachable, a cached token is
+/// accepted even after this time.
 const TOKEN_CACHE_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of cached tokens.
 const MAX_TOKENS: usize = 16;

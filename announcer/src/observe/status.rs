@@ -86,10 +86,12 @@ pub struct LinkStatus {
     pub up: bool,
     /// The attach mode, or `None` if the datapath is not attached.
     pub mode: Option<AttachMode>,
-    /// The tc hook used in addition to XDP, for frames with partial checksums.
+    /// How the tc ingress program is attached, if it runs in addition to XDP. In that case, it handles the frames whose
+    /// checksum is incomplete because of checksum offload.
     #[serde(default)]
     pub secondary_mode: Option<AttachMode>,
-    /// Name and ID of a third-party XDP program on this interface that forces announcer to fall back to tc.
+    /// Name and ID of another application's XDP program on this interface, if that program forces announcer to use tc
+    /// instead of XDP.
     #[serde(default)]
     pub occupant: Option<String>,
     pub addresses: Vec<String>,
@@ -100,7 +102,8 @@ pub struct LinkStatus {
 #[serde(rename_all = "camelCase")]
 pub struct NodeStatus {
     pub name: String,
-    /// The node's state, as seen by this agent. `None` until a probe or a Lease renewal provides evidence.
+    /// The node's state, as seen by this agent. `None` until the state can be determined from a probe or a Lease
+    /// renewal.
     pub state: Option<NodeState>,
     /// Whether the node reports that its datapath is ready for traffic.
     pub ready: bool,
@@ -167,8 +170,8 @@ pub struct PathStatus {
     /// Human-readable explanation of why the Service's traffic takes this forwarding path. Empty if announcer's
     /// datapath forwards all ports.
     pub why: String,
-    /// Whether the Service is expected to be forwarded by kube-proxy or Cilium instead of the datapath, in which case
-    /// no warning is issued.
+    /// Whether it is expected that kube-proxy or Cilium forwards this Service instead of the datapath. If true, the
+    /// agent issues no warning about it.
     #[serde(default)]
     pub by_design: bool,
 }
@@ -194,7 +197,8 @@ pub struct PortStatus {
     pub nodes: Vec<NodeWeight>,
     /// Endpoints on this node.
     pub local: Vec<SocketAddr>,
-    /// Number of Maglev tables kept for this port, including the current table.
+    /// Number of Maglev tables kept for this port: the current table, and earlier tables that existing flows still
+    /// need.
     pub tables: usize,
     /// Number of flows to pods on this node, updated every few seconds.
     pub flows: u64,

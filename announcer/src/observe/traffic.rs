@@ -38,7 +38,8 @@ pub struct VipCounts {
 /// A snapshot of one node's traffic counters.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeTraffic {
-    /// When the counters were read, in milliseconds since an epoch that is local to the agent.
+    /// When the counters were read, in milliseconds since an arbitrary starting point. Values from different agents are
+    /// not comparable.
     pub at_millis: u64,
     /// Counters per VIP. VIPs without traffic are omitted.
     pub vips: BTreeMap<IpAddr, VipCounts>,

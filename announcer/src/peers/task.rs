@@ -54,11 +54,14 @@ pub struct Settings {
 /// Callback that counts received peer datagrams as accepted, or as dropped with a reason.
 pub type DatagramCounter = Arc<dyn Fn(Result<(), Refused>) + Send + Sync>;
 
-/// Maglev table histories, keyed by node name.
+/// Each peer's Maglev table histories, keyed by node name. A history holds a Service's current Maglev table and the
+/// earlier tables that existing flows still need.
 pub type PeerTablesByNode = std::collections::BTreeMap<NodeName, Arc<NodeTables>>;
 
-/// The agent's handle to the peer protocol task, for publishing this node's state and reading the peers' Maglev table
-/// histories. All other peer state arrives as [`StateEvent::Peers`].
+/// The agent's handle to the peer protocol task.
+///
+/// The agent uses it to publish this node's state and to read the peers' current and earlier Maglev tables. All other
+/// peer state arrives as [`StateEvent::Peers`].
 #[derive(Debug)]
 pub struct Handle {
     addresses: watch::Sender<Option<PeerAddresses>>,
@@ -82,7 +85,7 @@ impl Handle {
         });
     }
 
-    /// Publishes this node's Maglev table histories to the peers.
+    /// Publishes this node's current and earlier Maglev tables (its table histories) to the peers.
     pub fn publish_tables(&self, tables: Arc<NodeTables>) {
         self.own_tables.send_if_modified(|old| {
             let changed = *old != tables;
@@ -133,7 +136,7 @@ impl Handle {
         self.client.clone()
     }
 
-    /// Returns the peers' Maglev table histories.
+    /// Returns each peer's current and earlier Maglev tables (its table histories).
     pub fn peer_tables(&mut self) -> PeerTablesByNode {
         self.peer_tables.borrow_and_update().clone()
     }
@@ -400,7 +403,8 @@ impl Task {
     }
 }
 
-/// Waits for the next node that the local prober suspects has failed. Returns `None` if no prober is connected.
+/// Waits until the local prober suspects a node failure, and returns the node's name. Returns `None` if no prober is
+/// connected.
 async fn next_suspect(suspect_channels: &mut Option<SuspectChannels>) -> Option<NodeName> {
     suspect_channels.as_mut()?.from_prober.recv().await
 }

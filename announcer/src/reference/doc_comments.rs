@@ -55,8 +55,8 @@ pub(super) fn annotations() -> String {
     )
 }
 
-/// Renders a Markdown table of the variants of the enum `name` in `source`. Omits `Unknown`, which stands for a variant
-/// of a newer version.
+/// Renders a Markdown table of the variants of the enum `name` in `source`. Omits `Unknown`, which is a placeholder for
+/// variants added in later versions of announcer.
 pub(super) fn variants(source: &str, name: &str) -> String {
     let body = source.split_once(&format!("pub enum {name} {{")).unwrap().1.split_once("\n}").unwrap().0;
     let rows = documented(body, ',').into_iter().filter(|(_, variant)| !variant.ends_with("Unknown,"));

@@ -57,7 +57,8 @@ pub(super) fn all() -> Vec<Case> {
     all
 }
 
-/// Returns a client address with source MAC `mac`. The benchmark program varies the port and the low bits of the IP.
+/// Returns the source addresses of a client packet, with `mac` as the MAC address. The benchmark program varies the
+/// port and the low bits of the IP.
 fn client(lan: &Lan, mac: Mac) -> End {
     let address = match lan.vip {
         IpAddr::V4(_) => Ipv4Addr::new(100, 64, 0, 0).into(),
@@ -181,8 +182,8 @@ fn request(_: &Lan) -> Vec<u8> {
     arp((CLIENT_MAC, BROADCAST), etherparse::ArpOperation::REQUEST, sender, ([0; 6], VIP))
 }
 
-/// Adds 100 VIPs to the BPF maps: the benchmarked VIP and the 99 addresses below it. Each gets a TCP and a UDP Service
-/// with the value `entry`.
+/// Adds 100 VIPs to the BPF maps: the benchmarked VIP and the 99 addresses below it. Each VIP gets a TCP and a UDP
+/// entry in the Service map, both set to `entry`.
 fn services(rig: &mut Rig, entry: ServiceEntry) -> Result<()> {
     for n in 0..100 {
         let vip: IpAddr = match rig.lan.vip {

@@ -25,7 +25,7 @@ pub(super) struct Row {
     pub name: &'static str,
     #[serde(skip)]
     pub hook: Hook,
-    /// Time per packet of the baseline program, which only returns a verdict.
+    /// Time per packet of the baseline program, which returns a verdict without processing the packet.
     pub floor: Figure,
     /// Time per packet of the control program, which only restores the test frame to its original contents.
     pub control: Figure,
@@ -33,8 +33,8 @@ pub(super) struct Row {
     pub case: Figure,
     /// Median nanoseconds per packet, excluding the benchmark's overhead of restoring the test frame after each packet.
     pub net: u64,
-    /// Target maximum time per packet in nanoseconds, on a reference machine where `XDP_PASS` takes
-    /// [`super::report::REFERENCE_FLOOR`] nanoseconds.
+    /// Target for the maximum time per packet, in nanoseconds. The target is defined for a reference machine on which
+    /// `XDP_PASS` takes [`super::report::REFERENCE_FLOOR`] nanoseconds.
     pub goal: Option<u64>,
     /// The result of the Katran load balancer for the equivalent case, measured separately.
     pub katran: Option<&'static str>,

@@ -87,7 +87,8 @@ impl Report {
         }
     }
 
-    /// Scales a target time by this machine's baseline XDP_PASS cost.
+    /// Converts a target time from the reference machine to this machine, in proportion to the cost of `XDP_PASS` on
+    /// each.
     fn goal_here(&self, goal: u64) -> u64 {
         (goal * self.floor + REFERENCE_FLOOR / 2) / REFERENCE_FLOOR
     }

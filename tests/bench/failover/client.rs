@@ -23,7 +23,7 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 /// Time without failed requests after which an outage is considered over.
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
-/// Maximum outage to wait for before reverting the fault.
+/// Maximum time to wait for an outage to end before reverting the fault.
 const MAX_OUTAGE: Duration = Duration::from_secs(40);
 /// Interval between request/response exchanges on each long-lived connection.
 const EXCHANGE: Duration = Duration::from_secs(1);

@@ -68,7 +68,7 @@ pub(super) enum Goal {
     Nothing,
     /// The median outage is below 300 ms and the maximum below 500 ms.
     Short,
-    /// No outage target; only established connections must survive.
+    /// The outage may have any duration, but established connections must survive.
     Whole,
 }
 
@@ -221,8 +221,8 @@ fn set_pods(cluster: &Cluster, node: &str, state: Option<State>) -> Result<()> {
     cluster.api().apply(&objects::slice("web", &pods)).map(drop)
 }
 
-/// Simulates `kubectl drain` and a shutdown: removes the node's pods once they no longer receive new connections, then
-/// stops its agent.
+/// Simulates `kubectl drain` followed by a shutdown. Removes the node's pods once they no longer receive new
+/// connections, and then stops the node's agent.
 fn drain(served: &mut Served, node: &str, pods: &[String]) -> Result<()> {
     let cluster = &mut served.cluster;
     let away = json!({"spec": {"unschedulable": true, "taints": [{"key": "lab/maintenance", "effect": "NoExecute"}]}});

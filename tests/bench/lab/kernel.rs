@@ -21,11 +21,11 @@ pub(super) fn without_xdp(lab: &Lab) -> Result<()> {
     std::fs::remove_dir_all(lab.run.bpffs().join("lan")).context("cannot detach the XDP_PASS programs")
 }
 
-/// Sets up the kube-proxy baseline: assigns the VIP to the first node, where kube-proxy's nftables rules forward
-/// requests to the pod and replies to the client.
+/// Sets up kube-proxy as the baseline for comparison. The VIP is assigned to the first node, whose kube-proxy nftables
+/// rules forward traffic between the client and the pod.
 ///
-/// kube-proxy and the API server stop before the measurement, but the rules remain. As in the other labs, the pod's
-/// node has no kube-proxy rules.
+/// kube-proxy and the API server stop before the measurement, but the rules remain. As in the other benchmark setups,
+/// the pod's node has no kube-proxy rules.
 pub(super) fn set_up(lab: &Lab, pod: &Pod) -> Result<()> {
     let (vip, leader) = (datapath::vip(), lab.node(1));
     leader.namespace.ip(&[format!("addr add {}/{PREFIX} dev eth0", vip.ip())])?;

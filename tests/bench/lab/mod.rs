@@ -46,8 +46,8 @@ struct Path<'l> {
     lab: &'l Lab,
     pod: &'l Pod,
     to: SocketAddr,
-    /// Whether the client and the pod enable segmentation and checksum offload. On a veth, the offloaded work is
-    /// skipped entirely.
+    /// Whether the client and the pod enable segmentation and checksum offload. A veth has no hardware to offload to,
+    /// so the kernel then skips this work entirely.
     offload: bool,
 }
 

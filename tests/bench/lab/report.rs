@@ -77,7 +77,8 @@ impl Report {
         println!("{NOTES}");
     }
 
-    /// Returns the per-round ratios between an announcer path and the kube-proxy path.
+    /// For each round, divides a measurement of the announcer path with index `ours` by the same measurement of the
+    /// kube-proxy path. `of` selects the measurement.
     fn ratios(&self, ours: usize, of: fn(&Measured) -> f64) -> Vec<f64> {
         let (Some((_, ours)), Some((_, kernels))) = (self.paths.get(ours), self.paths.get(2)) else {
             return Vec::new();

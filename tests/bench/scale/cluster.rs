@@ -47,7 +47,8 @@ fn on_lan(address: Ipv4Addr) -> IpNet {
     IpNet::new_assert(address.into(), PREFIX)
 }
 
-/// Returns `link` with its address replaced by the first node's address in the synthetic cluster's larger subnet.
+/// Returns `link` with the first node's address in the synthetic cluster. That cluster uses a larger subnet, so that
+/// all VIPs and nodes fit.
 pub(super) fn widened(link: Link) -> Link {
     Link { addresses: vec![on_lan(node_address(1))], ..link }
 }

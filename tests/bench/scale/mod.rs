@@ -50,7 +50,7 @@ struct Row {
     services: u32,
     endpoints: usize,
     sync: Steps,
-    /// Timings of the single-endpoint changes, shortest first.
+    /// Timings of the reconciliations that each removed one endpoint, fastest first.
     changes: Vec<Steps>,
     /// Number of distinct Maglev tables.
     tables: usize,

@@ -22,10 +22,10 @@ use crate::{
 
 const LINK: &str = "announcer0";
 const OTHERS: &str = "192.0.2.77";
-/// A TCP port that each node listens on, bound to the wildcard address.
+/// A TCP port on which each node listens on the wildcard address.
 const HOST_PORT: u16 = 9_999;
-/// Value of the agents' `--hold-time` flag, which determines how long the VIPs remain on the host interface after an
-/// agent stops.
+/// Value of the agents' `--hold-time` flag, which is unrelated to the BGP hold time. It determines how long the VIPs
+/// remain on the host interface after an agent stops.
 const HOLD: &str = "12s";
 
 /// BIRD configuration for OSPFv2 and OSPFv3 that imports only VIPs.

@@ -13,8 +13,8 @@ use crate::{
     wait::wait_for,
 };
 
-/// Tests that an agent takes over the BGP session only after another BGP speaker on its node stops. BIRD plays that
-/// speaker on node n1.
+/// Tests that an agent takes over the BGP session only after another BGP speaker on its node stops. The other speaker
+/// is BIRD, running on node n1.
 pub(super) fn takeover(scope: &mut Scope) -> anyhow::Result<()> {
     let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &frr("")?);
     let mut routed = Routed::without_agents(scope.run, start)?;

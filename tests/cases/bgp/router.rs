@@ -76,7 +76,7 @@ impl Router {
         Ok(self)
     }
 
-    /// Pauses the routing daemons for `time`, and runs the given closure concurrently.
+    /// Pauses the routing daemons for the duration `time`, and runs the closure `meanwhile` during the pause.
     pub(super) fn while_paused<T>(
         &self,
         time: Duration,
@@ -127,8 +127,9 @@ impl Router {
         Ok(fs::read_to_string(lab.run.directory().join(format!("{daemon}.log")))?)
     }
 
-    /// Returns FRR's graceful restart state for each node (RFC 4724): the restart time in seconds, and whether
-    /// End-of-RIB was received for both families.
+    /// Returns the graceful restart state (RFC 4724) that FRR holds for each node.
+    ///
+    /// Each entry has the restart time in seconds, and whether FRR received the End-of-RIB marker for both IP families.
     pub(super) fn restarts_known_to_frr(lab: &Lab) -> anyhow::Result<Vec<(u64, bool)>> {
         let answer = Self::query_frr(lab, "bgpd", "show bgp neighbors json")?;
         let neighbors: Value =
@@ -151,8 +152,8 @@ impl Router {
         Ok(peers.iter().filter(|peer| peer["status"] == "up").count())
     }
 
-    /// Returns how many times FRR's sessions went down, as `[BGP, BFD]`. BFD sessions that were removed along with
-    /// their BGP session are not counted.
+    /// Returns how many times FRR's sessions went down, as `[BGP, BFD]`. The BFD count omits sessions that FRR removed
+    /// together with their BGP session.
     pub(crate) fn lost_by_frr(lab: &Lab) -> anyhow::Result<[u64; 2]> {
         let run_query = |daemon, query| {
             let answer = Self::query_frr(lab, daemon, query)?;

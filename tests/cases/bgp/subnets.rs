@@ -15,8 +15,8 @@ use crate::{
 
 /// Maximum acceptable outage after a node failure.
 ///
-/// For comparison, `announcer-tests bench routes` measures 0.5 s on an idle host, and detection by heartbeat Lease
-/// expiry alone would take 25 s.
+/// For comparison, `announcer-tests bench routes` measures an outage of 0.5 s on an idle host. If the failure were
+/// detected only when the node's heartbeat Lease expires, the outage would last 25 s.
 const MAX_OUTAGE: Duration = Duration::from_secs(3);
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
 

@@ -66,8 +66,8 @@ fn is_masqueraded(fixture: &KubeProxyCluster, sender: &Namespace) -> anyhow::Res
     Ok(())
 }
 
-/// Tests that the agent can write an nftables set with 8,000 IPv6 elements, which exceeds a netlink socket's default
-/// send buffer.
+/// Tests that the agent can write an nftables set with 8,000 IPv6 elements. A set of this size does not fit in the
+/// default send buffer of a netlink socket.
 pub(super) fn many_endpoints(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
     let (name, node) = (fixture.late_node().name.clone(), fixture.late_node().namespace.clone());
     let list = || node.text("nft -a list table inet announcer");

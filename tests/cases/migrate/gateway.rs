@@ -27,14 +27,18 @@ use crate::{
     wait::wait_for,
 };
 
-/// The node on which Cilium announces all Gateways. A new leader election would assign at most two of them to this
-/// node, so the test can detect whether announcer keeps Cilium's choice.
+/// The node from which Cilium announces the IPs of all Gateways.
+///
+/// If announcer elected new leaders, this node would get at most two of the Gateways. The test can therefore detect
+/// whether announcer keeps the node that Cilium chose.
 const HOLDER: u8 = 1;
 /// Maximum request latency. It is shorter than the initial SYN retransmission timeout, so that a single lost packet
 /// fails the test.
 const MAX_DELAY: Duration = Duration::from_millis(900);
-/// Maximum time for a stale connection to be reset. Nodes drop TCP segments without a flow entry for 3 s after a Maglev
-/// table change, and reset the connection on the next retransmission.
+/// Maximum time until a stale connection is reset.
+///
+/// For 3 s after a Maglev table change, the nodes drop TCP segments that have no entry in the flow table. After that,
+/// they answer the next retransmission with a reset.
 const RESET_WITHIN: Duration = Duration::from_secs(20);
 const PROBE_INTERVAL: Duration = Duration::from_millis(40);
 const CONNECTIONS: usize = 20;
@@ -135,7 +139,8 @@ fn set_announced_by_cilium(cluster: &Cluster, is_announced: bool) -> anyhow::Res
     cluster.lab.node(HOLDER).namespace.sysctl("ipv4/conf/eth0/arp_ignore", if is_announced { "0" } else { "1" })
 }
 
-/// Creates a Service with a Cilium-assigned IP, and its Lease (Cilium 1.18, pkg/l2announcer).
+/// Creates a Service with an IP that Cilium assigned, and the Lease that Cilium uses to announce that IP (Cilium 1.18,
+/// pkg/l2announcer).
 fn service(cluster: &Cluster, name: &str, labels: Value, address: Ipv4Addr) -> anyhow::Result<()> {
     let api = cluster.api();
     let mut service = objects::service(name);

@@ -17,7 +17,7 @@ use crate::{
 pub(super) struct Installation {
     /// The value of `announcer migrate --from`.
     pub(super) from: &'static str,
-    /// The locations in the documentation of the migration commands and the rollback commands.
+    /// Where the documentation lists the migration commands (first element) and the rollback commands (second element).
     pub(super) steps: [Place; 2],
     /// The CRDs, namespace and workloads that the load balancer installs.
     pub(super) definitions: Vec<Value>,

@@ -66,7 +66,8 @@ pub(super) fn cases() -> Vec<Case> {
     ]
 }
 
-/// Splits the migration commands into three parts: applying announcer's objects, configuring the agents, and the rest.
+/// Splits the documented migration commands into three parts: the commands that apply announcer's objects, those that
+/// configure the agents, and the remaining ones.
 fn commands(installation: &Installation) -> anyhow::Result<[String; 3]> {
     let block = installation.steps[0].text()?;
     let (convert, rest) = split_after(&block, "kubectl apply")?;
@@ -94,8 +95,8 @@ fn install(cluster: &Cluster, installation: &Installation) -> anyhow::Result<Ter
     Ok(terminal)
 }
 
-/// Returns the configuration of the load balancer that is being replaced: its Kubernetes objects, and the Helm values
-/// that are set to `false`.
+/// Returns a snapshot of the previous load balancer's configuration. It consists of the `spec` and `data` fields of its
+/// Kubernetes objects, and the Helm values that are set to `false`.
 fn settings(terminal: &Terminal) -> anyhow::Result<String> {
     terminal.run(
         "kubectl get -f installed.json -f theirs.json --ignore-not-found -o jsonpath='{..spec}{..data}'
@@ -209,8 +210,9 @@ fn from_k3s(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.wait_served(pool_address(0))
 }
 
-/// Shell stub for `helm` that returns an error if the old BGP speaker is stopped before announcer's BGP sessions are
-/// configured. This simulates an API server that is reachable only through BGP.
+/// A shell stub for `helm` that simulates a cluster whose API server is reachable only through BGP routes.
+///
+/// The stub fails if a command would stop the previous BGP speaker before announcer's BGP sessions are configured.
 const NEEDS_SESSIONS: &str = r#"
 eval "unchecked_$(declare -f helm)"
 helm() {

@@ -26,8 +26,10 @@ pub(super) fn addresses(assignments: &[Assignment]) -> Vec<Violation> {
     violations
 }
 
-/// Checks that the agents have converged after the faults ended: all nodes are Up, the Maglev tables match, and each
-/// VIP is announced by one agreed leader.
+/// Checks that the agents have converged after the faults ended.
+///
+/// All nodes must be Up, and their Maglev tables must match. Each VIP must be announced by exactly one node, and all
+/// agents must report that node as the leader.
 pub(in crate::chaos) fn convergence(views: &[View], vips: &[IpAddr]) -> Vec<Violation> {
     let mut violations = Vec::new();
     for View { node, up, out_of_sync, .. } in views {
@@ -49,8 +51,8 @@ pub(in crate::chaos) fn convergence(views: &[View], vips: &[IpAddr]) -> Vec<Viol
     violations
 }
 
-/// Returns the medians of the second and the last quarter of the samples. The first quarter is skipped because caches
-/// and maps are still filling.
+/// Returns two medians: that of the second quarter of the samples, and that of the last quarter. The first quarter is
+/// skipped because caches and maps are still filling up during that time.
 pub(super) fn early_and_late(samples: &[u64]) -> Option<(u64, u64)> {
     let median = |quarter: usize| {
         let mut part = samples[samples.len() * quarter / 4..samples.len() * (quarter + 1) / 4].to_vec();
@@ -60,8 +62,11 @@ pub(super) fn early_and_late(samples: &[u64]) -> Option<(u64, u64)> {
     median(1).zip(median(3))
 }
 
-/// Checks that a resource's usage grew by at most 25%, plus a fixed allowance for fluctuations caused by faults.
-/// Resources that depend only on the cluster's objects must return to their initial usage in the last quarter.
+/// Checks that the usage of a resource did not keep growing during a soak test.
+///
+/// For most resources, usage may grow by 25%, plus a fixed allowance for fluctuations that faults cause. The rule is
+/// stricter if the usage depends only on the cluster's objects, such as the number of Leases. Such usage must return to
+/// its initial value at least once in the last quarter of the samples.
 pub(super) fn growth(resource: &Resource, samples: &[u64]) -> Option<Violation> {
     let violation = |early, late| Oracle::NoGrowth.violated(format!("{resource:?} grew from {early} to {late}"));
     let returns = || {

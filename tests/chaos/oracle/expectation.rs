@@ -15,12 +15,13 @@ use crate::chaos::{
 /// Maximum time for which a node may act on an outdated EndpointSlice. It allows for overlapping faults and for the
 /// watch's reconnect backoff.
 const MAX_STALENESS: Duration = Duration::from_secs(60);
-/// Fault-free time after which a node must answer TCP segments that have no flow entry with a reset. A node sends no
-/// resets for 8 s after losing contact with its peers.
+/// Time without faults after which a node must send a reset in response to a TCP segment that has no flow entry.
+///
+/// The value includes 8 s during which a node sends no resets after it has lost contact with its peers.
 const RESET_DEADLINE: Duration = DEADLINE.saturating_add(Duration::from_secs(8));
 
-/// Returns the period in which a fault can affect a request sent at time `at`, assuming that the fault's impact
-/// persists for the duration `effect` after it ends.
+/// Returns the period in which a fault must have been active to affect a request that was sent at time `at`. `effect`
+/// is how long a fault keeps affecting traffic after it has ended.
 fn around(at: Duration, effect: Duration) -> Range<Duration> {
     at.saturating_sub(effect)..at + REQUEST_TIMEOUT
 }
@@ -43,7 +44,8 @@ impl History {
         self.recent_faults(at).any(|fault| matches!(fault, Fault::Split(..)))
     }
 
-    /// Whether, at time `at`, VIP failover was possible and has had enough time to complete.
+    /// Whether any VIP failover must have completed by time `at`. This is the case if the recent faults allowed a
+    /// failover, and enough time has passed for it.
     fn has_failed_over(&self, at: Duration) -> bool {
         let is_split = |fault: Fault| matches!(fault, Fault::Split(..));
         let period = around(at, DEADLINE);
@@ -60,21 +62,22 @@ impl History {
         has_agent && !has_topology_changed && !has_loss && !may_lack_relay
     }
 
-    /// Whether every node must have considered the pod on `node` an endpoint of the Service throughout `period`.
+    /// Whether the pod on `node` was an endpoint of the Service throughout `period`, and for long enough beforehand
+    /// that every node must have known this.
     fn is_known_endpoint(&self, service: Service, node: NodeNumber, period: Range<Duration>) -> bool {
         let mut faults = self.faults_in(period.start.saturating_sub(MAX_STALENESS)..period.end);
         service.has_pod_on(node) && faults.all(|fault| fault != Fault::EndpointRemoved(service, node))
     }
 
-    /// Whether the pod on `node` was an endpoint of the Service at any time up to the timeout of a request sent at time
-    /// `at`.
+    /// Whether the pod on `node` has ever been an endpoint of the Service, up to the moment when a request sent at time
+    /// `at` times out.
     pub(super) fn was_endpoint(&self, service: Service, node: NodeNumber, at: Duration) -> bool {
         let mut faults = self.faults_in(around(at, Duration::MAX));
         service.has_pod_on(node) || faults.any(|fault| fault == Fault::EndpointAdded(service, node))
     }
 
-    /// Whether flows to the pod on `node` must survive `period`, because the node stayed powered on and the pod
-    /// remained an endpoint.
+    /// Whether flows to the pod on `node` are required to survive `period`. This is the case if the node stayed powered
+    /// on and the pod remained an endpoint.
     pub(super) fn keeps_flows(&self, service: Service, node: NodeNumber, period: Range<Duration>) -> bool {
         self.is_known_endpoint(service, node, period.clone())
             && self.faults_in(period).all(|fault| !fault.powers_off(node))
@@ -106,7 +109,8 @@ impl History {
         self.has_failed_over(at) && self.is_reachable(node, at) && !self.is_split(at)
     }
 
-    /// Whether a TCP segment sent at time `at` must be answered with a reset if its connection's pod no longer exists.
+    /// Whether, at time `at`, the cluster is required to answer a TCP segment with a reset if the connection's backend
+    /// pod no longer exists.
     pub(super) fn must_reset(&self, at: Duration) -> bool {
         self.faults_in(around(at, RESET_DEADLINE)).next().is_none()
     }

@@ -30,7 +30,7 @@ pub(super) enum Oracle {
     NoReset,
     /// A stalled TCP connection continues once its pod is reachable, or is reset if its pod is gone.
     ConnectionResumes,
-    /// A new connection is rejected only if the Service may have no endpoint.
+    /// A new connection is rejected only at times when the Service might have no endpoints.
     NoRejection,
     /// Requests succeed while the Service has a reachable endpoint.
     RequestsSucceed,
@@ -79,8 +79,8 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
     violations
 }
 
-/// Summarizes how much traffic the oracles checked, including how many requests were required to succeed. Many requests
-/// are allowed to fail during faults.
+/// Summarizes how much traffic was checked for violations. The summary states how many requests were required to
+/// succeed, because many requests are allowed to fail during faults.
 pub(super) fn coverage(history: &History) -> String {
     let requests = &history.traffic.requests;
     let required = requests.iter().filter(|request| history.must_succeed(request)).count();

@@ -26,7 +26,7 @@ fn history(faults: &[Fault]) -> History {
     History { nodes: 3, episodes, ..History::default() }
 }
 
-/// Adds one request per second of the range `seconds` to the history, each with the given outcome.
+/// Adds requests with the given outcome to the history, one for each second in the range `seconds`.
 fn send(history: &mut History, service: Service, client: Client, seconds: Range<u64>, outcome: Outcome) {
     history.traffic.requests.extend(seconds.map(|second| Request { sent: secs(second), service, client, outcome }));
 }

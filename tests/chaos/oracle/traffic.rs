@@ -67,7 +67,8 @@ fn wrong_reset(history: &History, connection: &Connection) -> Option<(Duration, 
     Some((broken, format!("port {port} to n{node}, opened at {opened:.1?}")))
 }
 
-/// Returns a violation if the TCP connection stayed stalled after a retransmission that should have been answered.
+/// Returns a violation if the TCP connection remained stalled for too long. A stall is too long if the client must have
+/// retransmitted at a time when the cluster was required to respond.
 fn hang(history: &History, connection: &Connection) -> Option<(Duration, String)> {
     let Connection { service, port, node, opened, .. } = *connection;
     let must_answer = |at| match history.keeps_flows(service, node, opened..at) {
@@ -86,10 +87,11 @@ fn hang(history: &History, connection: &Connection) -> Option<(Duration, String)
     Some((start, format!("port {port} to n{node}, stalled until {end:.1?}")))
 }
 
-/// Returns the times at which a UDP flow or a client with session affinity stayed on another pod although its original
-/// pod was reachable.
+/// Returns the times at which a client kept reaching a different pod although its original pod was reachable. This
+/// applies to UDP flows and to clients with session affinity.
 ///
-/// The original pod is the one that has answered for [`PERSISTENCE`] while all nodes were reachable.
+/// A pod becomes the client's original pod once it has answered the client for the duration [`PERSISTENCE`] while all
+/// nodes were reachable.
 fn wrong_moves(
     history: &History,
     service: Service,

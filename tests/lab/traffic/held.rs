@@ -19,11 +19,11 @@ use tokio::{
 use super::{Stop, block_on};
 use crate::{lab::Namespace, wait::wait_for};
 
-/// Time after which an unanswered message marks its connection as broken. It exceeds the retransmission delay after a
-/// brief loss.
+/// Time after which a connection counts as broken if a message gets no response. The value is long enough for TCP to
+/// retransmit after a brief packet loss.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum number of concurrent connection attempts. More would overflow the accept queue of a pod on an emulated CPU
-/// and cause SYN backoff.
+/// Maximum number of concurrent connection attempts. A higher number would overflow the accept queue of a pod that runs
+/// on an emulated CPU, and clients would have to retransmit their SYNs.
 const MAX_CONNECTING: usize = 100;
 /// Interval at which an idle connection checks for the stop signal.
 const STOP_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ pub struct Held {
 
 #[derive(Debug)]
 pub struct HeldReport {
-    /// Number of surviving connections per pod.
+    /// For each pod, the number of connections that did not break.
     pub whole: BTreeMap<String, usize>,
     /// For each broken connection, the error and the number of completed exchanges.
     pub broken: Vec<String>,
@@ -125,7 +125,7 @@ impl Held {
         self.exchanged.load(Ordering::Relaxed)
     }
 
-    /// Fails the connections to these pods immediately, instead of waiting for their timeout.
+    /// Marks the connections to these pods as broken immediately, instead of waiting for them to time out.
     pub fn give_up(&self, pods: &[String]) {
         self.given_up.send_modify(|all| all.extend(pods.iter().cloned()));
     }

@@ -142,10 +142,10 @@ impl ProberReport {
         }
     }
 
-    /// Returns the longest period in which some or all requests were lost.
+    /// Returns the length of the longest period in which some or all requests were lost.
     ///
-    /// A period starts with a lost request. It ends with the first successful request after which none is lost for the
-    /// duration `calm`.
+    /// A period starts with a lost request. It ends with a successful request, provided that no further request is lost
+    /// within the duration `calm`.
     #[must_use]
     pub fn longest_disruption(&self, calm: Duration) -> Duration {
         let mut longest = Duration::ZERO;

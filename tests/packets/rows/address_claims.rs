@@ -26,7 +26,8 @@ use crate::packets::{
 /// The ARP (IPv4) or NDP (IPv6) test frames, and the datapath outcomes that are expected for them.
 struct Frames {
     lan: &'static Lan,
-    /// A client's ARP request or Neighbor Solicitation for the VIP. `answer` is this node's expected reply.
+    /// A client's ARP request or Neighbor Solicitation for the VIP. The `answer` field holds this node's expected
+    /// reply.
     asked: Vec<u8>,
     answer: Vec<u8>,
     /// Builds another host's reply to this node's conflict probe.
@@ -86,7 +87,7 @@ fn reported(mac: Mac) -> impl Fn(&mut Rig) -> Result<()> {
     }
 }
 
-/// Returns the packet tests for address conflict detection, which runs before this node becomes the leader.
+/// Returns the packet tests for address conflict detection, which a node runs before it starts to announce a VIP.
 fn first(frames: &Frames) -> Vec<Row> {
     let asks = |rig: &mut Rig| rig.vip(rig.lan.vip, VIP_INDEX, false, VIP_CONFLICT_CHECK | VIP_KERNEL_PATH);
     vec![

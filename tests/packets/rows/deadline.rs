@@ -18,19 +18,22 @@ use super::{
     select_node::on_node_one as leader,
 };
 
-/// Simulates expiry of the datapath hold time by moving the datapath's deadline into the past.
+/// Simulates an agent that has been absent for longer than the hold time, which is how long the datapath keeps
+/// forwarding without its agent. Moves the datapath's deadline into the past.
 pub fn silent(rig: &mut Rig) -> Result<()> {
     let runtime = rig.read_runtime()?;
     rig.runtime(Runtime { deadline: monotonic_ns()? - 1_000_000_000, ..runtime })
 }
 
-/// Extends the datapath's deadline and clears its expired flag, as the agent does.
+/// Extends the deadline until which the datapath keeps forwarding, and clears the flag that marks the deadline as
+/// expired. A running agent does the same.
 fn pushed(rig: &mut Rig) -> Result<()> {
     let runtime = rig.read_runtime()?;
     rig.runtime(Runtime { deadline: monotonic_ns()? + 600_000_000_000, flags: 0, ..runtime })
 }
 
-/// Builds an echo request to the VIP. The datapath checks its deadline for every echo request.
+/// Builds an echo request to the VIP. Every echo request makes the datapath check whether its forwarding deadline has
+/// passed.
 fn ping(lan: &Lan) -> Packet {
     Packet::echo((CLIENT_MAC, lan.client), (OWN, lan.vip), 7, 1, false).payload(*b"ping")
 }
@@ -79,8 +82,10 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     ]
 }
 
-/// Checks that the leader detects expiry of the datapath hold time within 256 packets. The forwarding path reads the
-/// clock once per 256 packets on each CPU.
+/// Checks that the leader's datapath detects within 256 packets that the time for which it may forward without an agent
+/// has expired.
+///
+/// The forwarding path reads the clock only once per 256 packets on each CPU.
 pub fn leader_detects_expiry_within_256_packets() -> Result<()> {
     let mut rig = Rig::lan()?;
     leader(&mut rig)?;

@@ -56,8 +56,8 @@ fn port_at_pod(rig: &Rig, request: &Packet) -> Result<u16> {
     Ok(u16::from_be_bytes([frame[at], frame[at + 1]]))
 }
 
-/// Simulates the challenge ACK with which a pod answers a SYN if it already has a connection from client port `port`.
-/// Checks that the egress program does not translate the ACK.
+/// Simulates a pod that already has a connection from client port `port`, and therefore answers a new SYN with a
+/// challenge ACK. Checks that the egress program does not translate that ACK.
 fn answer_for_another_connection(rig: &Rig, port: u16) -> Result<()> {
     let other = Packet::tcp(rig.lan.pod(0), (CLIENT_MAC, rig.lan.client, port)).bytes();
     ensure!(rig.run(Hook::Egress, &other)?.frame == other, "port {port}: the direct connection's reply was translated");
@@ -70,8 +70,9 @@ fn blind(packet: Packet) -> Packet {
     packet.flags(|tcp| (tcp.sequence_number, tcp.acknowledgment_number) = (12_345, 0))
 }
 
-/// Checks that a reopened VIP connection keeps its remapped source port, so that it does not collide with the client's
-/// connection to the pod IP from the original port.
+/// Checks that a connection to the VIP keeps its remapped source port when it is closed and reopened.
+///
+/// The client also has a direct connection to the pod IP from the original source port, and the two must not collide.
 fn reopen_moved(rig: &mut Rig) -> Result<()> {
     let lan = rig.lan;
     let syn = Packet::syn(lan.via_leader(), lan.to());
@@ -102,8 +103,10 @@ fn reopen_shared(rig: &mut Rig) -> Result<()> {
     answer_for_another_connection(rig, port_at_pod(rig, &blind(syn))?)
 }
 
-/// Checks that when a closed VIP connection is reopened and assigned to another pod, the client's connection to that
-/// pod's IP from the same source port is not source-NATed.
+/// Checks that replies on a client's direct connection to a pod IP are not source-NATed when a connection to the VIP
+/// uses the same source port.
+///
+/// In this scenario, the connection to the VIP is closed, and is assigned to that pod only when it is reopened.
 fn reopen_at_another_pod(rig: &mut Rig) -> Result<()> {
     let lan = rig.lan;
     connect(rig, CLIENT_PORT)?;
@@ -117,8 +120,8 @@ fn reopen_at_another_pod(rig: &mut Rig) -> Result<()> {
 
 /// Checks that with session affinity, a retransmitted SYN stays on this node and gets a new source port.
 ///
-/// The first SYN was redirected here by a previous backend node, and its source port collided with the client's
-/// connection to the pod IP.
+/// In this scenario, one of the Service's previous backend nodes redirected the first SYN to this node. That SYN's
+/// source port collided with a direct connection from the client to the pod IP.
 fn retry_with_affinity(rig: &mut Rig) -> Result<()> {
     let lan = rig.lan;
     rig.services(ServiceEntry { flags: SERVICE_AFFINITY, affinity_timeout: 100_000, ..with_list(&[0, 2], one(1))? })?;

@@ -119,8 +119,8 @@ fn at_pod(lan: &Lan, message: Packet, sent: &Packet, behind: usize) -> Expect {
 }
 
 impl Row {
-    /// Adds steps that send each kind of ICMP error about a TCP and a UDP packet. `behind` lists the numbers of bytes
-    /// to quote after the IP header.
+    /// Adds steps that send each kind of ICMP error, quoting a TCP packet and a UDP packet. Each value in `behind` is a
+    /// number of bytes to quote after the IP header.
     fn every_kind(mut self, lan: &'static Lan, behind: &[usize]) -> Self {
         for kind in kinds(lan) {
             for (sent, behind) in sent(lan).iter().flat_map(|sent| behind.iter().map(move |behind| (sent, *behind))) {

@@ -255,7 +255,7 @@ pub fn syn_flood_evicts_only_half_open_flows() -> Result<()> {
     Ok(())
 }
 
-/// Checks that one source port used for two VIPs creates two independent flows.
+/// Checks that a client that connects to two VIPs from the same source port gets two independent flows.
 pub fn one_client_port_serves_two_addresses() -> Result<()> {
     let mut rig = Rig::lan()?;
     for lan in [&V4, &V6] {
@@ -323,8 +323,10 @@ pub fn udp_leaves_room_for_tcp() -> Result<()> {
     Ok(())
 }
 
-/// Checks that a flow table scan finds flows that move from the half-open to the established table during the scan. If
-/// it missed one, the agent could delete a Maglev table that is still needed.
+/// Checks that a scan of the flow tables finds flows that move from the half-open table to the established table during
+/// the scan.
+///
+/// If the scan missed such a flow, the agent could delete a Maglev table that is still needed.
 pub fn scan_finds_concurrently_established_flows() -> Result<()> {
     const PORTS: std::ops::Range<u16> = 1..50;
     let mut rig = Rig::lan()?;
@@ -349,8 +351,8 @@ pub fn scan_finds_concurrently_established_flows() -> Result<()> {
     Ok(())
 }
 
-/// Checks that a UDP flow that was denied a flow entry by the UDP quota gets one once the quota allows it, even while
-/// the client and the pod keep sending.
+/// Checks that a UDP flow that exceeded the quota of UDP flow entries gets an entry once the quota has room for it,
+/// even if the client and the pod send continuously.
 pub fn busy_waiting_flow_gets_freed_entry() -> Result<()> {
     let mut rig = Rig::lan()?;
     here(&mut rig)?;

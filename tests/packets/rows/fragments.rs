@@ -86,8 +86,8 @@ fn following(lan: &'static Lan) -> Vec<Row> {
     ]
 }
 
-/// Returns the packet tests for fragments that pass through this node more than once while the backend nodes search for
-/// their flow entry.
+/// Returns the packet tests for fragments that pass through this node more than once. This can happen while backend
+/// nodes redirect the fragments to each other to find the node that has their flow entry.
 fn searching(lan: &'static Lan) -> Vec<Row> {
     let [first, _, last] = parts(Packet::udp(lan.via_leader(), lan.to()));
     let from = |packet: &Packet, node, search| handover::handed(packet.clone(), node, HANDED, search);

@@ -31,7 +31,8 @@ pub fn row(packet: &Packet, affinity: bool, rows: u32) -> u32 {
 /// The Maglev table sizes that agents use, as (the table's start index in the `SLOTS` map, number of entries).
 const SIZES: [(u32, u32); 5] = [(0, 251), (256, 1_021), (2_048, 4_093), (8_192, 16_381), (32_768, 65_537)];
 
-/// Number of backend nodes. Maglev entry `r` selects node `1 + r % NODES`, so that an off-by-one error is detected.
+/// Number of backend nodes. Maglev entry `r` selects node `1 + r % NODES`. Adjacent entries therefore select different
+/// nodes, which exposes off-by-one errors.
 const NODES: u32 = 7;
 
 fn mac(node: u32) -> [u8; 6] {
@@ -54,10 +55,10 @@ const GOLDEN: [(&str, u16, u16, u8, u32); 7] = [
     ("2001:db8:0:7::", 40_000, 80, TCP, 0x533F_98AD),
 ];
 
-/// Checks that the datapath maps each test vector to the expected entry of the largest Maglev table.
+/// Checks that the datapath maps each test vector to the expected entry in the largest Maglev table.
 ///
-/// The entry index is not directly observable, so the test uses three tables in which the selected node reveals one
-/// base-100 digit of the index.
+/// The test can observe only the selected node, not the entry's index. It therefore uses three tables. In each table,
+/// the number of the selected node encodes one base-100 digit of the index.
 pub fn golden_flows_have_their_rows() -> Result<()> {
     const ROWS: u32 = 65_537;
     let mut rig = Rig::lan()?;

@@ -23,11 +23,11 @@ use crate::packets::{
     },
 };
 
-/// EtherType with which a node forwards a packet that has no local flow entry to another node that may have one (IEEE
-/// 802 Local Experimental EtherType 1).
+/// The EtherType that a node uses if it has no flow entry for a packet, and redirects the packet to another node that
+/// may have one (IEEE 802 Local Experimental EtherType 1).
 pub(super) const HANDED: u16 = 0x88b5;
-/// EtherType with which a node redirects a packet that the receiving node must accept as a new flow (IEEE 802 Local
-/// Experimental EtherType 2).
+/// The EtherType that a node uses to redirect a packet that the receiving node must accept as a new flow (IEEE 802
+/// Local Experimental EtherType 2).
 pub(super) const NEW_FLOW: u16 = 0x88b6;
 
 // The search states on the wire.
@@ -54,8 +54,10 @@ pub(super) fn on_to(packet: Packet, node: usize, ether_type: u16, search: u8) ->
     packet.forwarded(OWN, NODE_MACS[node]).handed(ether_type, search)
 }
 
-/// Serializes a packet that one node redirects to another, as it looks after GSO or TSO: the IPv4 header checksum is
-/// recomputed over the version field, which the sending node has overwritten.
+/// Serializes a packet that one node redirects to another, as it looks after segmentation offload (GSO or TSO).
+///
+/// The sending node overwrites the IP version field. Segmentation then recomputes the IPv4 header checksum, so the
+/// checksum covers the overwritten value.
 fn cut_up(packet: &Packet) -> Vec<u8> {
     let mut bytes = packet.bytes();
     if !packet.is_v6() {

@@ -71,7 +71,7 @@ fn flagged(key: usize, kind: u8, flags: u32, about: Addr) -> Vec<u8> {
     frame(NODE_MACS[1], OWN, &message, tag)
 }
 
-/// Returns a test step that checks that the BPF map entry of node 2 has the health state flag `state`.
+/// Returns a test step that checks the health state of node 2: its BPF map entry must have the flag `state`.
 fn node_two_has(state: u16) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| {
         let entry = rig.maps.node(LINK * MAX_NODES + 2);
@@ -80,8 +80,10 @@ fn node_two_has(state: u16) -> impl Fn(&mut Rig) -> Result<()> {
     }
 }
 
-/// Validates the datapath's reply to a liveness request from node 1: its kind, election term, nonce and authentication
-/// tag, and that it reports the agent as recently active.
+/// Validates the datapath's reply to a liveness request from node 1.
+///
+/// Checks the message kind, the election term, the nonce and the authentication tag. The reply must also report that
+/// the agent was recently active.
 fn right<const KEY: usize, const KIND: u8, const TERM: u64>(answer: &[u8]) -> Result<()> {
     ensure!(
         answer.len() == 70 && answer[..6] == NODE_MACS[1] && answer[6..12] == OWN,

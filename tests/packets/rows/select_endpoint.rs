@@ -173,7 +173,7 @@ fn no_endpoint(lan: &'static Lan) -> Vec<Row> {
     ]
 }
 
-/// Creates a flow entry from client port `port` to pod `pod` through the second VIP.
+/// Creates a flow entry for a connection from client port `port` to the second VIP, served by pod `pod`.
 fn taken(rig: &mut Rig, pod: usize, port: u16) -> Result<()> {
     let lan = rig.lan;
     rig.vip(lan.other_vip, OTHER_VIP_INDEX, true, 0)?;
@@ -240,8 +240,8 @@ pub fn colliding_source_port_is_remapped() -> Result<()> {
     Ok(())
 }
 
-/// Checks that flows are distributed over the node's local pods by a second hash derived from the flow hash, whether
-/// the first packet is a SYN or a later TCP segment.
+/// Checks that the datapath selects a local pod with a second hash, which is derived from the flow hash. This applies
+/// whether the flow's first packet is a SYN or a later TCP segment.
 pub fn pods_are_chosen_by_the_second_hash() -> Result<()> {
     let mut rig = Rig::lan()?;
     rig.pods()?;
@@ -263,7 +263,7 @@ pub fn pods_are_chosen_by_the_second_hash() -> Result<()> {
     Ok(())
 }
 
-/// Checks that TCP and UDP on one port have separate endpoints and flows.
+/// Checks that TCP and UDP traffic to the same port number uses separate endpoints and separate flow entries.
 pub fn tcp_and_udp_are_independent() -> Result<()> {
     let mut rig = Rig::lan()?;
     rig.pods()?;

@@ -118,7 +118,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         }),
     ];
     rows.extend([
-        Row::new("packet is encapsulated when tunnel uses other IP family", |rig| {
+        Row::new("packet is encapsulated when inner and outer IP families differ", |rig| {
             far(rig)?;
             let by = other(rig.lan);
             remote_by(rig, by)
@@ -127,7 +127,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             let inner = syn.clone().forwarded(OWN, ROUTER);
             tunnelled(&syn, tunnel(other(lan), (OWN, ROUTER), (0, 1), &inner, protocol(&syn)))
         }),
-        Row::new("packet is decapsulated when tunnel uses other IP family", here).ingress(
+        Row::new("packet is decapsulated when inner and outer IP families differ", here).ingress(
             tunnel(other(lan), (ROUTER, OWN), (1, 0), &syn, protocol(&syn)),
             delivered(DeliveredNew, lan.at_pod(by_router(&syn), 0)),
         ),
@@ -187,8 +187,8 @@ pub(super) fn mtu_error(lan: &Lan, packet: &Packet, fits: u16) -> Packet {
     error.own().payload(packet.quoted(room & !3))
 }
 
-/// Returns the packet tests for a pod's replies, which the backend node's egress program may tunnel to the leader,
-/// whose ingress program relays them to the client.
+/// Returns the packet tests for a pod's replies. The backend node's egress program may tunnel a reply to the leader.
+/// The leader's ingress program then relays it to the client.
 pub fn replies(lan: &'static Lan) -> Vec<Row> {
     let reply = Packet::tcp(lan.pod(0), (CLIENT_MAC, lan.client, CLIENT_PORT)).payload(*b"answer");
     let by_vip = reply.clone().source(lan.vip, PORT);
@@ -228,9 +228,9 @@ pub fn replies(lan: &'static Lan) -> Vec<Row> {
 
 /// Checks that tc can tunnel a packet whose skb is still marked as encapsulated, as on a veth pair between two nodes.
 ///
-/// A test run cannot set `skb->encapsulation`, so the tunnel to node 1 ends on this node and the program runs twice.
-/// The first run encapsulates the packet. The second decapsulates it, finds no flow entry, and tunnels it to node 1
-/// again.
+/// `BPF_PROG_TEST_RUN` cannot set `skb->encapsulation`. The test therefore gives node 1 the addresses of this node, and
+/// runs the program twice on the same skb. The first run encapsulates the packet. The second run decapsulates it, finds
+/// no flow entry, and tunnels it to node 1 again.
 pub fn decapsulated_packet_is_tunnelled_again() -> Result<()> {
     let mut rig = Rig::lan()?;
     for lan in [&V4, &V6] {

@@ -19,8 +19,8 @@ fn ping(lan: &Lan, id: u16, seq: u16) -> Packet {
 
 /// Builds the expected echo reply, with a fresh TTL.
 ///
-/// A checksum that computes to 0 is expected as 0xffff. Both verify in one's complement arithmetic, except for an
-/// all-zero message, which needs 0xffff.
+/// If the checksum computes to 0, the reply must carry 0xffff instead. The two values are equivalent in one's
+/// complement arithmetic, but only 0xffff is valid for a message that consists entirely of zeros.
 fn pong(lan: &Lan, id: u16, seq: u16, data: &[u8]) -> Vec<u8> {
     let reply = Packet::echo((OWN, lan.vip), (CLIENT_MAC, lan.client), id, seq, true).payload(data);
     let (mut frame, at) = (reply.bytes(), 14 + reply.ip_len() + 2);
@@ -85,8 +85,10 @@ fn edited(packet: &Packet, edit: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     frame
 }
 
-/// Checks the ICMP echo reply checksum for every identifier, with even and odd payload lengths. This guards against
-/// carry errors like Katran's, which affects 7 of the 65,536 identifiers.
+/// Checks the ICMP echo reply checksum for every identifier, with even and odd payload lengths.
+///
+/// This guards against carry errors. For example, such an error in the Katran load balancer affects 7 of the 65,536
+/// identifiers.
 pub fn echo_checksum_is_valid_for_every_id() -> Result<()> {
     let mut rig = Rig::lan()?;
     for lan in [&V4, &V6] {

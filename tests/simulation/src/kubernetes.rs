@@ -31,7 +31,8 @@ pub(crate) struct Pod {
     pub(crate) node: NodeId,
     pub(crate) ip: IpAddr,
     pub(crate) deleted_at: Option<Duration>,
-    /// Whether the pod has exited. It stays Terminating until its kubelet reaches the API server.
+    /// Whether the pod's process has exited. The Pod object remains Terminating until the kubelet can reach the API
+    /// server.
     pub(crate) is_gone: bool,
     /// Whether the EndpointSlice lists the pod as ready.
     pub(crate) is_ready: bool,

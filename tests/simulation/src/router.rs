@@ -11,8 +11,8 @@ use rand::RngExt;
 
 use crate::{lan::ROUTER, schedule::NodeId, world::World};
 
-/// Time after which the router resolves an unconfirmed ARP cache entry again. It is the sum of Linux's reachable time,
-/// first probe delay and unicast probes.
+/// Time after which the router resolves an unconfirmed ARP cache entry again. It is the sum of three Linux timers: the
+/// reachable time, the delay before the first probe, and the time for unicast probes.
 const ARP_LIFETIME: Duration = Duration::from_secs(38);
 /// Interval between ARP requests for an unresolved address.
 const ARP_RETRY: Duration = Duration::from_secs(1);
@@ -36,8 +36,8 @@ struct Session {
     routes: BTreeSet<IpAddr>,
     /// The last time at which the node's datapath answered a BFD packet.
     answered_at: Duration,
-    /// The time at which the session's routes expire unless another KEEPALIVE arrives. It allows for the graceful
-    /// restart time.
+    /// The time at which the session's routes expire unless another KEEPALIVE arrives. It is based on the BGP hold time
+    /// or the graceful restart time, whichever is longer.
     expires_at: Duration,
     /// The last time at which the node's BGP speaker was unavailable.
     unreachable_at: Duration,

@@ -31,8 +31,8 @@ impl AddAssign for Tally {
 #[derive(Debug, Default)]
 struct Progress {
     started: u64,
-    /// The total simulated duration of the fault schedules started so far. The run stops based on this sum, so that the
-    /// set of seeds does not depend on thread timing.
+    /// The total simulated duration of the fault schedules started so far. This total determines when the run stops, so
+    /// that the set of seeds that are tested does not depend on thread timing.
     planned: Duration,
     failed: usize,
     simulated: Duration,

@@ -34,7 +34,8 @@ const SLOW_STEP: Duration = Duration::from_millis(250);
 const COOL_DOWN: Duration = Duration::from_secs(47);
 /// Maximum number of frames that a hypervisor queues for a paused VM.
 const MAX_QUEUED_FRAMES: usize = 256;
-/// Maximum number of times that the agents may run without simulated time advancing. More runs count as a busy loop.
+/// Maximum number of times that the agents may run without simulated time advancing. Exceeding it is treated as a busy
+/// loop.
 const MAX_RUNS_PER_INSTANT: usize = 1_000;
 
 /// A message in transit on the simulated LAN.

@@ -73,7 +73,7 @@ impl Cluster {
     /// Waits until the new agent is ready on every node.
     ///
     /// # Errors
-    /// Fails after `timeout_secs`, with the status of the pods.
+    /// Fails if the rollout does not complete within `timeout_secs`. The error includes the status of the pods.
     pub(super) fn wait_for_rollout(&self, timeout_secs: u32) -> Result<(), Error> {
         let mut command = self.kubectl();
         command.args(["rollout", "status", "daemonset/announcer", &format!("--timeout={timeout_secs}s")]);

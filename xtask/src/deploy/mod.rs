@@ -62,8 +62,8 @@ pub(crate) struct Options {
 /// Runs `cargo xtask deploy`. Standard output is used only for the manifests from `--print`.
 ///
 /// # Errors
-/// Fails with an [`Error`] if a check, the push or the installation fails or the user declines, and with the compiler's
-/// output if the build fails.
+/// Fails with an [`Error`] if a check, the push or the installation fails, or if the user declines the confirmation
+/// prompt. Fails with the compiler's output if the build fails.
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     if !options.yes && !io::stdin().is_terminal() {
         return Err(Error::NoTerminal.into());

@@ -99,8 +99,8 @@ impl<'a> Plan<'a> {
 
     /// Returns the kustomization to render. `deploy` is the relative path of the deploy directory.
     ///
-    /// The image is pinned by digest. With only a tag, a rebuild would neither roll the DaemonSet nor be pulled by
-    /// nodes that have cached the tag.
+    /// The image is pinned by digest. If it had only a tag, a rebuilt image would not trigger a DaemonSet rollout, and
+    /// nodes that have cached the tag would not pull it.
     pub(super) fn kustomization(&self, deploy: &str, digest: &str) -> Value {
         let image = &self.options.image;
         let components: Vec<_> = self.components.iter().map(|it| format!("{deploy}/components/{}", name(it))).collect();

@@ -13,11 +13,11 @@ const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 const LAYER: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
 
-/// The directory that contains the binary in the image, preceded by its parent directories. It is in PATH, so that
+/// The directories to create in the image, parents first. The last one contains the binary and is in PATH, so that
 /// `kubectl exec` finds the binary.
 const DIRECTORIES: [&str; 3] = ["usr/", "usr/local/", "usr/local/bin/"];
-/// The image's default user and group, which are unprivileged. The DaemonSet overrides them with UID 0, because only
-/// root receives added capabilities.
+/// The image's default user and group, which are unprivileged. The DaemonSet overrides them with UID 0, because
+/// capabilities that are added to a container take effect only for root.
 const USER: &str = "65532:65532";
 
 /// Image metadata.

@@ -118,7 +118,7 @@ fn bsdtar(archive: &Path, to: &Path) -> Result<()> {
     progress::step("unpacking the archive", Command::new("bsdtar").arg("-xf").arg(archive).arg("-C").arg(to))
 }
 
-/// Searches `dir` recursively for a file whose name matches.
+/// Searches `dir` recursively for a file whose name satisfies the predicate `is_it`.
 fn find(dir: &Path, is_it: &dyn Fn(&str) -> bool) -> Option<PathBuf> {
     let entries: Vec<PathBuf> = fs::read_dir(dir).ok()?.filter_map(|entry| Some(entry.ok()?.path())).collect();
     let of_that_name =

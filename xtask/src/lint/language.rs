@@ -7,8 +7,8 @@ use crate::workspace::Workspace;
 
 const BANNED_PHRASES: &str = include_str!("banned-phrases.txt");
 
-/// Path prefixes that are exempt from the banned-phrase check because their text is about to be replaced. This list
-/// must only shrink.
+/// Path prefixes that are exempt from the banned-phrase check because their text is about to be replaced. Do not add
+/// entries to this list.
 const EXEMPT: [&str; 2] = ["deploy/kubectl-announcer", "announcer/src/observe/page.html"];
 /// Path prefixes that the banned-phrase check skips: third-party text, and the files of the check itself.
 const NOT_PROSE: [&str; 4] =

@@ -22,8 +22,9 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     Ok(())
 }
 
-/// Returns a message for each broken link and each page that is missing from the navigation. `pages` maps each Markdown
-/// file's path to its text, and `exists` checks whether any other path exists.
+/// Returns a message for each broken link and each page that is missing from the navigation.
+///
+/// `pages` maps each Markdown file's path to its text. `exists` checks whether a path that is not in `pages` exists.
 fn faults(pages: &BTreeMap<String, String>, exists: impl Fn(&str) -> bool) -> Vec<String> {
     let mut faults = Vec::new();
     for (page, text) in pages {

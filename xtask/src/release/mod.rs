@@ -126,8 +126,8 @@ fn manifests(workspace: &Workspace, overlay: &str, image: &str) -> Result<String
     })
 }
 
-/// Renders a kustomization with `kubectl kustomize`. `overlay` builds the kustomization, given the relative path of the
-/// deploy directory.
+/// Renders a kustomization with `kubectl kustomize`. The `overlay` function receives the relative path of the deploy
+/// directory and returns the kustomization.
 ///
 /// # Errors
 /// Fails if the kustomization cannot be written or `kubectl kustomize` rejects it.

@@ -114,7 +114,8 @@ fn active_compiler() -> PathBuf {
     env::var_os("RUSTC").map_or_else(|| "rustc".into(), PathBuf::from)
 }
 
-/// Returns the compiler for the eBPF programs, which is the active one unless that lacks rust-src.
+/// Returns the compiler for the eBPF programs. This is the active Rust compiler, unless it lacks the rust-src component
+/// and another installed compiler has it.
 fn chosen_compiler() -> PathBuf {
     toolchain::compiler().map_or_else(|_| active_compiler(), |(_, compiler)| compiler)
 }

@@ -77,7 +77,8 @@ pub(crate) fn ensure(workspace: &Workspace) -> Result<bool> {
 }
 
 impl Series {
-    /// Writes `vmlinuz`, `modules/*.ko` and `modules.dep` to `dir`, followed by `release` to mark completion.
+    /// Downloads the kernel, and writes `vmlinuz`, `modules/*.ko` and `modules.dep` to `dir`. Writes the `release` file
+    /// last, to mark the download as complete.
     fn fetch(&self, dir: &Path) -> Result<()> {
         if std::env::consts::ARCH != "x86_64" {
             bail!("the kernels for the VM tests require an amd64 host");
@@ -114,7 +115,7 @@ impl Series {
     }
 }
 
-/// Returns the URL of the host's Debian mirror, without the archive name.
+/// Returns the URL of the host's Debian mirror, without the trailing `/debian`.
 fn mirror() -> Result<String> {
     let sites = text(Command::new("apt-get").args(["indextargets", "--format", "$(SITE)", "Created-By: Packages"]))?;
     let mirror = sites.lines().find_map(|site| site.trim_end_matches('/').strip_suffix("/debian"));
@@ -176,8 +177,10 @@ impl SeparateApt {
     }
 }
 
-/// Copies [`MODULES`] and their dependencies into `modules/`, uncompressed, and writes `modules.dep` with one `name:
-/// dependencies` line per module, in load order. Modules that are not found are assumed to be built in.
+/// Copies [`MODULES`] and their dependencies into `modules/`, uncompressed. Modules that are not found are assumed to
+/// be built into the kernel.
+///
+/// Also writes `modules.dep`, with one `name: dependencies` line per module, in load order.
 fn copy_modules(from: &Path, to: &Path) -> Result<()> {
     let mut paths = BTreeMap::new();
     find_modules(&from.join("kernel"), &mut paths)?;

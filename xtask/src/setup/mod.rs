@@ -145,7 +145,7 @@ pub(crate) fn run(workspace: &Workspace, needs: &[Need]) -> Result<()> {
 /// Checks that the process runs as root.
 ///
 /// # Errors
-/// Fails, with the sudo command to use, if it does not.
+/// Fails if the process does not run as root. The error includes the sudo command to use.
 pub(crate) fn require_root(command: &str) -> Result<()> {
     if apt::is_root() {
         return Ok(());

@@ -12,10 +12,12 @@ use crate::workspace::Workspace;
 /// The Debian packages of the Rust compiler and its sources, which are installed if rustup cannot download rust-src.
 const DEBIAN_RUST: [&str; 2] = ["rustc-web", "rust-web-src"];
 
-/// Ensures that a compiler has rust-src, trying the least invasive method first. Returns whether anything changed.
+/// Ensures that a Rust compiler has the rust-src component. Returns whether anything changed.
+///
+/// Tries the active toolchain first, then an installed nightly toolchain, and finally Debian's Rust compiler.
 ///
 /// # Errors
-/// Fails if neither rustup nor apt can provide it.
+/// Fails if neither rustup nor apt can provide rust-src.
 pub(crate) fn ensure(workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
     if is_installed() {
         return Ok(false);

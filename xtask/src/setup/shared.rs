@@ -28,8 +28,9 @@ pub(super) fn take(workspace: &Workspace) {
     }
 }
 
-/// Saves the directories of installed tools, Kubernetes binaries and test kernels to the user's cache: all of them if
-/// `changed` is set, otherwise only those that are not cached yet.
+/// Saves the directories of installed tools, Kubernetes binaries and test kernels to the user's cache.
+///
+/// If `changed` is set, all of them are saved. Otherwise, only those that are not cached yet are saved.
 pub(super) fn keep(workspace: &Workspace, changed: bool) {
     let Some(cache) = cache() else { return };
     let is_due = |(name, dir): &(&str, PathBuf)| dir.is_dir() && (changed || !cache.join(name).exists());

@@ -90,7 +90,8 @@ pub(crate) const CONTAINERD: Unpacked = Unpacked {
     about: "containerd, ctr and runc (with the CNI plugins in ../containerd/usr/lib/cni)",
 };
 
-/// Relocatable wrapper script that runs an executable with the unpacked binaries and libraries in its search paths.
+/// A wrapper script that adds the unpacked binaries and libraries to the search paths and runs an executable. The
+/// script still works if the directory tree is moved.
 const START: &str = r#"#!/bin/sh
 root=$(dirname "$0")/../ROOT
 for libraries in "$root"/usr/lib/*-linux-gnu "$root"/usr/lib/*-linux-gnu/frr "$root"/usr/lib/*-linux-gnu/pulseaudio "$root"/lib/*-linux-gnu; do

@@ -24,8 +24,9 @@ use crate::programs::{
     packet_pointer::PacketPointer,
 };
 
-/// Returns whether a packet that is not addressed to a VIP is a SYN or UDP datagram whose destination may be a local
-/// pod IP or a node port. `addr_hash` is the hash of its destination address.
+/// Returns whether a packet may be a direct request: a SYN or UDP datagram to a local pod IP or a node port.
+///
+/// The packet must not be addressed to a VIP. `addr_hash` is the hash of its destination address.
 #[inline(always)]
 pub(crate) fn may_be<const V6: bool>(
     tables_header: *const TablesHeader,
@@ -96,8 +97,10 @@ fn ends<const V6: bool>(frame: PacketPointer) -> Option<(FlowTableKey, Addr, u16
     }
 }
 
-/// Handles a packet that is addressed directly to a pod. If a load-balanced flow uses the same client port and pod,
-/// updates or removes its entry so that the pod's replies are not translated. Always returns 0.
+/// Handles a packet that is addressed directly to a pod instead of a VIP. Always returns 0.
+///
+/// If a load-balanced flow uses the same client port and pod, this function updates or removes that flow's entry, so
+/// that the pod's replies to the direct packet are not translated.
 #[inline(always)]
 pub(crate) fn note<H: Hook>(hook: H) -> u32 {
     let (frame, Some(tables)) = (hook.frame(), tables()) else { return 0 };

@@ -41,9 +41,11 @@ impl Found {
     }
 }
 
-/// Looks up a flow in the flow table, then in the half-open table. If another CPU establishes the flow between the two
-/// lookups, the packet is treated as a flow miss. A third lookup would close this race of a few nanoseconds, but would
-/// slow down every flow miss.
+/// Looks up a flow in the flow table, then in the half-open table.
+///
+/// If another CPU moves the entry to the flow table between the two lookups, neither lookup finds it. A third lookup
+/// would prevent this race, but the race lasts only a few nanoseconds, and the lookup would slow down every packet that
+/// has no flow entry.
 #[inline(always)]
 pub(crate) fn find(key: &FlowTableKey) -> Option<Found> {
     let direction = key.direction;

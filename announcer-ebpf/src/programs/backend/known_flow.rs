@@ -85,8 +85,8 @@ pub(crate) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service
     next::DELIVER
 }
 
-/// Clears the provisional flag of a UDP flow, once it is certain that no other node has the flow, and records its
-/// session affinity.
+/// Marks a UDP flow as no longer provisional, and records the client's session affinity. Called once it is certain that
+/// no other node has an entry for the flow.
 #[inline(never)]
 fn make_firm(packet: &PacketContext, entry: *mut FlowEntry, affinity_timeout: u32) -> u32 {
     // SAFETY: a map value. If another CPU overwrites its state, the next datagram repeats this.
@@ -167,7 +167,7 @@ fn move_entries(key: &FlowTableKey, entry: *mut FlowEntry, endpoint: *const Endp
     true
 }
 
-/// Charges new UDP entries to a map's quota. Returns false if the quota is exhausted.
+/// Counts new UDP entries against a map's quota. Returns false if the quota is exhausted.
 #[inline(always)]
 fn take_quota<const MAP: usize>(entries: u64) -> bool {
     let Some(header) = tables_header() else { return false };
@@ -182,7 +182,7 @@ fn take_quota<const MAP: usize>(entries: u64) -> bool {
     }
 }
 
-/// Records the client's pod for session affinity.
+/// Records which pod serves the client, for session affinity.
 #[inline(always)]
 pub(crate) fn keep_endpoint(flow: &FlowKey, entry: *const FlowEntry) {
     let key = affinity_key(flow);

@@ -184,9 +184,10 @@ pub(crate) fn rewrite_with_helpers(skb: *mut __sk_buff, change: &HeaderRewrite) 
 /// Rewrites an address and the ports of a TCP or UDP packet without IP options or extension headers, in a tc program.
 /// `SOURCE` selects the source address instead of the destination address.
 ///
-/// The function writes to the packet directly, because writing through a helper would cost as much as a map lookup.
-/// Only the checksum update uses a helper, which knows whether the checksum is partial. Returns false, leaving the
-/// packet unchanged, if [`is_plain_change`] is false.
+/// Returns false, leaving the packet unchanged, if [`is_plain_change`] returns false.
+///
+/// The function writes to the packet directly, because writing through a BPF helper would cost as much as a map lookup.
+/// Only the checksum update uses a helper, because only the kernel records whether the checksum is partial.
 #[inline(always)]
 pub(crate) fn rewrite_plain<const V6: bool, const SOURCE: bool>(
     skb: *mut __sk_buff,
@@ -206,9 +207,11 @@ fn addr_delta<const V6: bool>((old, new): (Addr, Addr)) -> ChecksumDelta {
     if V6 { ChecksumDelta::addr(old, new) } else { ChecksumDelta::word32(old.as_v4(), new.as_v4()) }
 }
 
-/// Returns whether [`rewrite_plain`] can make this change. If the ports change, the address change must have a non-zero
-/// checksum delta, because its effect on the checksum reveals whether the checksum is partial. `addr` and `ports` are
-/// (old, new) pairs, as in [`HeaderRewrite`].
+/// Returns whether [`rewrite_plain`] can make this change. `addr` and `ports` are (old, new) pairs, as in
+/// [`HeaderRewrite`].
+///
+/// A change of ports is possible only if the address change has a non-zero checksum delta. The rewrite needs to know
+/// whether the checksum is partial, and detects this from the effect that the address change has on the checksum.
 #[inline(always)]
 pub(crate) fn is_plain_change<const V6: bool>(addr: (Addr, Addr), ports: (u32, u32)) -> bool {
     ports.0 == ports.1 || !addr_delta::<V6>(addr).is_none()
@@ -295,7 +298,9 @@ pub(crate) fn rewrite_addr_with_helpers(
     }
 }
 
-/// Flags for `bpf_skb_adjust_room`. The kernel must know about UDP encapsulation in order to segment the packet.
+/// Returns the flags for `bpf_skb_adjust_room`. They identify UDP encapsulation, which the kernel needs to segment the
+/// packet.
+///
 /// `was_v6` and `v6` give the family of the outermost IP header before and after the change.
 #[inline(always)]
 pub(crate) const fn room_flags(bytes: i32, was_v6: bool, v6: bool) -> u64 {

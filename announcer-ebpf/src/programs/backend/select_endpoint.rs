@@ -27,14 +27,16 @@ use crate::{
     },
 };
 
-/// Maximum number of source ports to try if the client already uses its port to reach the same pod through another VIP.
+/// Maximum number of source ports to try for a new flow whose own source port is already in use between the same client
+/// and pod, through another VIP.
 pub(crate) const MAX_PORT_TRIES: u32 = 8;
 
 /// Checks whether the client may open a new flow. Returns [`next::SELECT_ENDPOINT`] if so, and otherwise a drop
 /// outcome.
 ///
-/// The leader also checks the source ranges, but not every packet passes through the leader. This is a BPF global
-/// function; see [`crate::programs::hook`].
+/// The client's address must be in the Service's source ranges, and must not be a VIP. The leader also checks the
+/// source ranges, but not every packet passes through the leader. This is a BPF global function; see
+/// [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(crate) extern "C" fn announcer_admit_client(packet: *const PacketContext, service: *const ServiceEntry) -> u32 {
@@ -88,9 +90,10 @@ pub(crate) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, s
     next::FIND_PORT
 }
 
-/// Chooses the client port that the pod will see: the original one, unless the client already uses that port to reach
-/// the same pod through another VIP. Returns [`next::FIND_PORT`] to try another port. This is a BPF global function;
-/// see [`crate::programs::hook`].
+/// Chooses the client port that the pod will see. Returns [`next::FIND_PORT`] if another port must be tried.
+///
+/// The client keeps its original port, unless it already uses that port to reach the same pod through another VIP. This
+/// is a BPF global function; see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(crate) extern "C" fn announcer_find_port(packet: *mut PacketContext) -> u32 {

@@ -91,7 +91,8 @@ pub(crate) extern "C" fn announcer_translate_icmp_error(skb: *mut __sk_buff) -> 
     }
 }
 
-/// Parses the packet that an ICMP error quotes. The quote may end 8 bytes after the quoted IP header.
+/// Parses the packet that an ICMP error quotes. The quoted packet can be truncated to its IP header and the following 8
+/// bytes.
 #[inline(always)]
 fn parse_quoted(skb: *mut __sk_buff, header: &ip::Header, v6: bool) -> Option<Quoted> {
     let quoted_offset = header.header_len as usize + icmp::LEN;

@@ -24,8 +24,8 @@ use crate::{
     },
 };
 
-/// Finds the flow of a reply and stores the rewrite in [`KNOWN_REPLY`]. Returns 1, or 0 if the packet must take the
-/// slow path.
+/// Looks up the flow of a pod's reply, and stores the VIP and ports to restore in [`KNOWN_REPLY`]. Returns 1 on
+/// success, or 0 if the packet must take the slow path.
 #[inline(never)]
 pub(crate) fn find<const V6: bool>(skb: *mut __sk_buff, tables: *const Tables) -> u32 {
     let l4_offset = ethernet::LEN + if V6 { ipv6::LEN } else { ipv4::MIN_LEN };
@@ -81,8 +81,8 @@ pub(crate) fn find<const V6: bool>(skb: *mut __sk_buff, tables: *const Tables) -
     u32::from(is_plain_change::<V6>((pod, entry.vip), (ports, new_ports)))
 }
 
-/// Rewrites the source address and port of the reply that [`find`] has looked up to those of the VIP. Returns the tc
-/// action.
+/// Rewrites the source of a pod's reply to the VIP and its port, using the values that [`find`] has stored. Returns the
+/// tc action.
 #[inline(always)]
 pub(crate) fn rewrite(skb: *mut __sk_buff) -> i32 {
     // SAFETY: this CPU's map value.

@@ -50,7 +50,7 @@ const BY_LEADER: u32 = 1 << 18;
 /// A return value indicating that the fast path found the reply's flow entry and no capture is running.
 const KNOWN: u32 = 1 << 19;
 
-/// Handles an outgoing packet. Unless it is dropped, it continues to the next program.
+/// Handles an outgoing packet. A packet that is not dropped continues to the next tc program.
 #[inline(always)]
 pub(crate) fn reply(context: &TcContext) -> i32 {
     let skb = context.skb.skb;
@@ -308,9 +308,11 @@ pub(crate) unsafe fn reply_key(header: &ip::Header, l4: PacketPointer) -> ReplyK
     ReplyKey { pod: header.source, client: header.destination, pod_port, client_port, protocol: header.protocol }
 }
 
-/// Sends a translated reply to the gateway of the flow's ingress interface, because a router may drop asymmetric
-/// traffic. For `link`, see [`FlowEntry::link`]. Returns the outcome, with [`REDIRECTED`] unless the reply follows the
-/// node's routing table.
+/// Sends a translated reply to the gateway of the interface on which the flow's requests arrive, because a router may
+/// drop asymmetric traffic.
+///
+/// `link` identifies that interface; see [`FlowEntry::link`]. Returns the outcome. The result includes [`REDIRECTED`]
+/// if the reply was redirected, instead of following the node's routing table.
 #[inline(never)]
 fn return_by_link(skb: *mut __sk_buff, link: u32, v6: u32) -> u32 {
     const AF_INET: u32 = 2;
@@ -350,7 +352,7 @@ fn return_by_link(skb: *mut __sk_buff, link: u32, v6: u32) -> u32 {
     }
 }
 
-/// Changes the source address of a later fragment of a reply.
+/// Changes the source address of a non-initial fragment of a pod's reply to the VIP.
 #[inline(always)]
 fn later_fragment(skb: *mut __sk_buff, fragment_key: &FragmentKey, v6: bool) -> u32 {
     let Some(first) = FRAGMENTS.get_ptr(fragment_key) else { return NOT_OURS };

@@ -41,8 +41,11 @@ pub(crate) fn leader_of(tables: *const Tables, entry: &FlowEntry, v6: bool) -> u
     if is_wanted && Reachability::of(flags).answers() { leader } else { NO_NODE }
 }
 
-/// Returns the leader that forwarded the flow's last request. If that node is Suspect or Down, returns the VIP's
-/// current leader instead, provided that it is reached over a UDP tunnel for this address family.
+/// Returns the leader that a flow's replies must be tunnelled to. This is normally the leader that forwarded the flow's
+/// last request.
+///
+/// If that node does not respond (it is Suspect or Down), the function returns the VIP's current leader instead, but
+/// only if the current leader is reached over a UDP tunnel for this address family.
 #[inline(always)]
 fn leader_now(tables: *const Tables, entry: &FlowEntry, v6: bool) -> u16 {
     // SAFETY: the pointers refer to valid map values.
@@ -86,8 +89,8 @@ pub(crate) extern "C" fn announcer_reply_by_leader(skb: *mut __sk_buff, leader: 
     Outcome::ReplyToLeader as u32
 }
 
-/// Sends a pod an ICMP "packet too big" with the path MTU to this client (RFC 1191, RFC 8201). Returns the program's
-/// action.
+/// Sends an ICMP "packet too big" error to a pod, to report the path MTU to the client (RFC 1191, RFC 8201). Returns
+/// the tc action.
 #[inline(always)]
 pub(crate) fn send_too_big_to_pod(skb: *mut __sk_buff, max_len: u32) -> i32 {
     let outcome = announcer_reply_too_big(skb, max_len);
@@ -100,8 +103,10 @@ pub(crate) fn send_too_big_to_pod(skb: *mut __sk_buff, max_len: u32) -> i32 {
     unsafe { bpf_redirect((*skb).ifindex, u64::from(BPF_F_INGRESS)) as i32 }
 }
 
-/// Rewrites a pod's packet into an ICMP "packet too big" error whose source is the next hop's MAC and the client's IP
-/// address. This is a BPF global function; see [`crate::programs::hook`].
+/// Rewrites a pod's packet into an ICMP "packet too big" error. The error has the next hop's MAC address and the
+/// client's IP address as its source.
+///
+/// This is a BPF global function; see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn announcer_reply_too_big(skb: *mut __sk_buff, max_len: u32) -> u32 {

@@ -174,8 +174,8 @@ fn deliver_by_tc<H: Hook, const V6: bool>(hook: H, flow: &FlowKey) -> i32 {
 /// A return value indicating that this node is the flow's backend node.
 const LOCAL_NODE: i32 = i32::MIN + 1;
 
-/// Forwards a packet to its backend node. This needs no flow state and no clock, and writes only the frame and the
-/// counters.
+/// Forwards a packet to its backend node. Forwarding reads neither flow state nor the clock, and modifies only the
+/// frame and the counters.
 #[inline(always)]
 fn forward<H: Hook, const V6: bool>(
     hook: H,
@@ -244,8 +244,8 @@ fn frame_len<const V6: bool>(ip: PacketPointer) -> u64 {
     u64::from(u16::from_be(len)) + rest as u64
 }
 
-/// Delivers a packet of a known flow to its pod, provided that the flow's state does not change. The caller has checked
-/// the TCP flags.
+/// Delivers a packet of a known flow to its pod, if the packet does not change the flow's state. The caller must check
+/// the TCP flags first.
 #[inline(always)]
 fn deliver<H: Hook, const V6: bool>(hook: H, tables: *const Tables, ip: PacketPointer, flow: &FlowKey) -> i32 {
     let key = FlowTableKey::of_port(flow.client, flow.client_port, flow.protocol);
@@ -275,7 +275,8 @@ fn deliver<H: Hook, const V6: bool>(hook: H, tables: *const Tables, ip: PacketPo
     hook.finish(Outcome::DeliveredKnown as u32)
 }
 
-/// Marks the datapath as expired if the datapath hold time has elapsed.
+/// Marks the datapath as expired if the agent has been absent for longer than the datapath may keep forwarding without
+/// it (the hold time).
 #[inline(never)]
 fn check_deadline() -> u32 {
     u32::from(now().is_none())

@@ -22,8 +22,9 @@ pub(crate) fn find_peer(mac: Mac) -> Option<*const PeerEntry> {
     PEERS.get_ptr(PeerKey { mac: mac.bytes(), link: link_slot() as u16 })
 }
 
-/// Restores the original IP packet from a frame that a peer forwarded after a flow miss, and records its origin in
-/// `packet`. Returns the next step, usually [`next::PARSE`], or the final outcome.
+/// Restores the original IP packet from a frame that a peer forwarded because the peer had no entry for the flow.
+///
+/// Records the frame's origin in `packet`. Returns the next step, usually [`next::PARSE`], or the final outcome.
 ///
 /// Other software on the LAN may use the same experimental EtherTypes, so a frame that is neither from a peer nor to a
 /// VIP is passed to the kernel unchanged.

@@ -111,7 +111,7 @@ pub(crate) fn slow_path<H: Hook>(hook: H) -> u32 {
     next
 }
 
-/// Decides the next step for a packet that another node has sent for a Service that this node does not know.
+/// Decides the next step for a packet from another node, if this node has no entry for the packet's Service.
 #[inline(always)]
 fn unknown_service(packet: &mut PacketContext) -> u32 {
     match steering::on_unknown_service(packet.steered().route) {

@@ -75,8 +75,10 @@ extern "C" fn announcer_add_owners(summary: *mut OwnerSummary, service: *const S
     0
 }
 
-/// Adds one node that may have a flow (an owner) to `summary`, and returns 0. This is a BPF global function, so that
-/// the verifier checks its branches once instead of for each of up to 153 owners.
+/// Adds one node that may have an entry for a flow (an owner) to `summary`, and returns 0.
+///
+/// This is a BPF global function, so the verifier checks its branches only once. Otherwise, it would check them for
+/// each owner, and a flow can have up to 153 owners.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn announcer_add_owner(summary: *mut OwnerSummary, node: u32, is_newest: u32, is_primary: u32) -> u32 {

@@ -76,8 +76,8 @@ pub(crate) fn should_answer(vip: *const VipEntry, now: Ticks) -> bool {
     leader_links >> link_slot() & 1 != 0 && !VipEntry::is_paused(flags, now)
 }
 
-/// Returns the outcome for an ARP or NDP request that this node does not answer. This is the drop outcome `suppressed`,
-/// unless requests for the VIP must be passed to the kernel.
+/// Returns the outcome for an ARP or NDP request that this node does not answer. The request is normally dropped with
+/// the outcome `suppressed`, but a flag of the VIP can require passing it to the kernel.
 #[inline(always)]
 pub(crate) fn unanswered(vip: *const VipEntry, suppressed: Outcome) -> u32 {
     // SAFETY: the pointer refers to a valid map value.
@@ -88,9 +88,12 @@ pub(crate) fn unanswered(vip: *const VipEntry, suppressed: Outcome) -> u32 {
 /// Returned by [`check_conflict`] if there is an address conflict. Not the value of any outcome.
 pub(crate) const CONFLICT: u32 = 64;
 
-/// Checks an ARP or NDP packet in which another MAC claims an address. If this node announces or is probing that VIP,
-/// notifies the agent and returns [`CONFLICT`]; otherwise returns an outcome. The event is lost if the ring buffer is
-/// full, but the other host will repeat its claim.
+/// Checks for an address conflict when a host with another MAC address claims `addr` in an ARP or NDP packet.
+///
+/// There is a conflict if the address is a VIP that this node announces or is running duplicate address detection for.
+/// The function then notifies the agent and returns [`CONFLICT`]. Otherwise, it returns the packet's outcome.
+///
+/// The notification is lost if the ring buffer is full, but the other host will repeat its claim.
 #[inline(always)]
 pub(crate) fn check_conflict(addr: Addr, mac: Mac) -> u32 {
     let Some((_, vip)) = find_vip(addr) else { return Outcome::NotOurs as u32 };
@@ -114,9 +117,11 @@ pub(crate) fn check_conflict(addr: Addr, mac: Mac) -> u32 {
     CONFLICT
 }
 
-/// Returns whether the sender may take over a VIP that this node announces: the sender must be a peer, and this node's
-/// agent must be dead. This applies only without a peer key. With a key, peers take over with signed messages; see
-/// [`super::liveness`].
+/// Returns whether the sender of an ARP or NDP packet may take over a VIP that this node announces. The sender must be
+/// a peer, and this node's agent must have stopped sending heartbeats.
+///
+/// Always returns false if the nodes have a shared authentication key. Peers then take over VIPs with signed messages;
+/// see [`super::liveness`].
 #[inline(always)]
 fn may_take_over(mac: Mac, now: Ticks) -> bool {
     let Some(tables_header) = tables_header() else { return false };

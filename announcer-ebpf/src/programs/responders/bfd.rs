@@ -82,8 +82,8 @@ pub(crate) fn answer<H: Hook>(hook: H) -> u32 {
 /// Length in bytes of a BFD control packet, including its UDP header.
 const UDP_LEN: u16 = (transport::UDP_LEN + bfd::LEN) as u16;
 
-/// Rewrites a control packet into its reply. `IP_LEN` is the IP header length, and `pseudo` the pseudo-header sum,
-/// which does not change.
+/// Rewrites a BFD control packet into its reply. `IP_LEN` is the length of the IP header. `pseudo` is the pseudo-header
+/// sum, which is the same for the request and the reply.
 #[inline(always)]
 fn answer_at<H: Hook, const IP_LEN: usize>(frame: PacketPointer, pseudo: u16) -> u32 {
     if !frame.has(ethernet::LEN + IP_LEN + UDP_LEN as usize) {

@@ -28,8 +28,8 @@ use crate::{
     },
 };
 
-/// Returns the part of a frame that holds its liveness message, and whether that is encapsulated in UDP. Returns `None`
-/// if the frame is too short.
+/// Returns the part of a frame that holds the liveness message, and whether the message is encapsulated in UDP. Returns
+/// `None` if the frame is too short.
 #[inline(always)]
 fn find_message(frame: PacketPointer) -> Option<(PacketPointer, bool)> {
     if !frame.has(ethernet::LEN + ipv4::MIN_LEN) {

@@ -28,7 +28,7 @@ use crate::{
 /// Maximum number of TCP resets and ICMP errors that each CPU sends per second.
 const MAX_REPLIES_PER_SECOND: u32 = 1_000;
 
-/// Charges one TCP reset or ICMP error to this CPU's rate limit, and returns whether it may be sent.
+/// Counts one TCP reset or ICMP error against this CPU's rate limit, and returns whether the packet may be sent.
 #[inline(always)]
 fn take_reply_budget(now: Ticks) -> bool {
     let Some(budget) = REJECT_BUDGET.get_ptr_mut(0) else { return false };

@@ -14,8 +14,8 @@ pub(super) const NODES: u16 = 6;
 const RANKS: [u64; NODES as usize] = [20, 50, 10, 40, 30, u64::MAX];
 /// Maximum number of hops that a packet may take between nodes.
 ///
-/// This allows for two search passes in which each node sends the packet back, plus one hop from the ingress node, one
-/// to a fallback node and one to the node that delivers the packet.
+/// The limit allows for two search passes over all nodes, in which every node returns the packet to its sender. Three
+/// more hops are allowed: from the ingress node, to a fallback node, and to the node that delivers the packet.
 const MAX_HOPS: usize = 4 * NODES as usize + 3;
 const NOW: Ticks = ticks_of_ms(1_000_000);
 
@@ -102,7 +102,7 @@ impl Maps for Node {
 /// The final outcome of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum End {
-    /// Delivered by a node that has the flow.
+    /// The node with this index had an entry for the flow, and delivered the packet.
     Found(u16),
     Accepted(u16),
     Provisional(u16),

@@ -48,7 +48,8 @@ fn cluster_of(nodes: Vec<(Vec<Vec<u16>>, [u16; NODES as usize])>) -> Cluster {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    /// Each node has unrelated Maglev tables, except that at least one of its tables lists the node that has the flow.
+    /// The Maglev tables of each node are generated independently. The only constraint is that, on every node, at least
+    /// one table lists the node that has the flow.
     #[test]
     fn connection_survives_when_nodes_have_different_maglev_tables(
         mut nodes in prop::collection::vec(tables_and_view(), NODES as usize),

@@ -115,8 +115,8 @@ pub(crate) fn reports(state: &ClusterState) -> impl Iterator<Item = (&String, &N
     reports.filter(move |(node, report)| is_alive(node) && !report.leaving)
 }
 
-/// Returns the BGPServiceAdvertisement entries that select `vip` for a peer that uses `config`, each paired with the
-/// Service that it matches.
+/// Returns the BGPServiceAdvertisement entries that apply to `vip` and to a peer with the configuration `config`. Each
+/// entry is paired with the Service that it selects.
 fn entries<'s>(
     state: &'s ClusterState,
     config: &BgpPeerConfig,

@@ -29,8 +29,8 @@ use crate::{
     },
 };
 
-/// Graceful restart time in seconds for a node that is the only one to advertise a VIP. It is long enough to cover an
-/// agent upgrade, because no other node can serve the VIP.
+/// BGP graceful restart time, in seconds, if this node is the only one that advertises a VIP. No other node can serve
+/// that VIP, so the time is long enough to cover an agent upgrade.
 const LONE_RESTART_SECONDS: u16 = 120;
 /// Default BGP graceful restart time in seconds. If a node fails while its agent restarts, the router keeps it as a
 /// next hop for this long.
@@ -57,8 +57,10 @@ pub struct BgpPlan {
     pub unresolved: BTreeMap<String, Routes>,
     /// The desired state of the interface [`HOST_LINK`], or `None` if no BGPClusterConfig sets `addressesOnLink`.
     pub host_link: Option<HostLinkPlan>,
-    /// Whether this node is ready to serve traffic. No BGP session is opened before then, because the peer would flush
-    /// the stale routes that it has retained during the graceful restart.
+    /// Whether this node is ready to serve traffic.
+    ///
+    /// The agent opens no BGP session until the node is ready. Otherwise, the peer would flush the stale routes that it
+    /// has retained for the graceful restart.
     pub is_able: bool,
 }
 
@@ -66,8 +68,8 @@ pub struct BgpPlan {
 /// redistribute.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostLinkPlan {
-    /// The session names (`object/announcer0`) under which the interface's status is reported, one for each
-    /// BGPClusterConfig that sets `addressesOnLink`.
+    /// The names under which the interface's status is reported, as if it were a BGP session. There is one name, of the
+    /// form `object/announcer0`, for each BGPClusterConfig that sets `addressesOnLink`.
     pub names: BTreeSet<String>,
     pub addresses: BTreeSet<IpAddr>,
 }
@@ -173,10 +175,12 @@ struct Planner<'s> {
     served: ServedAddresses<'s>,
     /// The addresses of each interface that announcer serves. See [`Routes::links`].
     links: Vec<Vec<IpNet>>,
-    /// Number of nodes that a BGPClusterConfig selects. Nodes that cannot serve traffic yet are included, because the
-    /// graceful restart time depends on this number and is sent only once, in the OPEN message.
+    /// Number of nodes that a BGPClusterConfig selects, including nodes that cannot serve traffic yet.
+    ///
+    /// Those nodes are included because this number determines the graceful restart time, which is sent only once per
+    /// session, in the OPEN message.
     nodes: usize,
-    /// Whether this node keeps advertising as a last resort: it is shutting down or not ready, but no other node can
+    /// Whether this node is shutting down or not ready, but keeps advertising its routes because no other node can
     /// serve traffic.
     is_last: bool,
     /// Session names, keyed by peer address and scope ID. The scope ID is needed because peers on different interfaces

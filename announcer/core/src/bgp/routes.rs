@@ -42,8 +42,8 @@ impl<'s> Advertisers<'s> {
         self.nodes.insert(self.me);
     }
 
-    /// Returns the subset of these nodes that report the BGP session `session` as Established, or all of them if none
-    /// does yet.
+    /// Returns the nodes in this set that report the BGP session `session` as Established. If no node does yet, returns
+    /// the whole set.
     pub(super) fn connected(&self, state: &ClusterState, session: &str) -> Self {
         let is_connected = |node: &&&str| {
             let report = state.heartbeats.get(**node).map(|heartbeat| &heartbeat.report);
@@ -93,8 +93,8 @@ struct ServedAddress<'s> {
     nodes: BTreeSet<NodeName>,
     /// If set, only these nodes can serve the VIP, because the kernel on other nodes drops its packets.
     only_by: Option<BTreeSet<&'s str>>,
-    /// The nodes that a network partition has cut off from all of the Service's endpoint nodes, at least one of which
-    /// is still reachable from other nodes.
+    /// The nodes that cannot reach any of the Service's endpoints because of a network partition. A node is listed only
+    /// if other nodes can still reach at least one of those endpoints.
     partitioned: BTreeSet<&'s str>,
 }
 
@@ -159,9 +159,10 @@ impl<'s> ServedAddresses<'s> {
         routes
     }
 
-    /// Whether this node may be the only one that advertises a VIP to a peer that uses `config`. This determines the
-    /// graceful restart time. The result reflects the current pod placement, but the peer learns of a change only in
-    /// the next OPEN.
+    /// Whether there may be a VIP that only this node advertises to a peer with the configuration `config`.
+    ///
+    /// The result determines the graceful restart time. It changes when pods move, but the peer receives the new time
+    /// only in the next OPEN message.
     pub(super) fn has_lone_advertiser(
         &self,
         objects: &BgpObjects,
@@ -227,7 +228,7 @@ fn prefix(ip: IpAddr, services: &AdvertisedServices) -> IpNet {
 }
 
 impl RouteAttributes {
-    /// Merges the attributes that another advertisement sets on the same route.
+    /// Merges `other` into these path attributes. This is needed when several advertisements select the same route.
     fn add(&mut self, other: &Self) {
         self.communities.extend(&other.communities);
         self.large_communities.extend(&other.large_communities);

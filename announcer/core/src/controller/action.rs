@@ -16,12 +16,12 @@ use crate::{
 /// A set of local interface names for each VIP.
 pub type VipLinks = BTreeMap<IpAddr, BTreeSet<String>>;
 
-/// A side effect that the controller requests from the agent. An action that sets a desired state replaces the previous
-/// action of its kind.
+/// An operation that the controller requests and the agent carries out. If an action sets a desired state, it replaces
+/// the state set by the previous action of the same variant.
 #[derive(Debug, Clone)]
 pub enum Action {
-    /// Write the agent's heartbeat timestamp to the datapath. `is_disturbed` records that this node may have missed
-    /// cluster changes, so that its Maglev tables may be outdated.
+    /// Write the agent's heartbeat timestamp to the datapath. `is_disturbed` is true if this node may have missed
+    /// changes in the cluster, in which case its Maglev tables may be outdated.
     RenewStamp { is_disturbed: bool },
     /// Log that another node's health state has changed, and update the metric. `from` is `None` if the node had no
     /// known state before.
@@ -32,7 +32,7 @@ pub enum Action {
     ScanFlows,
     /// Save a [snapshot](crate::state::snapshot) of the cluster state in the run directory.
     SaveSnapshot,
-    /// Send this node's Maglev table histories to the peers.
+    /// Send the current and previous Maglev tables of this node's Services to the other agents.
     PublishTables(Arc<NodeTables>),
     /// Set the VIPs that this node announces with gratuitous ARP or unsolicited Neighbor Advertisements.
     Announce(VipLinks),
@@ -46,9 +46,9 @@ pub enum Action {
     RepeatAnnouncements(BTreeSet<IpAddr>),
     /// Send duplicate address detection probes, each on the given interfaces.
     ProbeAddresses(Vec<(AddressQuery, BTreeSet<String>)>),
-    /// Set the pending updates of the VIP Leases' conflict annotations.
+    /// Set the address conflicts that must be recorded in, or cleared from, the annotations of the VIP Leases.
     RecordConflicts(BTreeMap<IpAddr, ConflictRecord>),
-    /// Set the pending updates of the holders of VIP Leases and of the allocator's Lease.
+    /// Set the changes of holder that must be written to the VIP Leases and to the IP allocator's Lease.
     WriteHolders(Vec<HolderWrite>),
     /// Publish a Kubernetes Event.
     PublishEvent(ObjectEvent),
@@ -62,9 +62,12 @@ pub struct HolderWrite {
     /// The new holder, or `None` to release the Lease.
     pub holder: Option<String>,
     pub term: u64,
-    /// The resource version on which the decision is based; the write fails if the Lease has changed. `None` creates
-    /// the Lease, which is needed only for the allocator's Lease.
+    /// The resource version of the Lease on which the decision is based. The write fails if the Lease has changed since
+    /// then.
+    ///
+    /// If `None`, the Lease is created. This happens only for the IP allocator's Lease.
     pub resource_version: Option<String>,
-    /// Whether another node relies on the Lease to learn the new holder. Urgent writes are sent concurrently.
+    /// Whether some node may learn of the new holder only from the Lease, and not directly from this agent. Urgent
+    /// writes are sent to the API server concurrently.
     pub is_urgent: bool,
 }

@@ -27,10 +27,12 @@ const MAX_AGE_WHILE_WRITING: Duration = Duration::from_secs(60);
 /// Interval for polling whether the last IP allocation run's results have been written to the API server.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Interval for rechecking IP addresses when it is not yet known whether any node can announce them.
+/// Interval between IP allocation runs while it is unknown whether any node can announce some of the IP addresses.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay between a leader change and the resulting status update, so that the VIP Leases are written first and the IP
-/// allocation run does not slow the failover.
+/// Delay between a change of a VIP's leader and the status update that shows it.
+///
+/// The delay lets the VIP Leases be written first, and keeps the IP allocation run, which updates the status, from
+/// slowing down the failover.
 const LEADERS_DELAY: Duration = Duration::from_secs(2);
 
 /// Tracks when the next IP allocation run is due.
@@ -47,8 +49,10 @@ pub(super) struct AllocationSchedule {
     next_check: Option<Moment>,
     /// When IP allocation must run again even if its inputs are unchanged.
     recheck_at: Option<Moment>,
-    /// The VIPs that had no leader during the last IP allocation run. Each entry holds the VIP, whether no node was
-    /// elected for it, and whether no node had claimed it.
+    /// The VIPs that had no leader during the last IP allocation run.
+    ///
+    /// Each entry holds the VIP and two flags. The first flag is true if the election chose no leader. The second is
+    /// true if no node had claimed the VIP.
     leaderless: BTreeSet<(IpAddr, bool, bool)>,
     /// Hash of the current VIP leaders and node eligibility; see [`leaders_hash`].
     leaders: u64,
@@ -134,8 +138,10 @@ impl Controller {
         self.allocation.next_check.is_some_and(|at| at <= now)
     }
 
-    /// Assigns addresses to Services, if this node holds the allocator's Lease. `is_writing` is true while the previous
-    /// plan is being written to the API server. `unix_time` is in seconds.
+    /// Assigns IP addresses to Services, if this node holds the IP allocator's Lease.
+    ///
+    /// `is_writing` is true while the results of the previous run are being written to the API server. `unix_time` is
+    /// in seconds.
     pub fn allocate(&mut self, is_writing: bool, unix_time: i64, now: Moment) -> Allocation {
         if !self.election.is_allocator {
             self.allocation = AllocationSchedule::default();

@@ -18,15 +18,16 @@ use crate::{
 
 /// Minimum interval between gratuitous ARPs that defend an IP address (DEFEND_INTERVAL, RFC 5227 section 2.4 (c)).
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum interval between repeated bursts of gratuitous ARP or Neighbor Advertisements when another node announces
-/// one of this node's VIPs.
+/// Minimum interval between the bursts of gratuitous ARP or Neighbor Advertisements that this node sends when another
+/// node announces one of this node's VIPs.
 const CORRECTION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The address conflicts of this node's VIPs.
 #[derive(Debug, Default)]
 pub(super) struct AddressConflicts {
     detection: Conflicts,
-    /// The VIPs that this node won in the election but does not announce, because of a possible address conflict.
+    /// The VIPs for which this node is the elected leader, but which it does not announce because of a possible address
+    /// conflict.
     withheld: BTreeSet<IpAddr>,
     defences: RateLimit,
     corrections: RateLimit,
@@ -37,7 +38,8 @@ pub(super) struct AddressConflicts {
 struct RateLimit(BTreeMap<IpAddr, Moment>);
 
 impl RateLimit {
-    /// Returns whether `interval` has passed since the last action for `vip`. If so, the caller must take the action.
+    /// Returns whether `interval` has passed since the last response to a conflict on `vip`. If so, the caller must
+    /// respond now.
     fn take_due(&mut self, vip: IpAddr, interval: Duration, now: Moment) -> bool {
         let is_due = self.0.get(&vip).is_none_or(|at| now.since(*at) >= interval);
         if is_due {
@@ -108,8 +110,8 @@ impl Controller {
         self.actions.push(Action::RecordConflicts(records.collect()));
     }
 
-    /// Makes the datapath report other hosts' ARP and NDP replies for the VIPs that are not announced because of a
-    /// possible address conflict.
+    /// Configures the datapath to report ARP and NDP replies from other hosts. This applies to each VIP that this node
+    /// does not announce because of a possible address conflict.
     pub(super) fn report_answers_for_withheld(&mut self) {
         for vip in &self.conflicts.withheld {
             if let Some(entry) = self.forwarding.vips.get_mut(vip) {
@@ -131,7 +133,8 @@ impl Controller {
         }
     }
 
-    /// Handles an ARP or NDP message on the interface `link` in which the host with the address `mac` claims `vip`.
+    /// Handles an ARP or NDP message in which another host claims `vip`. `mac` is that host's MAC address, and `link`
+    /// is the interface that received the message.
     pub fn on_foreign_claim(&mut self, vip: IpAddr, mac: Mac, link: &str, maps: &impl Maps, now: Moment) {
         let led = maps.is_answered(vip);
         let links = self.election.vips.get(&vip).map(|decision| (vip, decision.leader_links.clone()));

@@ -9,8 +9,10 @@ use crate::state::{ChangeSet, Moment};
 const DELAY: Duration = Duration::from_millis(15);
 /// Debounce delay for new endpoints. Each additional endpoint restarts the delay.
 const ENDPOINTS_DELAY: Duration = Duration::from_millis(100);
-/// Maximum total debounce delay for new endpoints. Batching matters because each change of node weights adds a table to
-/// the Service's Maglev table history.
+/// Maximum total debounce delay for new endpoints.
+///
+/// New endpoints are batched because each change in the number of endpoints per node creates a new Maglev table, and
+/// the previous table must be kept for existing flows.
 const MAX_ENDPOINTS_DELAY: Duration = Duration::from_secs(1);
 /// The cooldown after a reconcile, as a multiple of that reconcile's duration.
 ///

@@ -26,8 +26,8 @@ pub(super) struct Takeovers {
 }
 
 impl Controller {
-    /// Records which VIPs this node takes over, and applies its leadership claims to the local cluster state. The
-    /// claims take effect even if the Leases cannot be written.
+    /// Records which VIPs this node takes over, and marks this node as their leader in the local cluster state. The
+    /// takeovers therefore take effect even if the Leases cannot be written.
     pub(super) fn claim(&mut self, now: Moment) {
         let (me, vips) = (&self.settings.node_name, &self.election.vips);
         self.takeovers.by_vip.retain(|vip, takeover| {
@@ -59,8 +59,8 @@ impl Controller {
         self.state.datapath_of(node).silent_since.or_else(|| Some(self.state.heartbeats.get(node)?.observed))
     }
 
-    /// Handles the datapath's notification that it has stopped announcing `vip`, because the node with MAC address `to`
-    /// claims it with the higher election term `term`.
+    /// Handles a notification that the datapath has stopped announcing `vip` because another node has claimed it. `to`
+    /// is that node's MAC address, and `term` is its election term, which is higher.
     ///
     /// Returns the name of that node, or `None` if the MAC address is unknown.
     pub fn on_yielded(&mut self, vip: IpAddr, to: Mac, term: u64, now: Moment) -> Option<String> {
@@ -69,16 +69,17 @@ impl Controller {
         Some(node)
     }
 
-    /// Sends gratuitous ARP or Neighbor Advertisements again on the interfaces for which `is_reattached` returns true,
-    /// because requests went unanswered while the datapath was detached from them.
+    /// Repeats the gratuitous ARP or Neighbor Advertisements on each interface for which `is_reattached` returns true.
+    ///
+    /// ARP and NDP requests on those interfaces were not answered while the datapath was detached.
     pub fn on_reattached(&mut self, is_reattached: impl Fn(&str) -> bool, maps: &impl Maps) {
         let mut vips = self.announced_links(maps);
         vips.values_mut().for_each(|links| links.retain(|link| is_reattached(link)));
         self.actions.push(Action::Reannounce(vips));
     }
 
-    /// Returns the VIPs for which the datapath answers ARP or NDP, each with the interfaces on which this node is its
-    /// leader.
+    /// Returns the VIPs for which the datapath answers ARP or NDP requests, each with the interfaces on which this node
+    /// announces the VIP.
     pub(super) fn announced_links(&self, maps: &impl Maps) -> VipLinks {
         let led = self.election.vips.iter().filter(|(vip, _)| maps.is_answered(**vip));
         led.map(|(vip, decision)| (*vip, decision.leader_links.clone())).collect()

@@ -52,7 +52,7 @@ use crate::{
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between flow table scans while flows expire faster than one scan can remove them.
 const BUSY_SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum interval between restarts of the datapath hold timer.
+/// Maximum interval between restarts of the timer that limits how long the datapath keeps forwarding without its agent.
 const MAX_HOLD_TIMER_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum interval between two calls of [`Controller::tick`].
 const MAX_IDLE: Duration = Duration::from_secs(1);
@@ -86,12 +86,14 @@ pub struct Settings {
 pub trait Maps {
     /// Whether the datapath answers ARP or NDP for `vip` on any interface.
     fn is_answered(&self, vip: IpAddr) -> bool;
-    /// Whether the datapath hold time has expired or was never started.
+    /// Whether the timer that limits how long the datapath keeps forwarding without its agent has expired, or was never
+    /// started.
     fn has_expired(&self) -> bool;
     /// Returns the time since an agent last wrote its heartbeat timestamp to the datapath, or [`Duration::MAX`] if
     /// no agent ever has.
     fn agent_silence(&self) -> Duration;
-    /// Returns the programmed Maglev table histories, in the form in which they are sent to peers.
+    /// Returns the current and previous Maglev tables that are in the BPF maps, in the form in which they are sent to
+    /// other agents.
     fn tables(&self, fingerprints: &mut TableFingerprints) -> NodeTables;
     /// Returns the current time on the datapath's clock.
     fn ticks(&self) -> Ticks;
@@ -103,7 +105,8 @@ pub struct Controller {
     settings: Settings,
     state: ClusterState,
     election_cache: ElectionCache,
-    /// The result of the leader election, before VIPs are withheld because of a possible address conflict.
+    /// The unfiltered result of the leader election. Unlike `election`, it also has a leader for VIPs with a possible
+    /// address conflict.
     elected: Election,
     /// The effective result of the leader election, in which VIPs with a possible address conflict have no leader.
     election: Election,
@@ -224,8 +227,10 @@ impl Controller {
         self.reconcile_now(now);
     }
 
-    /// Restarts the datapath hold timer. If the timer expired before this agent started, the BPF maps are stale, and
-    /// the timer stays expired until they are programmed.
+    /// Restarts the timer that limits how long the datapath keeps forwarding without its agent.
+    ///
+    /// If the timer expired before this agent started, the BPF maps are stale. In that case, the timer is not restarted
+    /// until the maps have been programmed.
     pub fn restart_hold_timer(&mut self, maps: &impl Maps, now: Moment) {
         self.next_hold_timer_restart = Moment(now.0 + MAX_HOLD_TIMER_INTERVAL.min(self.settings.hold_time / 10));
         if self.is_programmed || !maps.has_expired() {
@@ -244,8 +249,10 @@ impl Controller {
         }
     }
 
-    /// Whether a timeout has changed a node's state, or marked the allocator as unresponsive, since the last election.
-    /// This must be polled, because a heartbeat can expire without any event.
+    /// Whether a timeout has expired since the last election, and has either changed a node's state or shown that the
+    /// IP allocator is unresponsive.
+    ///
+    /// The caller must poll this, because no event occurs when a heartbeat expires.
     fn has_timeout_expired(&self, now: Moment) -> bool {
         self.election.node_states != self.state.node_states(now)
             || self.election.allocator_turns != self.state.allocator_turns(now)

@@ -17,30 +17,31 @@ use crate::state::{Liveness, Moment, NodeState};
 
 /// Minimum interval between updates of the agent's liveness timestamp in the datapath.
 const STAMP_INTERVAL: Duration = Duration::from_millis(250);
-/// The agent considers itself to have been stalled if it has not updated its heartbeat timestamp in the datapath for
-/// this long. By then, peers may have overwritten the node states in its BPF maps.
+/// How long the agent can go without updating its heartbeat timestamp in the datapath before it counts as stalled.
+///
+/// After this time, other nodes may have overwritten the node states in this node's BPF maps.
 const STALLED_AFTER: Duration = MAX_IDLE.saturating_add(Duration::from_millis(400));
-/// How long an agent must have been down for peers to have possibly treated its node as Stale, and sent its new flows
-/// to other nodes.
+/// Agent downtime after which other nodes may have marked this node as Stale, and may have sent new flows elsewhere
+/// instead of to this node.
 const LONG_ABSENCE: Duration = Duration::from_secs(25);
-/// Maximum time that nodes with the same Kubernetes objects need to converge on the same Maglev tables. The datapath
-/// tolerates differences for this long without the agent's help.
+/// Maximum time for nodes to converge on the same Maglev tables once they have the same Kubernetes objects. During this
+/// time, the datapath tolerates different tables without help from the agent.
 const TABLES_DELAY: Duration = Duration::from_millis(TABLES_SETTLE_MS);
 
 #[derive(Debug, Default)]
 pub(super) struct NodeStates {
     /// The last known health state of each other node.
     known: BTreeMap<String, NodeState>,
-    /// The Suspect nodes whose agents were not connected to this agent when they stopped responding. They may use
-    /// Maglev tables that this node has not received.
+    /// The Suspect nodes whose agents had no connection to this agent at the time that the node stopped responding.
+    /// Those nodes may use Maglev tables that this node has not received.
     unsynced: BTreeSet<String>,
     /// When the agent last wrote its heartbeat timestamp to the datapath.
     stamped_at: Option<Moment>,
 }
 
 impl Controller {
-    /// Renews the agent's heartbeat timestamp in the datapath, if an update is due. An agent that cannot program the
-    /// BPF maps skips the update, so that it is treated as absent.
+    /// Renews the agent's heartbeat timestamp in the datapath, if an update is due. If the agent cannot program the BPF
+    /// maps, it skips the update, so that it appears not to be running.
     pub(super) fn renew_stamp(&mut self, maps: &impl Maps, now: Moment) {
         let age = self.node_states.stamped_at.map(|at| now.since(at));
         if !self.is_programmed || age.is_some_and(|age| age < STAMP_INTERVAL) {
@@ -60,8 +61,8 @@ impl Controller {
         self.actions.push(Action::RenewStamp { is_disturbed });
     }
 
-    /// Whether a peer may have flows that were assigned by Maglev tables that this node has neither computed nor
-    /// received.
+    /// Whether this node may be missing a Maglev table that another node has used to assign flows. A table is missing
+    /// if this node has neither computed nor received it.
     fn may_lack_tables(&self, now: Moment) -> bool {
         let is_view_stale = self.state.judgement_time(now) < now;
         let is_unsynced = |(node, state): (&String, &NodeState)| state.is_responding() && !self.is_connected(node);
@@ -71,8 +72,8 @@ impl Controller {
             || is_view_stale && self.node_states.known.iter().any(is_unsynced)
     }
 
-    /// Whether a peer's tables may list a node that this agent does not know, because the node's heartbeat Lease was
-    /// deleted before this agent started.
+    /// Whether another node's Maglev tables may list a node that is unknown to this agent. This happens if the listed
+    /// node's heartbeat Lease was deleted before this agent started.
     fn may_lack_node(&self, now: Moment) -> bool {
         self.peer_tables.differing_for(TABLES_DELAY, now).any(|peer| self.is_connected(peer))
             && self.state.nodes.keys().any(|node| !self.state.heartbeats.contains_key(node))
@@ -82,7 +83,7 @@ impl Controller {
         self.state.peering.peers.get(node).is_some_and(|peer| peer.agent == Liveness::Alive)
     }
 
-    /// Whether this node reaches none of the other nodes that may have flows.
+    /// Whether this node is cut off from all other nodes that may have flows.
     fn is_isolated(&self, now: Moment) -> bool {
         let mut states = self.node_states.known.values();
         self.state.is_cut_off(now)

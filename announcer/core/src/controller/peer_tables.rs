@@ -18,7 +18,7 @@ use crate::{
 /// How long a peer's Maglev tables may differ from this node's before they are reported as out of sync.
 const OUT_OF_SYNC_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// The Maglev table histories of all nodes, including this node.
+/// The current and previous Maglev tables of every node, including this node.
 #[derive(Debug, Default)]
 pub(super) struct PeerTables {
     fingerprints: TableFingerprints,
@@ -61,7 +61,7 @@ impl Controller {
         self.peer_tables.differing_for(OUT_OF_SYNC_GRACE_PERIOD, now).collect()
     }
 
-    /// Sends the Maglev table histories in this node's BPF maps to the peers.
+    /// Sends the current and previous Maglev tables in this node's BPF maps to the other agents.
     pub(super) fn publish_tables(&mut self, maps: &impl Maps, now: Moment) {
         let own = Arc::new(maps.tables(&mut self.peer_tables.fingerprints));
         self.actions.push(Action::PublishTables(Arc::clone(&own)));

@@ -20,9 +20,11 @@ pub struct Facts {
 }
 
 impl Controller {
-    /// Elects leaders, claims this node's VIPs and computes the forwarding plan. Idempotent.
+    /// Elects the leaders, claims this node's VIPs and computes the desired state of the datapath. This method is
+    /// idempotent.
     ///
-    /// Pass in all pending datapath events first, because they may be replies to address probes.
+    /// The caller must first deliver all pending datapath events to the controller, because they may include replies to
+    /// duplicate address detection probes.
     pub fn reconcile(&mut self, facts: &Facts, maps: &impl Maps, now: Moment) {
         self.cilium_first = facts.cilium_first;
         let settings = self.election_settings();

@@ -10,11 +10,13 @@ use crate::{
 };
 
 impl Controller {
-    /// Updates this node's report, and returns the message that carries the report and this node's VIP claims to the
-    /// peers. The same report is written to the heartbeat Lease once the BPF maps are programmed.
+    /// Updates this node's status report. Returns the message that sends the report, and the VIPs that this node
+    /// claims, to the other agents.
     ///
-    /// `from_driver` has the fields that only the caller knows, such as problems and BGP sessions. `unix_time` is in
-    /// seconds.
+    /// The same report is written to the heartbeat Lease once the BPF maps are programmed.
+    ///
+    /// `from_driver` provides the fields that only the caller knows, such as problems and BGP sessions. `unix_time` is
+    /// in seconds.
     pub fn update_report(&mut self, from_driver: NodeReport, unix_time: i64, now: Moment) -> NodeAnnouncement {
         let NodeReport { version, ready, leaving, links, gateways, .. } =
             report(&self.state, self.is_programmed, self.is_leaving, unix_time);
@@ -95,8 +97,10 @@ fn report(state: &ClusterState, programmed: bool, leaving: bool, unix_time: i64)
     }
 }
 
-/// Returns the IPv6 prefixes learned from Router Advertisements on an interface. Prefixes that were learned before an
-/// agent restart, or are no longer advertised, are kept until their valid lifetime expires.
+/// Returns the IPv6 prefixes that were learned from Router Advertisements on an interface.
+///
+/// A prefix is kept until its valid lifetime expires, even if the agent restarts or the router stops advertising the
+/// prefix.
 fn prefixes(state: &ClusterState, link: &Link, unix_time: i64) -> Vec<AdvertisedPrefix> {
     let mut prefixes = state.advertised.get(&link.index).cloned().unwrap_or_default();
     let before = state.heartbeats.get(&state.node_name).into_iter().flat_map(|heartbeat| &heartbeat.report.links);

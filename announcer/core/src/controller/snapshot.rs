@@ -15,7 +15,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(15);
 /// The amount that each Service, endpoint and node adds to the interval between snapshots of the cluster state.
 const INTERVAL_PER_OBJECT: Duration = Duration::from_millis(1);
 
-/// The revisions of the last saved snapshot, and when the next one may be saved.
+/// Tracks which revisions of the cluster state the last snapshot contains, and the earliest time for the next snapshot.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotSchedule {
     revisions: (u64, u64),

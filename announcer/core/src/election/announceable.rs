@@ -14,7 +14,7 @@ use super::{
 };
 use crate::state::{ClusterState, Moment, ObjectName, Policy, VipLease};
 
-/// How long a node may be starting or down before it is reported as the reason that a VIP is not announced.
+/// How long a node may be starting or down before its state is reported as the reason why a VIP is not announced.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// Maximum number of nodes listed by name in a message. Further nodes are only counted.
 const MAX_NAMED: usize = 10;
@@ -54,7 +54,8 @@ impl<'a> AnnounceableCheck<'a> {
         }
     }
 
-    /// Whether any result was [`Announceable::Unknown`], so that the check should be repeated in a few seconds.
+    /// Whether any check has returned [`Announceable::Unknown`]. If so, the caller should repeat the checks in a few
+    /// seconds.
     #[must_use]
     pub fn is_unsettled(&self) -> bool {
         self.is_unsettled.get()
@@ -145,8 +146,8 @@ impl<'a> AnnounceableCheck<'a> {
     }
 }
 
-/// Returns the problems that a node reports, if it is ineligible because its datapath is not ready or its interface is
-/// down.
+/// Returns the problems that `node` reports, but only if `obstacle` means that its datapath is not ready or its
+/// interface is down.
 fn problems(state: &ClusterState, node: &str, obstacle: Obstacle) -> Option<String> {
     let is_of_datapath = matches!(obstacle, Obstacle::LinkDown | Obstacle::Ineligible(Ineligible::NotReady));
     let report = &state.heartbeats.get(node).filter(|_| is_of_datapath)?.report;

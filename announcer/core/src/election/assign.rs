@@ -17,12 +17,13 @@ use super::{Reason, candidates::Candidate, contest::Contest, handover_delay::Aff
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Assignment<'a> {
     pub(super) leader: &'a str,
-    /// Why the VIP moves, if its current leader is still eligible.
+    /// The reason for moving the VIP away from a leader that is still eligible. `None` in all other cases.
     pub(super) preemption: Option<Reason>,
 }
 
-/// Assigns a leader to each VIP, except for VIPs whose Suspect leader is not replaced yet. The result is stable:
-/// repeating the assignment with the new leaders moves no VIP.
+/// Assigns a leader to each VIP. A VIP is skipped if its leader is Suspect but must not be replaced yet.
+///
+/// The result is stable: running the assignment again with the new leaders moves no VIP.
 pub(super) fn assign<'a>(vips: &[Contest<'a>], load_percent: u32) -> BTreeMap<IpAddr, Assignment<'a>> {
     let mut load_groups: BTreeMap<usize, Vec<&Contest<'a>>> = BTreeMap::new();
     for vip in vips {
@@ -124,8 +125,10 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
         }
     }
 
-    /// Moves a VIP to a more preferred node, or to a node with one of its pods, if such a move is due. Applies to VIPs
-    /// whose choice of leader is restricted by pod placement or by a network partition.
+    /// Moves a VIP to a node with a higher preference weight, or to a node that hosts one of its pods, if such a move
+    /// is due.
+    ///
+    /// This method handles the VIPs for which pod placement or a network partition restricts the choice of leader.
     fn improve_anchored(&mut self, vip: &Contest<'a>) {
         let may_move = vip.candidates.fail_back || vip.affinity == Affinity::Move;
         let Some(holder) = vip.holder.filter(|_| may_move) else { return };
@@ -152,8 +155,8 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
         rank_to_beat.is_none_or(|rank| first < rank).then_some(first.1)
     }
 
-    /// Moves VIPs off nodes that are the leader for more of `vips` than their limit allows. The VIPs for which the node
-    /// has the worst rendezvous hash move first.
+    /// Moves VIPs away from each node that is the leader for more of `vips` than its limit allows. The node first loses
+    /// the VIPs for which it ranks lowest in the rendezvous hash.
     ///
     /// No other node becomes overloaded, so the result is stable.
     fn relieve_overloaded(&mut self, vips: &[&Contest<'a>]) {
@@ -196,7 +199,7 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
     }
 }
 
-/// Returns the maximum number of VIPs per node: `percent` of an even share, rounded up.
+/// Returns the maximum number of VIPs per node: `percent` percent of the average number of VIPs per node, rounded up.
 fn load_bound(vips: usize, nodes: usize, percent: u32) -> usize {
     let (vips, nodes, percent) = (vips as u128, nodes.max(1) as u128, u128::from(percent.max(100)));
     usize::try_from((vips * percent).div_ceil(nodes * 100)).unwrap_or(usize::MAX)

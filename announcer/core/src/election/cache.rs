@@ -18,7 +18,7 @@ pub struct ElectionCache {
     /// Inputs of the last election: the cluster revision, the local interfaces, and the settings. Interfaces are
     /// compared separately, because attaching the datapath does not change the revision.
     inputs: Option<(u64, BTreeMap<String, Link>, ElectionSettings)>,
-    /// The latest Service revision whose endpoint changes have been compared with `placements`.
+    /// The Service revision up to which endpoint changes have already been checked against `placements`.
     service_revision: u64,
     /// The [`placement_digest`] of each VIP at the last election.
     placements: BTreeMap<IpAddr, u64>,
@@ -62,8 +62,8 @@ impl ElectionCache {
     }
 }
 
-/// Hashes everything that the election currently derives from a VIP's endpoints. In a healthy cluster, most endpoint
-/// changes leave the digest unchanged.
+/// Returns a hash of the facts about a VIP's endpoints that currently affect the election. In a healthy cluster, most
+/// endpoint changes do not change the hash.
 fn placement_digest(
     state: &ClusterState,
     contests: &Contests<'_>,

@@ -69,10 +69,10 @@ pub(super) struct CandidateIndex<'a> {
     /// Whether Cilium's XDP program runs before announcer. See [`ElectionSettings::cilium_first`].
     cilium_first: bool,
     cache: HashMap<CacheKey<'a>, Rc<Candidates<'a>>>,
-    /// The IDs of the groups within which VIPs are balanced, keyed by each node's name, preference and current
-    /// eligibility.
+    /// The ID of each group of VIPs within which load is balanced. The key lists the group's nodes, each with its name,
+    /// its preference weight and whether it is currently eligible.
     ///
-    /// Ineligible nodes are part of the key, so that two groups do not merge when the only node that distinguishes them
+    /// The key includes ineligible nodes. Otherwise, two groups that differ in only one node would merge when that node
     /// fails.
     load_groups: HashMap<Vec<(&'a str, u32, bool)>, usize>,
 }
@@ -287,8 +287,8 @@ impl<'a> CandidateIndex<'a> {
         })
     }
 
-    /// Whether `node` reports that it can announce `vip`. Also returns true if the node has no heartbeat Lease, because
-    /// its leadership claim is then sufficient evidence.
+    /// Whether `node` reports that it can announce `vip`. If the node has no heartbeat Lease, and therefore no report,
+    /// returns true: its claim to be the leader is accepted as evidence.
     pub(super) fn reports_it_can_lead(&self, node: &str, vip: IpAddr) -> bool {
         let networks = self.networks_of(vip);
         let is_usable = |link: &LinkReport| link.up && self.is_in_networks(link.networks(), &networks);
@@ -335,8 +335,10 @@ impl<'a> CandidateIndex<'a> {
         (0..self.networks.len()).filter(|index| self.networks[*index].contains(&vip)).collect()
     }
 
-    /// Whether an interface is in a VIP's subnet. `link` yields the interface's subnets, and `networks` indexes the
-    /// subnets that contain the VIP. If `networks` is empty, the VIP is routed to the LAN and any interface matches.
+    /// Whether an interface is in one of the subnets that contain a VIP.
+    ///
+    /// `link` yields the interface's subnets. `networks` holds the indices of the subnets that contain the VIP. If
+    /// `networks` is empty, the VIP is routed to the LAN, and any interface matches.
     fn is_in_networks(&self, mut link: impl Iterator<Item = IpNet>, networks: &[usize]) -> bool {
         networks.is_empty() || link.any(|net| networks.iter().any(|index| self.networks[*index] == net))
     }

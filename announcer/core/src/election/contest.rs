@@ -7,10 +7,10 @@ use super::{
 };
 use crate::state::{ClusterState, Liveness, Moment, NodeState};
 
-/// How long the leader of a VIP that kube-proxy or Cilium forwards must be Suspect before it is replaced.
+/// How long a leader must be Suspect before it is replaced, if kube-proxy or Cilium forwards the VIP's traffic.
 ///
-/// For such a VIP, a takeover resets all connections, whereas TCP retransmissions keep them alive through a short
-/// outage.
+/// A failover of such a VIP resets all of its connections. Waiting lets them survive a short outage, because TCP
+/// retransmits.
 const KERNEL_PATH_TAKEOVER_DELAY: Duration = Duration::from_secs(3);
 
 /// The inputs to the choice of one VIP's leader.
@@ -18,11 +18,13 @@ pub(super) struct Contest<'a> {
     pub(super) vip: IpAddr,
     /// The nodes that are eligible to be the leader. Never empty.
     pub(super) candidates: Rc<Candidates<'a>>,
-    /// The candidates that are excluded because a network partition cuts them off from some of the VIP's endpoints,
-    /// while another candidate reaches more endpoints.
+    /// The candidates that are excluded because of a network partition. Each of them cannot reach some of the VIP's
+    /// endpoints, and another candidate reaches more endpoints.
     pub(super) partitioned: BTreeSet<&'a str>,
-    /// The candidates that are preferred because they host the VIP's pods ([`Placement::preferred`]). Only candidates
-    /// that have the highest preference weight, and that no partition excludes, are included.
+    /// The candidates that are preferred because they host the VIP's pods ([`Placement::preferred`]).
+    ///
+    /// A candidate is included only if it has the highest preference weight and is not excluded because of a network
+    /// partition.
     pub(super) pod_nodes: BTreeSet<&'a str>,
     /// The current leader, if it is a candidate and not excluded.
     pub(super) holder: Option<&'a str>,
@@ -30,7 +32,7 @@ pub(super) struct Contest<'a> {
     /// How long the current leader keeps the VIP although it is Suspect. `None` if the leader is not Suspect, or must
     /// be replaced now.
     pub(super) reprieve: Option<Reprieve>,
-    /// Number of candidates that failed to take over the VIP before their timeout expired.
+    /// Number of candidates that had their turn to take over the VIP, but did not do so in time.
     pub(super) turns_passed: usize,
     /// Whether this node must not take over the VIP yet, so that other candidates can do so first.
     pub(super) must_wait: bool,
@@ -135,8 +137,10 @@ impl<'a> Contests<'a> {
         self.state.leader(vip).0.filter(|leader| !self.state.may_be_alive(leader, self.now))
     }
 
-    /// Whether `node` reports that none of its interfaces is up, or that one in the subnet of `vip` is down. The report
-    /// may arrive through another interface, or after a brief loss of carrier has already ended.
+    /// Whether `node` reports that all of its interfaces are down, or that an interface in the subnet of `vip` is down.
+    ///
+    /// Such a report can still reach this node, either through another interface or after a brief loss of carrier has
+    /// ended.
     fn has_lost_carrier(&self, node: &str, vip: IpAddr) -> bool {
         let links = self.state.heartbeats.get(node).map_or(&[][..], |heartbeat| &heartbeat.report.links);
         links.iter().all(|link| !link.up)

@@ -16,8 +16,8 @@ pub(super) struct Decisions<'d, 'a> {
     now: Moment,
     index: &'d CandidateIndex<'a>,
     is_cut_off: bool,
-    /// Whether this node may start a failback. VIPs fail back one at a time, so all of this node's earlier takeovers
-    /// must already be recorded in their Leases.
+    /// Whether this node may start a failback. Only one VIP fails back at a time, so this is true only if the VIP
+    /// Leases already record all of this node's earlier takeovers.
     may_fail_back: bool,
 }
 
@@ -78,12 +78,14 @@ impl<'d, 'a> Decisions<'d, 'a> {
         }
     }
 
-    /// Whether this node may take over `vip` from the live leader `holder`.
+    /// Whether this node may take over `vip` from `holder`, a leader that is still alive.
     ///
-    /// A recent takeover may be based on state that this node has not received yet, and reverting it would make the VIP
-    /// flap until the nodes converge. This node therefore does not preempt a leader that took over recently, and
-    /// preempts no leader while the API server is unreachable. Neither restriction applies if the leader reports that
-    /// it is ineligible or partitioned, because the agents exchange those reports directly.
+    /// This node does not preempt a leader that took over recently. That takeover may be based on state that this node
+    /// has not received yet, and reverting it would make the VIP flap until the nodes converge. This node also does not
+    /// preempt any leader while the API server is unreachable.
+    ///
+    /// Neither restriction applies if the leader reports that it is ineligible or partitioned, because the agents send
+    /// those reports directly to each other.
     fn may_take_from(&self, holder: &str, vip: IpAddr) -> bool {
         let may_be_behind =
             self.state.recent_takeovers.contains_key(&vip) || self.state.judgement_time(self.now) < self.now;

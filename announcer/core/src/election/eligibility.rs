@@ -7,8 +7,10 @@ use crate::state::{
     node_state::OUT_OF_SERVICE_TAINT,
 };
 
-/// Label that excludes a node from load balancing (KEP-1143). Treated only as a preference, because kubeadm and Talos
-/// set it on all control plane nodes, and a cluster may have no others.
+/// The label that excludes a node from load balancing (KEP-1143).
+///
+/// A node with this label can still be a leader as a last resort. kubeadm and Talos set the label on all control plane
+/// nodes, and a cluster may have no other nodes.
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// Taints that the node controller sets when a kubelet stops reporting. Ignored, because announcer monitors datapaths
 /// directly.
@@ -56,8 +58,9 @@ impl Ineligible {
     }
 }
 
-/// Checks whether `node` is eligible to be a leader, and returns its report. Cordoning is ignored, as is the Ready
-/// condition while the node is alive.
+/// Checks whether `node` is eligible to be a leader, and returns its report if it is.
+///
+/// Cordoning a node does not affect its eligibility. While the node is alive, neither does its Ready condition.
 ///
 /// # Errors
 /// Returns the reason if the node is ineligible.

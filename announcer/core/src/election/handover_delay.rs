@@ -9,14 +9,14 @@ use std::{
 
 use crate::state::Moment;
 
-/// How long a VIP's leader, and the set of nodes that host its pods, must be unchanged before the VIP moves to one of
-/// those nodes.
+/// Delay before a VIP moves to a node that hosts one of its pods. The delay restarts whenever the VIP's leader or the
+/// set of those nodes changes.
 const HANDOVER_DELAY: Duration = Duration::from_secs(30);
 
 /// The timers that delay moving each VIP to a node that hosts one of its pods (see
 /// [`super::contest::Contest::pod_nodes`]).
 ///
-/// A VIP has a timer if it has such nodes, or had some within the last [`HANDOVER_DELAY`].
+/// A VIP has a timer while at least one such node exists, and for [`HANDOVER_DELAY`] afterwards.
 #[derive(Debug, Clone, Default)]
 pub(super) struct HandoverDelays(BTreeMap<IpAddr, Timer>);
 
@@ -31,7 +31,7 @@ struct Timer {
 /// Whether the placement of a VIP's pods keeps the VIP on its current leader or moves it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Affinity {
-    /// No candidate node is preferred for hosting the VIP's pods, so the VIP may move to balance the load.
+    /// Pod placement does not favor any candidate node, so the VIP may move to balance the load.
     None,
     /// The VIP stays on its current leader, and is not moved to balance the load.
     Stay,

@@ -14,14 +14,16 @@ use std::{
 use super::{Election, Reason, VipDecision};
 use crate::state::{ClusterState, Moment};
 
-/// The VIPs that this node took over without a peer key, each with its former leader and the takeover time.
+/// The VIPs that this node took over while the agents had no key to authenticate messages to each other. Each entry
+/// holds the former leader and the time of the takeover.
 #[derive(Debug, Default)]
 pub struct KeylessTakeovers(BTreeMap<IpAddr, (String, Moment)>);
 
 impl KeylessTakeovers {
-    /// Returns the VIPs whose gratuitous ARP or Neighbor Advertisement must be repeated. Call this before the takeovers
-    /// in `election` are applied to `state`, because it needs the former leaders. `hold_time` is how long a datapath
-    /// keeps forwarding without its agent.
+    /// Returns the VIPs whose gratuitous ARP or Neighbor Advertisement must be repeated.
+    ///
+    /// Call this method before the takeovers in `election` are applied to `state`, while `state` still lists the former
+    /// leaders. `hold_time` is how long a datapath keeps forwarding without its agent.
     pub fn update(
         &mut self,
         election: &Election,

@@ -9,14 +9,14 @@ use crate::state::{ClusterState, Endpoint, Family, Protocol, Service, TrafficPol
 
 /// Returns the nodes that can serve `vip`, or `None` if any node can.
 ///
-/// With `externalTrafficPolicy: Local`, the kernel path drops a Service's packets on nodes that have no local endpoint.
-/// Only nodes with a serving endpoint for every such Service can therefore serve the VIP. If there is no such node,
-/// older Services take precedence.
+/// If kube-proxy or Cilium forwards a Service with `externalTrafficPolicy: Local`, they drop its packets on nodes that
+/// have no local endpoint. A node can therefore serve the VIP only if it has a serving endpoint for each such Service.
+/// If no node has all of them, older Services take precedence.
 ///
-/// A Cilium Gateway has endpoints on nodes only for its TCPRoutes and UDPRoutes. If none of those endpoints is serving,
-/// any node can serve the Gateway's other listeners.
+/// For a Cilium Gateway, only TCPRoutes and UDPRoutes have endpoints on specific nodes. If none of those endpoints is
+/// serving, any node can serve the Gateway's other listeners.
 ///
-/// If `cilium_first` is set, all Services use the kernel path. See [`super::ElectionSettings::cilium_first`].
+/// If `cilium_first` is set, Cilium forwards all Services. See [`super::ElectionSettings::cilium_first`].
 pub(crate) fn serving_nodes<'a>(
     state: &'a ClusterState,
     vip: IpAddr,

@@ -70,7 +70,8 @@ use crate::state::{ClusterState, Moment, NodeState, Reachability};
 /// Leader election settings. They must be the same on every node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ElectionSettings {
-    /// Maximum number of VIPs per node, as a percentage of an even share, rounded up.
+    /// Maximum number of VIPs per node, as a percentage of the average number of VIPs per node. The resulting limit is
+    /// rounded up.
     pub load_percent: u32,
     /// Whether Cilium's XDP load balancer sees frames before announcer does. With `externalTrafficPolicy: Local` it
     /// forwards only to local endpoints, so the leader must have one.
@@ -95,8 +96,9 @@ pub struct Election {
     /// The election term with which this node must acquire the allocator Lease. `None` if it must not acquire the
     /// Lease.
     pub take_allocator: Option<u64>,
-    /// Number of nodes, in rank order, that may take over as the IP allocator. It is 0 while the current allocator
-    /// renews its Lease. See [`ClusterState::allocator_turns`].
+    /// Number of candidate nodes that may currently take over as the IP allocator, starting with the most preferred.
+    ///
+    /// The number is 0 while the current allocator renews its Lease. See [`ClusterState::allocator_turns`].
     pub allocator_turns: usize,
     /// One decision for each VIP that has a Lease.
     pub vips: BTreeMap<IpAddr, VipDecision>,
@@ -143,8 +145,8 @@ pub enum Reason {
     HolderStays,
     /// The VIP had no leader.
     Vacant,
-    /// The leader does not respond but keeps the VIP, because it hosts all endpoints or because kube-proxy or Cilium
-    /// forwards the VIP's traffic.
+    /// The leader is unresponsive, but keeps the VIP for now. Either it hosts all of the VIP's endpoints, or kube-proxy
+    /// or Cilium forwards the VIP's traffic and a failover would reset the connections.
     HolderSuspect,
     HolderDead,
     HolderIneligible,
@@ -291,8 +293,8 @@ fn is_member(state: &ClusterState, node: &str, now: Moment) -> bool {
     state.may_be_alive(node, now) && state.nodes.get(node).is_some_and(|object| !object.deleting)
 }
 
-/// Returns whether this node is the allocator and, if it should take over that role, the new election term. `turns` is
-/// the result of [`ClusterState::allocator_turns`].
+/// Returns whether this node is the IP allocator, and the election term to use if this node should take over that role.
+/// `turns` is the result of [`ClusterState::allocator_turns`].
 fn elect_allocator(state: &ClusterState, turns: usize, now: Moment) -> (bool, Option<u64>) {
     let is_eligible = |node: &str| {
         let stays = state.heartbeats.get(node).is_some_and(|heartbeat| !heartbeat.report.leaving);

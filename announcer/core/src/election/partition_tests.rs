@@ -156,7 +156,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn during_partition_vip_settles_on_one_node_that_reaches_its_pods(
+    fn during_partition_vip_converges_to_one_node_that_reaches_endpoints(
         (nodes, vips) in clusters(),
         has_api_server: bool
     ) {

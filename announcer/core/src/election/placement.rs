@@ -8,12 +8,14 @@ use crate::state::{ClusterState, Endpoint, TrafficPolicy, VipLease};
 /// The placement of the endpoints of all Services that share a VIP. Only nodes that run announcer are listed.
 #[derive(Debug, Default, Hash)]
 pub(super) struct Placement<'a> {
-    /// The nodes that receive new flows: those with a ready endpoint or, for a Service that has none, with a
-    /// terminating endpoint that is still serving.
+    /// The nodes that receive new flows because they have a ready endpoint. If a Service has no ready endpoint, its
+    /// terminating endpoints that are still serving count instead.
     pub(super) active: BTreeSet<&'a str>,
-    /// The nodes that are preferred as the leader because they have a ready endpoint. A Service has such a preference
-    /// if its `externalTrafficPolicy` is `Local` or all its ready endpoints are on one node. If no node suits all
-    /// Services, older Services take precedence.
+    /// The nodes that are preferred as the leader because they have a ready endpoint.
+    ///
+    /// A Service prefers these nodes only if its `externalTrafficPolicy` is `Local`, or if all of its ready endpoints
+    /// are on one node. If the Services that share the VIP have no preferred node in common, older Services take
+    /// precedence.
     pub(super) preferred: BTreeSet<&'a str>,
     /// The single node that hosts all usable endpoints of the VIP. `None` if there are no usable endpoints, or if they
     /// are not all on one node that runs announcer.

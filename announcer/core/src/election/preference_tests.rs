@@ -87,8 +87,8 @@ fn load_is_balanced_only_among_equally_preferred_nodes() {
     assert!(led.values().all(|n| *n <= 5), "{led:?}");
 }
 
-/// Returns the nodes that are eligible to announce the first VIP: each would take it over if it were the only ready
-/// node.
+/// Returns the nodes that are eligible to announce the first VIP. A node counts as eligible if it takes over the VIP
+/// when no other node is ready.
 fn may_lead(state: &ClusterState, settings: &ElectionSettings) -> BTreeSet<usize> {
     let alone = |n: &usize| {
         let mut theirs = state.clone();

@@ -20,8 +20,8 @@ use crate::state::{ClusterState, Liveness, Moment, NodeState, Reachability};
 /// How long a peer must be unreachable before this node lists it in its heartbeat report. A shorter outage causes no
 /// Lease update.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
-/// How long a third node must still reach a peer that this node cannot reach, before this node reports a network
-/// partition.
+/// Delay before this node reports a network partition. Throughout the delay, a peer must be unreachable from this node
+/// but reachable from a third node.
 const PARTITION_DELAY: Duration = Duration::from_millis(1_750);
 
 /// Timers that delay listing each unreachable peer in this node's heartbeat report.
@@ -61,7 +61,8 @@ impl ReachabilityTimers {
     }
 }
 
-/// Whether a third node that is Up and has a running agent can reach `peer`, according to that node's heartbeat report.
+/// Whether a third node states in its heartbeat report that it can reach `peer`. That node must be Up, and its agent
+/// must be running.
 fn has_witness(state: &ClusterState, peer: &str, now: Moment) -> bool {
     let live_agents =
         state.peering.peers.iter().filter(|(node, other)| *node != peer && other.agent == Liveness::Alive);
@@ -75,8 +76,10 @@ fn has_witness(state: &ClusterState, peer: &str, now: Moment) -> bool {
 /// The partial network partitions (pairs of nodes that cannot reach each other) listed in the nodes' heartbeat reports.
 pub(super) struct Partitions<'a> {
     state: &'a ClusterState,
-    /// Pairs of nodes that cannot reach each other, in both orders. A report from either node is sufficient, because
-    /// without the API server, neither receives the other's report.
+    /// Pairs of nodes that cannot reach each other. Each pair is stored in both orders.
+    ///
+    /// It is enough for one of the two nodes to report the partition. If the API server is unavailable, neither node
+    /// receives the other's report.
     pairs: BTreeSet<(&'a str, &'a str)>,
 }
 

@@ -16,7 +16,7 @@ const FIRST_TURN: Duration = Duration::from_secs(1);
 pub(super) struct TakeoverBackoff(BTreeMap<IpAddr, Moment>);
 
 impl TakeoverBackoff {
-    /// Returns the number of candidates that have failed to take over `vip` before their timeout expired.
+    /// Returns the number of candidates that had their turn to take over `vip`, but did not do so in time.
     pub(super) fn turns_passed(&self, vip: IpAddr, now: Moment) -> usize {
         self.0.get(&vip).map_or(0, |since| turns_within(now.since(*since)) as usize)
     }
@@ -28,16 +28,16 @@ impl TakeoverBackoff {
         self.0 = vips.map(|(vip, _)| (*vip, self.0.get(vip).copied().unwrap_or(now))).collect();
     }
 
-    /// Returns the earliest time at which a candidate's timeout for taking over a VIP expires, so that the next
-    /// candidate may take over instead. `None` if no VIP is waiting for a takeover.
+    /// Returns the next time at which a candidate's turn to take over a VIP ends, and the next candidate's turn begins.
+    /// Returns `None` if no VIP is waiting for a takeover.
     pub(super) fn next_end(&self, now: Moment) -> Option<Moment> {
         let end = |since: &Moment| Moment(since.0 + FIRST_TURN * ((2 << turns_within(now.since(*since))) - 1));
         self.0.values().map(end).min()
     }
 }
 
-/// Returns the number of takeover time slots that have expired after `waited`. Slots expire after 1, 3, 7, 15, …
-/// seconds.
+/// Returns the number of candidates whose turn to take over a VIP has ended after the time `waited`. The turns end
+/// after 1, 3, 7, 15, … seconds.
 fn turns_within(waited: Duration) -> u32 {
     (waited.as_secs() / FIRST_TURN.as_secs() + 1).ilog2().min(30)
 }

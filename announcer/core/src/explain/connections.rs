@@ -27,7 +27,7 @@ pub enum Progress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Connection {
     pub progress: Progress,
-    /// Time since the connection's last packet. The value may be a few seconds too low.
+    /// Time since the connection's last packet. The actual time may be a few seconds longer.
     pub idle: Duration,
 }
 
@@ -47,7 +47,7 @@ pub type ObservationsByNode = BTreeMap<String, Observation>;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {
     Pod(SocketAddr),
-    /// An unidentified pod on the named node. The node's agent did not report which pod it selects.
+    /// A pod on the named node. The pod is unknown, because the node's agent did not report which pod it selects.
     Node(String),
     /// kube-proxy or Cilium selects the pod.
     Kernel,
@@ -198,7 +198,7 @@ pub fn judge(
     ))
 }
 
-/// Describes why a client might still fail even though the test connections from a node succeeded.
+/// Describes why a client might still be unable to connect, even though the test connections from a node succeeded.
 fn remaining_causes<'p>(paths: impl IntoIterator<Item = &'p Path>) -> String {
     let policies: BTreeSet<&String> =
         paths.into_iter().flat_map(|path| path.network_policies.iter().flatten()).collect();

@@ -23,8 +23,8 @@ pub enum TraceResult {
     Lost(String),
 }
 
-/// One hop of a packet trace: a node and what its datapath did with the packets, or the error if its agent did not
-/// respond.
+/// One hop in a packet trace. It holds a node, and either what that node's datapath did with the packets or, if the
+/// node's agent did not respond, the error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hop {
     pub node: String,
@@ -137,7 +137,8 @@ pub fn way(state: &ClusterState, path: &Path, client: IpAddr, hops: &[Hop]) -> F
     )
 }
 
-/// Explains why the datapath on `node` did not forward a packet that it should forward according to the cluster state.
+/// Explains why the datapath on `node` did not forward a packet, although the cluster state indicates that it should
+/// have.
 fn lost(path: &Path, node: &str, outcome: &str) -> Message {
     let Path { vip, service, .. } = path;
     let known = Outcome::ALL.iter().find(|known| known.name() == outcome);

@@ -88,8 +88,8 @@ pub struct Path {
     pub leader: String,
     pub service: ObjectName,
     pub port: ServicePort,
-    /// Description of an address conflict that the leader reported for the VIP. It is shown only if the ARP or NDP
-    /// probe finds no more specific cause.
+    /// Description of an address conflict that the leader reported for the VIP. `explain` shows it only if its own ARP
+    /// or NDP probe does not find a more specific cause.
     pub conflict: Option<String>,
     /// Names of the NetworkPolicies that may select the Service's pods. `None` if they could not be read.
     pub network_policies: Option<Vec<String>>,
@@ -157,8 +157,10 @@ impl<'a> Chain<'a> {
         Ok(paths)
     }
 
-    /// Returns the Services to which the queried IP is allocated, or all `services` if there are none. A Service that
-    /// merely lists the IP in `externalIPs` is ignored, because any tenant can set that field.
+    /// Returns the Services to which the queried IP is allocated. If it is allocated to none of them, returns all of
+    /// `services`.
+    ///
+    /// Listing the IP in `externalIPs` does not count as an allocation, because any tenant can set that field.
     fn owners(&self, mut services: Vec<Named<'a>>) -> Vec<Named<'a>> {
         let is_given = |(_, service): &Named<'_>| service.ingress.iter().any(|ingress| self.query.is_about(ingress.ip));
         if services.iter().any(is_given) {
@@ -367,8 +369,8 @@ impl<'a> Chain<'a> {
         }
     }
 
-    /// Checks the routing of a VIP that is outside all node subnets. Only BGP routes can be verified. Returns `None` if
-    /// the VIP is in a node subnet.
+    /// Checks whether a VIP outside all node subnets is routed to the cluster. Only routes that are advertised over BGP
+    /// can be verified. Returns `None` if the VIP is in a node subnet.
     fn outside(&self, vip: IpAddr, leader: &str, services: &BTreeSet<ObjectName>) -> Option<Finding> {
         let networks = outside(self.state, vip)?;
         let (verdict, text) = match announcement(self.state, vip, services) {
@@ -404,7 +406,7 @@ impl<'a> Chain<'a> {
     }
 }
 
-/// Returns the node subnets of the VIP's IP family if the VIP is outside all of them. Otherwise, returns `None`.
+/// If the VIP is outside all node subnets of its IP family, returns those subnets. Otherwise, returns `None`.
 fn outside(state: &ClusterState, vip: IpAddr) -> Option<BTreeSet<IpNet>> {
     let links = state.heartbeats.values().flat_map(|heartbeat| &heartbeat.report.links);
     let networks = links.flat_map(LinkReport::networks).filter(|net| net.addr().is_ipv4() == vip.is_ipv4());

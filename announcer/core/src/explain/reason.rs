@@ -9,7 +9,7 @@ macro_rules! cause {
     };
 }
 
-/// The text of a finding and its reason. Messages of passed steps may have no reason.
+/// The text of a finding, and its machine-readable reason. The reason is optional for a check that passed.
 pub(crate) struct Message {
     pub(crate) reason: Option<Reason>,
     pub(crate) text: String,

@@ -24,10 +24,11 @@ pub(super) fn reserved_addresses(state: &ClusterState) -> BTreeMap<IpAddr, Strin
     own.chain(nodes).chain(links).chain(gateways).chain(api).collect()
 }
 
-/// Whether the datapath may serve `service` on `vip`, given that the VIP's Lease lists the Service.
+/// Whether the datapath may serve `service` on `vip`. The caller has already checked that the VIP's Lease lists the
+/// Service.
 ///
-/// The Service must either be of type LoadBalancer, or list `vip` as an external IP that is in a pool and is enabled by
-/// a policy.
+/// A Service of type LoadBalancer is always allowed. Any other Service must list `vip` as an external IP, the IP must
+/// be in a pool, and a policy must enable external IPs for the Service.
 pub(super) fn may_serve_at(state: &ClusterState, name: &ObjectName, service: &Service, vip: IpAddr) -> bool {
     service.load_balancer
         || service.external_ips.contains(&vip)

@@ -128,8 +128,8 @@ fn backends(
     service.ports.iter().map(backend).collect()
 }
 
-/// Counts the endpoints that accept new flows, per node. Also returns this node's endpoints, each with a flag that is
-/// set if it accepts new flows.
+/// Returns the number of endpoints on each node that accept new flows, and this node's own endpoints. Each of this
+/// node's endpoints has a flag that is true if it accepts new flows.
 fn count_endpoints<'r>(
     roles: &'r NodeRoles,
     service: &Service,

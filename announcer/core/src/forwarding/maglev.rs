@@ -88,8 +88,9 @@ const SIZES: [(u32, usize); 5] = [(251, 2), (1_021, 10), (4_093, 40), (16_381, 1
 
 /// Returns the Maglev table size for `nodes` nodes. `previous` is the size of the current table, or 0 if there is none.
 ///
-/// The size is 0 for no nodes and 1 for a single node. A table grows immediately, but shrinks only when the node count
-/// falls to half the minimum for its size. This hysteresis prevents repeated resizing near a threshold.
+/// The size is 0 for no nodes and 1 for a single node. Each larger size is intended for a range of node counts. A table
+/// grows as soon as the node count exceeds that range, but shrinks only when the count falls to half of the range's
+/// lower bound. This hysteresis prevents repeated resizing near a threshold.
 #[must_use]
 pub fn rows_for(nodes: usize, previous: u32) -> u32 {
     if nodes < 2 {
@@ -135,11 +136,12 @@ pub fn table(weights: &Weights, rows: u32) -> Vec<u16> {
     table
 }
 
-/// Computes the fallback nodes of a Maglev table, which take a flow if the node that the table selects is unavailable.
+/// Computes the fallback nodes of a Maglev table. A fallback node takes a flow if the node that the table selects is
+/// unavailable.
 ///
-/// The result has [`FALLBACK_ROWS`] rows of [`FALLBACKS`] slots. Each row lists the nodes, by their index in `weights`,
-/// in the order of a rendezvous hash, and is padded with `None`. Weights are ignored, so two nodes have the same order
-/// in every table.
+/// The result has [`FALLBACK_ROWS`] rows of [`FALLBACKS`] slots. Each row lists nodes by their index in `weights`,
+/// sorted by a rendezvous hash, and is padded with `None`. The weights do not affect the order, so in a given row, any
+/// two nodes have the same relative order in every table.
 #[must_use]
 pub fn fallbacks(weights: &Weights) -> Vec<Option<u16>> {
     let ranks: Vec<u64> = weights.iter().map(|(name, _)| rank(name)).collect();
@@ -165,8 +167,8 @@ const NO_OWNER: u16 = u16::MAX;
 /// A node's Maglev permutation: the order in which it claims free table rows until it has its share of the table.
 struct NodePermutation {
     quota: u32,
-    /// Credit for the weighted round-robin. The node claims a Maglev table row whenever its credit reaches the largest
-    /// row quota of any node.
+    /// The node's accumulated credit in the weighted round-robin that fills the table. The node claims a row whenever
+    /// its credit reaches the largest quota (number of rows) of any node.
     credit: u32,
     /// The next row of the permutation, `(offset + j * skip) mod rows`.
     row: u32,

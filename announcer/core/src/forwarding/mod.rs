@@ -104,14 +104,20 @@ pub struct Frontend {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Backend {
     pub service: ObjectName,
-    /// Number of endpoints on each node that accept new flows. A node with no such endpoint is left out of the Maglev
-    /// table, regardless of the traffic policy. The weights do not depend on node states.
+    /// For each node, the number of endpoints that accept new flows.
+    ///
+    /// A node with no such endpoint is omitted from the Maglev table, regardless of the traffic policy. The weights do
+    /// not depend on the nodes' health.
     pub weights: Weights,
     /// Whether Kubernetes lists a usable endpoint on any node. Unlike `weights`, this includes nodes that do not run
-    /// announcer. Packets are rejected and BGP routes are withdrawn only if this is false.
+    /// announcer.
+    ///
+    /// announcer rejects the frontend's packets and withdraws its BGP routes only if there is no such endpoint.
     pub has_endpoints: bool,
-    /// This node's endpoints, each with a flag that is set if it accepts new flows. Existing flows to an endpoint that
-    /// is not listed become invalid. A UDP port lists only endpoints that are still serving.
+    /// This node's endpoints, each with a flag that is true if the endpoint accepts new flows.
+    ///
+    /// If an endpoint is removed from this map, its existing flows become invalid. For a UDP port, the map contains
+    /// only endpoints that are still serving.
     pub local: BTreeMap<SocketAddr, bool>,
     /// Session affinity timeout. If set, the Maglev lookup hashes only the client's IP address.
     pub affinity: Option<Duration>,
@@ -340,8 +346,10 @@ impl Planner {
         kernel_path
     }
 
-    /// Classifies source addresses as pods, BFD routers or nodes. If an address matches several, nodes take precedence
-    /// over routers, and routers over pods, because any tenant can put any address into an EndpointSlice.
+    /// Classifies source addresses as belonging to pods, BFD routers or nodes.
+    ///
+    /// If an address is in several classes, nodes take precedence over routers, and routers over pods. Pods come last
+    /// because any tenant can put any address into an EndpointSlice.
     fn sources(&mut self, state: &ClusterState, plan: &Forwarding) -> BTreeMap<IpNet, Source> {
         let pod = || Source { kind: SourceKind::Pod, node: None };
         let mut sources = BTreeMap::new();

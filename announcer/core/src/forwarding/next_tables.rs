@@ -32,7 +32,8 @@ pub struct NextTables {
     pub history: History,
     /// Whether the desired Maglev tables differ from the current ones.
     pub changed: bool,
-    /// Number of known flows that still depend on a Maglev table that is being evicted.
+    /// Number of known flows that may break, because a previous Maglev table that they depend on is evicted from the
+    /// full table history. `None` if no such table is evicted.
     pub lost_flows: Option<u64>,
     /// The `DISPLACED_*` flags to program. They indicate whether UDP flows or session affinities exist on nodes other
     /// than the one that the Maglev table selects.
@@ -103,8 +104,10 @@ impl Forwarding {
 }
 
 impl NextTables {
-    /// Computes a frontend's next Maglev tables: merges the peers' tables into the table history, then applies the
-    /// current node weights. The flow counts in `inputs` are replaced with the current ones.
+    /// Computes a frontend's next Maglev tables. It first merges the tables of other nodes into the table history, and
+    /// then applies the current node weights.
+    ///
+    /// The flow counts in `inputs` are ignored. They are computed from `current` and `peers` instead.
     fn decide(current: Option<CurrentTables<'_>>, peers: Option<&PeerTableView>, inputs: Inputs<'_>) -> Self {
         let mut history = current.map(|current| current.history.clone()).unwrap_or_default();
         let none = FlowCounts::default();

@@ -33,8 +33,10 @@ pub struct NodeService {
     pub ranges: Option<BTreeSet<IpNet>>,
 }
 
-/// Returns the frontends that need nftables rules. Empty unless the node has a tunnel interface, or a Service has
-/// `ipMode: Proxy`, which makes kube-proxy ignore its VIP.
+/// Returns the frontends that need nftables rules.
+///
+/// Rules are needed only if the node has a tunnel interface, or if some Service has `ipMode: Proxy`, which makes
+/// kube-proxy ignore that Service's VIP. Otherwise, the result is empty.
 #[must_use]
 pub fn node_services(state: &ClusterState, plan: &Forwarding) -> BTreeMap<Frontend, NodeService> {
     let is_proxy = |mode: &Option<String>| mode.as_deref() == Some("Proxy");

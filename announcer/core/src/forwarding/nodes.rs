@@ -12,7 +12,8 @@ use crate::{
 
 /// Returns all nodes that run announcer, with the path to each through every local interface.
 ///
-/// This node is included even if its heartbeat Lease is missing. The flow search needs its rank in order to end.
+/// This node is included even if its heartbeat Lease is missing. The datapath searches for a flow by visiting nodes in
+/// rank order, and the search is only guaranteed to end if this node knows its own rank.
 pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeName, ForwardingNode> {
     let none = BTreeMap::new();
     let node = |name: &String, report: &NodeReport| {

@@ -9,8 +9,10 @@ use ipnet::IpNet;
 
 use crate::state::{ClusterState, Link};
 
-/// Returns the interfaces that accept no VIP traffic but need the egress program, because replies may leave through
-/// them. Pod-facing interfaces are omitted. `endpoints` are the addresses of local pods.
+/// Returns the interfaces that need the egress program although they accept no VIP traffic, because replies may leave
+/// through them.
+///
+/// Interfaces that connect to pods are omitted. `endpoints` holds the addresses of the local pods.
 pub fn reply_links<'s>(state: &'s ClusterState, endpoints: &'s BTreeSet<IpAddr>) -> impl Iterator<Item = &'s Link> {
     let pod_cidrs = state.nodes.get(&state.node_name).map(|node| node.pod_cidrs.as_slice()).unwrap_or_default();
     let is_to_pods = move |network: &IpNet| {

@@ -20,8 +20,10 @@ use crate::state::{Moment, NodeName};
 /// How long endpoint additions are batched before a new Maglev table is computed.
 pub const ADDITION_BATCH_DELAY: Duration = Duration::from_secs(1);
 
-/// Maximum number of nodes for which a table history can be compacted. Compaction replaces previous Maglev tables with
-/// one table per node, which maps every flow to that node.
+/// Maximum number of nodes for which a table history can be compacted.
+///
+/// Compaction replaces previous Maglev tables with single-node tables, one for each node. A single-node table maps
+/// every flow to its node.
 pub const MAX_SINGLE_NODE_TABLES: usize = 8;
 
 /// A Maglev table, identified by its inputs.
@@ -99,8 +101,8 @@ pub struct History {
 pub struct FlowCounts {
     /// Number of flows that depend on each previous Maglev table.
     pub by_table: BTreeMap<Table, u64>,
-    /// Number of UDP flows and session affinities that this node holds as a fallback for the node that the Maglev table
-    /// selects.
+    /// Number of UDP flows and session affinities that this node holds although the Maglev table selects another node
+    /// for them, because this node acted as a fallback.
     pub displaced: u64,
 }
 
@@ -121,8 +123,10 @@ pub struct Inputs<'a> {
     pub now: Moment,
     /// The current time in datapath ticks.
     pub ticks: Ticks,
-    /// How long to keep a superseded Maglev table that no known flow uses. After this time, any flows that were not
-    /// counted have expired. If `None`, the table is kept until all nodes have reported their flow counts.
+    /// How long to keep a superseded Maglev table that no known flow uses.
+    ///
+    /// The table may still be used by flows that were not counted, but those have expired after this time. If `None`,
+    /// the table is kept until all nodes have reported their flow counts.
     pub timeout: Option<Ticks>,
     pub table_use: TableUse<'a>,
 }
@@ -130,8 +134,9 @@ pub struct Inputs<'a> {
 /// Flow counts for the previous Maglev tables.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TableUse<'a> {
-    /// Number of known flows that depend on each table in [`History::earlier`]. A flow depends on a table if no newer
-    /// table maps it to its backend node. Missing entries count as 0.
+    /// Number of known flows that depend on each table in [`History::earlier`]. Missing entries count as 0.
+    ///
+    /// A flow depends on a table if no newer table selects the node that serves the flow.
     pub flows: &'a [u64],
     /// Whether the flow counts cover every node that may have flows. If so, an unused Maglev table is dropped
     /// immediately. Otherwise, it is dropped only when it times out or the table history is full.
@@ -145,7 +150,8 @@ pub struct Step {
     pub changed: bool,
     /// When to call [`History::advance`] again, if endpoint additions are pending.
     pub recheck_at: Option<Moment>,
-    /// Number of known flows that still depended on an evicted Maglev table.
+    /// Number of known flows that may break, because a previous Maglev table that they depend on was evicted from the
+    /// full table history. `None` if no such table was evicted.
     pub lost_flows: Option<u64>,
 }
 
@@ -201,10 +207,10 @@ impl History {
         step
     }
 
-    /// Replaces the previous Maglev tables with one table per node, so that a flow's backend node is found regardless
-    /// of the flow's hash.
+    /// Replaces the previous Maglev tables with single-node tables, one for each node. The datapath then searches every
+    /// node for a flow, regardless of the flow's hash.
     ///
-    /// Does nothing and returns false unless there are 2 to [`MAX_SINGLE_NODE_TABLES`] nodes.
+    /// Does nothing and returns false if there are fewer than 2 or more than [`MAX_SINGLE_NODE_TABLES`] nodes.
     pub(super) fn assume_earlier_owners(&mut self, now: Ticks) -> bool {
         let nodes: BTreeSet<NodeName> = self.tables().filter_map(Table::nodes).flatten().cloned().collect();
         if !(2..=MAX_SINGLE_NODE_TABLES).contains(&nodes.len()) {
@@ -231,9 +237,9 @@ impl History {
         self.earlier.len() < len_before
     }
 
-    /// Computes the list of previous Maglev tables that results from making `wanted` the newest table.
+    /// Returns what the list of previous Maglev tables will be once `wanted` has become the newest table.
     ///
-    /// Returns `None` if the table history is full and the change can be deferred because it only adds endpoints
+    /// Returns `None` to defer the change. This happens if the table history is full and the change only adds endpoints
     /// (`only_adds`).
     fn supersede(
         &self,
@@ -267,8 +273,8 @@ impl History {
     }
 }
 
-/// Shortens a list of previous Maglev tables by replacing the oldest tables with one table per node, which maps every
-/// flow to that node.
+/// Shortens a list of previous Maglev tables by replacing the oldest ones with single-node tables, one for each node. A
+/// single-node table maps every flow to its node.
 ///
 /// Returns `None` if a table's nodes are unknown, or if there are more than [`MAX_SINGLE_NODE_TABLES`] nodes.
 pub(super) fn collapsed_to_nodes(list: &[(EarlierTable, u64)], wanted: &Table) -> Option<Vec<EarlierTable>> {

@@ -44,7 +44,8 @@ pub type PeerTableList = Arc<[PeerTable]>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerTable {
     pub table: Table,
-    /// When the table was superseded or, for the newest table, installed. The unit is local datapath ticks.
+    /// When the table was superseded, in ticks of the local datapath's clock. For the newest table, this is when the
+    /// table was installed.
     pub since: Ticks,
     /// Number of flows on the publishing node that depend on this table, rounded down to a power of ten.
     ///
@@ -53,8 +54,8 @@ pub struct PeerTable {
     pub flows: u64,
 }
 
-/// Number of shards into which frontends are divided for [`NodeTables::newest_digests`]. If two nodes' digests differ,
-/// only the frontends in that shard are affected.
+/// Number of groups (shards) into which the frontends are divided. [`NodeTables::newest_digests`] has one digest per
+/// shard, so a mismatch between two nodes affects only the frontends in that shard.
 pub const SHARDS: usize = 16;
 
 /// The Maglev table histories that a node publishes to its peers.
@@ -64,7 +65,8 @@ pub struct NodeTables {
     pub lists: BTreeMap<Frontend, PeerTableList>,
     /// Digests of the frontends' newest Maglev tables, one for each shard.
     pub newest_digests: [u32; SHARDS],
-    /// A digest of all of the node's Maglev table histories, regardless of the order of their previous tables.
+    /// A digest of all of the node's current and previous Maglev tables. The order of a frontend's previous tables does
+    /// not affect the digest.
     pub digest: u64,
     /// Whether all of the node's published table histories have been received.
     pub complete: bool,
@@ -169,7 +171,7 @@ pub struct PeerTableView {
     tables: Vec<PeerViewTable>,
     /// The peers that hold UDP flows or session affinities that the Maglev table assigns to another node.
     pub displaced_on: Vec<NodeName>,
-    /// Whether every peer that may have flows has published which Maglev tables it needs.
+    /// Whether this node knows, for every peer that may have flows, which Maglev tables that peer still needs.
     pub complete: bool,
 }
 
@@ -183,8 +185,10 @@ struct PeerViewTable {
     latest: Ticks,
 }
 
-/// Returns the peers' Maglev tables for each frontend that has a published table history. `lists` holds the tables
-/// published by every node, including this node (`me`). `others` are the other nodes that may have flows.
+/// Returns the Maglev tables of the other nodes, for each frontend for which any node has published tables.
+///
+/// `lists` holds the tables that each node has published, including those of this node, whose name is `me`. `others`
+/// holds the other nodes that may have flows.
 #[must_use]
 pub fn view_of_peers(
     lists: &BTreeMap<NodeName, Arc<NodeTables>>,
@@ -293,11 +297,11 @@ impl PeerTableView {
             .map(|peer| &peer.peer_table.table)
     }
 
-    /// Returns the largest of the peers' newest Maglev tables that has the same weights as `newest` but more rows, if
-    /// any.
+    /// Looks for a peer whose newest Maglev table has the same weights as `newest`, but more rows. Returns the largest
+    /// such table, if any.
     ///
-    /// The table size depends on earlier sizes, so a restarted node may compute a different size. All nodes converge on
-    /// the largest.
+    /// A table's size depends on the sizes of earlier tables, so a restarted node may compute a different size than its
+    /// peers. All nodes converge on the largest size.
     fn larger(&self, newest: &Table) -> Option<&Table> {
         let Table::Computed { weights: own_weights, rows: own_rows } = newest else { return None };
         let peers = self.tables.iter().filter(|peer| peer.newest).map(|peer| &peer.peer_table.table);
@@ -365,8 +369,10 @@ fn insert(list: &mut Vec<EarlierTable>, new: EarlierTable, now: Ticks) {
     list.insert(position, new);
 }
 
-/// Returns the ticks elapsed since `then`. Returns 0 if `then` is up to a minute in the future, because the two
-/// timestamps are not read at the same instant.
+/// Returns the number of ticks from `then` to `now`.
+///
+/// The two timestamps are not read at the same instant, so `then` can be slightly later than `now`. If it is up to a
+/// minute later, the result is 0.
 fn age(then: Ticks, now: Ticks) -> Ticks {
     let ticks = now.wrapping_sub(then);
     if ticks > Ticks::MAX - ticks_of_ms(60_000) { 0 } else { ticks }

@@ -7,10 +7,11 @@
 use crate::problem::{ObjectKind, Problem, ProblemKind};
 use crate::state::{ClusterState, HypervisorFirewall, Moment};
 
-/// Whether nodes must tunnel forwarded packets, because some node has detected a hypervisor firewall.
+/// Whether nodes must tunnel the packets that they forward to each other, because at least one node has detected a
+/// hypervisor firewall.
 ///
-/// The result applies to the whole cluster, because filtering can change when a VM migrates, and all nodes must agree
-/// on whether replies go through the leader.
+/// The result applies to the whole cluster, for two reasons. The filtering can change when a VM migrates, and all nodes
+/// must agree on whether replies go through the VIP's leader.
 #[must_use]
 pub fn are_needed(state: &ClusterState, now: Moment) -> bool {
     refused(state, now) != HypervisorFirewall::Unknown

@@ -14,11 +14,11 @@ use crate::{
 /// The result of conflict detection for an address that is not yet in a Service's status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProbeVerdict {
-    /// The address may be written to the Service's status: it already has a leader, or no node is about to probe or
-    /// announce it.
+    /// The address may be written to the Service's status now. Either a node already announces the address, or no node
+    /// is expected to probe or announce it soon.
     Free,
-    /// The address must wait for a leader. A node is expected to announce it soon, after probing it if conflict
-    /// detection is enabled.
+    /// No node announces the address yet, but one is expected to do so soon. If conflict detection is enabled, that
+    /// node first checks that no other host uses the address.
     Awaited,
     /// Another host uses the address.
     Taken,
@@ -30,8 +30,8 @@ pub(super) struct AddressConditions<'a, 's> {
     conflicts: AddressConflicts,
     reserved: &'a ReservedAddresses<'a>,
     conflict_detection: bool,
-    /// Checks whether an address can be announced. `None` in a dry run of the allocator, which does not update the
-    /// `Announced` condition.
+    /// The check that determines whether a node can announce an address. `None` in a dry run of the allocator, because
+    /// a dry run does not update the `Announced` condition.
     announceable: Option<&'a AnnounceableCheck<'s>>,
 }
 
@@ -47,9 +47,9 @@ impl<'a, 's> AddressConditions<'a, 's> {
 
     /// Decides whether the newly assigned `ip` may be published in the Service's status.
     ///
-    /// Once it is published, kube-proxy and Cilium immediately redirect in-cluster traffic for the address to the
-    /// Service. Even without conflict detection, publishing waits until a leader is elected, so that one status write
-    /// carries both the address and the announcing node.
+    /// As soon as an address is published, kube-proxy and Cilium redirect in-cluster traffic for that address to the
+    /// Service. Even if conflict detection is disabled, the allocator waits until a node is elected to announce the
+    /// address. A single status update can then contain both the address and the name of that node.
     pub(super) fn probe_verdict(&self, named: NamedService<'_>, ip: IpAddr) -> ProbeVerdict {
         let Some(check) = self.announceable.filter(|_| self.state.leader(ip).0.is_none()) else {
             return ProbeVerdict::Free;
@@ -69,8 +69,8 @@ impl<'a, 's> AddressConditions<'a, 's> {
         self.conflicts.condition(named, addresses, self.reserved)
     }
 
-    /// The condition that reports which nodes announce the addresses, or why none does. Returns `None` if the Service
-    /// has no addresses or nothing is known yet.
+    /// Returns the `Announced` condition, which reports the nodes that announce the addresses, or why no node does.
+    /// Returns `None` if the Service has no addresses or the result is not known yet.
     pub(super) fn announced(&self, named @ (_, service): NamedService<'_>, addresses: &[IpAddr]) -> Option<Condition> {
         let current = announced_condition(service);
         let check = match self.announceable {

@@ -7,7 +7,8 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use crate::state::{ClusterState, SuffixBlock, link_pattern::LinkPattern};
 
-/// The leading bits of global unicast addresses (2000::/3). Other prefixes, such as ULAs, are not renumbered by an ISP.
+/// The first three bits of a global unicast address (2000::/3). An ISP can renumber only these addresses, and not
+/// others such as unique local addresses (ULAs).
 const GLOBAL: u64 = 0b001;
 
 /// Splits an IPv6 address into its high and low 64 bits.
@@ -79,7 +80,7 @@ impl<'s> Prefixes<'s> {
 pub(super) struct Suffixes {
     first: u64,
     last: u64,
-    /// Each /64 prefix, and whether new addresses may be allocated from it.
+    /// The advertised /64 prefixes, each with a flag that is true if new addresses may be allocated from the prefix.
     prefixes: Vec<(u64, bool)>,
 }
 
@@ -103,7 +104,7 @@ impl Suffixes {
         Self { first: block.first.max(1), last: block.last, prefixes }
     }
 
-    /// Whether no router has advertised a prefix yet.
+    /// Whether these suffixes are still waiting for a router to advertise a prefix.
     pub(super) fn is_waiting(&self) -> bool {
         self.prefixes.is_empty()
     }
@@ -126,8 +127,8 @@ impl Suffixes {
         prefixes.map(move |(prefix, _)| Ipv6Addr::from_bits(join(*prefix, suffix)).into())
     }
 
-    /// Returns the suffix (low 64 bits) of `ip` if it is in this range and `ip` is a global unicast address. The prefix
-    /// need not be currently advertised.
+    /// Returns the suffix (low 64 bits) of `ip` if `ip` is a global unicast address and its suffix is in this range.
+    /// The prefix of `ip` does not have to be currently advertised.
     pub(super) fn of(&self, ip: IpAddr) -> Option<u64> {
         let IpAddr::V6(ip) = ip else { return None };
         let (prefix, suffix) = split(ip);

@@ -41,7 +41,8 @@ impl Assignments<'_, '_> {
         }
     }
 
-    /// Assigns each Service an address with its existing IPv6 suffix under every currently advertised prefix.
+    /// Keeps IPv6 addresses in step with the advertised prefixes. A Service whose address uses a pool's IPv6 suffix
+    /// gets an address with the same suffix under each currently advertised prefix.
     pub(super) fn follow_prefixes(&mut self) {
         if !self.pools.follows_prefixes {
             return;
@@ -226,8 +227,9 @@ impl Assignments<'_, '_> {
 
     /// Finds an address in `pools` that the Service can share with other Services.
     ///
-    /// Prefers the oldest Service's address, then the lowest address. The age of Services that are newer than this one
-    /// is ignored, so that the result does not depend on the order of status writes.
+    /// If several addresses qualify, prefers the address of the oldest Service, and then the lowest address. Only
+    /// Services that are older than this Service are compared by age, so that the result does not depend on the order
+    /// of status writes.
     fn find_shared(&self, pools: &[usize], index: usize, family: Family) -> Option<IpAddr> {
         let sharing = self.claims[index].sharing.as_ref()?;
         let shared = self.shared.get(&sharing.key).filter(|shared| !shared.is_full_for(sharing))?;
@@ -278,8 +280,9 @@ impl ServiceClaim<'_> {
     /// Sorts the Service's addresses so that its primary IP family comes first, because many clients read only the
     /// first address.
     ///
-    /// Within a family, addresses already in the status keep their order and new ones follow in request order, so a
-    /// restart between two writes does not reorder them. Addresses under a deprecated prefix come last.
+    /// Within a family, the addresses that are already in the status keep their order, and new addresses follow in the
+    /// order in which they were requested. As a result, the order does not change if the allocator restarts between two
+    /// writes. Addresses under a deprecated IPv6 prefix come last.
     fn sort_addresses(&mut self, is_outdated: impl Fn(&IpAddr) -> bool) {
         let current: Vec<IpAddr> = status_addresses(self.named).collect();
         let families = request::families(self.named.1);

@@ -39,7 +39,8 @@ pub(super) struct ServiceClaim<'w> {
     sharing_terms: Option<String>,
     /// The Service's labels for matching pool selectors, or `None` if no pool has a selector.
     labels: Option<BTreeMap<String, String>>,
-    /// The assigned addresses: retained ones in status order, followed by newly allocated ones.
+    /// The assigned addresses. Those that the Service keeps come first, in the order of its status, followed by the
+    /// newly allocated ones.
     pub(super) addresses: Vec<IpAddr>,
     /// Addresses that another controller or user wrote to the Service's status in place of the assigned ones.
     overwriting: Vec<IpAddr>,
@@ -60,15 +61,18 @@ pub(super) struct Assignments<'p, 'w> {
     /// Shared addresses, by sharing key.
     pub(super) shared: HashMap<String, SharedAddresses>,
     pub(super) freed: FreedAddresses<'w>,
-    /// Automatically allocated addresses that another host was found to use before they were first announced, each with
-    /// its Service's index in `claims`. These Services get another address if one is free.
+    /// Automatically allocated addresses that turned out to be in use by another host before any node announced them.
+    ///
+    /// Each address maps to the index of its Service in `claims`. The Service gets a different address if one is free.
     pub(super) contested: BTreeMap<IpAddr, usize>,
     /// DHCP leases to request or renew, by client hardware address.
     pub(super) dhcp_requests: BTreeMap<Mac, DhcpLeaseRequest>,
     /// The assigned `spec.externalIPs` addresses, each with its Service.
     pub(super) external_ips: BTreeMap<IpAddr, &'w ObjectName>,
-    /// IPs in the status of Services that announcer does not manage. These IPs are never newly assigned, but a managed
-    /// Service whose status already lists one keeps it.
+    /// The IPs in the status of Services that announcer does not manage.
+    ///
+    /// The allocator makes no new assignments of these IPs. However, a managed Service keeps such an IP if its own
+    /// status already lists the IP.
     pub(super) foreign_ips: HashMap<IpAddr, &'w ObjectName>,
     pub(super) pools: &'p Pools<'w>,
     pub(super) reserved: &'p ReservedAddresses<'w>,
@@ -81,12 +85,13 @@ pub(super) struct Assignments<'p, 'w> {
 #[derive(Debug, Default)]
 pub(super) struct SharedAddresses {
     pub(super) addresses: BTreeSet<IpAddr>,
-    /// For each protocol and port, the number of shared addresses on which a Service uses it.
+    /// For each protocol and port, the number of shared addresses on which that port is in use.
     port_usage: HashMap<(Protocol, u16), usize>,
 }
 
 impl SharedAddresses {
-    /// Whether one of the ports in `sharing` is already in use on every shared address.
+    /// Whether none of the shared addresses can take a Service with the ports in `sharing`, because one of those ports
+    /// is already in use on all of them.
     pub(super) fn is_full_for(&self, sharing: &Sharing) -> bool {
         sharing.ports.iter().any(|port| self.port_usage.get(port) == Some(&self.addresses.len()))
     }
@@ -105,7 +110,8 @@ pub(super) enum ReleaseReason {
     DhcpLeaseExpired,
     /// None of the pools that the Service requests exists.
     NoNamedPool,
-    /// No pool that contains the address selects the Service. Holds the name of one such pool.
+    /// The address is in one or more pools, but none of their selectors matches the Service. The string is the name of
+    /// one of those pools.
     NotSelected(String),
     /// The Service requests a different address or pool.
     NotRequested,
@@ -180,8 +186,8 @@ impl<'p, 'w> Assignments<'p, 'w> {
         }
     }
 
-    /// Lets each Service keep its current addresses, or those it had before it was re-created, if it is still allowed
-    /// to use them. `now` is in Unix seconds.
+    /// Assigns each Service its current addresses, provided that it is still allowed to use them. A re-created Service
+    /// gets back its previous addresses on the same condition. `now` is in Unix seconds.
     pub(super) fn retain_current(&mut self, state: &'w ClusterState, ownership: &ServiceOwnership<'w>, now: i64) {
         self.freed = FreedAddresses::new(state, now);
         // In order of precedence: addresses in both the status and the Lease whose sharing settings are unchanged;
@@ -239,8 +245,8 @@ impl<'p, 'w> Assignments<'p, 'w> {
         }
     }
 
-    /// Whether the Lease of `ip` reserves the address for a Service that still needs it but does not have it in its
-    /// status yet.
+    /// Whether the Lease for `ip` lists a Service that still needs the address, but whose status does not contain the
+    /// address yet.
     fn is_needed(&self, ip: IpAddr, state: &ClusterState) -> bool {
         let names = state.vip_leases.get(&ip).into_iter().flat_map(|lease| &lease.services);
         let mut indices = names.filter_map(|name| self.claim_index.get(name).copied());
@@ -336,8 +342,8 @@ impl<'p, 'w> Assignments<'p, 'w> {
         self.pools.holding(ip).iter().map(|i| self.pools.list[*i].pool.max_addresses).max().unwrap_or_default()
     }
 
-    /// Counts the Service's other addresses in the family of `ip`, including externalIPs. Addresses with the same
-    /// suffix under several advertised prefixes count as one.
+    /// Counts the Service's addresses, other than `ip`, in the same IP family as `ip`. Includes externalIPs. IPv6
+    /// addresses that have the same suffix under different advertised prefixes count as one.
     pub(super) fn count_like(&self, service: &ObjectName, ip: IpAddr) -> usize {
         let own = self.claim_of(service).map(|claim| claim.addresses.as_slice()).unwrap_or_default();
         let external = self.external_ips.iter().filter(|(_, name)| *name == &service).map(|(ip, _)| ip);
@@ -374,8 +380,10 @@ impl<'p, 'w> Assignments<'p, 'w> {
         }
     }
 
-    /// Whether a Service with `labels` may use `ip` as an externalIP. If `has` is set, the Service already uses the
-    /// address, and may keep it even if the pool no longer allocates addresses.
+    /// Whether a Service with `labels` may use `ip` as an externalIP.
+    ///
+    /// `has` is true if the Service already uses the address. In that case, the Service may keep the address even if
+    /// the pool no longer allocates new addresses.
     pub(super) fn allows_external(&self, ip: IpAddr, labels: &BTreeMap<String, String>, has: bool) -> bool {
         let holder = if has { self.reserved.revoked_by(ip) } else { self.reserved.holder(ip) };
         let allows = |i: &usize| {
@@ -426,7 +434,7 @@ impl ServiceClaim<'_> {
     }
 }
 
-/// Whether `ip` is not announced by any node because another host uses the address.
+/// Whether another host uses `ip` and, as a result, no node announces the address.
 pub(super) fn is_contested(state: &ClusterState, ip: IpAddr) -> bool {
     state.vip_leases.get(&ip).is_some_and(|lease| lease.conflict.is_some()) && state.leader(ip).0.is_none()
 }

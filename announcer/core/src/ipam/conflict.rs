@@ -10,7 +10,8 @@ use crate::{
     status_reason::StatusReason,
 };
 
-/// For each VIP whose Lease records an address conflict: the message, and whether the VIP is announced anyway.
+/// The address conflicts that are recorded in the VIP Leases. Maps each affected VIP to a description of the conflict,
+/// and to whether the VIP is announced despite the conflict.
 #[derive(Debug, Default)]
 pub(super) struct AddressConflicts(BTreeMap<IpAddr, (String, bool)>);
 

@@ -72,8 +72,8 @@ impl<'s> DhcpLeases<'s> {
         self.answers?.get(&mac)
     }
 
-    /// Returns the Service's DHCP client identity (MAC address and host name). It is stable, so that the DHCP server's
-    /// reservations and lease history apply.
+    /// Returns the Service's DHCP client identity (MAC address and host name). The identity is stable, so that the DHCP
+    /// server can match the Service to a reservation or to an earlier lease.
     fn client_id(&self, name: &ObjectName, service: &Service, pool: &str) -> Result<DhcpClientId, Refusal> {
         let mac = match service.annotations.get(names::DHCP_MAC_ANNOTATION) {
             Some(text) => {
@@ -116,7 +116,8 @@ impl Assignments<'_, '_> {
     /// address is accepted.
     ///
     /// # Errors
-    /// The Service has no usable DHCP lease. If one is pending, a DHCP request for it is added to the allocator's plan.
+    /// Fails if the Service has no usable DHCP lease. If the Service is still waiting for a lease, a DHCP request is
+    /// also added to the allocator's plan.
     pub(super) fn lease_by_dhcp(
         &mut self,
         pool: usize,

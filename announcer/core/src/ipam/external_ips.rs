@@ -21,8 +21,10 @@ pub(super) fn is_only_external((_, service): NamedService<'_>, ip: IpAddr) -> bo
     service.external_ips.contains(&ip) && service.ingress.iter().all(|ingress| ingress.ip != ip)
 }
 
-/// Assigns externalIPs. If several Services list the same address, the Service recorded in the Lease keeps it.
-/// Otherwise, the oldest Service gets it.
+/// Assigns the addresses in `spec.externalIPs` to their Services.
+///
+/// If several Services list the same address, the Service that is recorded in the address's Lease keeps it. If the
+/// Lease records none of them, the oldest Service gets the address.
 pub(super) fn assign<'w>(
     state: &'w ClusterState,
     ownership: &ServiceOwnership<'w>,

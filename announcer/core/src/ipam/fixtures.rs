@@ -81,7 +81,8 @@ pub(super) fn selecting(key: &str, value: &str) -> Selector {
 /// Applies a write to `state` as the API server would.
 ///
 /// # Errors
-/// The object is missing, already exists, or has a different resource version.
+/// Fails if the object to modify is missing or has a different resource version, or if the object to create already
+/// exists.
 pub(super) fn write(state: &mut ClusterState, write: &Write, version: &mut u64) -> Result<(), String> {
     *version += 1;
     match write {

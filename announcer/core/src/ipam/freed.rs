@@ -22,21 +22,22 @@ const CONFLICT_QUARANTINE_SECS: i64 = 600;
 #[derive(Debug, Default)]
 pub(super) struct FreedAddresses<'w> {
     all: HashMap<IpAddr, Freed<'w>>,
-    /// Time in Unix seconds.
+    /// The current time, in Unix seconds.
     now: i64,
 }
 
 #[derive(Debug)]
 struct Freed<'w> {
     lease: &'w VipLease,
-    /// Time in Unix seconds.
+    /// When the address was released, in Unix seconds.
     released_at: i64,
     /// Whether the address was released because another host uses it.
     is_contested: bool,
 }
 
 impl Freed<'_> {
-    /// Whether `service` used this address, even if it stopped sharing the address before the release.
+    /// Whether `service` used this address. This includes a Service that shared the address and stopped using it before
+    /// the address was released.
     fn was_of(&self, service: &ObjectName) -> bool {
         self.lease.services.contains(service) || self.lease.sharing_terms.contains_key(service)
     }
@@ -107,8 +108,11 @@ impl<'w> FreedAddresses<'w> {
 
 /// Returns the released addresses whose Leases should be deleted, with each Lease's resource version.
 ///
-/// A Lease is deleted if its retention time has passed, if it is not among the [`MAX_RETAINED`] most recently released,
-/// or if its address was returned to a DHCP server.
+/// A Lease is deleted in any of these cases:
+///
+/// - Its retention time has passed.
+/// - Its address is not among the [`MAX_RETAINED`] most recently released addresses.
+/// - Its address was returned to a DHCP server.
 pub(super) fn outdated(state: &ClusterState, now: i64, is_kept: impl Fn(IpAddr) -> bool) -> BTreeMap<IpAddr, &str> {
     let mut all: Vec<_> =
         state.freed_addresses.iter().map(|(ip, lease)| (lease.released_at.unwrap_or(now), *ip, lease)).collect();

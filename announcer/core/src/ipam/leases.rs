@@ -24,14 +24,16 @@ pub(super) struct LeaseWrites<'w> {
     state: &'w ClusterState,
     /// The current time in Unix seconds.
     now: i64,
-    /// Writes that delete or release a Lease, keyed by the Service whose status must be updated before them.
+    /// Writes that delete a Lease or mark it as released, and that must wait for a Service status update. The key is
+    /// the Service whose status must be updated first.
     deletes_after_status: HashMap<&'w ObjectName, Vec<Write>>,
     /// Lease writes that do not have to wait for a Service status update.
     ready: Vec<Write>,
     /// Pending Lease creations, for addresses that have no Lease or whose old Lease is deleted in this allocator run.
     creates: HashMap<IpAddr, Write>,
-    /// Addresses whose Leases will list every Service assigned to them after this allocator run, that is, once the
-    /// writes in `ready` and from [`Self::create_shared`] are applied.
+    /// The addresses whose Leases will list all assigned Services by the end of this allocator run.
+    ///
+    /// This assumes that the writes in `ready` and those from [`Self::create_shared`] are applied.
     complete_next: HashSet<IpAddr>,
     /// Addresses that are assigned to a Service which is not yet listed in the address's Lease.
     wanted: HashSet<IpAddr>,
@@ -156,8 +158,9 @@ impl<'w> LeaseWrites<'w> {
 
     /// Returns the steps that create Leases for shareable addresses, one step per sharing key.
     ///
-    /// The Lease for the oldest Service's address is created first; otherwise, a restart between two writes could make
-    /// older Services share a newer Service's address. The Service statuses are written in the next allocator run.
+    /// Each step creates the Lease for the oldest Service's address first. Otherwise, if the allocator restarted
+    /// between two writes, older Services could end up sharing a newer Service's address. The Service statuses are
+    /// written in the next allocator run.
     pub(super) fn create_shared(&mut self, assignments: &Assignments<'_, '_>) -> Vec<Step> {
         let mut by_key = BTreeMap::<&str, Step>::new();
         for claim in &assignments.claims {
@@ -210,8 +213,8 @@ impl<'w> LeaseWrites<'w> {
     }
 }
 
-/// Adds the previous users of a shared address from `lease` to `users`, so that Services that are deleted and
-/// re-created one by one share the address again.
+/// Copies the record of Services that previously shared the address from `lease` to `users`. Services that are deleted
+/// and re-created one at a time can then share the same address again.
 fn with_former(mut users: Users, lease: &VipLease) -> Users {
     let former = lease.sharing_terms.iter().filter(|(name, _)| !users.services.contains(*name));
     let former: Vec<_> = former.take(MAX_FORMER).map(|(name, terms)| (name.clone(), terms.clone())).collect();

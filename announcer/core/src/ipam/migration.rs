@@ -21,8 +21,8 @@ use crate::{state::ObjectName, status_reason::StatusReason};
 /// Pending migrations: Services that must move to other addresses in a later allocator run.
 #[derive(Debug, Default)]
 pub(super) struct Migrations<'w> {
-    /// The Services that are waiting to migrate, each with the status to write as a warning, or `None` if that status
-    /// is already written.
+    /// The Services that are waiting to move to other addresses. The value is the Service status that warns of the
+    /// move, or `None` if that status has already been written.
     waiting: HashMap<&'w ObjectName, Option<ServiceStatus>>,
     /// The old addresses that the waiting Services keep until they migrate.
     pub(super) kept: HashSet<IpAddr>,
@@ -30,7 +30,8 @@ pub(super) struct Migrations<'w> {
     pub(super) recheck_at: Option<i64>,
 }
 
-/// How long a Service keeps its addresses after it is warned that a pool change will replace them, in seconds.
+/// The grace period, in seconds, after a Service's status warns that a pool change will replace its addresses. The
+/// Service keeps its old addresses during this time.
 const GRACE_PERIOD_SECS: i64 = 60;
 
 impl<'w> Migrations<'w> {
@@ -66,16 +67,17 @@ impl<'w> Migrations<'w> {
     }
 }
 
-/// Returns why the Service must release the addresses in `leaving`, if a pool change is the only cause. Otherwise,
-/// returns `None`, and the addresses are released without a grace period.
+/// Returns the reason why the Service must release the addresses in `leaving`, if the only cause is a pool change.
+///
+/// Returns `None` if there is any other cause. The addresses are then released without a grace period.
 fn pool_change_reason(index: usize, leaving: &[IpAddr], assignments: &Assignments<'_, '_>) -> Option<String> {
     let reasons = leaving.iter().map(|ip| assignments.release_reason(index, *ip).filter(ReleaseReason::is_by_pools));
     let reasons: Vec<ReleaseReason> = reasons.collect::<Option<_>>()?;
     reasons.first().map(ReleaseReason::to_string)
 }
 
-/// Builds the Service status that warns that a pool change will replace or release its addresses. The status still
-/// lists the old addresses.
+/// Builds a Service status with a warning that a pool change will replace or release the Service's addresses. The
+/// status still lists the old addresses.
 fn leaving_status(
     claim: &ServiceClaim<'_>,
     leaving: &[IpAddr],

@@ -84,7 +84,8 @@ pub struct IpamPlan {
     pub grants: Vec<Step>,
     /// Status updates for pools, policies and BGP resources. They can be applied in any order.
     pub statuses: Vec<Step>,
-    /// The Services assigned to each address once this plan and its follow-up plans are applied.
+    /// The Services that each address will be assigned to once allocation has converged, that is, after this plan and
+    /// the plans of the following allocator runs are applied.
     pub allocations: BTreeMap<IpAddr, BTreeSet<ObjectName>>,
     /// DHCP leases to request or renew.
     pub dhcp: Vec<DhcpLeaseRequest>,
@@ -100,8 +101,10 @@ impl IpamPlan {
     }
 }
 
-/// Computes the address assignments and the API writes that apply them. This is a pure function: nodes with the same
-/// state compute the same plan, except that each also avoids its own interface and gateway addresses.
+/// Computes the address assignments and the API writes that apply them.
+///
+/// This is a pure function. Nodes with the same state compute the same plan, except that each node also avoids the
+/// addresses of its own interfaces and gateways.
 ///
 /// `state` must be complete. A missing Service is treated as deleted, and its addresses are released.
 #[must_use]

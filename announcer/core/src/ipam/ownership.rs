@@ -27,9 +27,11 @@ pub(super) type NamedService<'w> = (&'w ObjectName, &'w Service);
 pub(super) struct ServiceOwnership<'w> {
     /// Services that announcer serves, the oldest first.
     pub(super) ours: Vec<NamedService<'w>>,
-    /// Services that announcer no longer manages, but that still have its condition or are listed in a Lease.
+    /// Services that announcer no longer manages, but that still have announcer's status condition or are still listed
+    /// in a VIP Lease.
     pub(super) disowned: Vec<NamedService<'w>>,
-    /// The addresses whose Leases list each Service, excluding addresses that are only externalIPs.
+    /// For each Service, the addresses whose Leases list that Service. Addresses that the Service uses only as
+    /// externalIPs are excluded.
     leased: HashMap<&'w ObjectName, Vec<IpAddr>>,
 }
 
@@ -87,8 +89,8 @@ impl<'w> ServiceOwnership<'w> {
         self.leased.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the addresses that announcer assigned to a Service it no longer manages and that are still in its
-    /// status.
+    /// For a Service that announcer no longer manages, returns the addresses in the Service's status that were assigned
+    /// by announcer.
     pub(super) fn assigned_addresses(&self, named: NamedService<'_>, pools: &Pools<'_>) -> Vec<IpAddr> {
         let (name, service) = named;
         let (leased, marked) = (self.leased_addresses(name), condition(service).is_some());
@@ -99,8 +101,11 @@ impl<'w> ServiceOwnership<'w> {
         status_addresses(named).filter(is_ours).collect()
     }
 
-    /// Maps each IP in the status of an unmanaged Service to the first Service that lists it. Skips Services that
-    /// announcer used to manage, because the allocator clears their status before it assigns any IP.
+    /// Returns the IPs in the status of Services that announcer does not manage, each with the first Service that lists
+    /// the IP.
+    ///
+    /// Skips Services that announcer used to manage, because the allocator clears their status before it assigns any
+    /// IP.
     pub(super) fn foreign_ips(&self, state: &'w ClusterState, pools: &Pools<'_>) -> HashMap<IpAddr, &'w ObjectName> {
         let cleared = self.disowned.iter().filter(|named| !self.assigned_addresses(**named, pools).is_empty());
         let managed: HashSet<&ObjectName> = self.ours.iter().chain(cleared).map(|named| named.0).collect();

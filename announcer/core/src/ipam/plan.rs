@@ -29,8 +29,8 @@ pub enum Write {
         address: IpAddr,
         users: Users,
     },
-    /// Replaces the Services listed in the Lease of `address`, which may be marked as released. Fails if the Lease has
-    /// changed since `resource_version`.
+    /// Replaces the list of Services in the Lease for `address`. This also applies to a Lease that is marked as
+    /// released. Fails if the Lease has changed since `resource_version`.
     UpdateLease {
         address: IpAddr,
         users: Users,
@@ -121,8 +121,8 @@ pub struct Users {
     pub dhcp: Option<DhcpLease>,
 }
 
-/// The `ipMode` of an address: whether kube-proxy sends in-cluster traffic directly to the Service's pods (`VIP`), or
-/// the traffic goes to the load balancer (`Proxy`).
+/// The `ipMode` of an address. With `VIP`, kube-proxy sends in-cluster traffic directly to the Service's pods. With
+/// `Proxy`, that traffic goes to the load balancer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum IpMode {
     #[default]

@@ -229,7 +229,8 @@ pub(super) fn are_shown(shown: &[Condition], wanted: &[Condition]) -> bool {
         && wanted.iter().all(|wanted| shown.iter().any(|old| old.kind == wanted.kind && is_same_condition(old, wanted)))
 }
 
-/// Whether `new` differs in status or message from the condition of the same type in `shown`, or `shown` has none.
+/// Whether the condition `new` must be written: either `shown` has no condition of the same type, or that condition has
+/// a different status or message.
 pub(super) fn is_new(shown: &[Condition], new: &Condition) -> bool {
     !shown.iter().any(|old| old.kind == new.kind && (old.status, &old.message) == (new.status, &new.message))
 }

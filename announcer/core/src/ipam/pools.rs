@@ -49,7 +49,8 @@ pub(super) struct PoolView<'w> {
     assignable: [Ranges; 2],
     /// The IPv6 suffix blocks, which are combined with prefixes from router advertisements.
     suffixes: Vec<Suffixes>,
-    /// If the pool has an overlap, a description of what it overlaps: an older pool, or another of its own blocks.
+    /// A description of what the pool overlaps: either an older pool, or one of the pool's own blocks. `None` if there
+    /// is no overlap.
     pub(super) conflict: Option<String>,
 }
 
@@ -109,8 +110,10 @@ impl<'w> Pools<'w> {
         blocks.filter_map(|block| Some(block.addresses(block.of(ip)?))).flatten().collect()
     }
 
-    /// Returns the address that represents `ip` when a Service's addresses are counted against the pool's limit.
-    /// Addresses with the same IPv6 suffix have the same representative, so they count as one.
+    /// Returns the key under which `ip` is counted against the pool's limit of addresses per Service.
+    ///
+    /// IPv6 addresses that have the same suffix under different advertised prefixes have the same key, so they count as
+    /// one address.
     pub(super) fn identity(&self, ip: IpAddr) -> IpAddr {
         self.with_same_suffix(ip).into_iter().min().unwrap_or(ip)
     }
@@ -179,12 +182,14 @@ impl<'w> PoolView<'w> {
         self.suffixes.iter().any(Suffixes::is_waiting)
     }
 
-    /// Whether the pool's address set is incomplete, because its spec is invalid or it is waiting for an IPv6 prefix.
+    /// Whether some of the pool's addresses are unknown, because its spec is invalid or because it is waiting for a
+    /// router to advertise an IPv6 prefix.
     pub(super) fn is_unreadable(&self) -> bool {
         !self.pool.errors.is_empty() || self.awaits_prefix()
     }
 
-    /// Whether `ip` might be in the part of the pool that is invalid or waiting for an IPv6 prefix.
+    /// Whether `ip` might be among the pool's unknown addresses: either the pool's spec is invalid, or `ip` matches a
+    /// suffix block for which no router has advertised a prefix yet.
     pub(super) fn may_hold(&self, ip: IpAddr) -> bool {
         let awaits = |block: &Suffixes| block.is_waiting() && block.of(ip).is_some();
         !self.pool.errors.is_empty() || self.suffixes.iter().any(awaits)

@@ -123,8 +123,9 @@ fn planned_conditions<'a>(state: &'a ClusterState, plan: &'a IpamPlan) -> BTreeM
 
 /// Returns the pool's status as it will be after the allocator's plan is applied.
 ///
-/// If no assignment changes, returns the pool's existing status. That status is more accurate, because it accounts for
-/// the interface addresses of the allocator's node, which are unknown in a dry run.
+/// If the plan changes no assignments, returns the pool's existing status, which is more accurate. The allocator
+/// computed that status with knowledge of its own node's interface addresses, and a dry run does not know those
+/// addresses.
 fn pool_status(state: &ClusterState, plan: &IpamPlan, name: &str) -> PoolStatus {
     let pool = &state.pools[name];
     let shown = pool.counts.map(|counts| PoolStatus { counts, conditions: pool.conditions.clone() });

@@ -164,7 +164,7 @@ fn settings() -> impl Strategy<Value = IpamSettings> {
         .prop_map(|classless| IpamSettings { classless, ..IpamSettings::default() })
 }
 
-/// Returns the cluster state without the details that depend on the order of API writes, so that two states can be
+/// Removes the details that depend on the order of API writes from the cluster state, so that two states can be
 /// compared.
 fn normalized(mut state: ClusterState) -> ClusterState {
     let leases = state.vip_leases.values_mut().chain(state.freed_addresses.values_mut());
@@ -180,8 +180,10 @@ fn normalized(mut state: ClusterState) -> ClusterState {
     state
 }
 
-/// Whether these API writes release an address and then reassign it. If so, an allocator restart between the writes may
-/// change which Service gets which address, because new Services prefer unused addresses.
+/// Whether these API writes release an address and then assign it again.
+///
+/// In that case, an allocator restart between the writes may change which Service gets which address, because the
+/// allocator prefers unused addresses for new Services.
 fn passes_on(all: &[Write]) -> bool {
     let freed = |write: &Write| matches!(write, Write::DeleteLease { .. }).then(|| write.address()).flatten();
     let given = |ip| all.iter().any(|write| matches!(write, Write::CreateLease { address, .. } if *address == ip));

@@ -126,13 +126,14 @@ impl Refusal {
         Self { until: Some(until), ..Self::new(StatusReason::AddressInCooldown, message) }
     }
 
-    /// Reports that none of the matching pools can allocate new addresses. `pool` is the first of them, and `why` gives
-    /// its cause.
+    /// Reports that none of the matching pools can allocate new addresses. `pool` is the first of those pools, and
+    /// `why` explains why it cannot allocate.
     pub(super) fn closed(reason: StatusReason, pool: &str, why: &str) -> Self {
         Self::new(reason, format!("pool {pool} cannot allocate new addresses: {why}"))
     }
 
-    /// Reports that an annotation or field has an invalid value. Use [`Self::at`] to prefix `message` with that value.
+    /// Reports that an annotation or field has an invalid value. Use [`Self::at`] to add the name and value of the
+    /// annotation or field to the start of `message`.
     pub(super) fn malformed(message: &str) -> Self {
         Self::new(StatusReason::MalformedRequest, message.to_owned())
     }
@@ -187,7 +188,8 @@ impl Refusal {
         )
     }
 
-    /// Reports that DHCPv6 is not supported, for a Service that requests it with kube-vip's `::` convention.
+    /// Reports that DHCPv6 is not supported. This applies to a Service that requests the address `::`, which means
+    /// DHCPv6 in kube-vip.
     pub(super) fn dhcp(ip: IpAddr) -> Self {
         let family = Family::of(ip);
         Self::new(
@@ -311,8 +313,8 @@ impl Refusal {
         )
     }
 
-    /// Reports that Service `by` has `ip` and cannot share it with Service `own`. The message does not reveal names
-    /// from other namespaces.
+    /// Reports that the Service `by` already uses `ip` and cannot share it with the requesting Service, `own`. The
+    /// message does not reveal names from other namespaces.
     pub(super) fn taken(ip: IpAddr, by: &ObjectName, own: &ObjectName, conflict: &SharingConflict) -> Self {
         let name = |service: &ObjectName| {
             let is_known = service.namespace == own.namespace;

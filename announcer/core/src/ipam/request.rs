@@ -23,11 +23,12 @@ const ADDRESS_ANNOTATIONS: [&[&str]; 4] = [
     &[names::IPS_ANNOTATION_METALLB, names::IPS_ANNOTATION_METALLB_OLD],
     &[names::IPS_ANNOTATION_KUBE_VIP],
 ];
-/// Number of leading entries in [`ADDRESS_ANNOTATIONS`] (announcer and Cilium) whose annotations can be combined with
-/// `spec.loadBalancerIP`.
+/// Number of projects at the start of [`ADDRESS_ANNOTATIONS`] (announcer and Cilium) for which `spec.loadBalancerIP`
+/// requests an additional address.
 ///
-/// With these annotations, the field adds an address, as in Cilium. MetalLB rejects the combination and kube-vip
-/// ignores the field, so with their annotations the field must be one of the listed addresses.
+/// This matches Cilium's behaviour. In contrast, MetalLB rejects a Service that sets both its annotation and
+/// `spec.loadBalancerIP`, and kube-vip ignores the field. If a Service uses the annotations of those two projects,
+/// `spec.loadBalancerIP` must therefore be one of the addresses in the annotation.
 const PROJECTS_WITH_FIELD: usize = 2;
 const FIELD: &str = "spec.loadBalancerIP";
 
@@ -42,7 +43,8 @@ pub(super) struct Request {
     pub(super) addresses: Vec<IpAddr>,
     /// Requested pools in order of preference. If empty, any pool with `autoAssign` may be used.
     pub(super) pools: Vec<String>,
-    /// Whether the Service requests an IPv4 address over DHCP, using kube-vip's `0.0.0.0` convention.
+    /// Whether the Service requests an IPv4 address over DHCP. As in kube-vip, a Service does this by requesting the
+    /// address `0.0.0.0`.
     pub(super) by_dhcp: bool,
     /// The errors in a malformed or contradictory request. If there are any, the Service keeps its addresses and gets
     /// no new ones.
@@ -60,8 +62,10 @@ struct RequestedItems<T> {
 }
 
 impl Request {
-    /// Parses the Service's annotations and `spec.loadBalancerIP`. Annotations of the same load balancer project (such
-    /// as MetalLB) are merged; those of different projects must agree.
+    /// Parses the Service's annotations and `spec.loadBalancerIP`.
+    ///
+    /// Annotations that belong to the same load balancer project, such as MetalLB, are merged. Annotations of different
+    /// projects must request the same addresses or pools.
     pub(super) fn of(service: &Service) -> Self {
         let mut errors = Vec::new();
         let address = |text: &str| match text.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
@@ -87,8 +91,10 @@ impl Request {
         request
     }
 
-    /// Expands requested IPv6 suffixes such as `::1:10` to full addresses: one per advertised prefix, plus those that
-    /// the Service still has under earlier prefixes.
+    /// Expands requested IPv6 suffixes, such as `::1:10`, to full addresses.
+    ///
+    /// Each suffix yields one address per advertised prefix. Addresses with that suffix that the Service still has
+    /// under earlier prefixes are also included.
     pub(super) fn resolved(mut self, pools: &Pools<'_>, service: &Service) -> Self {
         if self.addresses.iter().any(|ip| suffix(*ip).is_some()) {
             let kept = |requested: IpAddr| {

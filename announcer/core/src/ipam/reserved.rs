@@ -13,7 +13,8 @@ use crate::state::{ClusterState, Moment};
 #[derive(Debug)]
 pub(super) struct ReservedAddresses<'s> {
     holders: HashMap<IpAddr, Holder>,
-    /// Addresses that a node had recently. They may be floating addresses, such as a control plane VIP.
+    /// Addresses that were recently configured on a node. Such an address may be a floating IP that moves between
+    /// nodes, such as a control plane VIP.
     recent: &'s BTreeMap<IpAddr, Moment>,
 }
 
@@ -21,8 +22,10 @@ pub(super) struct ReservedAddresses<'s> {
 struct Holder {
     /// Describes the address in messages, for example "an address of Node n1".
     description: String,
-    /// Whether a Service that already has this reserved address must release it. False for addresses that are only
-    /// configured on an interface, which may have been added by hand for testing.
+    /// Whether a Service that already has this reserved address must release it.
+    ///
+    /// False if the address is reserved only because it is configured on a node interface, since an operator may have
+    /// added it there for testing.
     revokes: bool,
     /// Whether the address is configured on a node interface with a subnet prefix, rather than as a /32 or /128.
     is_on_link: bool,
@@ -91,15 +94,17 @@ impl<'s> ReservedAddresses<'s> {
         self.holders.get(&ip).filter(|holder| holder.is_on_link).map(|holder| holder.description.as_str())
     }
 
-    /// Whether a node had `ip` recently. Such an address is assigned only to a Service that explicitly requests it.
+    /// Whether `ip` was recently configured on a node. Such an address is assigned only to a Service that explicitly
+    /// requests it.
     pub(super) fn is_recent(&self, ip: IpAddr) -> bool {
         self.recent.contains_key(&ip)
     }
 
-    /// Returns a description of `ip` if it is reserved and a Service that already has it must release it.
+    /// Returns a description of `ip` if the address is reserved and must be released even by a Service that already has
+    /// it.
     ///
-    /// Addresses that are only configured on an interface are exempt, because kube-proxy in IPVS mode, kube-vip,
-    /// keepalived and operators all add VIPs to interfaces.
+    /// This does not apply if the address is reserved only because it is configured on a node interface. kube-proxy in
+    /// IPVS mode, kube-vip, keepalived and operators all add VIPs to interfaces.
     pub(super) fn revoked_by(&self, ip: IpAddr) -> Option<&str> {
         self.holders.get(&ip).filter(|holder| holder.revokes).map(|holder| holder.description.as_str())
     }

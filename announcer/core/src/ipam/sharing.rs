@@ -17,7 +17,7 @@ pub(super) enum SharingConflict {
     NotShared,
     /// announcer does not serve the other Service, so it cannot forward that Service's ports.
     NotServed,
-    /// The given Service does not allow sharing with the other Service's namespace.
+    /// The named Service does not allow Services in the other Service's namespace to share its address.
     Namespace(ObjectName),
     /// Both Services use this port and protocol.
     Port(u16, Protocol),

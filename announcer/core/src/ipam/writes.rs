@@ -84,7 +84,8 @@ impl Steps {
         }
     }
 
-    /// Removes our condition, addresses and Leases from a Service that announcer does not serve any more.
+    /// For a Service that announcer no longer manages, removes announcer's condition and addresses from the status, and
+    /// removes the Service from the VIP Leases.
     fn release_disowned(
         &mut self,
         named: NamedService<'_>,
@@ -111,8 +112,10 @@ impl Steps {
         self.releases.extend((!step.writes.is_empty()).then_some(step));
     }
 
-    /// Adds the writes that warn a Service that it will lose its current addresses. Also creates the Leases of its new
-    /// addresses in advance, so that they already have a leader when they appear in the status.
+    /// Adds the writes that publish a warning that the Service will lose its current addresses.
+    ///
+    /// Also creates the Leases for the Service's new addresses in advance, so that each address already has a leader
+    /// when it appears in the status.
     fn announce_migration(
         &mut self,
         claim: &ServiceClaim<'_>,
@@ -280,8 +283,10 @@ fn satisfied_condition(claim: &ServiceClaim<'_>, addresses: &[IpAddr], taken: &[
     }
 }
 
-/// Builds the intermediate status of a Service that is changing addresses. The old addresses are released, but the
-/// `new` ones are not yet published, because another Service may still have them.
+/// Builds the intermediate status of a Service that is changing addresses.
+///
+/// At this stage, the old addresses are released. The addresses in `new` are not published yet, because another Service
+/// may still have them.
 fn interim_status(claim: &ServiceClaim<'_>, new: &[IpAddr]) -> ServiceStatus {
     let condition = condition_of(
         claim,

@@ -403,7 +403,8 @@ impl ClusterState {
     }
 }
 
-/// Whether `new` is the same endpoint as `old` and has lost neither its ready nor its serving condition.
+/// Whether `new` is the same endpoint as `old`, and is still ready if `old` was ready and still serving if `old` was
+/// serving.
 fn serves_as_well(old: &Endpoint, new: &Endpoint) -> bool {
     old.ip == new.ip
         && old.port == new.port

@@ -77,7 +77,7 @@ pub struct BgpPeer {
 /// A peer's address, or how to discover it.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum BgpPeerAddress {
-    /// A fixed address. `link` names the local interface, which a link-local address requires.
+    /// A fixed address. `link` is the name of the local interface, which is required if the address is link-local.
     Ip { ip: IpAddr, link: Option<String> },
     /// The next hop of the node's default route.
     DefaultGateway(Family),
@@ -106,7 +106,7 @@ pub struct BgpPeerConfig {
     /// The IP TTL or hop limit of outgoing BGP packets.
     pub ttl: u8,
     pub families: BTreeMap<Family, AdvertisementSelector>,
-    /// Whether BFD is enabled, so that this node replies to the peer's BFD packets.
+    /// Whether BFD is enabled. If it is, this node replies to the peer's BFD packets.
     pub bfd: bool,
     #[serde(default)]
     pub shown: ShownStatus,
@@ -156,7 +156,7 @@ pub struct BgpAdvertisement {
     pub errors: Vec<String>,
 }
 
-/// An entry of a [`BgpAdvertisement`].
+/// An entry in a [`BgpAdvertisement`].
 #[derive(Debug, Clone, PartialEq, Default, serde::Serialize, serde::Deserialize)]
 pub struct AdvertisedServices {
     /// The Service selector. `None` selects nothing.
@@ -184,8 +184,10 @@ pub struct RouteAttributes {
 }
 
 impl ClusterState {
-    /// Whether the initial sync of all BGP objects has completed. Nothing may be advertised before then, because peers
-    /// would flush the routes that they retained during the graceful restart.
+    /// Whether the initial sync of all BGP objects has completed.
+    ///
+    /// The agent must not advertise anything before then. Otherwise, its BGP peers would flush the routes that they
+    /// retained during the graceful restart.
     #[must_use]
     pub fn knows_bgp(&self) -> bool {
         Kind::BGP.iter().all(|kind| self.inputs.listed_kinds.contains(kind))

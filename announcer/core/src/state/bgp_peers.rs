@@ -19,8 +19,8 @@ impl ClusterState {
         Some(routers.filter_map(|(_, peer)| Some(find(self, &peer.address).ok()?.0)).collect())
     }
 
-    /// Returns the BGPPeerConfig that a peer of the BGPClusterConfig `cluster` refers to. Fails if the BGPPeerConfig is
-    /// missing or invalid.
+    /// Returns the BGPPeerConfig for one of the peers in the BGPClusterConfig `cluster`. Fails if the peer refers to a
+    /// BGPPeerConfig that is missing or invalid.
     pub(crate) fn bgp_peer_config<'s>(
         &'s self,
         cluster: &str,
@@ -68,8 +68,8 @@ pub(crate) fn of_link(state: &ClusterState, name: &str, family: Family) -> Resul
     })
 }
 
-/// Returns the name of an interface that is in the subnet of `ip` but that announcer does not use. Returns `None` if
-/// announcer uses another interface in that subnet.
+/// If the subnet of `ip` is attached only to interfaces that announcer does not use, returns the name of one of those
+/// interfaces. Otherwise, returns `None`.
 pub(crate) fn unserved_link(state: &ClusterState, ip: IpAddr) -> Option<&String> {
     let has = |link: &&Link| !is_link_local(ip) && link.addresses.iter().any(|net| net.contains(&ip));
     let is_served = state.links.values().any(|link| has(&link));

@@ -29,8 +29,10 @@ pub enum CiliumXdp {
 }
 
 impl CiliumXdp {
-    /// Whether Cilium needs the XDP hook, or `None` if its ConfigMap has not been read yet. If the ConfigMap is
-    /// unreadable, returns `has_cilium`, which is true if Cilium's interfaces exist on this node.
+    /// Whether Cilium needs the XDP hook, or `None` if its ConfigMap has not been read yet.
+    ///
+    /// `has_cilium` is true if Cilium's interfaces exist on this node. That value is returned if the agent is not
+    /// permitted to read the ConfigMap.
     #[must_use]
     pub fn needs_xdp(self, has_cilium: bool) -> Option<bool> {
         match self {

@@ -56,8 +56,8 @@ pub enum StateEvent {
     HypervisorFirewall(HypervisorFirewall),
     /// `node` claims leadership of `vip` with the election term `term`.
     ///
-    /// The claim either arrived in a probe reply from that node's datapath, or was reported by the local datapath,
-    /// which stepped down on receiving it.
+    /// The claim has one of two sources. Either it arrived in a probe reply from the datapath of `node`, or the local
+    /// datapath received the claim, stepped down as the leader, and reported it to the agent.
     LeaderClaimed {
         vip: IpAddr,
         node: String,
@@ -267,7 +267,7 @@ pub struct ChangeSet {
     pub specs: bool,
     pub endpoints: bool,
     /// An endpoint, Service, node, VIP, interface or datapath became unavailable. Such a change must be applied
-    /// immediately; other changes may be debounced.
+    /// immediately, whereas other changes may be delayed and applied in a batch.
     pub loss: bool,
     pub nodes: bool,
     pub pools: bool,
@@ -277,8 +277,8 @@ pub struct ChangeSet {
     pub vip_leases: bool,
     /// A VIP Lease was created or deleted, or changed in a field other than its leader, such as its list of Services.
     pub vip_users: bool,
-    /// A heartbeat Lease was created or deleted, or the node report in it changed. A renewal sets this flag only if it
-    /// is late or changes the node's state.
+    /// A heartbeat Lease was created or deleted, or the node report in it changed. A plain renewal of the Lease sets
+    /// this flag only if the renewal arrives late or changes the node's state.
     pub heartbeats: bool,
     /// This node's heartbeat Lease was deleted by another API client, and must be re-created immediately.
     pub own_heartbeat_lost: bool,

@@ -85,7 +85,8 @@ impl Observer {
         self.apply(StateEvent::Datapaths([("n2".to_owned(), health)].into()))
     }
 
-    /// Simulates receiving a state announcement from the agent on n2. `None` means that this agent does not respond.
+    /// Simulates receiving a state announcement from the agent on n2. `None` means that the agent on n2 does not
+    /// respond.
     pub(super) fn receive(&mut self, announcement: Option<NodeAnnouncement>) -> ChangeSet {
         let agent = if announcement.is_some() { Liveness::Alive } else { Liveness::Dead };
         let peer = Peer { agent, announcement: announcement.map(Arc::new), ..Peer::default() };

@@ -20,8 +20,8 @@ const ROAMING: Duration = Duration::from_secs(600);
 /// Minimum time for which a node is remembered after its heartbeat Lease was deleted and its datapath stopped answering
 /// probes.
 ///
-/// Forgetting a node resets its connections, so this exceeds the TCP retransmission timeout (924 s by default on
-/// Linux).
+/// Once a node is forgotten, the connections that it served are reset. This time is therefore longer than the time for
+/// which TCP retransmits before it gives up (924 s by default on Linux).
 const DELETED_HEARTBEAT_KEPT_FOR: Duration = Duration::from_secs(1_000);
 
 impl Heartbeat {
@@ -87,8 +87,8 @@ impl ClusterState {
         change
     }
 
-    /// Handles the arrival of this node's own heartbeat, which proves that the API watch works: resumes the heartbeat
-    /// timeouts and removes expired state.
+    /// Called when the watch delivers this node's own heartbeat, which proves that the watch works. Resumes the
+    /// heartbeat timeouts of all nodes, and removes expired state.
     fn on_own_heartbeat(&mut self, now: Moment) -> ChangeSet {
         self.resume_view(now);
         let count = self.recent_node_addresses.len();
@@ -111,8 +111,10 @@ impl ClusterState {
         ChangeSet { heartbeats: true, own_heartbeat_lost: node == self.node_name, ..ChangeSet::default() }
     }
 
-    /// Removes the nodes whose heartbeat Lease was deleted and that no longer run announcer. No timer is needed,
-    /// because this runs at least on each of this node's own heartbeats, every 10 s.
+    /// Removes each node that no longer runs announcer and whose heartbeat Lease was deleted.
+    ///
+    /// No timer is needed, because this function runs at least every 10 s, whenever this node receives its own
+    /// heartbeat.
     pub(super) fn remove_departed_nodes(&mut self, now: Moment) -> ChangeSet {
         let all = self.heartbeats.iter();
         let departed: Vec<String> = all

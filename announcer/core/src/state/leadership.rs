@@ -13,8 +13,9 @@ use super::{
     AllocatorLease, ClusterState, Moment, NodeAnnouncement, NodeReport, UnrecordedLeader, VipLease, event::Delivery,
 };
 
-/// How long an [`UnrecordedLeader`] is kept even though the VIP Lease already records its claim, in case another node's
-/// watch lags or the Lease is deleted and re-created.
+/// How long an [`UnrecordedLeader`] is kept even if the VIP Lease already records the same leadership claim.
+///
+/// The entry is still needed if another node's watch lags, or if the Lease is deleted and re-created.
 const RECORDED_LEADER_KEPT_FOR: Duration = Duration::from_secs(60);
 /// Minimum time for which another node's takeover of a VIP stays in `recent_takeovers`. The entry is removed at the
 /// first API server event after this time.
@@ -34,8 +35,10 @@ impl ClusterState {
         }
     }
 
-    /// Builds the announcement that this agent sends to its peers: its node report, its own VIP leadership claims, and
-    /// the claims that it relays for other nodes.
+    /// Builds the state message that this agent sends to the other agents.
+    ///
+    /// The message contains this node's report, its own VIP leadership claims, and the claims that it relays for other
+    /// nodes.
     #[must_use]
     pub fn announcement(&self, report: &NodeReport) -> NodeAnnouncement {
         let own = self.current_claims().filter(|(_, leader)| leader.node == self.node_name);
@@ -48,8 +51,9 @@ impl ClusterState {
 
     /// Returns the other nodes' leadership claims that this agent must relay to its peers.
     ///
-    /// A claim is relayed if the VIP Lease does not record it yet, and the claiming node either does not announce it or
-    /// cannot reach all peers because of a partition.
+    /// A claim is relayed only if the VIP Lease does not record it yet and the claiming node might not deliver it to
+    /// all peers. That is the case if the claim is missing from that node's own messages, or if a network partition
+    /// separates that node from some peers.
     pub(super) fn relayed_claims(&self) -> BTreeMap<IpAddr, (String, u64)> {
         let is_relayed = |(vip, leader): &(IpAddr, &UnrecordedLeader)| {
             let announced = self
@@ -82,8 +86,8 @@ impl ClusterState {
         is_adopted
     }
 
-    /// Records a leadership claim that may be old, and is therefore no evidence that `node` is alive. Returns whether
-    /// the leader or the term changed.
+    /// Records a leadership claim without marking `node` as alive, because the claim may be old. Returns whether the
+    /// leader or the election term changed.
     pub(super) fn adopt_claim(&mut self, vip: IpAddr, node: &str, term: u64, now: Moment) -> bool {
         let recorded_term = self.served_vip_lease(vip).map_or(0, |lease| lease.term);
         let (leader, known_term) = self.leader(vip);
@@ -100,9 +104,10 @@ impl ClusterState {
 
     /// Records a leadership claim for `vip` that came from the datapath of `node`. Returns whether anything changed.
     ///
-    /// A datapath steps down only for a higher election term. Suppose that two nodes claim the same term, this node
-    /// wins the Lease, and the other agent fails before it notices. The other datapath would never step down, so this
-    /// node claims the VIP again with the next term.
+    /// If this node holds the VIP Lease with the same election term, it claims the VIP again with the next term. This
+    /// situation arises if two nodes claim the same term, this node wins the Lease, and the other node's agent fails
+    /// before it learns the result. A datapath steps down only for a higher term, so the other node's datapath would
+    /// otherwise keep announcing the VIP.
     pub(super) fn observe_datapath_claim(&mut self, vip: IpAddr, node: &str, term: u64, now: Moment) -> bool {
         let is_own = |lease: &VipLease| lease.term == term && lease.holder.as_ref() == Some(&self.node_name);
         if node == self.node_name || self.leader(vip).1 != term || !self.vip_leases.get(&vip).is_some_and(is_own) {
@@ -182,8 +187,8 @@ impl ClusterState {
         }
     }
 
-    /// Forgets old leadership claims that the VIP Leases now record, and forgets VIP releases that a later election
-    /// term has superseded.
+    /// Removes leadership records that are no longer needed: old claims that the VIP Leases now record, and entries in
+    /// `released_terms` that a later election term has superseded.
     pub(super) fn prune_unrecorded_leaders(&mut self, now: Moment) {
         let (leases, deleted) = (&self.vip_leases, &self.deleted_vip_leases);
         self.unrecorded_leaders.retain(|vip, leader| {

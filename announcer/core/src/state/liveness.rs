@@ -11,23 +11,25 @@ use super::{ClusterState, Heartbeat, Liveness, Mac, Moment, NodeReport, NodeStat
 
 /// Interval at which each agent renews its heartbeat Lease.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
-/// A node that cannot be probed is Suspect if its heartbeat Lease has not changed for this long.
+/// How long a heartbeat Lease can go without renewal before its node becomes Suspect. This applies to nodes that cannot
+/// be probed.
 pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(25);
-/// The allocator is replaced if it has not renewed its Lease for this long. It normally renews the Lease every 5 s.
+/// How long the allocator can go without renewing its Lease before another node replaces it. The allocator normally
+/// renews the Lease every 5 s.
 const ALLOCATOR_TIMEOUT: Duration = Duration::from_secs(20);
-/// Interval at which one more node becomes eligible to take over as the IP allocator while the current allocator is
-/// unresponsive.
+/// While the current IP allocator is unresponsive, one more node becomes eligible to replace it each time this interval
+/// elapses.
 const ALLOCATOR_TURN: Duration = Duration::from_secs(10);
 /// Maximum time for which a node considers itself isolated when no other node answers its probes. After that, it
 /// assumes that a firewall drops the probes, and determines liveness from Leases only.
 const MAX_CUT_OFF: Duration = Duration::from_secs(60);
-/// How long this node considers its cluster state current after the watch delivers its own heartbeat. Covers one
-/// heartbeat interval, jitter, and API server latency.
+/// How long this node considers its cluster state up to date after the watch delivers this node's own heartbeat. The
+/// value allows for one heartbeat interval, jitter, and API server latency.
 pub const VIEW_GRACE: Duration = Duration::from_secs(15);
 
 impl ClusterState {
-    /// Returns the reference time for heartbeat timeouts. This is `now`, unless the cluster state is stale, in which
-    /// case it is the time at which the state became stale.
+    /// Returns the time against which heartbeat timeouts are evaluated. This is normally `now`. While the cluster state
+    /// is stale, it is the time at which the state became stale, which pauses the timeouts.
     #[must_use]
     pub fn judgement_time(&self, now: Moment) -> Moment {
         self.view_end().map_or(now, |end| now.min(end))
@@ -35,8 +37,9 @@ impl ClusterState {
 
     /// Whether `node` may be alive and able to announce VIPs, even if this node cannot reach it.
     ///
-    /// If two partitioned nodes declared each other dead, each would keep taking over the other's VIPs. A majority
-    /// of the nodes still takes over, because `node` may have failed since, and the minority then leaves the VIPs to it.
+    /// This check prevents two partitioned nodes from declaring each other dead and repeatedly taking over each other's
+    /// VIPs. If a majority of the nodes cannot reach `node`, they still take over its VIPs, because `node` may have
+    /// failed since it was last known to be alive. The nodes in the minority then leave those VIPs to the majority.
     #[must_use]
     pub fn may_be_alive(&self, node: &str, now: Moment) -> bool {
         let is_not_stale = || self.has_recent_heartbeat(node, now) || !self.heartbeats.contains_key(node);
@@ -46,8 +49,10 @@ impl ClusterState {
             || self.own_report.as_ref().is_some_and(is_partitioned)
     }
 
-    /// Whether more than half of all nodes report that they cannot reach `node`. Only this node and the agents connected
-    /// to it count, so at most one side of a partition has a majority.
+    /// Whether more than half of all nodes report that they cannot reach `node`.
+    ///
+    /// Only the reports of this node and of the agents connected to it are counted. As a result, at most one side of a
+    /// network partition has a majority.
     fn is_suspected_by_majority(&self, node: &str) -> bool {
         let of_peers = self.heartbeats.keys().filter_map(|peer| Some(&self.announcement_of(peer)?.report));
         let reports = self.own_report.iter().chain(of_peers);
@@ -56,8 +61,9 @@ impl ClusterState {
 
     /// Whether this node is isolated from the network, and therefore must not take over VIPs.
     ///
-    /// A node is isolated if all other nodes have stopped answering its probes, although at least one of them has not
-    /// been declared dead and still renews its heartbeat Lease. Isolation ends after `MAX_CUT_OFF`.
+    /// This node considers itself isolated if all other nodes have stopped answering its probes, but at least one of
+    /// them appears to be running: that node has not been declared dead and still renews its heartbeat Lease. This node
+    /// stops considering itself isolated after `MAX_CUT_OFF`.
     #[must_use]
     pub fn is_cut_off(&self, now: Moment) -> bool {
         let is_beating =
@@ -73,8 +79,8 @@ impl ClusterState {
         others.filter(is_alive).filter(move |node| !self.has_recent_heartbeat(node, now))
     }
 
-    /// Returns this machine's previous node names: nodes without recent heartbeats that reported one of its MAC
-    /// addresses.
+    /// Returns the node names that this machine had before it was renamed. These are the nodes that have no recent
+    /// heartbeat and that reported one of this machine's MAC addresses.
     pub fn former_names(&self, now: Moment) -> impl Iterator<Item = &String> {
         let is_own = |mac: Mac| mac != Mac::default() && self.links.values().any(|link| link.mac == mac);
         let others = self.heartbeats.iter().filter(|(node, _)| **node != self.node_name);
@@ -100,8 +106,8 @@ impl ClusterState {
 
     /// Returns how many candidate nodes, in order of preference, may take over as the IP allocator.
     ///
-    /// The result is 0 while the current allocator renews its Lease. It becomes 1 when that Lease times out and then
-    /// keeps growing, in case the first candidates cannot write to the API server either.
+    /// The result is 0 as long as the current allocator renews its Lease. It becomes 1 when that Lease times out. It
+    /// then increases over time, in case the first candidates cannot write to the API server either.
     #[must_use]
     pub fn allocator_turns(&self, now: Moment) -> usize {
         let lease = self.ipam_lease.as_ref().filter(|lease| lease.renew_time.is_some());
@@ -114,11 +120,11 @@ impl ClusterState {
         1 + (overdue.as_secs() / ALLOCATOR_TURN.as_secs()) as usize
     }
 
-    /// Returns the next time at which a node's state, or this node's isolation, changes without an event. The caller
-    /// must rerun the election then.
+    /// Returns the next time at which a timeout changes the state of a node, or changes whether this node is isolated.
+    /// The caller must rerun the leader election at that time.
     ///
-    /// Returns `None` if no timeout is pending, or if timeouts are paused because this node's own heartbeats are not
-    /// arriving.
+    /// Returns `None` if no timeout is pending, or if timeouts are paused because the watch is not delivering this
+    /// node's own heartbeats.
     #[must_use]
     pub fn next_liveness_deadline(&self, now: Moment) -> Option<Moment> {
         let end_of_cut_off = self.silent_since.map(|since| Moment(since.0 + MAX_CUT_OFF));
@@ -131,7 +137,8 @@ impl ClusterState {
         of_nodes.chain(end_of_cut_off).chain(view_end).filter(|deadline| *deadline > now).min()
     }
 
-    /// Whether the API watch is known to work until `at`, so that a timeout that expires at that time can be trusted.
+    /// Whether the cluster state counts as up to date until `at`. If it does, a timeout that expires at that time can
+    /// be trusted, because it was not caused by a stalled watch.
     pub(super) fn is_view_current_at(&self, at: Moment) -> bool {
         self.judgement_time(at) == at
     }
@@ -142,8 +149,10 @@ impl ClusterState {
         self.heartbeats.get(&self.node_name).map(|own| Moment(own.observed.0 + VIEW_GRACE))
     }
 
-    /// Resumes heartbeat timeouts after the watch has delivered this node's own heartbeat at `now`. If the cluster
-    /// state was stale, the timeout restarts for nodes that were alive, and dead nodes stay dead.
+    /// Resumes heartbeat timeouts after the watch has delivered this node's own heartbeat at `now`.
+    ///
+    /// If the cluster state was stale, the timeout restarts for each node that was alive when the state became stale.
+    /// Nodes whose heartbeat had already timed out remain timed out.
     pub(super) fn resume_view(&mut self, now: Moment) {
         let Some(end) = self.view_end().filter(|end| *end < now) else { return };
         self.allocator_renewed = now;

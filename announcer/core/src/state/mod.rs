@@ -117,20 +117,20 @@ pub struct ClusterState {
     pub peering: Peering,
     /// The health of the other nodes' datapaths, according to this node's probes.
     pub datapaths: BTreeMap<String, DatapathHealth>,
-    /// For each node whose datapath the failure detector has declared dead, when the node became Suspect. See
-    /// [`Self::suspected_since`].
+    /// The time at which each node became Suspect, for the nodes whose datapath the failure detector has declared dead.
+    /// See [`Self::suspected_since`].
     pub dead_since: BTreeMap<String, Moment>,
     /// Nodes whose datapath has stopped answering this node's probes.
     pub silent_datapaths: BTreeSet<String>,
-    /// When the last responsive datapath stopped answering probes. `None` if any datapath still answers, or if none has
-    /// ever answered.
+    /// The time since which no other node's datapath has answered this node's probes. `None` if at least one datapath
+    /// still answers, or if none has ever answered.
     pub silent_since: Option<Moment>,
     /// The result of this node's test for a hypervisor firewall that drops traffic between nodes.
     pub hypervisor_firewall: HypervisorFirewall,
     /// VIP leaders learned from leadership claims that may not be recorded in the VIP's Lease yet.
     pub unrecorded_leaders: BTreeMap<IpAddr, UnrecordedLeader>,
-    /// For each VIP that its leader has released, the election term at the time of the release. Leadership claims up to
-    /// and including this term are ignored.
+    /// For each VIP whose leader gave up leadership, the election term in which it did so. Leadership claims with this
+    /// term or a lower one are ignored.
     pub released_terms: BTreeMap<IpAddr, u64>,
     /// VIPs that another node recently took over, and when this node learned of each takeover. The event that caused
     /// the takeover may not have reached this node yet.
@@ -162,7 +162,8 @@ pub struct ClusterState {
     pub discovered_routers: BTreeMap<u32, Ipv6Addr>,
     /// Addresses of the API server, from the kubeconfig and from Service default/kubernetes. None of them can be a VIP.
     pub api_endpoints: BTreeSet<IpAddr>,
-    /// The raw watch data from which the other fields are derived. Planners use only its revision counters.
+    /// The raw watch data from which the other fields are derived. Code that computes plans reads only the revision
+    /// counters in this data.
     pub inputs: WatchInputs,
 }
 

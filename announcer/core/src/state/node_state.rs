@@ -32,8 +32,8 @@ use super::{ClusterState, Heartbeat, Kind, Liveness, Moment};
 
 /// How long a node must be Suspect before it is declared Down, provided that its Node object is not Ready.
 pub const DOWN_AFTER: Duration = Duration::from_secs(60);
-/// Minimum time after a node's first unanswered probe before a Lease renewal counts as proof that the node is alive. An
-/// earlier renewal may have been in flight when the node failed.
+/// Minimum time between a node's first unanswered probe and a Lease renewal for the renewal to prove that the node is
+/// alive. An earlier renewal may already have been in flight when the node failed.
 const RENEWAL_MARGIN: Duration = Duration::from_secs(1);
 /// Taint that an administrator sets on a node that is known to be powered off.
 pub const OUT_OF_SERVICE_TAINT: &str = "node.kubernetes.io/out-of-service";
@@ -109,9 +109,9 @@ impl ClusterState {
 
     /// Returns when `node` became Suspect, on this agent's clock.
     ///
-    /// If the node's heartbeat Lease is the only sign that it is alive, the result is in the future: the time at which
-    /// the node becomes Suspect unless it renews the Lease. Returns `None` if the node is not Suspect and no such
-    /// timeout is pending.
+    /// The result can be in the future. If the heartbeat Lease is the only evidence that the node is alive, the result
+    /// is the time at which the node will become Suspect unless it renews the Lease. Returns `None` if the node is not
+    /// Suspect and no such timeout is pending.
     #[must_use]
     pub fn suspected_since(&self, node: &str) -> Option<Moment> {
         let heartbeat = self.heartbeats.get(node).filter(|_| node != self.node_name)?;
@@ -132,14 +132,17 @@ impl ClusterState {
         }
     }
 
-    /// Returns the times at which the state of `node` changes unless an event arrives first. They may be in the past.
+    /// Returns the times at which a timeout changes the state of `node`, unless an event arrives first. The times may
+    /// be in the past.
     pub(super) fn state_deadlines(&self, node: &str) -> impl Iterator<Item = Moment> {
         let since = self.suspected_since(node);
         since.into_iter().chain(since.and_then(|since| self.down_at(node, since)))
     }
 
-    /// Whether `node` counts as responding because its agent reports ready over the peer protocol, although its
-    /// datapath has never answered a probe and a firewall may be dropping the probes.
+    /// Whether `node` counts as responding even though its datapath has never answered a probe.
+    ///
+    /// This is the case if a firewall may be dropping the probes, and the node's agent reports directly to this agent
+    /// that it is ready.
     pub(super) fn responds_through_agent(&self, node: &str) -> bool {
         let datapath = self.datapath_of(node);
         datapath.may_be_filtered
@@ -169,8 +172,8 @@ impl ClusterState {
         self.nodes.get(node).map_or(self.inputs.listed_kinds.contains(&Kind::Nodes), |object| object.deleting)
     }
 
-    /// Whether `node` has renewed its heartbeat Lease since it stopped answering probes, which indicates that its
-    /// datapath works and that a firewall drops the probes.
+    /// Whether `node` has renewed its heartbeat Lease since it stopped answering probes. Such a renewal indicates that
+    /// the node's datapath works and that a firewall drops the probes.
     fn is_renewed_despite_silence(&self, node: &str, heartbeat: &Heartbeat) -> bool {
         let datapath = self.datapath_of(node);
         let is_newer =

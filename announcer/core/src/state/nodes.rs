@@ -35,14 +35,16 @@ pub struct VipLease {
     pub services: BTreeSet<ObjectName>,
     /// For each Service that shares the address, a hash of its sharing settings and ports at allocation time.
     ///
-    /// If two Services become incompatible, the hash identifies the one that was edited, which loses the address. A
-    /// deleted Service may keep its entry, so that it gets the address back when it is re-created.
+    /// If two Services can no longer share the address, the hashes show which Service was edited. That Service loses
+    /// the address. The entry for a deleted Service may be retained, so that the Service gets the address back when it
+    /// is re-created.
     pub sharing_terms: BTreeMap<ObjectName, String>,
     /// The name of the leader node (`spec.holderIdentity`).
     pub holder: Option<String>,
     /// The leader's election term (`spec.leaseTransitions`).
     pub term: u64,
-    /// A host outside the cluster that also uses this address, as reported by the VIP's current or incoming leader.
+    /// A host outside the cluster that also uses this address. It is reported by the VIP's leader, or by the node that
+    /// is about to become the leader.
     pub conflict: Option<ConflictingHost>,
     /// When the address was released, in Unix seconds. `None` while it is in use.
     #[serde(default)]
@@ -80,10 +82,13 @@ pub struct Heartbeat {
     pub renew_time: String,
     /// The start of the heartbeat timeout: when this agent last saw `renew_time` change, or when its watch resumed.
     pub observed: Moment,
-    /// When the watch last delivered a renewal. A list does not count, because it may show an old renewal.
+    /// When this agent last received a renewal in a watch event. List responses do not count, because they may contain
+    /// an old renewal.
     pub renewed: Option<Moment>,
-    /// When this agent received an earlier renewal, at least half a heartbeat interval before a later one. The gap
-    /// shows that the two were not delivered in one batch by a delayed watch.
+    /// When this agent received an earlier renewal than the one in `renewed`.
+    ///
+    /// A renewal is recorded here only if the next one arrived at least half a heartbeat interval later. This gap shows
+    /// that the two renewals were not delivered in one batch by a delayed watch.
     pub renewed_before: Option<Moment>,
     /// Whether this agent has seen the current heartbeat only in a list response. Unlike a watch event, a list does not
     /// prove that the node is alive.
@@ -95,8 +100,8 @@ pub struct Heartbeat {
     pub report: NodeReport,
 }
 
-/// The kind of node-to-node traffic that a hypervisor firewall drops. If several apply, the one declared last is
-/// reported.
+/// The kind of node-to-node traffic that a hypervisor firewall drops. If the firewall drops several kinds, the variant
+/// that is declared last in this enum is reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum HypervisorFirewall {
@@ -116,7 +121,7 @@ pub enum HypervisorFirewall {
 }
 
 impl HypervisorFirewall {
-    /// Whether the firewall drops a kind of traffic that UDP encapsulation would get through.
+    /// Whether the firewall drops a kind of traffic that it would let through if the traffic were encapsulated in UDP.
     #[must_use]
     pub fn refuses(self) -> bool {
         self > Self::Tunnels
@@ -146,8 +151,8 @@ pub struct NodeReport {
     pub version: String,
     /// Whether the agent has programmed the datapath. Other nodes consider the node Up only if this is true.
     pub ready: bool,
-    /// Whether the agent is shutting down permanently. Other nodes then take over its VIPs, and it takes on no new
-    /// ones.
+    /// Whether the agent is shutting down permanently. If so, other nodes take over its VIPs, and it does not become
+    /// the leader for any new VIP.
     pub leaving: bool,
     pub links: Vec<LinkReport>,
     /// Next hops of the node's default routes.
@@ -158,8 +163,10 @@ pub struct NodeReport {
     pub classes: Vec<String>,
     /// Whether this agent also uses Cilium's pools and policies.
     pub cilium_objects: bool,
-    /// The node's most important problems, errors first. The JSON key is not `problems`, because older agents expect
-    /// strings there and would discard the whole report during a rolling upgrade.
+    /// The node's most important problems, errors first.
+    ///
+    /// In JSON, this field does not use the key `problems`. Older agents expect strings under that key, and would
+    /// discard the whole report during a rolling upgrade.
     #[serde(rename = "nodeProblems", deserialize_with = "crate::problem::deserialize_lenient")]
     pub problems: Vec<Problem>,
     /// Number of problems omitted from `problems` to keep the report small.
@@ -198,8 +205,8 @@ impl Reachability {
     /// Maximum number of nodes in each list.
     pub const MAX_NODES: usize = 16;
 
-    /// Whether the reporting node may be able to reach `node`. Always false if the list of unreachable peers is full,
-    /// because the list may have been truncated.
+    /// Whether the reporting node may be able to reach `node`. Always false if the list of unreachable peers has
+    /// reached its maximum length, because `node` may have been left out of the list.
     #[must_use]
     pub fn may_reach(&self, node: &str) -> bool {
         self.suspects.len() < Self::MAX_NODES && !self.suspects.contains(node)
@@ -266,10 +273,10 @@ pub struct NodeAnnouncement {
     pub report: NodeReport,
     /// The node's VIP leadership claims that may not be recorded in a Lease yet, as a map from VIP to election term.
     pub claims: BTreeMap<IpAddr, u64>,
-    /// Other nodes' leadership claims that no Lease records yet, as (leader, election term) by VIP.
+    /// Other nodes' leadership claims that no Lease records yet, as a map from VIP to (leader, election term).
     ///
-    /// Relaying lets a restarted agent recover its own claims, and lets a partitioned node learn the claims of nodes
-    /// that it cannot reach.
+    /// Agents relay these claims so that a restarted agent can recover its own claims, and so that a partitioned node
+    /// can learn the claims of nodes that it cannot reach.
     pub relayed_claims: BTreeMap<IpAddr, (String, u64)>,
 }
 
@@ -283,7 +290,8 @@ pub struct DatapathHealth {
     /// Whether the datapath reports that its agent has missed a periodic liveness update. Such an agent may be stalled,
     /// and cannot take over VIPs.
     pub is_agent_silent: bool,
-    /// For a dead datapath, when the first unanswered probe was sent. `None` if it has never answered this agent.
+    /// If the datapath has been declared dead, the time at which the first unanswered probe was sent. `None` if the
+    /// datapath has never answered this agent's probes.
     pub silent_since: Option<Moment>,
     /// Whether a firewall may be dropping the probes. True if the peer's kernel answers although its datapath does not,
     /// or if the peer is reached through a router.
@@ -303,8 +311,8 @@ pub struct UnrecordedLeader {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Liveness {
-    /// Liveness is unknown: the peer has never answered, or this node cannot currently judge it. Missing replies do not
-    /// indicate a failure in this state.
+    /// The peer has never answered, or this node cannot currently determine whether the peer is alive. In this state,
+    /// missing replies do not indicate a failure.
     #[default]
     Unknown,
     Alive,

@@ -32,8 +32,8 @@ impl Overwrites {
         }
     }
 
-    /// Returns a warning for the first Service whose status another controller has overwritten repeatedly. A single
-    /// overwrite is ignored, because it may be a manual edit.
+    /// Returns a warning for the first Service whose status has been overwritten repeatedly by another controller. A
+    /// single overwrite is ignored, because it may be a manual edit.
     #[must_use]
     pub fn problem(&self, now: Moment) -> Option<Problem> {
         let mut contested = self.0.iter().filter(|(_, (times, last))| *times > 1 && now.since(*last) < RETENTION);
@@ -54,10 +54,11 @@ pub fn is_foreign(service: &Service, address: IpAddr) -> bool {
         && satisfied.is_some_and(|one| recorded_addresses(&one.message).all(|ip| ip != address))
 }
 
-/// Builds a condition message that records the assigned addresses: a comma-separated list, a space, and `text`.
+/// Builds a condition message that records the assigned addresses. The message consists of the addresses as a
+/// comma-separated list, a space, and `text`.
 ///
-/// A condition has no field for structured data, so the list is a fixed prefix. [`is_foreign`] reads only that prefix,
-/// and `text` can be reworded freely.
+/// A condition has no field for structured data, so the addresses are stored in a fixed format at the start of the
+/// message. [`is_foreign`] reads only the addresses, so `text` can be reworded freely.
 pub(crate) fn message_with_addresses(addresses: &[IpAddr], text: &str) -> String {
     let list: Vec<String> = addresses.iter().map(ToString::to_string).collect();
     format!("{} {text}", list.join(", "))

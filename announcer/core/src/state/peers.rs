@@ -21,8 +21,8 @@ impl ClusterState {
         node == self.node_name || is_connected() && !self.datapath_of(node).is_agent_silent
     }
 
-    /// Whether the agents on all other live nodes receive this node's announcements, and therefore know its leadership
-    /// claims without reading the Leases.
+    /// Whether the agents on all other live nodes receive this agent's state messages. If they do, they know this
+    /// node's leadership claims without reading the Leases.
     #[must_use]
     pub fn is_acknowledged_by_all(&self, now: Moment) -> bool {
         let is_reached = |node: &String| self.peering.peers.get(node).is_some_and(|peer| peer.agent == Liveness::Alive);
@@ -50,8 +50,8 @@ impl ClusterState {
         true
     }
 
-    /// Returns the newest report of `node`: the one that its agent sent directly, or otherwise `from_lease`, the one in
-    /// its heartbeat Lease.
+    /// Returns the newest report of `node`. Prefers the report that the node's agent sent directly, and falls back to
+    /// `from_lease`, which is the report in the node's heartbeat Lease.
     pub(super) fn newest_report(&self, node: &str, from_lease: NodeReport) -> NodeReport {
         let own = self.own_report.as_ref().filter(|_| node == self.node_name);
         let announced = || self.announcement_of(node).map(|announcement| &announcement.report);

@@ -78,7 +78,8 @@ pub struct PoolCounts {
 }
 
 impl PoolCounts {
-    /// Returns the IPv4 and IPv6 counts summed into `v4`, as the status of a Cilium pool reports them.
+    /// Returns the counts in the form that the status of a Cilium pool uses: `v4` holds the sum of the IPv4 and IPv6
+    /// counts.
     #[must_use]
     pub fn families_summed(self) -> Self {
         Self { v4: std::array::from_fn(|i| self.v4[i].saturating_add(self.v6[i])), v6: [0; 3] }
@@ -152,7 +153,7 @@ pub struct Policy {
     pub errors: Vec<String>,
 }
 
-/// An entry of `preferredNodes`: nodes that are preferred as leaders.
+/// An entry in `preferredNodes`: nodes that are preferred as leaders.
 #[derive(Debug, Clone, PartialEq, Default, serde::Serialize, serde::Deserialize)]
 pub struct Preferred {
     pub weight: u32,

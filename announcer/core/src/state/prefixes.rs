@@ -5,11 +5,11 @@ use std::{collections::BTreeMap, net::Ipv6Addr};
 
 use ipnet::Ipv6Net;
 
-/// Lower limit, in seconds, to which a Router Advertisement can reduce a prefix's valid lifetime. This protects against
-/// spoofed advertisements (RFC 4862 section 5.5.3 (e)).
+/// A Router Advertisement cannot shorten a prefix's valid lifetime to less than this number of seconds. This protects
+/// against spoofed advertisements (RFC 4862 section 5.5.3 (e)).
 const MIN_VALID_LIFETIME_SECS: i64 = 2 * 3_600;
-/// Threshold for updating a prefix's expiry time: the change must be at least 1/`PRECISION` of the lifetime. Most
-/// Router Advertisements therefore cause no state change.
+/// A prefix's expiry time is updated only if it changes by at least 1/`PRECISION` of the lifetime. As a result, most
+/// Router Advertisements do not change the cluster state.
 const PRECISION: i64 = 8;
 
 /// Maximum number of routers tracked per interface, since any host can send Router Advertisements.
@@ -83,8 +83,8 @@ impl DiscoveredPrefixes {
     /// Processes a Router Advertisement. `advertised` lists each prefix with its valid and preferred lifetimes in
     /// seconds, and `now` is in Unix seconds.
     ///
-    /// A prefix that two consecutive advertisements omit is deprecated, because a home router that was renumbered
-    /// during a reboot cannot withdraw its old prefix (RFC 8978).
+    /// A prefix becomes deprecated if it is missing from two consecutive advertisements. This is needed because a home
+    /// router that gets a new prefix when it reboots cannot withdraw the old prefix (RFC 8978).
     pub fn on_advertisement(&mut self, link: u32, router: Ipv6Addr, advertised: &[(Ipv6Net, u32, u32)], now: i64) {
         self.forget(now);
         let new = advertised.iter().filter(|(net, ..)| is_from_provider(*net));

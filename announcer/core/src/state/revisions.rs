@@ -58,8 +58,8 @@ impl Revisions {
         self.services.insert(service.clone(), self.last);
     }
 
-    /// Removes a deleted Service that has no endpoints left. Also increments the cluster revision, because
-    /// [`Self::services_changed_since`] can no longer report the Service.
+    /// Stops tracking a deleted Service that has no endpoints left. Also increments the cluster revision, because
+    /// [`Self::services_changed_since`] can no longer report that the Service changed.
     pub(in crate::state) fn remove_service(&mut self, service: &ObjectName) {
         self.services.remove(service);
         self.bump_cluster();

@@ -17,8 +17,8 @@ pub struct DiscoveredRouters {
 impl DiscoveredRouters {
     /// Processes a Router Advertisement. `lifetime` is its Router Lifetime in seconds, and `now` is monotonic time.
     ///
-    /// With several routers on an interface, the first is kept until it expires, because each change resets the BGP
-    /// session.
+    /// If an interface has several routers, the first one that was discovered is kept until it expires, because
+    /// switching to another router resets the BGP session.
     pub fn on_advertisement(&mut self, link: u32, router: Ipv6Addr, lifetime: u16, now: Duration) {
         let known = self.routers.entry(link).or_insert((router, now));
         if known.0 == router || known.1 <= now {

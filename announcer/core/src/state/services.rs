@@ -112,8 +112,8 @@ pub struct Service {
     pub affinity: Option<Duration>,
     /// The source ranges from `spec.loadBalancerSourceRanges` or [`names::SOURCE_RANGES_ANNOTATION`].
     ///
-    /// If `None`, all clients are allowed. The ranges may be a deny list, so check clients with [`Self::admits`] or
-    /// [`Self::admitted_ranges`].
+    /// If `None`, all clients are allowed. The ranges can be either an allow list or a deny list, so use
+    /// [`Self::admits`] or [`Self::admitted_ranges`] to check a client.
     pub source_ranges: Option<Vec<IpNet>>,
     /// The source ranges that are not valid CIDRs. See [`Self::source_range_errors`].
     pub bad_source_ranges: Vec<String>,
@@ -141,9 +141,9 @@ impl Service {
 
     /// Whether this is the Service of a Cilium Gateway or Ingress, which Cilium serves on every node.
     ///
-    /// Its EndpointSlices do not show that: Cilium writes a placeholder endpoint for IPv4 only, and some versions do
-    /// not link the slice to the Service. Cilium never sets a selector, so a Service with one has merely copied the
-    /// label.
+    /// Such a Service is recognized by its labels, because its EndpointSlices are not a reliable sign: Cilium writes a
+    /// placeholder endpoint for IPv4 only, and some versions do not link the slice to the Service. A Service that has a
+    /// selector does not count. Cilium never sets one, so the label must have been copied.
     ///
     /// Source: Cilium 1.19.4 and 1.20.5, `operator/pkg/model/translation` and the chart's
     /// `cilium-ingress-service.yaml`.

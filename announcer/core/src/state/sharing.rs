@@ -31,11 +31,11 @@ impl Sharing {
         })
     }
 
-    /// Returns a short hash of these sharing settings. The VIP Lease stores it, to detect which Service was edited
-    /// after the address was allocated.
+    /// Returns a short hash of these sharing settings. The hash is stored in the VIP Lease, to detect which Service was
+    /// edited after the address was allocated.
     ///
-    /// If another announcer version hashes differently, all Services appear edited, so none takes precedence over
-    /// another.
+    /// If another version of announcer computes the hash differently, all Services appear to have been edited. In that
+    /// case, no Service takes precedence over another.
     #[must_use]
     pub fn terms(&self) -> String {
         let digest = Sha256::digest(format!("{self:?}"));

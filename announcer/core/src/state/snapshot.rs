@@ -23,7 +23,7 @@ pub struct Snapshot {
     cilium: CiliumSettings,
     leases: Vec<(String, Lease)>,
     cluster: String,
-    /// Leadership claims that may not be recorded in a Lease yet, as (VIP, leader, election term).
+    /// The VIP leaders that may not be recorded in their VIP's Lease yet, as (VIP, leader node, election term).
     unrecorded_leaders: Vec<(IpAddr, String, u64)>,
 }
 
@@ -119,7 +119,7 @@ impl Snapshot {
     }
 }
 
-/// Converts the BGP objects to watch events, with separate events for announcer's objects and Cilium's.
+/// Converts the BGP objects to watch events. The objects of announcer and those of Cilium go into separate events.
 fn bgp_lists(objects: BgpObjects) -> [StateEvent; 6] {
     let (cilium_clusters, clusters) = by_owner(objects.clusters);
     let (cilium_peers, peers) = by_owner(objects.peers);

@@ -93,8 +93,9 @@ impl Service {
 
     /// Returns the allowed client ranges for one address family, or `None` if all clients are allowed.
     ///
-    /// A deny list is converted to its complement. The complement is truncated to [`MAX_RANGES`] + 1 prefixes, which
-    /// bounds memory use while still letting the datapath report the overflow.
+    /// A deny list is converted to the prefixes that it does not cover. At most [`MAX_RANGES`] + 1 of these are
+    /// returned. The limit bounds memory use, and the one extra prefix lets the caller detect that the ranges do not
+    /// fit in the datapath.
     #[must_use]
     pub fn admitted_ranges(&self, family: Family) -> Option<BTreeSet<IpNet>> {
         let listed = self.source_ranges.as_ref()?.iter().filter(|range| Family::of(range.addr()) == family);

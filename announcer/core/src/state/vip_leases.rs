@@ -12,17 +12,18 @@ use crate::names;
 /// Maximum time that a healthy IP allocator needs to re-create a deleted VIP Lease.
 const RECREATED_WITHIN: Duration = Duration::from_secs(10);
 
-/// The last version of a deleted VIP Lease, reduced to the Services that still use the address.
+/// The last known version of a deleted VIP Lease. It lists only the Services that still use the address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeletedVipLease {
     pub lease: VipLease,
-    /// When this agent first saw the IP allocator renew the allocator Lease after this VIP Lease was deleted.
+    /// When this agent first saw the IP allocator renew its own Lease after the VIP Lease was deleted. The renewal
+    /// shows that the allocator is running and can re-create the VIP Lease.
     pub allocator_seen_at: Option<Moment>,
 }
 
 impl ClusterState {
-    /// Returns the Lease of every VIP that the nodes serve, in address order. This includes deleted Leases that still
-    /// apply.
+    /// Returns the Lease of every VIP that the nodes serve, in address order. A deleted Lease is included as long as a
+    /// Service still uses its VIP.
     pub fn served_vip_leases(&self) -> impl Iterator<Item = (&IpAddr, &VipLease)> + Clone {
         let deleted = self.deleted_vip_leases.iter().map(|(vip, deleted)| (vip, &deleted.lease));
         let mut all: Vec<_> = self.vip_leases.iter().chain(deleted).collect();
@@ -30,7 +31,8 @@ impl ClusterState {
         all.into_iter()
     }
 
-    /// Returns the Lease that applies to `vip`, even if it has been deleted. `None` if the nodes do not serve `vip`.
+    /// Returns the Lease of `vip`, or its last known version if it was deleted while the VIP is still in use. Returns
+    /// `None` if the nodes do not serve `vip`.
     #[must_use]
     pub fn served_vip_lease(&self, vip: IpAddr) -> Option<&VipLease> {
         self.vip_leases.get(&vip).or_else(|| Some(&self.deleted_vip_leases.get(&vip)?.lease))
@@ -55,7 +57,8 @@ impl ClusterState {
         change
     }
 
-    /// Records that the allocator has renewed or acquired its Lease, and can therefore re-create VIP Leases.
+    /// Records that the IP allocator has renewed or acquired its own Lease. This shows that it is running and can
+    /// re-create VIP Leases.
     pub(super) fn on_allocator_renewed(&mut self, now: Moment) {
         self.allocator_renewed = now;
         for deleted in self.deleted_vip_leases.values_mut() {

@@ -23,9 +23,10 @@ use super::{
 };
 use crate::map_sync::{Contents, Store};
 
-/// Adopts the Service entries that a previous agent run left in the BPF maps, with their Maglev table histories.
+/// Adopts the Service entries that a previous agent run left in the BPF maps, together with their current and previous
+/// Maglev tables.
 ///
-/// An entry whose table slots overlap those of another entry is skipped, and rewritten later.
+/// If the tables of two entries overlap in the maps, one of the entries is skipped, and is rewritten later.
 pub(super) fn services(
     contents: &Contents,
     names: &Names,
@@ -62,8 +63,10 @@ pub(super) fn services(
     services
 }
 
-/// Identifies a Maglev table in the BPF maps by its node weights. This succeeds only if the weights recorded in the
-/// index journal file reproduce the table's slots.
+/// Recovers the node weights of a Maglev table that a previous agent run left in the BPF maps.
+///
+/// The weights recorded in the index journal file are used only if recomputing the table from them gives the same
+/// contents as in the maps.
 fn identify(at: TableRef, names: &Names, nodes: &Nodes, store: &impl Store) -> Table {
     match at.rows {
         0 => Table::default(),

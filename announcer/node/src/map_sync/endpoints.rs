@@ -44,8 +44,9 @@ pub(super) fn wanted(plan: &Forwarding) -> WantedEndpoints<'_> {
 /// Returns a hash of a Service's name and protocol. It is stored in the endpoint flags, so that a restarted agent can
 /// match endpoints to Services.
 ///
-/// Services whose hashes collide share endpoint entries. A Service's UDP hash always differs from its TCP hash, because
-/// a pod that stops serving loses its UDP flows but keeps its TCP connections.
+/// Services whose hashes collide share endpoint entries. A Service's UDP hash always differs from its TCP hash, so that
+/// the two protocols never share an entry. This is necessary because a pod that stops serving loses its UDP flows but
+/// keeps its TCP connections.
 pub(super) fn tag(service: &ObjectName, protocol: Protocol) -> u16 {
     let bytes = service.namespace.bytes().chain([b'/']).chain(service.name.bytes());
     // FNV-1a.
@@ -55,7 +56,8 @@ pub(super) fn tag(service: &ObjectName, protocol: Protocol) -> u16 {
 }
 
 impl Endpoints {
-    /// Adopts the endpoint entries in the maps. Unused indices are free, but keep their generation counters.
+    /// Adopts the endpoint entries that a previous agent run left in the BPF maps. An unused index is free for reuse,
+    /// but its generation counter is preserved.
     pub(super) fn adopt(contents: &Contents) -> Self {
         let mut entries = contents.endpoints.clone();
         entries.resize(MAX_ENDPOINTS as usize, EndpointEntry::default());
@@ -79,8 +81,8 @@ impl Endpoints {
         self.indices.reclaim(now);
     }
 
-    /// Whether the endpoint at `index` is present and has the given generation, which means that a flow entry that
-    /// refers to it is still valid.
+    /// Whether the endpoint at `index` exists and has the given generation. If so, a flow entry that refers to this
+    /// index and generation is still valid.
     pub(super) fn is_current(&self, index: u16, generation: u32) -> bool {
         self.entries
             .get(usize::from(index))

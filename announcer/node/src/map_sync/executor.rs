@@ -46,7 +46,7 @@ use super::{
 };
 use crate::map_sync::{Contents, Error, IndexPool, Store};
 
-/// The timestamp and accumulated result of one pass of syncing the BPF maps with the forwarding plan.
+/// The state of one pass that syncs the BPF maps with the forwarding plan: the time of the pass and its result so far.
 #[derive(Debug)]
 pub(super) struct SyncPass {
     pub(super) now: Moment,
@@ -278,14 +278,15 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Writes the agent's liveness timestamp, `now_ns` in CLOCK_MONOTONIC, to the BPF maps. The datapath reports its
-    /// age to peers.
+    /// Writes the agent's liveness timestamp, `now_ns` in CLOCK_MONOTONIC, to the BPF maps. The datapath reports the
+    /// age of this timestamp to peers.
     ///
-    /// If the previous timestamp was overdue, this also restores the agent's own node states, replacing any that the
-    /// datapath accepted from peers in the meantime.
+    /// While the timestamp is overdue, the datapath accepts node states from peers. If that was the case, this call
+    /// replaces them with the node states that this agent last wrote.
     ///
-    /// `is_disturbed` means that the agent has been unable to reach its peers at some time since the last call. For a
-    /// while, the datapath then does not treat a missing flow entry as conclusive; see [`announcer_ebpf::steering`].
+    /// `is_disturbed` means that the agent was unable to reach its peers at some point since the last call, and so may
+    /// have missed changes. For a while afterwards, the datapath does not rely on a missing flow entry as proof that a
+    /// flow does not exist; see [`announcer_ebpf::steering`].
     ///
     /// # Errors
     /// Fails if the map cannot be written.
@@ -370,8 +371,8 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Whether any VIP's BPF map entry differs from what the agent last wrote. Changes that the datapath made when it
-    /// yielded to a higher election term are ignored.
+    /// Whether any VIP's BPF map entry differs from what the agent last wrote. A difference does not count if the
+    /// datapath caused it by giving up the VIP to a node with a higher election term.
     pub fn was_modified_externally(&self) -> bool {
         self.vips.values().any(|(index, written)| {
             let now = self.store.vip(*index);
@@ -415,8 +416,8 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Frees the indices of removed nodes that no Maglev table refers to. Frees nothing if the set of nodes in any
-    /// Maglev table is unknown.
+    /// Frees the indices of removed nodes, unless a Maglev table still refers to them. If there is a Maglev table whose
+    /// nodes are unknown, no index is freed.
     fn release_nodes(&mut self, plan: &Forwarding, now: Ticks) {
         let (arena, services) = (&self.arena, &self.services);
         self.nodes.release(plan, now, || {

@@ -37,7 +37,8 @@ pub(super) struct LastScan {
     /// Number of established TCP connections.
     connections: u64,
     udp_affinities: u64,
-    /// The `SHARED_PORTS` indices of clients that use one source port for several flows.
+    /// The clients that use the same source port for several flows, identified by their indices in the `SHARED_PORTS`
+    /// map.
     sharing: BTreeSet<u32>,
 }
 
@@ -155,11 +156,13 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Counts a flow or session affinity entry against the Maglev table that it depends on.
+    /// Counts a flow or session affinity entry toward the Maglev table that it depends on.
     ///
-    /// That is the newest table in which this node is the flow's primary or, if there is none, the newest in which it
-    /// is a fallback. In the second case, the flow also counts as displaced if `looks_new` is true: its packets are
-    /// indistinguishable from those of a new flow, so the primary must search the other nodes for it.
+    /// An entry depends on the newest table that selects this node for the flow (as its primary). If there is no such
+    /// table, it depends on the newest table that lists this node as a fallback for the flow.
+    ///
+    /// `looks_new` means that the flow's packets cannot be distinguished from those of a new flow. If such a flow is on
+    /// a fallback node, it is also counted as displaced, because the primary must search the other nodes for it.
     fn count(&self, flow: &FlowKey, looks_new: bool, counts: &mut BTreeMap<ServiceKey, Counts>) {
         let key = service_of(flow);
         let Some(entry) = self.services.get(&key).map(|service| &service.entry) else { return };

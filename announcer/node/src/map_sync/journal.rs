@@ -132,8 +132,10 @@ impl Names {
     }
 }
 
-/// Transfers the index journal from the previous BPF maps, whose IDs are `others`, to the maps with ID `id`, which use
-/// the same indices. Does nothing if `id` already has a journal or none of `others` has one.
+/// Transfers the index journal from a previous set of BPF maps to the maps with ID `id`, which use the same indices.
+/// `others` lists the IDs of the previous maps.
+///
+/// Does nothing if the journal already belongs to `id`, or if it belongs to none of `others`.
 ///
 /// # Errors
 /// Fails if the journal cannot be read or written.

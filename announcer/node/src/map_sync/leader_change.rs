@@ -9,8 +9,8 @@ use announcer_ebpf::abi::{FlowEntry, FlowTableKey, Ticks, elapsed, ticks_of_ms};
 const MAX_TRACKED: usize = 64;
 /// Minimum number of tracked connections needed to decide whether a failover broke connections.
 const MIN_SAMPLES: usize = 5;
-/// Maximum idle time for a connection to count as active. The value allows for a flow's last-seen timestamp being up to
-/// 8 s out of date.
+/// Maximum idle time for a connection to count as active. The value includes a margin, because a flow's last-seen
+/// timestamp can be up to 8 s out of date.
 const MAX_IDLE: Ticks = ticks_of_ms(10_000);
 /// Number of consecutive flow table scans (5 s apart) in which a connection must be active to count as long-lived.
 const MIN_ACTIVE_SCANS: u8 = 4;
@@ -21,15 +21,17 @@ const VERDICT_DELAY: Ticks = ticks_of_ms(25_000);
 pub(super) struct LeaderChange {
     /// For each VIP index, the index of the leader node through which replies are sent to clients.
     leaders: BTreeMap<u16, u16>,
-    /// Active connections, each with its VIP index and the number of consecutive flow table scans in which it was
-    /// active. After a failover, this holds only the long-lived connections of the affected VIPs.
+    /// The active connections. Each value holds the VIP's index and the number of consecutive flow table scans in which
+    /// the connection was active.
+    ///
+    /// After a failover, only the long-lived connections to the affected VIPs are kept.
     in_use: BTreeMap<FlowTableKey, (u16, u8)>,
     /// The connections that were active in the previous flow table scan. Any that the current scan does not find have
     /// ended.
     before: BTreeMap<FlowTableKey, (u16, u8)>,
     changed_at: Option<Ticks>,
-    /// Number of tracked connections that still exist after a failover. The field `followed` counts those whose packets
-    /// now arrive through the new leader.
+    /// Number of tracked connections that are still in the flow table after a failover. Of these, `followed` is the
+    /// number whose packets now arrive through the new leader.
     left: usize,
     followed: usize,
     breaks: bool,

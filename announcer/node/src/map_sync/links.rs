@@ -46,10 +46,10 @@ impl<S: Store> MapSync<S> {
         self.links.remove(name, &mut self.store)
     }
 
-    /// Returns the interfaces to which the datapath is attached, including by a previous agent run, with their attach
-    /// modes.
+    /// Returns the interfaces to which the datapath is attached, with their attach modes. This includes interfaces to
+    /// which a previous agent run attached it.
     ///
-    /// The maps only distinguish XDP from tc, so the mode is reported as native XDP or tcx.
+    /// The maps record only whether XDP or tc is used, so the mode is always reported as native XDP or tcx.
     pub fn attached(&self) -> BTreeMap<String, AttachMode> {
         let mode = |has_xdp| if has_xdp { AttachMode::Native } else { AttachMode::Tcx };
         self.links.attached().map(|(name, has_xdp)| (name.clone(), mode(has_xdp))).collect()
@@ -92,8 +92,8 @@ fn entry(own: &OwnLink, ifindex: u32, flags: u32) -> LinkEntry {
     }
 }
 
-/// Returns the `LINK_*` flags for an attach mode. Generic XDP also sets the flag for partial checksums, because it may
-/// receive such packets.
+/// Returns the `LINK_*` flags for an attach mode. For generic XDP, they include the flag for partial checksums, because
+/// a program in that mode may receive packets whose checksum is incomplete.
 fn flags_of(mode: AttachMode) -> u32 {
     match mode {
         AttachMode::Native | AttachMode::NativeFrags => LINK_XDP,
@@ -121,11 +121,12 @@ impl Links {
         Self { links: links.collect(), found: contents.links.clone() }
     }
 
-    /// Marks the interface `name` as attached, because a previous agent run left programs attached to its ifindex,
-    /// `index`.
+    /// Marks the interface `name` as attached, because a previous agent run left programs attached to it. `index` is
+    /// its ifindex.
     ///
-    /// The interface keeps the slot recorded in the index journal if that slot's entry has this ifindex, and otherwise
-    /// takes any slot whose entry has it. If no slot matches, the interface is treated as not attached.
+    /// The interface keeps the slot that is recorded in the index journal, provided that the map entry in that slot has
+    /// the same ifindex. Otherwise, it gets any slot whose entry has that ifindex. If there is no such slot, the
+    /// interface is treated as not attached.
     pub(super) fn adopt_pinned(&mut self, name: &str, index: u32) {
         if let Some(link) = self.links.get_mut(name)
             && link.entry.ifindex == index
@@ -142,9 +143,9 @@ impl Links {
     /// Writes an interface's entry and returns its slot, allocating one if needed. Returns `None` if all slots are in
     /// use.
     ///
-    /// An attached interface keeps its flags until [`Self::set_attached`], because the running programs depend on them.
-    /// Without [`LINK_XDP`], the tc program would mistake packets that XDP has translated for packets that a client
-    /// addressed to the pod's IP.
+    /// If the datapath is already attached to the interface, the entry keeps its flags until [`Self::set_attached`] is
+    /// called, because the running programs depend on them. For example, without [`LINK_XDP`], the tc program would
+    /// treat a packet that XDP has already translated as one that a client sent directly to the pod's IP.
     pub(super) fn slot(
         &mut self,
         name: &str,

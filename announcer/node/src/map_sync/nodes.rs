@@ -26,8 +26,10 @@ pub(super) struct Nodes {
 }
 
 impl Nodes {
-    /// Adopts the node entries that a previous agent run left in the BPF maps. `names` maps indices to node names. An
-    /// entry without a name is kept until it can be matched to a node by its name hash (rank).
+    /// Adopts the node entries that a previous agent run left in the BPF maps. `names` maps indices to node names.
+    ///
+    /// An entry whose index is not in `names` is kept until its node can be identified by the hash of the node name
+    /// (the rank) that the entry contains.
     pub(super) fn adopt(contents: &Contents, names: &BTreeMap<u16, String>) -> Self {
         let mut nodes = Self {
             index_of: BTreeMap::new(),
@@ -87,8 +89,8 @@ impl Nodes {
         }
     }
 
-    /// Recovers the index that a previous agent run gave to a node, by finding an unidentified entry with the same node
-    /// name hash (rank).
+    /// Returns the index that a previous agent run assigned to a node. Looks for an entry whose node is not identified
+    /// yet and whose rank (the hash of the node name) matches `name`.
     fn index_by_rank(&self, name: &str) -> Option<u16> {
         let rank = rank(name);
         let (position, _) = self.entries.iter().find(|(_, entry)| entry.rank == rank)?;

@@ -31,8 +31,8 @@ impl<S: Store> MapSync<S> {
         self.links.in_slots(slots)
     }
 
-    /// Reads a VIP's election term from the maps. The datapath raises the term when it yields the VIP to a node with a
-    /// higher term.
+    /// Reads a VIP's election term from the maps. The datapath updates the term when it gives up the VIP to a node with
+    /// a higher term.
     pub fn term_of(&self, vip: IpAddr) -> Option<u64> {
         let (index, _) = self.vips.get(&vip.into())?;
         Some(self.store.vip(*index).term)

@@ -149,8 +149,8 @@ pub(super) fn write<S: Store>(
     written
 }
 
-/// Fails closed: if a Service entry could not be replaced and still admits a client that the forwarding plan excludes,
-/// makes the entry deny all clients.
+/// Makes a Service entry deny all clients if it could not be updated and still allows a client that the forwarding plan
+/// excludes. Source ranges therefore fail closed.
 pub(super) fn fail_closed(
     services: &mut BTreeMap<ServiceKey, ProgrammedService>,
     plan: &Forwarding,
@@ -171,7 +171,8 @@ pub(super) fn fail_closed(
     }
 }
 
-/// Releases the Maglev tables of `unused`, and also its endpoint table unless `kept` uses the same one.
+/// Releases the Maglev tables of the Service entry `unused`. Also releases its endpoint table, unless the entry `kept`
+/// uses the same table.
 fn release(unused: &ProgrammedService, kept: Option<&ProgrammedService>, arena: &mut TableArena, pass: &SyncPass) {
     unused.history.tables().for_each(|table| arena.release(table, pass.ticks));
     if kept.is_none_or(|kept| kept.entry.local_endpoints != unused.entry.local_endpoints) {
@@ -270,7 +271,8 @@ fn add_table_user<S: Store>(table: &Table, access: &mut ArenaAccess<'_, S>) {
 /// References to a Service's Maglev tables, as (newest table, number of previous tables, previous tables).
 type TableRefs = (TableRef, u16, [EarlierTable; MAX_EARLIER_TABLES]);
 
-/// Allocates every Maglev table in a table history. If one does not fit, all are released again.
+/// Allocates slots for every Maglev table in a table history. If any table does not fit, the allocations made so far
+/// are undone.
 fn place_tables<S: Store>(history: &History, access: &mut ArenaAccess<'_, S>) -> Result<TableRefs, ArenaFull> {
     let mut placed = Vec::new();
     for table in history.tables() {

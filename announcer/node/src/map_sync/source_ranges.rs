@@ -16,7 +16,8 @@ use ipnet::IpNet;
 use super::{Refusal, SyncPass};
 use crate::map_sync::{Contents, Error, IndexPool, Store};
 
-/// Grace period during which the datapath may still look up a source range group that no Service uses.
+/// Time to keep a source range group after the last Service stops using it, because the datapath may still be looking
+/// it up.
 const GRACE: Ticks = ticks_of_ms(1_000);
 /// Delay before retrying when the source range map is full but unused groups are about to be removed. Must be longer
 /// than [`GRACE`].
@@ -70,8 +71,10 @@ impl Ranges {
         if set.is_empty() { Some(0) } else { self.groups.get(set).copied() }
     }
 
-    /// Whether `wanted` contains every client IP that `entry` admits. The check is conservative: it may return false if
-    /// a range of the entry is covered only by a combination of several ranges in `wanted`.
+    /// Whether every client IP that `entry` allows is also in `wanted`.
+    ///
+    /// The check is conservative. It may return false if one of the entry's ranges is covered by several ranges in
+    /// `wanted` together, but by no single one.
     pub(super) fn admits_only(&self, entry: &ServiceEntry, wanted: &RangeSet) -> bool {
         let is_wanted =
             |range: &IpNet| std::iter::successors(Some(*range), IpNet::supernet).any(|net| wanted.contains(&net));

@@ -21,8 +21,8 @@ fn is_single_pod(net: &IpNet, entry: &SourceEntry) -> bool {
     entry.kind == SourceKind::Pod as u16 && net.prefix_len() == net.max_prefix_len()
 }
 
-/// Whether an entry is a BFD peer's address, written by a previous agent run. Such entries are kept until the initial
-/// sync of the BGP resources completes, so that their BFD sessions stay up.
+/// Whether an entry is a BFD peer's address that a previous agent run wrote. Such entries are kept until the initial
+/// sync of the BGP resources completes, so that the BFD sessions stay up.
 fn is_adopted_router(plan: &Forwarding, entry: &SourceEntry) -> bool {
     plan.bfd_routers.is_none() && entry.kind == SourceKind::Router as u16
 }

@@ -8,19 +8,21 @@ use ipnet::IpNet;
 
 use super::Error;
 
-/// Write access to the datapath's maps. Each call takes effect immediately and atomically. `now` starts the grace
-/// period of a replaced entry, which a program may still be reading.
+/// Write access to the datapath's maps. Each call takes effect immediately and atomically.
+///
+/// A BPF program may still be reading an entry that has been replaced, so the entry is reused only after a grace
+/// period. The `now` argument is the start of that period.
 pub trait Store {
     /// Reads the full contents of the maps, for example those left by an earlier run.
     ///
     /// # Errors
     /// Fails if a map cannot be read.
     fn contents(&self) -> Result<Contents, Error>;
-    /// Overwrites the datapath's runtime settings. This includes the flags, in which the datapath itself may have set
-    /// `RUNTIME_EXPIRED`.
+    /// Overwrites the datapath's runtime settings. This also overwrites the flags, even if the datapath itself has set
+    /// `RUNTIME_EXPIRED` in them.
     ///
     /// # Errors
-    /// Fails if the map cannot be written, as do the other setters.
+    /// Fails if the map cannot be written. The other setters fail for the same reason.
     fn set_runtime(&mut self, runtime: &Runtime) -> Result<(), Error>;
     fn set_filter(&mut self, filter: &BloomFilter) -> Result<(), Error>;
     fn set_link(&mut self, slot: u32, link: &LinkEntry) -> Result<(), Error>;
@@ -38,7 +40,8 @@ pub trait Store {
     /// # Errors
     /// Returns [`Error::Full`], without changing anything, if the VIP does not fit.
     fn set_vip(&mut self, index: u32, entry: &VipEntry) -> Result<(), Error>;
-    /// Reads a VIP's current entry, which differs from the last write if the datapath has yielded leadership.
+    /// Reads a VIP's current entry. It differs from what the agent last wrote if the datapath has since given up
+    /// leadership of the VIP.
     fn vip(&self, index: u32) -> VipEntry;
     fn remove_vip(&mut self, addr: Addr) -> Result<(), Error>;
     fn clear_vip_counters(&mut self, index: u32) -> Result<(), Error>;
@@ -50,7 +53,7 @@ pub trait Store {
     fn remove_peer(&mut self, key: &PeerKey) -> Result<(), Error>;
     fn set_source(&mut self, net: IpNet, entry: &SourceEntry) -> Result<(), Error>;
     fn remove_source(&mut self, net: IpNet) -> Result<(), Error>;
-    /// Adds `net` to a source range group, which allows its clients to reach the Services that use the group.
+    /// Adds `net` to a source range group. Clients in `net` can then reach the Services that use the group.
     fn add_range(&mut self, group: u32, net: IpNet) -> Result<(), Error>;
     fn remove_range(&mut self, group: u32, net: IpNet) -> Result<(), Error>;
     fn set_endpoint(&mut self, index: u32, entry: &EndpointEntry) -> Result<(), Error>;
@@ -75,13 +78,15 @@ pub trait Store {
     /// # Errors
     /// Fails if the map cannot be read or written.
     fn retain_affinities(&self, keep: &mut dyn FnMut(&FlowKey, &AffinityEntry) -> bool) -> Result<bool, Error>;
-    /// Clears the `SHARED_PORTS` entries for which `keep` is false. They mark clients that use one source port for
-    /// several flows. `keep` receives each entry's index and the time it was set.
+    /// Clears the `SHARED_PORTS` entries for which `keep` returns false. Each entry marks a client that uses the same
+    /// source port for several flows.
+    ///
+    /// `keep` receives the entry's index and the time at which the entry was set.
     ///
     /// # Errors
     /// Fails if the map cannot be read or written.
     fn retain_shared_ports(&self, keep: &mut dyn FnMut(u32, Ticks) -> bool) -> Result<(), Error>;
-    /// Returns the quota for UDP entries in the map that `map` (a `QUOTA_*` constant) selects.
+    /// Returns the quota for UDP entries in one BPF map. `map` is a `QUOTA_*` constant that selects the map.
     fn udp_quota(&self, map: usize) -> Quota;
     fn set_udp_limit(&mut self, map: usize, limit: u64);
 }

@@ -28,7 +28,7 @@ struct TableUsers {
 /// The slot allocator for Maglev and endpoint tables, with a reference count for each Maglev table.
 #[derive(Debug)]
 pub(super) struct TableArena {
-    /// The underlying allocator, whose unit is a word of four slots.
+    /// The underlying allocator. It allocates whole words, each of which holds four slots.
     pool: IndexPool,
     words: u32,
     tables: BTreeMap<Table, TableUsers>,

@@ -47,8 +47,8 @@ pub(super) struct Hello {
 /// A whole message, or one fragment of a message that exceeds a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Part<'a> {
-    /// The run ID of the receiving agent process. The receiver drops datagrams that were addressed to it before it
-    /// restarted.
+    /// The run ID of the agent process that this datagram is addressed to. It lets a restarted agent drop datagrams
+    /// that were meant for its previous process.
     pub(super) to_run: u64,
     pub(super) message_number: u32,
     pub(super) index: u8,

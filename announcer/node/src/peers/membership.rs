@@ -8,8 +8,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use announcer_core::state::{Moment, NodeName};
 
-/// Additional time to wait before probing a peer agent that has failed to send two consecutive periodic digest
-/// messages.
+/// Extra time to wait before probing a peer agent, after two of its periodic digest messages in a row have failed to
+/// arrive.
 const MARGIN: Duration = Duration::from_millis(500);
 /// Timeout for a probed agent's response. The probe is retransmitted during this time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,7 +36,7 @@ impl Membership {
         self.alive.contains_key(node)
     }
 
-    /// Whether the agent on `node` is alive, and has not been silent for long enough to be probed.
+    /// Whether the agent on `node` is alive and has sent a datagram recently enough that it does not need to be probed.
     #[must_use]
     pub fn is_responsive(&self, node: &str) -> bool {
         self.alive.get(node).is_some_and(|peer| !peer.is_probed)
@@ -71,8 +71,8 @@ impl Membership {
         }
     }
 
-    /// Removes dead agents and returns those that must be probed now. `interval` is the interval between the Maglev
-    /// table digests that each agent sends.
+    /// Removes the agents that are dead, and returns the nodes whose agents must be probed now. `interval` is how often
+    /// each agent sends a digest of its Maglev tables.
     pub fn tick(&mut self, now: Moment, interval: Duration) -> Vec<NodeName> {
         let silence = probe_after(interval);
         let mut probed = Vec::new();

@@ -47,7 +47,8 @@ pub struct TableDigest {
     pub digest: u64,
 }
 
-/// Requests the table history changes since a given version, and the inputs of any unknown Maglev tables.
+/// Requests the changes to the receiver's Maglev table histories since a given version. Also requests the size and node
+/// weights of tables that the sender does not have.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableRequest {
     pub after: u64,
@@ -55,8 +56,8 @@ pub struct TableRequest {
     pub tables: Vec<u64>,
 }
 
-/// The table history changes after version `after`, up to and including `until`. If `after` is 0, the message starts a
-/// full sync.
+/// The changes to the sender's Maglev table histories after version `after`, up to and including version `until`. If
+/// `after` is 0, the message starts a full sync.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableChanges {
     pub after: u64,
@@ -76,8 +77,10 @@ pub struct FrontendTables {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedTable {
     pub fingerprint: u64,
-    /// The table's age in datapath ticks: the time since it was superseded or, for the newest table, installed
-    /// ([`PeerTable::since`]). An age is sent so that clocks need not be synchronized.
+    /// The time since the table was superseded, in datapath ticks. For the newest table, the time since it was
+    /// installed ([`PeerTable::since`]).
+    ///
+    /// An age is sent instead of a timestamp so that the nodes' clocks do not need to be synchronized.
     pub age: Ticks,
     pub flows: u64,
 }

@@ -20,7 +20,8 @@ pub struct AnnouncementMessage {
     pub text: Vec<u8>,
 }
 
-/// The node announcements (the state that each agent publishes to its peers) of this agent and of its peers.
+/// The node announcements of this agent and of its peers. A node announcement is the state that an agent publishes to
+/// its peers.
 #[derive(Debug, Default)]
 pub struct Announcements {
     number: u64,
@@ -45,8 +46,8 @@ impl Announcements {
         }
     }
 
-    /// Resets the state kept for a peer that has restarted, because the peer has lost this node's announcement and its
-    /// sequence numbers start over.
+    /// Resets the state that is kept for a peer that has restarted. The peer no longer has this node's announcement,
+    /// and the peer's sequence numbers start over.
     pub fn on_peer_restarted(&mut self, node: &NodeName) {
         self.peers.insert(node.clone(), AnnouncedPeer::default());
     }

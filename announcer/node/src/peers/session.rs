@@ -21,7 +21,8 @@ use super::{
     replay_window::ReplayWindow,
 };
 
-/// Minimum lifetime of a challenge, so that a replayed datagram cannot invalidate it before the response arrives.
+/// Minimum time for which a handshake challenge stays valid. This prevents a replayed datagram from causing the
+/// challenge to be replaced before the response arrives.
 const CHALLENGE_LIFETIME: Duration = Duration::from_millis(200);
 /// Initial and maximum interval between handshake attempts (hello messages) to an unresponsive node.
 const HELLO_PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
@@ -29,13 +30,13 @@ const HELLO_PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration:
 const PROOF_PAUSE: Duration = Duration::from_secs(1);
 /// Keepalive interval for the UDP tunnels between nodes.
 ///
-/// A hypervisor firewall admits tunnel packets only while it has a conntrack entry, which Linux expires after 30 s of
-/// one-way traffic (`nf_conntrack_udp_timeout`).
+/// A hypervisor firewall allows tunnel packets only while it has a conntrack entry for them. If packets flow in only
+/// one direction, Linux expires the entry after 30 s (`nf_conntrack_udp_timeout`).
 const PATH_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of messages queued for a peer that has not answered a challenge yet.
 const MAX_QUEUED: usize = 8;
-/// Maximum number of a peer's previous run IDs (one per agent restart) that are remembered, so that replayed datagrams
-/// from those runs can be dropped.
+/// Maximum number of previous run IDs to remember for each peer. An agent gets a new run ID each time it starts. The
+/// old IDs are used to drop datagrams that are replayed from earlier runs.
 const MAX_FORMER_RUNS: usize = 8;
 /// Maximum number of fragments per message.
 const MAX_PARTS: usize = 100;

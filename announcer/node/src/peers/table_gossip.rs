@@ -24,11 +24,15 @@ use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use super::message::{FrontendTables, PeerMessage, TableChanges, TableDigest, TableInputs, TableRequest};
 
-/// Parameters of the interval between Maglev table digests to each peer, as (minimum, time per peer). The interval is
-/// the time per peer multiplied by the peer count, but at least the minimum.
+/// Determines how often a Maglev table digest is sent to each peer, as (minimum interval, time per peer).
+///
+/// The interval is the time per peer multiplied by the number of peers, or the minimum if that is longer.
 const DIGEST_INTERVAL: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(100));
-/// Parameters of the random delay before digests are sent after a table change, as (maximum, time per peer). The delay
-/// is up to the time per peer multiplied by the peer count, capped at the maximum.
+/// Determines the random delay between a Maglev table change and the digests that report it, as (maximum delay, time
+/// per peer).
+///
+/// The upper bound of the delay is the time per peer multiplied by the number of peers, or the maximum if that is
+/// shorter.
 const CHANGE_SPREAD: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(5));
 /// Retransmission timeout for unanswered table requests.
 const RETRY_AFTER: Duration = Duration::from_millis(300);
@@ -45,8 +49,9 @@ pub struct TableGossip {
     own: Arc<NodeTables>,
     /// Version number of this node's latest table history change.
     version: u64,
-    /// Every frontend (VIP, protocol and port) whose table history this node has ever published, keyed by the version
-    /// number of its latest change. The field `versions` is the reverse mapping.
+    /// Every frontend (VIP, protocol and port) for which this node has ever published a table history.
+    ///
+    /// The key is the version number of the frontend's latest change. The field `versions` holds the reverse mapping.
     changes: BTreeMap<u64, Frontend>,
     versions: BTreeMap<Frontend, u64>,
     /// All Maglev tables in local or peer table histories, keyed by fingerprint.
@@ -61,9 +66,10 @@ pub struct TableGossip {
 /// The Maglev table histories that a peer has published.
 #[derive(Debug, Default)]
 struct PeerHistories {
-    /// The version of the peer's Maglev table histories up to which this replica is synchronized.
+    /// The latest version of the peer's Maglev table histories that this node has received. All changes up to this
+    /// version have been applied to the local copy.
     version: u64,
-    /// The latest version of its Maglev table histories that the peer has advertised.
+    /// The latest version number that the peer has advertised for its Maglev table histories.
     latest: u64,
     newest_digests: [u32; SHARDS],
     digest: u64,
@@ -220,7 +226,8 @@ impl TableGossip {
         if peer.requested_at.is_some() { None } else { self.request_missing(node, now) }
     }
 
-    /// Returns a request for a peer's missing changes and table inputs, or `None` if the local replica is complete.
+    /// Returns a request for the changes and Maglev table inputs that this node has not received from a peer yet.
+    /// Returns `None` if the local copy of the peer's tables is complete.
     fn request_missing(&mut self, node: &NodeName, now: Moment) -> Option<PeerMessage> {
         let peer = self.peers.get_mut(node)?;
         let used: BTreeSet<u64> = peer.histories.values().flatten().map(|table_ref| table_ref.fingerprint).collect();
@@ -331,8 +338,9 @@ impl TableGossip {
         std::mem::take(&mut self.changed)
     }
 
-    /// Returns a peer's known Maglev table histories, or `None` if it has published nothing yet. The result is marked
-    /// complete only if it is fully synchronized and `is_alive` is true.
+    /// Returns this node's copy of a peer's Maglev table histories, or `None` if the peer has published nothing yet.
+    ///
+    /// The result is marked as complete only if the copy is fully synchronized and `is_alive` is true.
     #[must_use]
     pub fn tables_of(&self, node: &str, is_alive: bool) -> Option<NodeTables> {
         let peer = self.peers.get(node).filter(|peer| peer.is_known)?;

@@ -32,15 +32,16 @@ use crate::{
 const CONNECTIONS: u16 = 64;
 /// Maximum number of nodes through which a packet is traced.
 ///
-/// The longest path consists of the VIP's leader, the selected backend node, two passes over the eight nodes that may
-/// have the flow entry, and the node that finally accepts the flow.
+/// The longest path starts at the node that announces the VIP, and continues to the selected backend node. If that node
+/// has no entry for the flow, the packet visits up to eight nodes that may have one, twice each. The path ends at the
+/// node that accepts the flow.
 const MAX_HOPS: usize = 19;
 
 /// A client for the agents on all nodes. The local agent relays the requests.
 pub(super) struct Agents {
     socket: PathBuf,
-    /// The error for each agent that did not respond, by node name. These agents are not queried again, which avoids
-    /// repeated timeouts.
+    /// The error for each agent that did not respond, keyed by node name. To avoid repeated timeouts, these agents are
+    /// not queried again.
     silent: RefCell<BTreeMap<String, String>>,
 }
 
@@ -85,15 +86,19 @@ pub(super) struct Followed {
     pub(super) ports: BTreeMap<Target, u16>,
 }
 
-/// A synthetic packet being traced. `port` is the source port of a packet from the local node, and `None` for a packet
-/// from the client.
+/// A synthetic packet that is being traced.
+///
+/// If the packet's source IP is the local node's, `port` is its source port. If the source IP is the client's, `port`
+/// is `None`.
 struct InFlight {
     port: Option<u16>,
     frame: Vec<u8>,
 }
 
-/// Traces synthetic packets through the datapath from two source IPs: `client` (the affected client) and `local_node`
-/// (this node, if the Service's source ranges allow it).
+/// Traces synthetic packets through the datapath, using two source IPs.
+///
+/// `client` is the IP of the client that cannot reach the Service. `local_node` is this node's IP, or `None` if the
+/// Service's source ranges exclude it.
 pub(super) fn follow(
     state: &ClusterState,
     path: &Path,
@@ -180,7 +185,8 @@ fn packets(
     Some(datapath::way(state, path, client, &hops))
 }
 
-/// A node's name, the local source ports of the frames traced on it, and the trace results.
+/// The result of tracing frames on one node: the node's name, the `port` of each traced `InFlight` packet, and the
+/// trace results or an error message.
 type NodeTried = (String, Vec<Option<u16>>, Result<Vec<Tried>, String>);
 
 /// Runs each node's synthetic frames through that node's datapath and returns the results. If `arp_or_ndp` is set, that
@@ -207,9 +213,10 @@ fn try_all(
     })
 }
 
-/// Queries the leader and the backend nodes for flow entries that match `connections`. If `connections.forget` is set,
-/// each node also deletes the matching entries. A node that does not respond is omitted from the result, and its
-/// entries remain until they expire after two minutes.
+/// Queries the node that announces the VIP, and the backend nodes, for flow entries that match `connections`.
+///
+/// If `connections.forget` is set, each node also deletes the matching entries. A node that does not respond is omitted
+/// from the result, and its entries remain until they expire after two minutes.
 pub(super) fn observed(
     state: &ClusterState,
     path: &Path,

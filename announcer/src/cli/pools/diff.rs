@@ -52,7 +52,7 @@ pub(super) struct AddressChange {
     pub(super) service: String,
     pub(super) now: Vec<IpAddr>,
     pub(super) then: Vec<IpAddr>,
-    /// The reasons for the IP change, as the messages of the Kubernetes Events that would be recorded.
+    /// The reasons for the IP change. Each is the message of a Kubernetes Event that the change would cause.
     pub(super) why: Vec<String>,
 }
 

@@ -94,8 +94,8 @@ impl Pools {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Returns the exit code to use if the command fails: 1, or 2 for `pools diff`, where 1 means that there are
-    /// differences.
+    /// Returns the exit code to use if the command fails. The code is 1, except that `pools diff` uses 2, because its
+    /// exit code 1 means that it found differences.
     pub(super) fn error_code(&self) -> ExitCode {
         if self.command.is_some() { ExitCode::from(diff::FAILED) } else { ExitCode::FAILURE }
     }

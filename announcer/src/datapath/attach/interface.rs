@@ -22,8 +22,8 @@ const LINK_HEADER: usize = 16;
 /// Mask that strips the flag bits from a netlink attribute type.
 const TYPE: u16 = 0x3FFF;
 
-/// Kinds of master devices that receive all traffic of their member interfaces. No frame reaches the IP stack through
-/// the member interface itself.
+/// Kinds of master devices that receive all traffic from their member interfaces. Frames reach the IP stack through the
+/// master device, never through the member itself.
 const TRAFFIC_MASTERS: [&str; 3] = ["bridge", "bond", "team"];
 
 /// The attributes of an interface that affect how the datapath is attached to it.

@@ -64,7 +64,8 @@ impl ModeSetting {
 pub struct Attached {
     /// The first hook that handles incoming frames.
     pub mode: AttachMode,
-    /// How the tc ingress program is attached, if it runs in addition to XDP. `None` if `mode` is itself a tc mode.
+    /// The attach mode of the tc ingress program, if that program runs in addition to the XDP program. `None` if `mode`
+    /// is already a tc mode.
     pub secondary_mode: Option<AttachMode>,
     /// A third-party XDP program, which sees frames before announcer does.
     pub occupant: Option<XdpProgram>,
@@ -123,8 +124,8 @@ impl Conditions {
 /// flow.
 ///
 /// # Errors
-/// Fails if the interface no longer exists, is a bridge or bond port, or supports no mode that `options` allows, or if
-/// the kernel rejects a program.
+/// Fails if the interface no longer exists, is a bridge or bond port, or supports none of the attach modes that
+/// `options` allows. Also fails if the kernel rejects a program.
 pub fn attach(pins: &Pins, sizes: Sizes, slot: u32, link: &Link, options: AttachOptions) -> Result<Attached, Error> {
     let interface = Interface::read(link.index).map_err(|source| match source.raw_os_error() {
         Some(libc::ENODEV) => Error::NoLink { link: link.name.clone() },
@@ -200,15 +201,15 @@ pub fn has_link(name: &str) -> bool {
     index_of(name).is_some()
 }
 
-/// Whether the XDP program pinned in `dir` runs natively on a physical NIC, which may lose link for several seconds
-/// when the program is detached.
+/// Whether the XDP program pinned in `dir` runs in native mode on a physical NIC. Detaching such a program may take the
+/// NIC's link down for several seconds.
 pub(super) fn has_xdp_on_physical_nic(link: &str, dir: &Path) -> bool {
     let in_driver = |index| Interface::read(index).is_ok_and(|link| link.xdp.is_some() && !link.generic);
     xdp_pin(dir).exists() && index_of(link).is_some_and(in_driver) && !may_have_partial_checksums(link)
 }
 
-/// Whether the datapath is still attached to the interface as recorded in `attached`. Another process may have detached
-/// it or removed its pins.
+/// Whether the datapath is still attached to the interface in the way that `attached` describes. Another process may
+/// have detached the programs or removed their pins.
 #[must_use]
 pub fn is_in_place(pins: &Pins, link: &str, index: u32, attached: &Attached) -> bool {
     let dir = pins.link(link);
@@ -234,8 +235,9 @@ pub fn detach(pins: &Pins, link: &str) -> Result<(), Error> {
     }
 }
 
-/// Detaches all programs that are pinned in `dir`, an interface's pin directory for BPF map layout version `layout`.
-/// Returns the paths of the removed pins.
+/// Detaches all programs that are pinned in `dir`, and returns the paths of the removed pins.
+///
+/// `dir` is the interface's pin directory for version `layout` of the BPF map layout.
 pub(super) fn detach_all(layout: u32, link: &str, dir: &Path) -> Result<Vec<PathBuf>, Error> {
     let existing = |pins: Vec<PathBuf>| -> Vec<PathBuf> { pins.into_iter().filter(|pin| pin.exists()).collect() };
     let mut removed = existing(vec![xdp_pin(dir)]);
@@ -285,8 +287,10 @@ pub(super) fn unpin(pin: &Path) -> Result<bool, Error> {
     }
 }
 
-/// Returns the BPF link at `pin` if it is attached to `ifindex`. Otherwise, removes the stale BPF link, whose interface
-/// was deleted or renamed, and returns `None`.
+/// Returns the BPF link pinned at `pin` if it is attached to `ifindex`.
+///
+/// Otherwise, the BPF link is stale because its interface was deleted or renamed. In that case, removes the BPF link
+/// and returns `None`.
 fn adopt_pinned(pin: &Path, ifindex: u32) -> Result<Option<FdLink>, Error> {
     let Ok(found) = sys::open_pin(pin) else { return Ok(None) };
     match sys::link_ifindex(found.as_fd()) {

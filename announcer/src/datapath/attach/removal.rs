@@ -10,9 +10,11 @@ use tracing::{error, info, warn};
 use super::interface::{Interface, name_of};
 use crate::datapath::device;
 
-/// Temporary MTU at which virtio_net accepts any XDP program change.
+/// The MTU to set temporarily while detaching an XDP program. At this MTU, virtio_net allows any XDP program to be
+/// attached, replaced or detached.
 const LOWERED_MTU: u32 = 1_500;
-/// Largest MTU at which virtio_net is known to accept XDP program changes. The driver's limit is slightly higher.
+/// Largest MTU at which virtio_net is known to allow attaching, replacing or detaching an XDP program. The driver's
+/// actual limit is slightly higher.
 const LARGEST_SAFE_MTU: u32 = 3_500;
 
 /// A guard that restores the original MTUs of the listed interfaces when it is dropped.
@@ -20,7 +22,8 @@ const LARGEST_SAFE_MTU: u32 = 3_500;
 pub(super) struct LoweredMtu(Vec<(String, u32)>);
 
 impl LoweredMtu {
-    /// Lowers the MTU of the interface with this index if its driver would otherwise refuse to detach the XDP program.
+    /// Lowers the MTU of the interface with this index if the driver cannot detach the XDP program at the current MTU.
+    /// Returns `None` if the MTU was not changed.
     pub(super) fn for_removal(index: u32) -> Option<Self> {
         let is_old = KernelVersion::current().is_ok_and(|version| version < KernelVersion::new(6, 3, 0));
         let in_driver = |link: &Interface| link.xdp.is_some() && !link.generic;

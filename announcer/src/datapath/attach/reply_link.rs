@@ -10,10 +10,11 @@ use announcer_core::state::Link;
 use super::{Hook, ModeSetting, index_of, tc};
 use crate::datapath::{Cleaned, Error, Pins, Sizes, load::load};
 
-/// Attaches the egress program to an interface that carries only replies, or replaces the program from a previous agent
-/// run.
+/// Attaches the egress program to an interface that carries only replies to clients, or replaces the program from a
+/// previous agent run.
 ///
-/// `slot` is the datapath's index of the load-balancing interface whose address is the source of tunnelled packets.
+/// `slot` is the datapath's index of an interface that receives load-balanced traffic. Tunnelled packets use that
+/// interface's address as their source IP.
 ///
 /// # Errors
 /// Fails if the interface no longer exists or the kernel rejects the program.
@@ -24,8 +25,8 @@ pub fn attach(pins: &Pins, sizes: Sizes, slot: u32, link: &Link) -> Result<(), E
     tc::attach(&mut object, Hook::Egress, link, &dir, ModeSetting::Auto).map(drop)
 }
 
-/// Attaches the egress program to the named interface during an upgrade, so that it runs before the egress program of
-/// the version being replaced.
+/// During an upgrade, attaches the new egress program to the named interface. The new program runs before the egress
+/// program of the version that is being replaced.
 pub(in crate::datapath) fn take_over(pins: &Pins, sizes: Sizes, name: &str) -> Result<(), Error> {
     // The interface may no longer exist.
     let Some(index) = index_of(name) else { return Ok(()) };

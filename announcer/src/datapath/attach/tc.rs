@@ -139,8 +139,8 @@ pub(super) fn remove(hook: Hook, link: &str, dir: &Path) -> Result<bool, Error> 
     remove_of_layout(LAYOUT_VERSION, hook, link, dir)
 }
 
-/// Detaches the hook's program that belongs to BPF map layout version `layout` and is pinned in `dir`. Returns whether
-/// it was attached.
+/// Detaches the hook's program for version `layout` of the BPF map layout. `dir` is the directory in which the program
+/// is pinned. Returns whether the program was attached.
 pub(super) fn remove_of_layout(layout: u32, hook: Hook, link: &str, dir: &Path) -> Result<bool, Error> {
     let had_link = unpin(&hook.link_pin(dir))?;
     Ok(remove_filter(layout, hook, link, dir)? || had_link)
@@ -173,8 +173,8 @@ fn attach_tcx(program: &mut SchedClassifier, hook: Hook, link: &Link, pin: &Path
     pin_link(new, pin)
 }
 
-/// Attaches the program at the head of the tcx chain, so that no other program can end processing of a packet before
-/// this one sees it.
+/// Attaches the program at the head of the tcx chain, so that it sees each packet before another program can drop,
+/// redirect or accept the packet.
 fn attach_first(program: &mut SchedClassifier, hook: Hook, link: &Link) -> Result<SchedClassifierLink, ProgramError> {
     let options = TcAttachOptions::TcxOrder(LinkOrder::first());
     let id = program.attach_with_options(&link.name, hook.attach_type(), options)?;

@@ -30,7 +30,7 @@ pub(in crate::datapath) struct LinkUpgrade {
     interface: Interface,
     /// The interface's pin directory for the current BPF map layout version.
     own_dir: PathBuf,
-    /// The other BPF map layout versions, each with its pin directory for the interface.
+    /// The interface's pin directories for the other BPF map layout versions, as (version, directory).
     other_dirs: Vec<(u32, PathBuf)>,
 }
 
@@ -99,7 +99,8 @@ impl LinkUpgrade {
         Ok(())
     }
 
-    /// Whether the pin path returned by `pin` exists for this interface in any BPF map layout version.
+    /// Whether a pin exists in any of this interface's pin directories (one for each BPF map layout version). `pin`
+    /// maps a directory to the path to check.
     fn has_pin(&self, pin: impl Fn(&Path) -> PathBuf) -> bool {
         self.other_dirs.iter().map(|(_, dir)| dir).chain([&self.own_dir]).any(|dir| pin(dir).exists())
     }

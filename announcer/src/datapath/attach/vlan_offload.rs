@@ -10,10 +10,11 @@ use tracing::{info, warn};
 
 use crate::datapath::device;
 
-/// Name of the marker directory whose presence means that `rx-vlan-offload` was originally enabled.
+/// Name of a marker directory. It exists if `rx-vlan-offload` was enabled before the agent disabled it.
 pub(super) const MARKER: &str = "rx-vlan-offload";
 
-/// Whether the interface has VLANs whose frames look untagged to XDP.
+/// Whether `rx-vlan-offload` hides VLAN tags from XDP on this interface. This is the case if the offload is enabled and
+/// the interface is the parent of a VLAN interface.
 pub(super) fn hides_tags(link: &str) -> bool {
     device::has_rx_vlan_offload(link) && !device::vlans_on(link).is_empty()
 }

@@ -36,7 +36,7 @@ pub struct Datapath {
     map_sync: MapSync<Maps>,
     /// Options for attaching to interfaces.
     options: AttachOptions,
-    /// The interfaces that this agent process has attached the datapath to.
+    /// The interfaces to which this agent process has attached the datapath, keyed by name.
     attached: BTreeMap<String, AttachedLink>,
     /// The interfaces that carry only replies to clients, by name. Each has its ifindex and, if attaching the egress
     /// program failed, the error.
@@ -187,7 +187,7 @@ impl Datapath {
         }
     }
 
-    /// Whether something other than this agent or the datapath has changed a VIP's entry in the maps.
+    /// Whether a VIP's entry in the BPF maps was changed by something other than this agent or the datapath.
     #[must_use]
     pub fn was_modified_externally(&self) -> bool {
         self.map_sync.was_modified_externally()
@@ -236,7 +236,7 @@ impl Datapath {
         Ok(self.map_sync.apply(plan, now, datapath::ticks())?)
     }
 
-    /// Restarts the datapath hold timer, so that the datapath keeps forwarding for `hold` even if the agent stops.
+    /// Makes the datapath keep forwarding for `hold` from now, even if the agent stops.
     ///
     /// # Errors
     /// Fails if the map cannot be written.
@@ -270,7 +270,7 @@ impl Datapath {
     /// Opens the buffers for captured packets.
     ///
     /// # Errors
-    /// See [`CapturedPackets::open`].
+    /// Fails if the map is not pinned or the buffers cannot be allocated; see [`CapturedPackets::open`].
     pub fn captured_packets(&self) -> Result<CapturedPackets, Error> {
         CapturedPackets::open(&self.pins)
     }
@@ -327,8 +327,8 @@ impl Datapath {
         self.map_sync.term_of(vip)
     }
 
-    /// Whether the hold timer, which limits how long the datapath forwards without its agent, has expired or was never
-    /// started. If so, the datapath is inactive and the maps may be stale.
+    /// Whether the deadline until which the datapath forwards without its agent has passed, or was never set. If so,
+    /// the datapath is inactive and the maps may be stale.
     #[must_use]
     pub fn deadline_passed(&self) -> bool {
         u128::from(self.map_sync.deadline()) <= datapath::monotonic().as_nanos()
@@ -358,11 +358,10 @@ impl Datapath {
         })
     }
 
-    /// Scans the flow table, removes expired flows, and counts how many flows still depend on each previous Maglev
-    /// table.
+    /// Scans the flow table, removes expired flows, and counts the flows that still use each previous Maglev table.
     ///
-    /// Call this every few seconds, so that a previous table that no flow uses can be evicted when a Service reaches
-    /// its maximum number of tables.
+    /// Call this every few seconds. When a Service reaches its maximum number of tables, the counts show which previous
+    /// tables are unused and can be evicted.
     ///
     /// # Errors
     /// Fails if a map cannot be read or written.
@@ -370,14 +369,14 @@ impl Datapath {
         Ok(self.map_sync.scan(datapath::ticks(), self.max_flows()[0])?)
     }
 
-    /// The number of Maglev table slots in use, and in total.
+    /// Returns the number of Maglev table slots, as `[used, total]`.
     #[must_use]
     pub fn slots(&self) -> [u32; 2] {
         self.map_sync.slots()
     }
 
-    /// Returns the current and previous Maglev tables of each frontend (VIP, port and protocol), with the number of
-    /// flows on this node that used each table at the last flow table scan.
+    /// Returns the current and previous Maglev tables of each frontend (VIP, port and protocol). Also returns how many
+    /// of this node's flows used each table at the last flow table scan.
     pub fn histories(&self) -> impl Iterator<Item = (Frontend, &History, &FlowCounts)> {
         self.map_sync.histories()
     }
@@ -400,7 +399,7 @@ impl Datapath {
         self.map_sync.tables(frontend)
     }
 
-    /// Maximum number of Service ports.
+    /// Maximum number of Service ports that the BPF maps can hold.
     #[must_use]
     pub fn max_services(&self) -> u32 {
         self.map_sync.store().max_services()

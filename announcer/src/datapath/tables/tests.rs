@@ -61,8 +61,8 @@ fn entry(port: u16, state: u32) -> ServiceEntry {
     entry
 }
 
-/// The test's model of the Service entries: the values that the datapath may currently read for each port. `None` means
-/// that the Service is absent.
+/// The test's model of the Service entries. For each port, it lists the values that the datapath may currently read,
+/// where `None` means that the Service has no entry.
 #[derive(Default)]
 struct Expected {
     states: BTreeMap<u16, Vec<Option<u32>>>,

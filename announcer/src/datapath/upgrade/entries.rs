@@ -21,7 +21,8 @@ use crate::datapath::{Error, Pins, sys};
 #[derive(Debug, Clone, Copy)]
 pub(super) struct MapKind {
     map: &'static str,
-    /// Number of bytes that precede the key struct in a map key. This is 4 in an LPM trie, for the prefix length.
+    /// Number of bytes that precede the key struct in a map key. In an LPM trie, this is 4, because each key starts
+    /// with the prefix length.
     prefix: usize,
     /// Name of the key struct in the map layout description, or `None` if the key is a plain `u32`.
     key: Option<&'static str>,
@@ -254,7 +255,8 @@ const RETRIES: u32 = 64;
 /// Inserts a map entry if its key does not exist, retrying on ENOMEM.
 ///
 /// The kernel does not reclaim memory to allocate a map entry. Under a memory limit, the insertion can therefore fail
-/// if readahead of the agent's binary has filled the page cache, so those pages are dropped before each retry.
+/// if readahead of the agent's binary has filled the page cache. The binary's cached pages are dropped before each
+/// retry.
 fn insert(map: BorrowedFd<'_>, key: &[u8], value: &[u8], retries: &mut u32) -> io::Result<()> {
     loop {
         match sys::update(map, key, value, sys::BPF_NOEXIST) {
@@ -268,8 +270,10 @@ fn insert(map: BorrowedFd<'_>, key: &[u8], value: &[u8], retries: &mut u32) -> i
     }
 }
 
-/// How far the time ranges of consecutive incremental map copies overlap. The overlap prevents missed updates, because
-/// the datapath's coarse clock can lag slightly behind the agent's.
+/// Overlap between the time ranges that consecutive incremental copies of a map cover.
+///
+/// The datapath's coarse clock can lag slightly behind the agent's clock, so without an overlap some updates could be
+/// missed.
 pub(super) const SLACK: Ticks = ticks_of_ms(50);
 
 #[cfg(test)]

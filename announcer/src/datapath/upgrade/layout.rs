@@ -69,11 +69,11 @@ struct FieldCopy {
     bytes: usize,
 }
 
-/// Describes how to copy one top-level field of the `TABLES` map to another layout version. The field is treated as an
-/// array.
+/// Describes how to copy one top-level field in the `TABLES` map to another layout version. Every field is treated as
+/// an array of elements.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Section {
-    /// Offsets in the source and in the target, in bytes.
+    /// Byte offset of the field in the source. `to` is its byte offset in the target.
     pub(super) from: usize,
     pub(super) to: usize,
     /// Number of elements in the source. `room` is the target's capacity in elements.
@@ -188,8 +188,8 @@ impl Layout {
         Ok(sections)
     }
 
-    /// Returns the BPF maps across which this layout's `Tables` struct is split, with their byte offsets, in the format
-    /// of [`PARTS`](crate::datapath::mmap::PARTS).
+    /// Returns the BPF maps that together store the `Tables` struct in this layout, each with its byte offset in the
+    /// struct. The format is that of [`PARTS`](crate::datapath::mmap::PARTS).
     pub(super) fn parts(&self) -> Result<[(&'static str, usize); 3], Incompatible> {
         let fields = &self.record(TABLES)?.fields;
         let at = |field: &str| {
@@ -211,8 +211,8 @@ impl Conversion {
         Self { from: bytes, to: bytes, copies: vec![FieldCopy { from: 0, to: 0, bytes }], must_be_zero: Vec::new() }
     }
 
-    /// Returns a conversion for the same struct preceded by `bytes` bytes that are copied unchanged, such as the prefix
-    /// length in an LPM trie key.
+    /// Extends the conversion with a prefix of `bytes` bytes that precedes the struct and is copied unchanged. An
+    /// example is the prefix length in an LPM trie key.
     pub(super) fn after_prefix(self, bytes: usize) -> Self {
         let shifted = self.copies.iter().map(|copy| FieldCopy {
             from: copy.from + bytes,

@@ -42,8 +42,8 @@ use super::{
     pod_link,
 };
 
-/// An upgrade of the BPF map layout whose new datapath is active. The old datapath's pins remain until [`Self::finish`]
-/// is called.
+/// An upgrade to a new BPF map layout, at the stage where the new datapath is already active. The old datapath's pins
+/// remain until [`Self::finish`] is called.
 #[derive(Debug)]
 #[must_use]
 pub struct LayoutUpgrade {
@@ -181,8 +181,10 @@ fn step(done: &str) {
     }
 }
 
-/// Returns the pin directories of other BPF map layout versions that have attached programs. Also removes pins left by
-/// an interrupted upgrade, and those of other versions without programs.
+/// Returns the pin directories of the other BPF map layout versions that have attached programs.
+///
+/// Also removes the pins that an interrupted upgrade left incomplete, and the pins of other versions that have no
+/// attached programs.
 fn other_layouts(bpffs: &Path, own: &Pins) -> Result<Vec<Pins>, Error> {
     // `Pins::create` reports this error later.
     if !is_bpffs(bpffs).unwrap_or(false) {
@@ -206,7 +208,7 @@ fn other_layouts(bpffs: &Path, own: &Pins) -> Result<Vec<Pins>, Error> {
 
 impl Copier {
     /// Copies the configuration maps from the datapath that is being replaced. If several layout versions are
-    /// installed, their configuration is identical, so the first is used.
+    /// installed, they all have the same configuration, so the first version is copied.
     fn copy_config(&self, own: &Pins) -> Result<(), Error> {
         let Some(source) = self.sources.first() else { return Ok(()) };
         let TablesView(mut to) = tables_of(own)?;
@@ -234,7 +236,7 @@ fn tables_of(pins: &Pins) -> Result<TablesView, Error> {
     map_tables(&|name| MapData::from_pin(pins.map(name))).map(|(memory, _)| TablesView(memory))
 }
 
-/// Sets or clears the flag that indicates to the new datapath that its flow table may be incomplete, because flows are
+/// Sets or clears the flag that marks the new datapath's flow table as incomplete. The flag is set while flows are
 /// still being copied from the old maps.
 fn set_copying(own: &Pins, copying: bool) -> Result<(), Error> {
     let mut tables = tables_of(own)?;

@@ -88,8 +88,8 @@ fn unsupported_layout(layout: u32, theirs: Option<&Layout>, why: &str) -> Error 
 #[derive(Debug)]
 pub(super) struct Source {
     theirs: Layout,
-    /// The kernel's ID of the old `TABLES` map. It identifies the index journal that the previous agent wrote for these
-    /// maps.
+    /// The kernel's ID of the old `TABLES` map. The ID is used to recognize the journal file in which the previous
+    /// agent recorded what each index in the old maps refers to.
     pub(super) id: u32,
     pub(super) tables: MappedWords,
     pub(super) sections: Vec<Section>,

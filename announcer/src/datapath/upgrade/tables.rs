@@ -10,8 +10,8 @@ const BLOCK: usize = 8_192;
 
 /// Copies the given sections of the `TABLES` map from `from` to `to`, converting each element.
 ///
-/// Blocks that are all zero in `from` are skipped, so they must already be zero in `to`. The source map may be in use,
-/// but the programs that use the destination map must not be handling packets yet.
+/// Blocks that are all zero in the source are skipped, so those blocks must already be zero in the destination. The
+/// source map may be in use during the copy, but the destination map's programs must not be handling packets yet.
 pub(super) fn copy(sections: &[Section], from: &impl WordStore, to: &mut impl WordStore) -> Result<(), NoRoom> {
     for Section { from: theirs, to: ours, count, room, element } in sections {
         let (mut read, mut converted) = (vec![0; element.from], vec![0; element.to]);

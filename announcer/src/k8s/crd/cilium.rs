@@ -40,7 +40,7 @@ const MAX_ADDRESSES: u8 = 32;
 /// Finds the most stable version of a kind that the API server serves. Returns `None` if the kind is not installed.
 ///
 /// # Errors
-/// The discovery request fails.
+/// Fails if the discovery request fails.
 pub async fn discover_kind(client: &Client, group: &str, kind: &str) -> Result<Option<ApiResource>, kube::Error> {
     let discovered = match discovery::group(client, group).await {
         Ok(discovered) => discovered,
@@ -55,7 +55,7 @@ pub async fn discover_kind(client: &Client, group: &str, kind: &str) -> Result<O
 /// Converts the spec of a Cilium pool to announcer's pool spec.
 ///
 /// # Errors
-/// A field has a value of the wrong type.
+/// Fails if a field has a value of the wrong type.
 pub fn pool_spec(object: &Value) -> Result<LoadBalancerIPPoolSpec, serde_json::Error> {
     let mut spec = object["spec"].clone();
     // The older name of `blocks`.
@@ -78,7 +78,7 @@ pub fn pool_spec(object: &Value) -> Result<LoadBalancerIPPoolSpec, serde_json::E
 /// Parses the spec of a Cilium policy.
 ///
 /// # Errors
-/// A field has a value of the wrong type.
+/// Fails if a field has a value of the wrong type.
 pub fn policy_spec(object: &Value) -> Result<L2AnnouncementPolicySpec, serde_json::Error> {
     let spec = if object["spec"].is_null() { json!({}) } else { object["spec"].clone() };
     let spec: L2AnnouncementPolicySpec = serde_json::from_value(spec)?;

@@ -130,10 +130,10 @@ pub(super) const POLICIES: OptionalKind<Policy> = OptionalKind {
     remedy: Some(INSTALL),
 };
 
-/// Lists all Cilium kinds once, for commands that run without an agent.
+/// Lists the objects of all Cilium kinds once, for commands that run without an agent.
 ///
 /// # Errors
-/// A discovery or list request fails.
+/// Fails if a discovery or list request fails.
 pub(super) async fn read(client: &Client) -> Result<[StateEvent; 5], ReadError> {
     let peer = |object: &_| bgp::peer_config(object, Owner::Cilium);
     let advertisement = |object: &_| bgp::advertisement(object, Owner::Cilium);

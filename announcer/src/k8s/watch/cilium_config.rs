@@ -22,7 +22,7 @@ const KUBE_PROXY_REPLACEMENT: &str = "kube-proxy-replacement";
 const L2_ANNOUNCEMENTS: &str = "enable-l2-announcements";
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const FORBIDDEN: u16 = 403;
-/// Number of consecutive API errors after which the settings are considered unreadable.
+/// Number of consecutive API errors after which Cilium's settings are considered unreadable.
 const MAX_REFUSALS: u32 = 6;
 
 /// Watches Cilium's ConfigMap and reports changes to its settings, until `sender` is closed.

@@ -5,7 +5,8 @@ use std::error::Error;
 use announcer_core::state::event::Kind;
 use kube::runtime::watcher;
 
-/// Describes a watch error. Returns `None` for an expired watch (410 Gone), which relists automatically.
+/// Describes a watch error. Returns `None` if the watch has expired (410 Gone), because the watcher then lists the
+/// objects again automatically.
 pub(super) fn describe_watch_error(kind: Kind, error: &watcher::Error) -> Option<String> {
     match error {
         watcher::Error::WatchError(status) if status.code == 410 => None,
@@ -35,7 +36,9 @@ fn describe_status(kind: Kind, code: u16, message: &str) -> String {
             "reading {kind} is forbidden (403); add deploy/components/cilium-objects to your overlay, or run \
              without --cilium-objects"
         ),
-        (403, _) => format!("reading {kind} is forbidden (403); apply deploy/ to create or update the ClusterRole"),
+        (403, _) => format!(
+            "reading {kind} is forbidden (403); apply the manifests in deploy/ to create or update the ClusterRole"
+        ),
         (404, Kind::Pools | Kind::Policies) => format!("the CRD for {kind} is not installed; apply deploy/crds"),
         (429, _) => format!("the API server is throttling requests for {kind} (429); retrying"),
         _ => format!("request for {kind} failed: {code} {message}; retrying"),
@@ -64,7 +67,7 @@ mod tests {
     #[test]
     fn missing_crd_and_rbac_errors_suggest_fix() {
         assert!(describe_status(Kind::Pools, 404, "not found").contains("apply deploy/crds"));
-        assert!(describe_status(Kind::Services, 403, "forbidden").contains("apply deploy/"));
+        assert!(describe_status(Kind::Services, 403, "forbidden").contains("deploy/"));
         assert!(describe_status(Kind::CiliumPools, 403, "forbidden").contains("components/cilium-objects"));
     }
 }

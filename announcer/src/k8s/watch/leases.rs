@@ -8,8 +8,10 @@ use announcer_core::{
 };
 use k8s_openapi::api::coordination::v1 as api;
 
-/// Parses one of announcer's Leases. Returns `None` for any other Lease, or if the Lease's name does not match its
-/// content, which would otherwise let two Leases claim the same address.
+/// Parses one of announcer's Leases. Returns `None` for any other Lease.
+///
+/// Also returns `None` if the Lease's name does not match its content. Without this check, two Leases could claim the
+/// same address.
 pub(super) fn read(object: &api::Lease) -> Option<Lease> {
     let meta = &object.metadata;
     let kind = meta.labels.as_ref()?.get(names::KIND_LABEL)?.as_str();

@@ -27,11 +27,13 @@ pub enum ReadError {
     TimedOut { missing: String },
 }
 
-/// Reads the cluster state as an agent sees it, without local interfaces and routes. `namespace` contains announcer's
-/// Leases. An unreadable kind in `optional` is treated as an empty list.
+/// Reads the cluster state as an agent sees it, but without local interfaces and routes.
+///
+/// `namespace` is the namespace of announcer's Leases. If a kind in `optional` cannot be listed, it is treated as
+/// having no objects.
 ///
 /// # Errors
-/// A required kind cannot be listed, or listing times out.
+/// Fails if a required kind cannot be listed, or if listing times out.
 pub async fn read(api: &ApiServer, namespace: &str, optional: &[Kind]) -> Result<ClusterState, ReadError> {
     let (sender, mut events) = mpsc::channel(64);
     let _watches = watch(api, namespace, CiliumObjects::Ignore, sender);

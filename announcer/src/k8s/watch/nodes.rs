@@ -10,7 +10,7 @@ use super::convert::addresses;
 /// allowed to `get` Nodes.
 ///
 /// # Errors
-/// The list request fails.
+/// Fails if the list request fails.
 pub(crate) async fn latest(client: Client, name: &str) -> kube::Result<Option<Node>> {
     let selected = ListParams::default().fields(&format!("metadata.name={name}"));
     let nodes = Api::<core::Node>::all(client).list(&selected).await?;

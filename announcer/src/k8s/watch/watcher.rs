@@ -32,7 +32,8 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// watch is silent until an object changes.
 const RECOVERED_AFTER: Duration = Duration::from_secs(30);
 
-/// A shared counter. Incrementing it restarts all watches that have no idle timeout of their own.
+/// A counter that all watches share. Incrementing it restarts the watches that have no idle timeout, because they
+/// cannot detect a dead connection themselves.
 pub(super) type Restarts = Arc<watch::Sender<u64>>;
 
 /// kube's default exponential backoff with jitter, capped at [`MAX_RETRY_DELAY`].
@@ -61,7 +62,8 @@ pub(super) struct WatchSpec<K, Id, V> {
     /// Converts an object. Returns `None` for objects to ignore.
     pub(super) read: fn(&K) -> Option<V>,
     pub(super) event: fn(WatchUpdate<Id, V>) -> StateEvent,
-    /// Idle timeout after which the connection is considered dead. `None` if the kind may be idle indefinitely.
+    /// How long the watch may receive nothing before its connection is considered dead. `None` if objects of this kind
+    /// may remain unchanged indefinitely.
     pub(super) max_silence: Option<Duration>,
 }
 

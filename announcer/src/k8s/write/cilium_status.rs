@@ -31,10 +31,10 @@ impl CiliumStatuses {
         Self { client, pools: Arc::default(), policies: Arc::default() }
     }
 
-    /// Sets a Cilium pool's conditions, which include its address counts. NotFound is ignored.
+    /// Sets a Cilium pool's conditions, which include its address counts. A `NotFound` response is ignored.
     ///
     /// # Errors
-    /// Discovery or the status patch fails.
+    /// Fails if API discovery or the status patch fails.
     pub(super) async fn set_pool(&self, name: &str, uid: &str, status: &PoolStatus) -> Result<(), WriteError> {
         let now = Timestamp::now();
         let conditions = status.conditions.iter().map(|condition| condition_json(condition, now)).collect();
@@ -45,7 +45,7 @@ impl CiliumStatuses {
     /// Sets a Cilium policy's conditions.
     ///
     /// # Errors
-    /// Discovery or the status patch fails.
+    /// Fails if API discovery or the status patch fails.
     pub(super) async fn set_policy(&self, name: &str, uid: &str, status: &PolicyStatus) -> Result<(), WriteError> {
         let now = Timestamp::now();
         let conditions = status.conditions.iter().map(|condition| condition_json(condition, now));

@@ -15,8 +15,8 @@ use tracing::{debug, warn};
 use super::FIELD_MANAGER;
 use crate::k8s::write::error::{WriteError, send};
 
-/// Delay before an address conflict is written to its VIP Lease again, if the watch has not yet shown the previous
-/// write.
+/// How long to wait for the watch to report that an address conflict was written to its VIP Lease. After this delay,
+/// the write is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 type Records = BTreeMap<IpAddr, ConflictRecord>;

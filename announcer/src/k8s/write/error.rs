@@ -4,17 +4,18 @@ use std::{future::Future, time::Duration};
 
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A failed write to the API server. `action` describes the write, for a message of the form "cannot {action}".
+/// A failed write to the API server. `action` is a verb phrase that describes the write, such as "release 10.0.0.1".
+/// The error message starts with "cannot {action}".
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
     /// The object was modified after the agent read it (409 Conflict). The next round of IP allocation will use the new
     /// version.
     #[error("cannot {action}: the object was modified concurrently")]
     Stale { action: String },
-    #[error("cannot {action}: {message}; apply deploy/ to create or update the RBAC roles")]
+    #[error("cannot {action}: {message}; apply the manifests in deploy/ to create or update the RBAC roles")]
     Forbidden { action: String, message: String },
-    /// A `ValidatingAdmissionPolicy` denied the write. announcer's own admission policy does this briefly after IP
-    /// allocation fails over to another node.
+    /// A `ValidatingAdmissionPolicy` denied the write. This is expected for a short time after another node becomes the
+    /// IP allocator, when announcer's own admission policy denies writes.
     #[error("cannot {action}: {message}; retrying")]
     Denied { action: String, message: String },
     #[error(
@@ -36,10 +37,10 @@ pub(super) enum Found {
     No,
 }
 
-/// Sends a write request and waits for the response. NotFound is returned as [`Found::No`].
+/// Sends a write request and waits for the response. Returns [`Found::No`] if the API server responds with NotFound.
 ///
 /// # Errors
-/// The request fails or times out. After a timeout, the write may still have been applied.
+/// Fails if the request is unsuccessful or times out. After a timeout, the write may still have been applied.
 pub(super) async fn send<T>(
     action: impl Fn() -> String,
     write: impl Future<Output = Result<T, kube::Error>>,

@@ -30,12 +30,12 @@ pub struct HeartbeatStatus {
     /// UID of this node's Node object, used as the Lease's owner reference. If `None` (not yet known), the Lease is
     /// written without an owner.
     pub node_uid: Option<String>,
-    /// Number of times the Lease was found to be deleted. Incrementing it makes the task re-create the Lease
-    /// immediately.
+    /// Number of times that the agent has found its heartbeat Lease deleted. Incrementing this counter makes the
+    /// heartbeat task re-create the Lease immediately.
     pub times_lost: u64,
 }
 
-/// Minimum interval between heartbeat writes, regardless of how often the report changes.
+/// Minimum interval between writes to the heartbeat Lease, regardless of how often the Lease's content changes.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -89,8 +89,8 @@ struct HeartbeatTimer {
 }
 
 impl HeartbeatTimer {
-    /// Returns the delay until the next heartbeat write. `jitter` is a random value in 0..1000 that keeps agents that
-    /// started together from writing at the same time.
+    /// Returns the delay until the next heartbeat write. `jitter` is a random value in 0..1000 that varies the delay,
+    /// so that agents that started together do not write at the same time.
     fn next(&mut self, has_failed: bool, jitter: u32) -> Duration {
         if has_failed {
             let delay = FIRST_RETRY_DELAY.saturating_mul(1 << self.failures.min(8)).min(MAX_RETRY_DELAY);
@@ -130,7 +130,7 @@ async fn write(api: &Api<Lease>, node: &str, status: &HeartbeatStatus) -> Result
     match timeout(REQUEST_TIMEOUT, api.patch(&name, &params, &Patch::Apply(content))).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(kube::Error::Api(error))) if error.code == 403 => {
-            Err(format!("{}; apply deploy/ to create or update the Role", error.message))
+            Err(format!("{}; apply the manifests in deploy/ to create or update the Role", error.message))
         }
         Ok(Err(error)) => Err(error.to_string()),
         Err(_) => Err("the request to the API server timed out".to_owned()),

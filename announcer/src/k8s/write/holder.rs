@@ -22,7 +22,7 @@ use tokio::{
 
 use super::FIELD_MANAGER;
 
-/// Writes Lease holders in background tasks, with at most one write in flight per Lease.
+/// Updates the `holderIdentity` of Leases in background tasks, with at most one write in flight per Lease.
 pub struct HolderWriter {
     api: Api<Lease>,
     permits: Arc<Semaphore>,
@@ -36,7 +36,8 @@ impl std::fmt::Debug for HolderWriter {
     }
 }
 
-/// Maximum number of urgent Lease holder updates that run concurrently.
+/// Maximum number of urgent Lease holder updates that run concurrently. An update is urgent if another node relies on
+/// the Lease to learn the new holder.
 ///
 /// Non-urgent updates are sent one at a time, so that they do not overload the API server when thousands of VIPs are
 /// allocated or fail over at once.
@@ -57,8 +58,9 @@ impl HolderWriter {
 
     /// Sets the Lease holder updates to perform, without blocking.
     ///
-    /// Pending updates that are missing from `writes` are cancelled, and those in flight or completed are not repeated.
-    /// A conflict with another node's update is ignored, because the watch reports the new holder.
+    /// An update from an earlier call is cancelled if `writes` no longer contains it. An update that is already in
+    /// flight or completed is not repeated. A conflict with another node's update is ignored, because the watch reports
+    /// the new holder.
     ///
     /// Must be called within a tokio runtime.
     pub fn set_desired(&mut self, writes: Vec<HolderWrite>) {
@@ -166,9 +168,10 @@ async fn attempt(api: &Api<Lease>, write: &HolderWrite) -> HolderOutcome {
         Ok(Ok(_)) => HolderOutcome::Written,
         // 409: the Lease has a newer version, or exists already. 404: it is gone.
         Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 409) => HolderOutcome::Lost,
-        Ok(Err(kube::Error::Api(status))) if status.code == 403 => {
-            HolderOutcome::Failed(format!("{}; apply deploy/ to create or update the Role", status.message))
-        }
+        Ok(Err(kube::Error::Api(status))) if status.code == 403 => HolderOutcome::Failed(format!(
+            "{}; apply the manifests in deploy/ to create or update the Role",
+            status.message
+        )),
         Ok(Err(error)) => HolderOutcome::Failed(error.to_string()),
         Err(_) => HolderOutcome::Failed("the request to the API server timed out".to_owned()),
     }

@@ -25,7 +25,8 @@ const MAX_CONCURRENT: usize = 16;
 /// allocator, even if there is nothing to allocate.
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 
-/// An IPAM plan, and the time at which its computation started.
+/// An IPAM plan (the API writes that one round of IP allocation requires), and the time at which the agent started to
+/// compute it.
 #[derive(Debug, Clone)]
 struct TimedPlan {
     plan: Arc<IpamPlan>,
@@ -116,8 +117,8 @@ struct StepOutcome<'p> {
     step: &'p Step,
     /// Number of the step's writes that have completed, including those from earlier attempts.
     done: usize,
-    /// Whether the step's Kubernetes Events should be published, because this attempt performed the write that they
-    /// report.
+    /// Whether to publish the step's Kubernetes Events. True if this attempt performed the write that the Events
+    /// describe.
     has_news: bool,
     error: Option<WriteError>,
 }
@@ -157,8 +158,10 @@ impl Worker {
         }
     }
 
-    /// Renews the Lease that makes this node the IP allocator, if renewal is due. It runs in the same task as the
-    /// allocator's other writes, so that an allocator that is stuck loses the Lease.
+    /// Renews the Lease that makes this node the IP allocator, if renewal is due.
+    ///
+    /// Renewal runs in the same task as the allocator's other writes, so a stuck allocator stops renewing and loses the
+    /// Lease.
     async fn renew(&mut self) {
         if self.renew_at <= Instant::now() {
             self.renew_at = Instant::now() + RENEW_INTERVAL;
@@ -252,10 +255,11 @@ async fn run_step<'p>(leases: &VipLeases, statuses: &Statuses, step: &'p Step, s
     outcome
 }
 
-/// Returns the index of the write after which an IPAM plan step's Events are published.
+/// Returns the index of the write that triggers the Events of an IPAM plan step.
 ///
-/// This is the last write that neither deletes nor releases a Lease or, if all of them do, the last write. Deletions
-/// and releases are skipped because they may be deferred to a later plan, which would not include the Events.
+/// This is the last write that neither deletes nor releases a Lease. If there is no such write, it is the step's last
+/// write. Deletions and releases are avoided because they may be deferred to a later plan, which would not include the
+/// Events.
 fn reported_write(writes: &[Write]) -> Option<usize> {
     let is_visible = |write: &Write| !matches!(write, Write::DeleteLease { .. } | Write::ReleaseLease { .. });
     writes.iter().rposition(is_visible).or(writes.len().checked_sub(1))

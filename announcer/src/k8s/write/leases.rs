@@ -25,7 +25,7 @@ impl VipLeases {
     /// Creates the VIP Lease that reserves `address` for the Services in `users`. The Lease initially has no holder.
     ///
     /// # Errors
-    /// [`WriteError::Stale`] if the Lease already exists; another variant if the request fails.
+    /// Returns [`WriteError::Stale`] if the Lease already exists, or another variant if the request fails.
     pub(super) async fn create(&self, address: IpAddr, users: &Users) -> Result<(), WriteError> {
         let action = || format!("reserve {address} for {}", names::format_services(&users.services));
         let lease: Lease = match serde_json::from_value(lease(address, users)) {
@@ -44,10 +44,11 @@ impl VipLeases {
 
     /// Updates the Services listed in the VIP Lease for `address`, if the Lease still has `resource_version`.
     ///
-    /// The holder is unchanged. If `is_freed` is set, the outdated address conflict annotation is also removed.
+    /// The holder is unchanged. `is_freed` means that the Lease was marked as released before this update. In that
+    /// case, its address conflict annotation is outdated and is removed.
     ///
     /// # Errors
-    /// [`WriteError::Stale`] if the Lease has changed or was deleted; another variant if the request fails.
+    /// Returns [`WriteError::Stale`] if the Lease has changed or was deleted, or another variant if the request fails.
     pub(super) async fn change(
         &self,
         address: IpAddr,
@@ -69,10 +70,13 @@ impl VipLeases {
         }
     }
 
-    /// Marks the Lease of `address` as released at `released_at` (Unix seconds), if it still has `resource_version`.
+    /// Marks the Lease for `address` as released and clears its holder, if the Lease still has `resource_version`.
+    ///
+    /// The Lease is kept so that a re-created Service gets its previous address back. `released_at` is the time of the
+    /// release, in Unix seconds.
     ///
     /// # Errors
-    /// [`WriteError::Stale`] if the Lease has changed or was deleted; another variant if the request fails.
+    /// Returns [`WriteError::Stale`] if the Lease has changed or was deleted, or another variant if the request fails.
     pub(super) async fn release(
         &self,
         address: IpAddr,
@@ -96,7 +100,7 @@ impl VipLeases {
     /// write to the API server.
     ///
     /// # Errors
-    /// The request fails or times out.
+    /// Fails if the request is unsuccessful or times out.
     pub(super) async fn renew_allocator(&self) -> Result<(), WriteError> {
         let params = PatchParams { field_manager: Some(names::MANAGER_IPAM.to_owned()), ..PatchParams::default() };
         let patch = Patch::Merge(json!({"spec": {"renewTime": format!("{:.6}", Timestamp::now())}}));
@@ -104,10 +108,10 @@ impl VipLeases {
         send(|| format!("renew Lease {}", names::ALLOCATOR_LEASE), renewed).await.map(|_| ())
     }
 
-    /// Deletes the Lease for `address`, conditional on `resource_version`. NotFound is ignored.
+    /// Deletes the Lease for `address`, if it still has `resource_version`. Succeeds if the Lease does not exist.
     ///
     /// # Errors
-    /// [`WriteError::Stale`] if the Lease has changed; another variant if the request fails.
+    /// Returns [`WriteError::Stale`] if the Lease has changed, or another variant if the request fails.
     pub(super) async fn delete(&self, address: IpAddr, resource_version: &str) -> Result<(), WriteError> {
         let preconditions = Preconditions { resource_version: Some(resource_version.to_owned()), uid: None };
         let params = DeleteParams::default().preconditions(preconditions);

@@ -14,15 +14,16 @@ use serde_json::json;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-/// The entry in the Secret's `data` that holds the peer key. It is also the file name in the mounted volume.
+/// The entry in the Secret's `data` that holds the key that authenticates traffic between agents. It is also the file
+/// name in the mounted volume.
 pub const FIELD: &str = "key";
 
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Creates the Secret `name` with a random shared key for the agents, unless the key file `file` is non-empty or the
-/// Secret already exists.
+/// Creates the Secret `name` with a random key that authenticates traffic between agents. Does nothing if the key file
+/// `file` has content or the Secret already exists.
 ///
-/// It then takes up to about two minutes for each kubelet to update the agent's Secret volume.
+/// After the Secret is created, each kubelet takes up to about two minutes to update the agent's Secret volume.
 pub async fn ensure(client: Client, namespace: String, name: String, file: PathBuf) {
     let secrets: Api<Secret> = Api::namespaced(client, &namespace);
     let params = PostParams { field_manager: Some(names::MANAGER_NODE.to_owned()), ..PostParams::default() };

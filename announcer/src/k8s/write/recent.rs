@@ -56,8 +56,8 @@ pub(super) struct RecentWrites {
 struct Failure {
     retry_at: Instant,
     delay: Duration,
-    /// The write that failed with a version conflict, if any. Backoff then applies only to this write, not to other
-    /// writes to the object.
+    /// The write that failed, if the cause was a resource version conflict. In that case, the backoff delays only an
+    /// identical write, and other writes to the object can proceed.
     stale: Option<Write>,
 }
 
@@ -104,8 +104,8 @@ impl RecentWrites {
     }
 }
 
-/// Whether a write performed at `at` may be missing from the cluster state from which an IPAM plan was computed at
-/// `planned_at`.
+/// Whether an IPAM plan may not reflect a write, because the watch may not have reported the write yet. `at` is the
+/// time of the write, and `planned_at` is when the plan was computed.
 fn may_be_unseen(at: Instant, planned_at: Instant, now: Instant) -> bool {
     at >= planned_at || now - at < VISIBLE_WITHIN
 }

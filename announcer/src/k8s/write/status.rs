@@ -34,10 +34,10 @@ impl Statuses {
         Self { cilium: CiliumStatuses::new(client.clone()), client }
     }
 
-    /// Sets a Service's addresses and conditions. NotFound is ignored.
+    /// Sets the load balancer IPs and conditions in a Service's status. Succeeds if the Service does not exist.
     ///
     /// # Errors
-    /// [`WriteError::Stale`] if the Service was re-created; another variant if the request fails.
+    /// Returns [`WriteError::Stale`] if the Service was re-created, or another variant if the request fails.
     pub(super) async fn set_service(
         &self,
         service: &ObjectName,
@@ -49,11 +49,11 @@ impl Statuses {
         send(action, self.service(service).patch_status(&service.name, &apply(), &patch)).await.map(|_| ())
     }
 
-    /// Removes announcer's conditions from a Service that it no longer manages. If `addresses` is set, also removes the
-    /// Service's load balancer IPs.
+    /// For a Service that announcer no longer manages, removes announcer's conditions from the status. If `addresses`
+    /// is true, also removes the Service's load balancer IPs.
     ///
     /// # Errors
-    /// [`WriteError::Stale`] if the Service was re-created; another variant if the request fails.
+    /// Returns [`WriteError::Stale`] if the Service was re-created, or another variant if the request fails.
     pub(super) async fn clear_service(
         &self,
         service: &ObjectName,
@@ -71,7 +71,7 @@ impl Statuses {
     /// otherwise block the Service's deletion.
     ///
     /// # Errors
-    /// [`WriteError::Stale`] if the Service was re-created; another variant if the request fails.
+    /// Returns [`WriteError::Stale`] if the Service was re-created, or another variant if the request fails.
     pub(super) async fn unmark(
         &self,
         service: &ObjectName,
@@ -88,7 +88,7 @@ impl Statuses {
     /// Writes the address counts and conditions to an IP pool's status.
     ///
     /// # Errors
-    /// [`WriteError::Stale`] if the pool was re-created; another variant if the request fails.
+    /// Returns [`WriteError::Stale`] if the pool was re-created, or another variant if the request fails.
     pub(super) async fn set_pool(&self, name: &str, uid: &str, status: &PoolStatus) -> Result<(), WriteError> {
         if let Some(name) = names::cilium_name(name) {
             return self.cilium.set_pool(name, uid, status).await;
@@ -99,10 +99,10 @@ impl Statuses {
         send(action, api.patch_status(name, &apply(), &patch)).await.map(|_| ())
     }
 
-    /// Writes the conditions and the numbers of selected Services and nodes to an L2 announcement policy's status.
+    /// Updates the status of an L2 announcement policy: its conditions, and how many Services and nodes it selects.
     ///
     /// # Errors
-    /// [`WriteError::Stale`] if the policy was re-created; another variant if the request fails.
+    /// Returns [`WriteError::Stale`] if the policy was re-created, or another variant if the request fails.
     pub(super) async fn set_policy(&self, name: &str, uid: &str, status: &PolicyStatus) -> Result<(), WriteError> {
         if let Some(name) = names::cilium_name(name) {
             return self.cilium.set_policy(name, uid, status).await;
@@ -116,7 +116,7 @@ impl Statuses {
     /// Sets a BGP resource's conditions and, for a BGPClusterConfig, its session count.
     ///
     /// # Errors
-    /// [`WriteError::Stale`] if the resource was re-created; another variant if the request fails.
+    /// Returns [`WriteError::Stale`] if the resource was re-created, or another variant if the request fails.
     pub(super) async fn set_bgp(
         &self,
         kind: BgpKind,

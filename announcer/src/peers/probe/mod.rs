@@ -30,13 +30,14 @@ pub struct Prober {
 
 /// Channels between the local prober and the peer protocol, for sharing suspected node failures with other agents.
 ///
-/// In a large cluster, only a few nodes probe each node frequently. When they suspect that it has failed, all other
-/// nodes probe it too.
+/// In a large cluster, each node is probed frequently by only a few other nodes. When one of those suspects a failure,
+/// it notifies the remaining nodes, which then probe the suspected node too.
 #[derive(Debug)]
 pub struct SuspectChannels {
-    /// Nodes that the local prober suspects have failed, to be reported to peers.
+    /// Names of nodes that may have failed according to the local prober. The peer protocol reports them to other
+    /// agents.
     pub(super) from_prober: mpsc::Receiver<NodeName>,
-    /// Nodes that peers suspect have failed, to be probed by the local prober.
+    /// Names of nodes that may have failed according to other agents. The local prober then probes them.
     pub(super) to_prober: mpsc::Sender<NodeName>,
 }
 

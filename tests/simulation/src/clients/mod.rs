@@ -17,7 +17,7 @@ use crate::{kubernetes::PORT, world::World};
 
 /// Number of long-lived TCP connections per Service.
 const LONG_CONNECTIONS: usize = 12;
-/// Number of clients per Service that expect to stay on one pod (UDP flows or session affinity).
+/// Number of clients per Service whose traffic must stay on one pod, because they use a UDP flow or session affinity.
 const BOUND_CLIENTS: usize = 6;
 /// Interval between the short connections to each Service.
 const SHORT_CONNECTION_INTERVAL: Duration = Duration::from_millis(100);

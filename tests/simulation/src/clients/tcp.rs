@@ -33,11 +33,12 @@ pub(super) const fn from_pod(pod: PodId, flags: u8) -> Segment {
     Segment::tcp(flags, if flags & SYN == 0 { pod_isn(pod) + 1 } else { pod_isn(pod) }, CLIENT_ISN + 1)
 }
 
-/// A hypothetical copy of a TCP connection that reaches its pod over a static route instead of the load balancer. The
-/// real connection must survive any fault that this copy would survive.
+/// A reference for deciding whether a TCP connection must survive a fault: a hypothetical copy of the connection that
+/// reaches its pod over a static route instead of through the load balancer.
 ///
-/// The copy's packets arrive whenever the router can reach the pod's node. TCP retransmits for 15 minutes, which is
-/// longer than any fault, so the copy fails only when the pod loses its state.
+/// The real connection must survive any fault that the copy would survive. The copy's packets arrive whenever the
+/// router can reach the pod's node. TCP retransmits for 15 minutes, which is longer than any fault, so the copy fails
+/// only when the pod loses its state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Twin {
     pub(crate) pod: PodId,

@@ -59,7 +59,7 @@ pub(crate) enum Output {
     GratuitousArp(IpAddr),
 }
 
-/// A node's BPF maps together with its current uptime, as the controller reads them.
+/// The controller's view of a node's BPF maps, together with the node's current uptime.
 struct MapsAt<'a>(&'a MapSync<PinnedMaps>, Duration);
 
 impl controller::Maps for MapsAt<'_> {
@@ -89,7 +89,7 @@ pub(crate) struct Agent {
     id: NodeId,
     /// The node's uptime when the agent started.
     started: Duration,
-    /// The node's uptime as of the current call into the agent, which serves as the agent's clock.
+    /// The node's uptime at the time of the current call into the agent. The agent uses this value as its clock.
     uptime: Duration,
     pub(crate) controller: Controller,
     pub(crate) map_sync: MapSync<PinnedMaps>,
@@ -101,8 +101,8 @@ pub(crate) struct Agent {
     detector: FailureDetector,
     announcements: announcements::Schedule,
     snapshot: Option<Snapshot>,
-    /// Cluster state events that the agent has not handled yet. Like the following fields, this models a channel or
-    /// socket buffer.
+    /// Cluster state events that the agent has not handled yet. This field models a channel or socket buffer, as do
+    /// `frames`, `datagrams` and `datapath_events`.
     pub(crate) events: Vec<StateEvent>,
     pub(crate) frames: Vec<Vec<u8>>,
     pub(crate) datagrams: Vec<(SocketAddr, Vec<u8>)>,

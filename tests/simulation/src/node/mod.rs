@@ -39,8 +39,10 @@ pub(crate) struct RunDirectory {
 
 #[derive(Debug, Default)]
 pub(crate) struct Node {
-    /// Offset between the simulation time and the node's clock: the time at which the node booted, plus the time for
-    /// which its clock was stopped while its VM was paused.
+    /// Offset between the simulation time and the node's clock.
+    ///
+    /// It is the sum of the time at which the node booted and the total time for which VM pauses have stopped its
+    /// clock.
     pub(crate) clock_offset: Duration,
     /// Number of reboots. Each reboot drops the connections of the node's pods.
     pub(crate) boot: u32,
@@ -51,13 +53,14 @@ pub(crate) struct Node {
     pub(crate) is_agent_stalled: bool,
     /// The resource version up to which EndpointSlice changes have been applied to this node's BPF maps.
     pub(crate) endpoints_version: usize,
-    /// The last time at which the agent received EndpointSlices, or was still waiting for other input that its Maglev
-    /// tables depend on.
+    /// The last time at which the agent received EndpointSlices. This time also advances while the agent is still
+    /// waiting for other input that its Maglev tables depend on.
     pub(crate) endpoints_received_at: Duration,
-    /// Whether this node may be unaware of another node: a heartbeat Lease was missing when its first agent after boot
-    /// started, and a Lease is still missing.
+    /// Whether this node may be unaware of another node. This is true if a heartbeat Lease was missing when the agent
+    /// first started after a boot, and remains true until all heartbeat Leases exist.
     pub(crate) lacks_nodes: bool,
-    /// Like `lacks_nodes`, but for a VIP and its Lease.
+    /// Whether this node may be unaware of a VIP. This is true if a VIP's Lease was missing when the agent first
+    /// started after a boot, and remains true until all VIP Leases exist.
     pub(crate) lacks_vips: bool,
     /// A heartbeat Lease update that was still in the socket buffer when the agent was killed. The kernel sends it once
     /// the API server is reachable.
@@ -78,7 +81,7 @@ impl Node {
         self.agent.as_ref().filter(|_| !self.is_agent_stalled)
     }
 
-    /// Whether the datapath is loaded and its hold time has not expired.
+    /// Whether the datapath is loaded and still forwards packets. It stops once its agent has been absent for too long.
     pub(crate) fn is_forwarding(&self, now: Duration) -> bool {
         u128::from(self.maps.0.borrow().runtime.deadline) > self.uptime(now).as_nanos()
     }

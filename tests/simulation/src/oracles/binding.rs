@@ -23,10 +23,10 @@ use crate::{
     world::World,
 };
 
-/// Maximum time after a node recovers until its clients must reach their original pods again. It allows for the
-/// additional probes that a flapping node needs to be considered healthy.
+/// Maximum time between a node's recovery and its clients reaching their original pods again. This includes time for
+/// the additional probes that a flapping node must answer to be considered healthy.
 const RETURNS_AFTER: Duration = Duration::from_millis(2_500);
-/// Time after a node's outage during which other nodes may still hold flows that would normally belong to it.
+/// Time after a node's outage during which other nodes may still serve flows that would normally go to that node.
 const AFTERMATH: Duration = Duration::from_secs(23);
 
 /// The expectation that a UDP flow or a client with session affinity stays on the pod that received its first packet.
@@ -40,8 +40,8 @@ pub(crate) struct Binding {
 }
 
 impl Binding {
-    /// Records that a client's first packet reached the pod in `home`. Returns `None` if the cluster's current state
-    /// does not guarantee that the client stays on that pod.
+    /// Records that a client's first packet reached the pod that `home` identifies. Returns `None` if the cluster's
+    /// current state does not guarantee that the client stays on that pod.
     pub(crate) fn new(home: Twin, world: &World) -> Option<Self> {
         let outages = world.recently_unhealthy(AFTERMATH);
         let service = world.kubernetes.pods[home.pod].service;
@@ -64,7 +64,7 @@ impl Binding {
             && !(self.began_in_outage && world.recently_unhealthy(AFTERMATH) > 1)
     }
 
-    /// Checks that a client's packet reached the client's original pod if it had to, and records any violation.
+    /// Records a violation if a client's packet was required to reach the client's original pod and did not.
     pub(crate) fn check(&self, flow: &FlowKey, path: &Path, world: &mut World) {
         if path.end == End::Pod(self.home.pod) {
             return;
@@ -83,8 +83,10 @@ impl Binding {
 }
 
 impl World {
-    /// Returns the number of nodes that were unhealthy or had no agent during the last `time`. After random frame loss,
-    /// all nodes count, because the affected node suspects all others.
+    /// Returns the number of nodes that were unhealthy or had no agent within the last `time`.
+    ///
+    /// If there was random frame loss in that period, all nodes are counted, because the node that lost frames suspects
+    /// all other nodes of having failed.
     pub(super) fn recently_unhealthy(&self, time: Duration) -> usize {
         if self.observations.lossy_at.is_some_and(|at| self.now - at <= time) {
             return self.nodes.len();

@@ -70,8 +70,8 @@ impl World {
         }
     }
 
-    /// Describes a way in which the cluster has failed to converge, or returns `None` if there is none. `healed_for` is
-    /// the time since the last fault ended.
+    /// Returns a description of why the cluster has not converged, or `None` if it has. `healed_for` is the time since
+    /// the last fault ended.
     fn divergence(&mut self, healed_for: Duration) -> Option<String> {
         if healed_for < CONVERGED_AFTER {
             return None;

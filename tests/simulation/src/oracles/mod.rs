@@ -83,8 +83,8 @@ pub(crate) struct Observations {
     agent_changed_at: Duration,
     /// The last time at which a fault with random frame loss was active, or `None` if there has been none.
     lossy_at: Option<Duration>,
-    /// The pairs of nodes that are partitioned or may not have noticed the end of a partition yet, each with the last
-    /// time at which they could not reach each other.
+    /// The pairs of nodes that are partitioned from each other, or that may not have detected the end of a partition
+    /// yet. The value is the last time at which the two nodes could not reach each other.
     splits: BTreeMap<(NodeId, NodeId), Duration>,
     nodes: Vec<NodeHistory>,
     /// The most recent holder of each VIP's Lease, used to count leader changes.
@@ -98,7 +98,7 @@ pub(crate) struct Observations {
 struct NodeHistory {
     /// Whether the node's agent is running and has programmed the BPF maps.
     has_agent: bool,
-    /// The last time at which the node had no running agent that had programmed the BPF maps.
+    /// The last time at which the node's agent was not running or had not programmed the BPF maps yet.
     agentless_at: Duration,
     /// The last time at which the node was healthy, as defined by [`World::is_healthy`].
     healthy_at: Duration,
@@ -214,8 +214,10 @@ impl World {
         self.observations.splits = splits;
     }
 
-    /// Whether one of two partitioned nodes has failed while no third node can report the failure. The surviving node
-    /// then detects the failure only when the heartbeat Lease expires.
+    /// Whether two nodes are partitioned from each other, one of them has failed, and no third node can report the
+    /// failure.
+    ///
+    /// The surviving node then detects the failure only when the failed node's heartbeat Lease expires.
     fn has_unwitnessed_failure(&self) -> bool {
         self.observations.splits.keys().any(|&(a, b)| {
             let is_witness =
@@ -238,8 +240,11 @@ impl World {
         self.faults.reach_each_other(node, ROUTER) && self.nodes[node].is_forwarding(self.now)
     }
 
-    /// Whether a node is unreachable, every other node has had an outage of its own since it failed, and the reachable
-    /// nodes are no majority. They receive its last Lease updates late, and cannot tell its failure from a partition.
+    /// Whether a node has failed without any reachable node being able to confirm the failure.
+    ///
+    /// This is the case if the reachable nodes do not form a majority, and each of them has had an outage of its own
+    /// since the node failed. These nodes receive the failed node's last Lease updates late, and cannot distinguish its
+    /// failure from a network partition.
     fn has_unobserved_failure(&self) -> bool {
         let nodes = &self.observations.nodes;
         let (reachable, failed): (Vec<_>, Vec<_>) = (0..nodes.len()).partition(|node| self.is_reachable(*node));

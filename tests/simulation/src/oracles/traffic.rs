@@ -17,10 +17,11 @@ use crate::{
 const ENDPOINTS_DELAY: Duration = Duration::from_secs(5);
 /// Minimum time for which a node must be unreachable before its peers may declare it down and reset its connections.
 const DOWN_AFTER: Duration = Duration::from_secs(60);
-/// Time after a node's power loss after which TCP segments for its pods must be answered with RST, provided that the
-/// Service has a ready pod on another node.
+/// Time after which TCP segments for the pods of a node that has lost power must be answered with RST. This applies
+/// only if the Service has a ready pod on another node.
 const RESET_AFTER_POWER_LOSS: Duration = Duration::from_secs(70);
-/// Time without any fault or endpoint change after which a TCP segment of a lost connection must be answered with RST.
+/// Time after the last fault or endpoint change from which a TCP segment must be answered with RST if its pod has lost
+/// the connection.
 const RESET_AFTER_CHANGE: Duration = Duration::from_secs(15);
 
 impl World {
@@ -90,8 +91,12 @@ impl World {
 
     /// Whether new connections must succeed given the active network partitions.
     ///
-    /// This is true if there is no partition, or if only one pair of nodes is partitioned, both of them and a healthy
-    /// third node run an agent, and liveness probes are enabled to detect the partition.
+    /// This is true if there is no partition. It is also true if only one pair of nodes is partitioned and all of the
+    /// following apply:
+    ///
+    /// - Both nodes run an agent.
+    /// - A healthy third node runs an agent.
+    /// - Liveness probes are enabled, so that the nodes can detect the partition.
     fn has_relay(&self) -> bool {
         let splits = self.faults.0.iter().filter(|fault| matches!(fault, Fault::Split(..) | Fault::OneWay(..)));
         let has_agent = |node: NodeId| self.observations.nodes[node].has_agent;
@@ -107,9 +112,11 @@ impl World {
 
     /// Whether a network partition may legitimately block a packet of an existing flow.
     ///
-    /// This is the case if the partition separates two nodes that may handle the packet: the node that received it from
-    /// the router, and the nodes that have had a pod of the Service. It is also the case if any node has no agent,
-    /// because such a node adopts the node states reported by both sides in turn.
+    /// This is the case if the partition separates two nodes that may handle the packet. Those are the node that
+    /// received the packet from the router, and the nodes that have had a pod of the Service.
+    ///
+    /// It is also the case if any node has no agent during a partition. Such a node alternates between the conflicting
+    /// node health states that the two sides of the partition report.
     pub(super) fn is_split_in_way(&self, service: usize, path: &Path) -> bool {
         let has_pod = |node| self.kubernetes.pods.iter().any(|pod| pod.service == service && pod.node == node);
         let takes_part = |node| path.nodes.first().is_none_or(|entry| *entry == node) || has_pod(node);
@@ -122,8 +129,8 @@ impl World {
         })
     }
 
-    /// Whether a TCP segment of a lost connection must be answered with RST by now. This requires that the only active
-    /// faults are power losses, and that the nodes have had time to detect them.
+    /// Whether a TCP segment must be answered with RST by now if its pod has lost the connection. This requires that
+    /// the only active faults are power losses, and that the nodes have had time to detect them.
     fn must_reset(&self, service: usize) -> bool {
         // Each node measures a peer's silence itself, and starts again when it returns from an outage of its own.
         let running = (0..self.nodes.len()).filter(|node| !self.faults.has(Fault::PowerLoss(*node)));
@@ -144,15 +151,17 @@ impl World {
             && self.has_ready_pod(service, |node| self.is_reachable(node))
     }
 
-    /// Whether other nodes may have declared `node` down, which requires that it has been unreachable for 60 s and that
-    /// its Node was recently NotReady.
+    /// Whether other nodes may have declared `node` down. This requires that `node` has been unreachable for 60 s, and
+    /// that its Node object was recently NotReady.
     fn may_be_down(&self, node: NodeId) -> bool {
         self.kubernetes.not_ready_at[node].is_some_and(|at| self.now - at < ENDPOINTS_DELAY)
             && self.now - self.observations.nodes[node].healthy_at >= DOWN_AFTER
     }
 
-    /// Whether some node may be unaware that another node exists, because it booted while that node's heartbeat Lease
-    /// was missing and no peer can supply the information.
+    /// Whether some node may be unaware that another node exists.
+    ///
+    /// This happens if a node booted while another node's heartbeat Lease was missing, and it cannot learn of that node
+    /// from any peer.
     pub(super) fn may_be_unknown(&self) -> bool {
         let knows_all = |node: NodeId| {
             !self.nodes[node].lacks_nodes && self.is_healthy(node) && self.observations.nodes[node].has_agent

@@ -40,7 +40,8 @@ fn object(text: &str) -> ObjectName {
     ObjectName { namespace: namespace.to_owned(), name: name.to_owned() }
 }
 
-/// Returns a pool with blocks like `10.0.0.0/24` or `10.0.0.1-10.0.0.9`, and no cooldown.
+/// Returns an IP pool with address blocks such as `10.0.0.0/24` or `10.0.0.1-10.0.0.9`. The pool has no cooldown, so
+/// released addresses can be reused immediately.
 fn pool(blocks: &[&str]) -> Pool {
     let block = |text: &&str| match text.split_once('-') {
         Some((first, last)) => Block { first: ip(first), last: ip(last), cidr: None },
@@ -65,7 +66,8 @@ fn annotated(key: &str, value: &str) -> Service {
 }
 
 impl Cluster {
-    /// Creates an IP pool with the latest creation timestamp, or updates the spec if the pool exists.
+    /// Creates an IP pool, or updates its spec if it exists. A new pool gets a later creation timestamp than the
+    /// existing pools.
     fn apply_pool(&mut self, name: &str, spec: Pool) {
         let api = &mut self.edit().api;
         let new = Pool { uid: name.to_owned(), created: api.log.len() as i64, ..Pool::default() };
@@ -73,7 +75,8 @@ impl Cluster {
         api.put_pool(name, Pool { uid, generation: generation + 1, created, conditions, counts, ..spec });
     }
 
-    /// Creates a Service with the latest creation timestamp, or updates the spec if the Service exists.
+    /// Creates a Service, or updates its spec if it exists. A new Service gets a later creation timestamp than the
+    /// existing Services.
     fn apply_service(&mut self, name: &str, spec: Service) {
         let (api, name) = (&mut self.edit().api, object(name));
         let new = Service { uid: api.log.len().to_string(), created: api.log.len() as i64, ..Service::default() };

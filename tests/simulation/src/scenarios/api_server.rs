@@ -56,8 +56,10 @@ fn vip_converges_to_one_leader_if_lease_names_nonexistent_node() {
     assert_recovers_from_holder(Cluster::start(THREE_NODES), "no-such-node".to_owned());
 }
 
-/// Writes `holder` to the VIP's Lease. Asserts that the Lease soon names the announcing node again, and that the VIP
-/// has exactly one leader almost all the time.
+/// Overwrites the holder of the VIP's Lease with `holder`, and asserts that the cluster recovers.
+///
+/// The Lease must soon name the announcing node again. The total time for which the VIP has no leader or several
+/// leaders must stay below `MAX_DISRUPTION`.
 fn assert_recovers_from_holder(mut cluster: Cluster, holder: String) {
     cluster.start_load();
     let ip = cluster.vip();

@@ -39,8 +39,9 @@ fn connections_survive_agent_kills_during_endpoint_changes() {
     cluster.assert_nothing_lost();
 }
 
-/// Checks that connections survive when the node with the Service's only pod briefly drops all frames, as during a VM
-/// snapshot, for long enough that the leader declares it dead.
+/// Checks that connections survive a brief outage of the node that has the Service's only pod.
+///
+/// The node drops all frames, as it would during a VM snapshot, for long enough that the leader declares it dead.
 fn connections_survive_brief_outage_of_only_backend_node() {
     let mut cluster = Cluster::start("cluster 3 l2 seed 1\nservice n2\nprefer n1");
     assert_eq!(cluster.leader(), Some(0));

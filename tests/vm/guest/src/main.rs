@@ -23,7 +23,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the test server, named after the pod.
+/// Runs the test server, using the pod's hostname as the server's name.
 fn serve(port: &str) -> anyhow::Result<()> {
     server::serve(&env::var("HOSTNAME")?, port.parse()?)
 }

@@ -10,8 +10,7 @@ fn shares(table: &[u16], nodes: usize) -> Vec<u32> {
     shares
 }
 
-/// Counts the Maglev table rows that are reassigned from one unchanged node to another when the weight of node
-/// `changed` changes.
+/// Counts the Maglev table rows that move between two other nodes when only the weight of node `changed` changes.
 fn collateral(before: &Weights, after: &Weights, rows: u32, changed: &str) -> u32 {
     let name = |weights: &Weights, owner: u16| weights.iter().nth(owner as usize).map(|(n, _)| n.clone()).unwrap();
     let names = |weights: &Weights| -> Vec<NodeName> {
@@ -108,8 +107,8 @@ proptest! {
         }
     }
 
-    /// Removing or reweighting one node must reassign at most a fifth of the Maglev table rows between the other nodes.
-    /// The average is about 1 %.
+    /// When one node is removed or its weight changes, at most a fifth of the Maglev table rows may move between the
+    /// other nodes. On average, about 1 % do.
     #[test]
     fn changing_one_node_moves_few_maglev_slots_of_other_nodes(
         weights in any_weights(3..40), pick in any::<prop::sample::Index>(), weight in 1_u32..40,

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use crate::{names, state::event::WatchUpdate};
 
-/// Applies a watch update to a map that holds both Cilium's and announcer's objects. `is_cilium` selects which of the
-/// two the update covers.
+/// Applies a watch update to a map that holds both Cilium's and announcer's objects. The update covers Cilium's objects
+/// if `is_cilium` is true, and announcer's otherwise.
 ///
-/// Returns whether anything changed, and whether any spec changed. Specs are compared by the UID and generation that
-/// `version` returns.
+/// Returns whether anything changed, and whether any spec changed. To detect a spec change, this function compares the
+/// UID and generation that `version` returns for each object.
 pub(super) fn apply_update_of_owner<V: PartialEq + Clone>(
     map: &mut BTreeMap<String, V>,
     mut update: WatchUpdate<String, V>,

@@ -38,7 +38,7 @@ pub(super) struct Kernel {
     /// Number of writes that succeed before a single failure is injected.
     pub(super) fails_after: Option<usize>,
     pub(super) now: Ticks,
-    /// The last time at which a Service entry referred to each slot.
+    /// For each table slot, the last time at which a Service entry referred to it.
     named: BTreeMap<u32, Ticks>,
     pub(super) writes: usize,
 }

@@ -152,7 +152,7 @@ impl FailureDetector {
         self.targets = targets;
     }
 
-    /// Probes `node` immediately, because a peer reported that it has stopped or resumed answering.
+    /// Probes `node` immediately, because a peer has reported that `node` stopped or resumed answering probes.
     pub fn probe_now(&mut self, node: &str) {
         let paths = self.peers.get_mut(node).into_iter().flat_map(|peer| peer.paths.values_mut());
         paths.for_each(|path| path.is_urgent = true);
@@ -299,8 +299,8 @@ impl FailureDetector {
         std::mem::take(&mut self.events)
     }
 
-    /// Removes and returns the nodes that have just stopped or resumed answering probes. The caller reports them to the
-    /// peers, which then probe them immediately.
+    /// Removes and returns the nodes that have just stopped or resumed answering probes. The caller reports these nodes
+    /// to the peers, so that the peers probe them immediately.
     pub fn take_suspects(&mut self) -> BTreeSet<NodeName> {
         std::mem::take(&mut self.suspects)
     }

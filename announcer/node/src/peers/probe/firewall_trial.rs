@@ -32,19 +32,18 @@ use super::{
 /// Interval between hypervisor firewall tests on each interface. It is short because client connections lose packets
 /// until a newly enabled firewall is detected.
 const TRIAL_INTERVAL: Duration = Duration::from_secs(2);
-/// Longer interval between hypervisor firewall tests, used while filtering is detected. It also limits the rate of
-/// probes with a spoofed source IP, which switches may log.
+/// Interval between hypervisor firewall tests while filtering is detected. It is also the minimum interval between test
+/// steps that use a spoofed source IP, because switches may log such packets.
 const SLOW_TRIAL_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before the next firewall test after an inconclusive result, or after a new result that needs confirmation.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Time to wait for a reply before retransmitting, up to `MAX_ATTEMPTS` transmissions in total.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(100);
 const MAX_ATTEMPTS: usize = 3;
-/// Number of control probes that must be answered, while the test packets are not, to conclude that a firewall drops
-/// the test packets.
+/// Number of answered control probes after which unanswered test packets are attributed to a firewall.
 ///
-/// At any rate of random packet loss, the probability of a false positive is below 2^-12, and a second test must
-/// confirm the result.
+/// Control probes are sent over UDP alongside the test packets, to rule out packet loss. At any rate of random packet
+/// loss, the probability of a false positive is below 2^-12. In addition, a second test must confirm the result.
 const REQUIRED_CONTROLS: usize = 12;
 /// Retransmission interval for firewall test packets that are sent together with control probes. The test is
 /// inconclusive after `MAX_CONTROLLED_ATTEMPTS` transmissions.
@@ -59,7 +58,7 @@ const HOLD_DOWN: Duration = Duration::from_secs(25);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     InUdp,
-    /// A raw-frame probe that is sent only if the other node does not reply over UDP.
+    /// A probe in a raw Ethernet frame. It is sent only if the other node does not reply over UDP.
     InFrameAlone,
     InFrame,
     Syn,
@@ -68,8 +67,8 @@ enum Step {
 }
 
 impl Step {
-    /// Whether this step's packets must be accompanied by control probes, to distinguish packet loss from filtering.
-    /// This applies to the steps whose failure enables UDP tunnels.
+    /// Whether control probes must be sent alongside this step's packets, to distinguish packet loss from filtering.
+    /// This is the case if a failure of the step causes UDP tunnels to be enabled.
     fn needs_controls(self) -> bool {
         matches!(self, Self::InFrame | Self::Ack | Self::SpoofedSyn)
     }
@@ -94,8 +93,8 @@ struct Trial {
     sent_at: Moment,
 }
 
-/// Hypervisor firewall detection state for all interfaces. Each is tested separately, because often only some of a VM's
-/// NICs have a firewall.
+/// The state of hypervisor firewall detection on all interfaces. Each interface is tested separately, because a VM
+/// often has a firewall on only some of its NICs.
 #[derive(Debug, Default)]
 pub(super) struct FirewallTrials {
     links: BTreeMap<String, LinkTrials>,
@@ -337,7 +336,8 @@ impl Trial {
 /// Selects the node to which firewall test packets are sent on an interface: the next node in MAC address order, after
 /// skipping `skipped` nodes.
 ///
-/// Every node's firewall is thus tested in both directions, always by the same nodes.
+/// Each node therefore both sends and receives test packets, so its firewall is tested in both directions, and always
+/// by the same nodes.
 fn neighbour<'t>(targets: &'t ProbeTargets, link: &str, port: &OwnPort, skipped: usize) -> Option<&'t PeerAddress> {
     let distance = |Mac(mac): Mac| {
         let number = |mac: [u8; 6]| mac.into_iter().fold(0_u64, |number, byte| number << 8 | u64::from(byte));

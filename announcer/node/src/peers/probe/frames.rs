@@ -56,8 +56,9 @@ pub fn write(from: Mac, to: Mac, message: &LivenessMessage, key: [u64; 2]) -> Ve
     header.into_iter().chain(words.into_iter().flat_map(u64::to_le_bytes)).collect()
 }
 
-/// Encapsulates a liveness frame's message in UDP, in the tunnel format that is used behind hypervisor firewalls (see
-/// [`wire::UDP_TUNNEL_LEN`]). `port` is both the source and the destination port.
+/// Encapsulates the message of a liveness frame in UDP. `port` is both the source and the destination port.
+///
+/// The format is that of the tunnels that are used behind hypervisor firewalls; see [`wire::UDP_TUNNEL_LEN`].
 pub fn in_udp(frame: &[u8], from: Ipv4Addr, to: Ipv4Addr, port: u16) -> Vec<u8> {
     let (macs, message) = frame.split_at(ethernet::ETHER_TYPE);
     let message = &message[2..];

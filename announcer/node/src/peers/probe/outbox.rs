@@ -37,7 +37,8 @@ pub(super) struct Outbox {
     pub(super) frames: Vec<Outgoing>,
     /// The key that signs all liveness messages.
     pub(super) key: [u64; 2],
-    /// See [`ProbeTargets::tunnel_port`](super::targets::ProbeTargets::tunnel_port).
+    /// The source and destination port of messages that are encapsulated in UDP. See
+    /// [`ProbeTargets::tunnel_port`](super::targets::ProbeTargets::tunnel_port).
     pub(super) tunnel_port: u16,
     pub(super) uses_tunnels: bool,
     /// The next probe nonce. It starts at a random value, so that a restarted agent does not reuse nonces.
@@ -67,8 +68,10 @@ impl Outbox {
         self.send(link, from, to, transport, message)
     }
 
-    /// Queues a liveness message for another node's datapath, and returns the new nonce that it is sent with. Uses UDP
-    /// if the peer is routed, or if tunnels are enabled and `by_frame` is false.
+    /// Queues a liveness message for another node's datapath, and returns the nonce assigned to the message.
+    ///
+    /// UDP is used if the peer is reached through a router, or if tunnels are enabled and `by_frame` is false.
+    /// Otherwise, the message is sent in a raw Ethernet frame.
     pub(super) fn send_message(
         &mut self,
         link: &str,

@@ -28,8 +28,8 @@ pub(super) enum ProbePhase {
     Answering,
     /// The peer is not answering and may soon be declared dead.
     Suspected,
-    /// The peer is probed less often, because it is dead, or because it is unresponsive and there is no evidence that
-    /// the local interface works.
+    /// The peer is probed less often. Either it is dead, or it does not reply and there is no evidence that the local
+    /// interface works.
     Settled,
 }
 
@@ -55,8 +55,8 @@ pub(super) struct PeerPath {
     kernel_probed_at: Option<Moment>,
     /// Number of consecutive datapath replies since the last missed probe.
     pub(super) answers_in_row: u32,
-    /// Whether to send probes as raw Ethernet frames even if UDP tunnels are enabled. It toggles after each missed
-    /// probe, and so settles on the transport that works.
+    /// Whether to send probes as raw Ethernet frames even if UDP tunnels are enabled. The value is toggled after each
+    /// missed probe, so the two transports alternate until one gets a reply.
     by_frame: bool,
     /// Whether to send the next probe without waiting for the normal interval.
     pub(super) is_urgent: bool,
@@ -87,8 +87,8 @@ impl PeerPath {
         self.probes.silent_since(now).is_some()
     }
 
-    /// Whether a firewall could explain why the peer's datapath does not reply. True if the peer's kernel answers ARP
-    /// or NDP, or cannot be probed.
+    /// Whether a firewall could be the reason why the peer's datapath does not reply. This is the case if the peer's
+    /// kernel answers ARP or NDP probes, or if such probes cannot be sent to the peer.
     pub(super) fn may_be_filtered(&self, segment: &Segment) -> bool {
         self.kernel_answers || kernel_probe::to_host(&self.address, &segment.port).is_none()
     }

@@ -33,11 +33,11 @@ pub(super) struct ProbedPeer {
     /// How long ago the peer's agent last updated its liveness timestamp, according to the latest probe reply. `None`
     /// if the peer has never answered.
     agent_silence: Option<Duration>,
-    /// Whether the peer is reached through a router, and its liveness is unknown only because its replies arrive after
-    /// the probe timeout.
+    /// Whether the peer is reached through a router and its replies arrive only after the probe timeout. The liveness
+    /// of such a peer is unknown, even though it replies.
     is_distant: bool,
-    /// When to next send the states of all nodes to the peer's datapath, which needs them while its agent is not
-    /// running.
+    /// When to next send the states of all nodes to the peer's datapath. The datapath needs these updates while the
+    /// peer's agent is not running.
     pub(super) states_due_at: Moment,
     /// Whether this node has already notified the other nodes that the peer may have failed.
     is_reported: bool,
@@ -120,8 +120,8 @@ impl ProbedPeer {
 
     /// Updates the health of a peer that does not answer on any interface, and returns its new probing phase.
     ///
-    /// To declare the peer dead, one local interface must be known to work. The others may have no traffic that could
-    /// confirm it.
+    /// The peer is declared dead only if at least one local interface is known to work. This is not required of every
+    /// interface, because some may have no traffic that could show that they work.
     fn update_silent(&mut self, segments: &Segments, now: Moment, stalled: Duration) -> ProbePhase {
         let silence = self.silence(now);
         let may_be_distant = self.health.liveness == Liveness::Unknown
@@ -212,8 +212,10 @@ impl ProbedPeer {
         Some(self.states_due_at)
     }
 
-    /// Returns the best interface and transport for reaching the peer's datapath. Returns `None` if the peer is not
-    /// alive, or is on another L2 segment and therefore announces different VIPs.
+    /// Returns the best interface and transport for reaching the peer's datapath.
+    ///
+    /// Returns `None` if the peer is not alive. Also returns `None` if the peer is on another L2 segment, because it
+    /// then announces different VIPs than this node.
     pub(super) fn best_path(&self, now: Moment) -> Option<(&str, (&PeerAddress, bool))> {
         let is_alive = self.health.liveness == Liveness::Alive;
         let paths = self.paths.iter().filter(|(_, path)| is_alive && !path.address.is_routed);

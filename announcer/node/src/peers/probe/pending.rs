@@ -86,8 +86,8 @@ impl PendingProbes {
         self.missed(now).next().map(|_| self.unanswered_since)
     }
 
-    /// Returns when the peer can be declared dead if no reply arrives. Returns `None` until the unanswered probes span
-    /// the whole detection time.
+    /// Returns when the peer can be declared dead if no reply arrives. Returns `None` until the time between the first
+    /// and the latest unanswered probe reaches the detection time.
     pub(super) fn deadline(&self) -> Option<Moment> {
         let is_last = |sent_at: &Moment| sent_at.since(self.unanswered_since) >= self.timing.detection_time;
         let sent_at = self.pending.iter().map(|(_, sent_at)| *sent_at).find(is_last)?;

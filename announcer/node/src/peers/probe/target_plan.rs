@@ -62,8 +62,10 @@ fn services_to_try<'f>(frontends: impl Iterator<Item = &'f Frontend>) -> Vec<Soc
     by_port.into_values().take(MAX_FIREWALL_TEST_SERVICES).collect()
 }
 
-/// Returns the other nodes' addresses, by interface. Nodes on other L2 segments are probed over IPv4, through extra
-/// entries that this function adds to `links` (see [`ProbeTargets::links`]).
+/// Returns the other nodes' addresses, by interface.
+///
+/// Nodes on other L2 segments are probed over IPv4. This function adds separate interface entries for them to `links`;
+/// see [`ProbeTargets::links`].
 fn peer_addresses(
     forwarding: &Forwarding,
     links: &mut BTreeMap<String, OwnPort>,

@@ -29,8 +29,9 @@ pub struct ProbeTargets {
     pub services: Vec<SocketAddrV4>,
     /// The local interfaces that are up, by name.
     ///
-    /// An interface that also reaches nodes through a router has a second entry for those nodes, under another name and
-    /// without gateways. Only replies from routed peers can show that the router is forwarding.
+    /// If an interface also reaches nodes through a router, it has a second entry for those nodes, with a different
+    /// name and no gateways. The entry is separate because only a reply from one of those nodes shows that the router
+    /// is forwarding packets.
     pub links: BTreeMap<String, OwnPort>,
     /// The other reachable nodes that run an agent, with their addresses by local interface.
     pub nodes: BTreeMap<NodeName, BTreeMap<String, PeerAddress>>,
@@ -39,14 +40,17 @@ pub struct ProbeTargets {
     /// The VIPs that this node has taken over. The failure detector sends requests to each VIP's previous leader until
     /// that node stops announcing the VIP.
     pub takeovers: BTreeMap<IpAddr, Takeover>,
-    /// The agent's view of all nodes, including this one, each keyed by one of its addresses. It is sent to datapaths
-    /// whose agent is not running. See [`Self::states_of`].
+    /// The state of every node as this agent sees it, including this node. Each state is keyed by one of the node's
+    /// addresses.
+    ///
+    /// The states are sent to datapaths whose agent is not running. See [`Self::states_of`].
     pub states: BTreeMap<IpAddr, NodeState>,
 }
 
 impl ProbeTargets {
-    /// Returns each node's state from a forwarding plan, keyed by node address, for use as [`Self::states`]. A node
-    /// that has no next hop is keyed by an address from its report.
+    /// Returns each node's state from a forwarding plan, keyed by node address, for use as [`Self::states`].
+    ///
+    /// If the plan has no next hop for a node, an address from the node's heartbeat Lease is used as the key.
     #[must_use]
     pub fn states_of(cluster: &ClusterState, plan: &Forwarding) -> BTreeMap<IpAddr, NodeState> {
         let address = |name: &str, node: &ForwardingNode| {
@@ -98,7 +102,8 @@ impl PeerAddress {
     /// Returns the value of [`LivenessMessage::term`](announcer_ebpf::packet::liveness::LivenessMessage::term) in
     /// probes to this peer.
     ///
-    /// Probes use that field for a routed peer's IPv4 address; for other peers it is 0.
+    /// In a probe, the field does not hold an election term. It holds the peer's IPv4 address if the peer is reached
+    /// through a router, and 0 otherwise.
     pub(super) fn term(&self) -> u64 {
         match self.ip {
             IpAddr::V4(ip) if self.is_routed => u32::from_ne_bytes(ip.octets()).into(),

@@ -19,8 +19,10 @@ pub struct Timing {
 
 impl Timing {
     pub const DEFAULT_DETECTION_TIME: Duration = Duration::from_millis(120);
-    /// The valid detection times. Below the minimum, scheduling delays cause false suspicions. Above the maximum,
-    /// probes have little advantage over heartbeat Leases.
+    /// The range of valid detection times.
+    ///
+    /// With a shorter time, scheduling delays would make healthy peers appear to have failed. With a longer time,
+    /// probes would have little advantage over heartbeat Leases.
     pub const DETECTION_TIMES: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(10);
     /// Maximum probe timeout. It ensures that closely monitored peers are probed at least once per second, even with a
     /// long detection time.
@@ -49,12 +51,15 @@ impl Timing {
     }
 
     /// Time after which an unresponsive peer's liveness becomes unknown, if nothing confirms that the local interface
-    /// works; 250 ms by default. The peer's heartbeat Lease then decides.
+    /// works; 250 ms by default.
+    ///
+    /// The peer's state is then derived from its heartbeat Lease.
     pub(super) fn unknown_after(self) -> Duration {
         self.detection_time + self.probe_timeout * 13 / 2
     }
 
-    /// Maximum gap between two replies during which the interface counts as working; 60 ms by default.
+    /// Maximum time between two probe replies for the local interface to count as having worked throughout; 60 ms by
+    /// default.
     pub(super) fn witness_gap(self) -> Duration {
         self.probe_timeout * 3
     }
@@ -79,10 +84,11 @@ pub(super) const DEAD_MISSED: usize = 5;
 /// Minimum number of missed probes before a peer is declared dead, counting only those sent while the local interface
 /// was known to work.
 pub(super) const DEAD_WITNESSED: usize = 3;
-/// Minimum silence before a routed peer that is not known to be alive is declared dead. Its round-trip time may exceed
-/// the detection time.
+/// Minimum time without a reply before a peer behind a router is declared dead, if its liveness is unknown. The
+/// round-trip time to such a peer may exceed the detection time.
 pub(super) const MAX_ROUTED_RTT: Duration = Duration::from_secs(1);
-/// Probe intervals for a peer that has been unresponsive for [`LONG_SILENCE`].
+/// Probe interval for a peer that has been unresponsive for [`LONG_SILENCE`]. If the peer is not closely monitored,
+/// `RARE_LONG_SILENT_INTERVAL` is used instead.
 pub(super) const LONG_SILENT_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const RARE_LONG_SILENT_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) const LONG_SILENCE: Duration = Duration::from_secs(60);
@@ -94,8 +100,8 @@ pub(super) const KERNEL_PROBE_AFTER: usize = 2;
 pub(super) const SLOW_KERNEL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the ARP and NDP sockets stay open after the last kernel probe.
 pub(super) const KERNEL_LISTEN: Duration = Duration::from_secs(5);
-/// Number of missed ARP or NDP probes after which a peer's kernel no longer counts as answering. Only probes sent while
-/// the local interface was known to work count.
+/// Number of missed ARP or NDP probes after which a peer's kernel is considered unresponsive. A probe counts only if it
+/// was sent while the local interface was known to work.
 pub(super) const KERNEL_MISSED: usize = 8;
 
 /// Number of consecutive replies needed to declare a dead peer alive again. The number doubles each time the peer fails
@@ -130,10 +136,10 @@ pub(super) const SUCCESSORS: usize = 8;
 /// Number of missed probes after which a peer is reported to other nodes as possibly failed.
 pub(super) const SUSPECT_AFTER: usize = 3;
 
-/// Initial and maximum retransmission interval for requests that a VIP's previous leader stop announcing it (yield
-/// requests). The interval doubles each time.
+/// Initial and maximum retransmission interval for yield requests, which make a VIP's previous leader stop announcing
+/// the VIP. The interval doubles after each retransmission.
 pub(super) const YIELD_REQUEST_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
-/// Maximum number of yield requests (requests that a VIP's previous leader stop announcing it) sent in each [`BURST`]
-/// interval.
+/// Maximum number of yield requests to send in each [`BURST`] interval. A yield request makes a VIP's previous leader
+/// stop announcing the VIP.
 pub(super) const BURST_FRAMES: usize = 50;
 pub(super) const BURST: Duration = Duration::from_millis(1);

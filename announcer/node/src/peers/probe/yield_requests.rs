@@ -16,8 +16,8 @@ use super::{
 #[derive(Debug, Default)]
 pub(super) struct YieldRequests {
     vips: BTreeMap<IpAddr, YieldRequest>,
-    /// When the next yield request for each VIP is due. Excludes VIPs whose previous leader has yielded or is
-    /// unreachable.
+    /// For each VIP, when to next request that its previous leader stop announcing it (a yield request). A VIP is
+    /// omitted if its previous leader has given it up or is unreachable.
     due: BTreeSet<(Moment, IpAddr)>,
     /// The start of the current rate-limiting interval, and the number of requests sent in it.
     burst: (Moment, usize),
@@ -26,7 +26,7 @@ pub(super) struct YieldRequests {
 #[derive(Debug)]
 struct YieldRequest {
     takeover: Takeover,
-    /// When the next request is due; this VIP's key in `due`.
+    /// When the next request is due. The VIP is stored under this time in the `due` set.
     due_at: Option<Moment>,
     sent_count: u32,
     /// The nonce of the last request.
@@ -71,8 +71,8 @@ impl YieldRequests {
         self.due.extend(due_at.map(|due_at| (due_at, vip)));
     }
 
-    /// Resends all yield requests to a node whose datapath has recovered, because it may have lost the record of which
-    /// VIPs it gave up.
+    /// Resends all yield requests to a node whose datapath has recovered. The datapath may have lost its record of the
+    /// VIPs that it gave up.
     pub(super) fn on_peer_back(&mut self, node: &NodeName, now: Moment) {
         let vips: Vec<IpAddr> =
             self.vips.iter().filter(|(_, request)| request.takeover.from == *node).map(|(vip, _)| *vip).collect();
@@ -84,8 +84,10 @@ impl YieldRequests {
         }
     }
 
-    /// Sends the yield requests that are due. `send` returns the request's nonce, or `None` if the previous leader is
-    /// unreachable, in which case the request is deferred until that node recovers.
+    /// Sends the yield requests that are due.
+    ///
+    /// `send` returns the request's nonce, or `None` if the previous leader is unreachable. In that case, the request
+    /// is deferred until the previous leader recovers.
     pub(super) fn tick(&mut self, now: Moment, mut send: impl FnMut(IpAddr, &Takeover) -> Option<u64>) {
         if now.since(self.burst.0) >= BURST {
             self.burst = (now, 0);
@@ -128,10 +130,10 @@ impl YieldRequests {
         self.schedule(vip, None);
     }
 
-    /// Handles the previous leader's refusal to give up `vip`, which it claims with the election term `term`. Returns
-    /// whether that claim is new and its term is at least this node's.
+    /// Handles the previous leader's refusal to give up `vip`. `term` is the previous leader's election term. Returns
+    /// true if that term is newly reported and is at least as high as this node's.
     ///
-    /// The requests continue, because this node's agent may claim the VIP again with a higher term.
+    /// This node keeps sending requests, because its agent may claim the VIP again with a higher term.
     pub(super) fn on_refused(&mut self, vip: IpAddr, term: u64) -> bool {
         let Some(request) = self.vips.get_mut(&vip).filter(|request| term >= request.takeover.term) else {
             return false;

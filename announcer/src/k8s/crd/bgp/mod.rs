@@ -110,8 +110,8 @@ mod tests {
             .unwrap()
     }
 
-    /// Uses a typical Cilium configuration. Its advertisement has a match-all selector, because Cilium advertises no
-    /// Services if the selector is omitted.
+    /// Parses a typical Cilium configuration. The advertisement in it has a match-all selector, because Cilium
+    /// advertises no Services if the selector is omitted.
     #[test]
     fn parses_typical_cilium_bgp_resources() {
         let cluster = cluster_config(&object(
