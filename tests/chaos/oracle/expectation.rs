@@ -3,7 +3,7 @@
 //! The test opens no control connection over a static route for comparison. TCP retransmits for much longer than any
 //! fault lasts, so such a connection would survive if and only if its pod does.
 
-use std::{ops::Range, time::Duration};
+use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use super::DEADLINE;
 use crate::chaos::{
@@ -19,6 +19,9 @@ const MAX_STALENESS: Duration = Duration::from_secs(60);
 ///
 /// The value includes 8 s during which a node sends no resets after it has lost contact with its peers.
 const RESET_DEADLINE: Duration = DEADLINE.saturating_add(Duration::from_secs(8));
+
+/// Time after a node's outage during which a new UDP flow or session affinity may still be bound provisionally.
+const AFTERMATH: Duration = Duration::from_secs(23);
 
 /// Returns the period in which a fault must have been active to affect a request that was sent at time `at`. `effect`
 /// is how long a fault keeps affecting traffic after it has ended.
@@ -81,6 +84,16 @@ impl History {
     pub(super) fn keeps_flows(&self, service: Service, node: NodeNumber, period: Range<Duration>) -> bool {
         self.is_known_endpoint(service, node, period.clone())
             && self.faults_in(period).all(|fault| !fault.powers_off(node))
+    }
+
+    /// Whether a UDP flow or session affinity that was bound to the pod on `node` at the start of `period` must still be
+    /// bound to it at the end. A binding that began shortly after a fault is guaranteed only through outages of one node.
+    pub(super) fn keeps_binding(&self, service: Service, node: NodeNumber, period: Range<Duration>) -> bool {
+        let before = period.start.saturating_sub(AFTERMATH);
+        let impaired = |fault: Fault| fault.unreachable_node().or(fault.agentless_node());
+        let nodes: BTreeSet<_> = self.faults_in(before..period.end).filter_map(impaired).collect();
+        let began_in_outage = self.faults_in(before..period.start).any(|fault| impaired(fault).is_some());
+        (!began_in_outage || nodes.len() < 2) && self.keeps_flows(service, node, period)
     }
 
     /// Whether a connection opened at time `at` is allowed to be reset, because its backend pod may no longer exist.

@@ -102,7 +102,7 @@ fn wrong_moves(
     // Each is a node, and the time since which it has answered.
     let (mut bound, mut other) = (None::<(NodeNumber, Duration)>, None);
     for &(at, node) in answers {
-        bound = bound.filter(|(bound, since)| history.keeps_flows(service, *bound, *since..at + REQUEST_TIMEOUT));
+        bound = bound.filter(|(bound, since)| history.keeps_binding(service, *bound, *since..at + REQUEST_TIMEOUT));
         let is_significant = match bound {
             Some((bound, _)) => node != bound && history.must_reach(bound, at),
             None => (1..=history.nodes).all(|node| history.must_reach(node, at)),
