@@ -89,8 +89,8 @@ async fn run(mut checks: watch::Receiver<Arc<Checks>>, kube_proxy: SocketAddr) {
             if is_listening(kube_proxy).await {
                 if !servers.is_empty() {
                     info!(
-                        "kube-proxy is running on this node and serves healthCheckNodePort; closing announcer's \
-                         listeners on those ports"
+                        "kube-proxy is running on this node and serves the health check node ports; closing \
+                         announcer's listeners on those ports"
                     );
                     servers.clear();
                 }

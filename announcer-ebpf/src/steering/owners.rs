@@ -109,8 +109,8 @@ pub struct OwnerSummary {
     /// The first responsive node that the Maglev tables list for the flow, other than this node and the packet's
     /// sender.
     pub(super) first_listed: u16,
-    /// The first Suspect node that the Maglev tables list for the flow and to which a path is known. This node and the
-    /// packet's sender are excluded.
+    /// The first Suspect node among the flow's primaries and fallbacks. Excludes this node, the packet's sender, and
+    /// nodes for which no next hop is known.
     pub(super) suspect: u16,
     /// Whether the Maglev tables list a node for the flow that is Suspect, or to which no path is known. This node and
     /// the packet's sender are excluded.

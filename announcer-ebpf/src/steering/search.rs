@@ -257,8 +257,7 @@ fn is_unsettled(maps: &impl Maps, service: &ServiceEntry, kind: PacketKind, now:
         || (kind == PacketKind::Segment && elapsed(now, service.table_added) < ticks_of_ms(TABLES_SETTLE_MS))
 }
 
-/// Returns the time since this node last lost contact with its peers, whether its own agent or a peer detected the
-/// loss.
+/// Returns the time since this node last lost contact with its peers, as detected by either its agent or a peer.
 #[inline(always)]
 fn since_disturbed(maps: &impl Maps, now: Ticks) -> Ticks {
     elapsed(now, maps.runtime().disturbed_at).min(elapsed(now, maps.not_up_at()))

@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn dhcp_address_is_kept_until_lease_expires_after_failed_renewal() {
+    fn failed_dhcp_renewal_keeps_address_until_lease_expires() {
         for (kind, address) in [(ReplyKind::Nak, Ipv4Addr::UNSPECIFIED), (ReplyKind::Ack, SECOND)] {
             let mut clients = bound();
             let renewal = due(&mut clients, at(50));

@@ -29,8 +29,8 @@ pub enum Error {
     #[error(
         "announcer {version} (BPF map layout {own}) cannot upgrade the datapath installed by {previous} (layout \
          {layout}): {why}. The old datapath keeps forwarding until --hold-time expires. To keep connections, roll \
-         back. Otherwise, run `announcer cleanup` on this node and restart the agent, which breaks connections to the \
-         node's pods",
+         back. Otherwise, run `announcer cleanup` on this node and restart the agent. The cleanup breaks \
+         connections to the node's pods",
         version = env!("CARGO_PKG_VERSION")
     )]
     OtherLayout { previous: String, layout: u32, own: u32, why: String },

@@ -164,7 +164,7 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Attaches the tc program that marks replies to each interface in `links`, and detaches the program from all other
+    /// Attaches the reply-marking tc program to each interface in `links`, and detaches the program from all other
     /// interfaces.
     ///
     /// On failure, returns the first error together with the names of all affected interfaces.

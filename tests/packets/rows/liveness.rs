@@ -71,7 +71,7 @@ fn flagged(key: usize, kind: u8, flags: u32, about: Addr) -> Vec<u8> {
     frame(NODE_MACS[1], OWN, &message, tag)
 }
 
-/// Returns a test step that checks the health state of node 2: its BPF map entry must have the flag `state`.
+/// Returns a test step that checks that the flag `state` is set in the BPF map entry for node 2.
 fn node_two_has(state: u16) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| {
         let entry = rig.maps.node(LINK * MAX_NODES + 2);

@@ -120,7 +120,7 @@ fn segments(lan: &'static Lan) -> Vec<Row> {
         .then("the primary is Down", state(2, DOWN))
         .ingress(data(), unknown()),
         Row::new(
-            "TCP segment without flow entry is dropped if any backend node was not queried",
+            "TCP segment without flow entry is dropped if flow search skipped a backend node",
             table(0, &[0, 1, 2], false),
         )
         .ingress(handed(data(), 1, HANDED, INCOMPLETE), searches(data(), 2, SECOND_SWEEP | INCOMPLETE))

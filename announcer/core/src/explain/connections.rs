@@ -485,8 +485,8 @@ pub fn cannot_try(path: &Path) -> Finding {
 pub fn not_admitted(local_node: &str, path: &Path) -> Finding {
     unseen(cause!(
         LocalNodeDenied,
-        "`spec.loadBalancerSourceRanges` of {} excludes {local_node}, so no test connection was opened. Test from \
-         an allowed client instead.",
+        "`spec.loadBalancerSourceRanges` of {} excludes the IP address of {local_node}, so no test connection was \
+         opened. Test from an allowed client instead.",
         path.service
     ))
 }

@@ -100,8 +100,8 @@ pub fn neighbours(state: &ClusterState, path: &Path, answers: &NeighbourReplies)
     if owners.len() > 1 {
         return broken(cause!(
             MultipleInterfaces,
-            "{leader} answers ARP or NDP for {vip} on {}, which are on the same L2 segment. List only one of \
-             these interfaces in the policy's `interfaces`.",
+            "{leader} answers ARP or NDP for {vip} on several interfaces on the same L2 segment ({}). List only \
+             one of these interfaces in the policy's `interfaces`.",
             join(owners.iter().map(|(_, link)| link))
         ));
     }

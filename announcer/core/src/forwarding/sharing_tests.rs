@@ -43,7 +43,7 @@ fn services_sharing_vip_are_served_independently() {
 }
 
 #[test]
-fn older_service_wins_port_conflict_on_shared_vip_unless_its_edit_caused_conflict() {
+fn older_service_wins_port_conflict_on_shared_vip_unless_it_introduced_the_conflict() {
     let (mut state, election) = cluster();
     share(&mut state, 80);
     let both = plan(&state, &election);

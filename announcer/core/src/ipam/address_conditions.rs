@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn address_is_published_only_after_conflict_detection() {
+    fn address_is_published_only_after_conflict_check_passes() {
         let mut state = with_node("10.0.0.1-10.0.0.2");
         state.services.insert(name("web"), service());
         assert!(allocate(&mut state, &WITH_PROBING).is_empty());

@@ -173,7 +173,7 @@ impl<'w> PoolView<'w> {
             [of(Family::V4, &UNUSABLE_V4, edges, only_new), of(Family::V6, &UNUSABLE_V6, edges, only_new)]
         };
         let (holds, assignable) = (all(true, false), all(pool.allow_first_last, true));
-        let conflict = overlaps_itself(pool).then(|| "another of its own blocks".to_owned());
+        let conflict = overlaps_itself(pool).then(|| "another block in the same pool".to_owned());
         Self { name, pool, holds, assignable, suffixes, conflict }
     }
 

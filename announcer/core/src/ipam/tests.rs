@@ -150,7 +150,7 @@ fn given(blocks: &[&str], service: Service) -> (Vec<String>, String) {
 }
 
 #[test]
-fn addresses_are_assigned_in_ip_families_order() {
+fn addresses_are_assigned_in_order_of_spec_ip_families() {
     let blocks = ["10.0.0.0/24", "fd00::/120"];
     let with = |families: &[Family], policy| given(&blocks, of_families(families, policy)).0;
     assert_eq!(with(&BOTH[..1], FamilyPolicy::SingleStack), ["10.0.0.0"]);

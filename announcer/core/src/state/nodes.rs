@@ -290,8 +290,8 @@ pub struct DatapathHealth {
     /// Whether the datapath reports that its agent has missed a periodic liveness update. Such an agent may be stalled,
     /// and cannot take over VIPs.
     pub is_agent_silent: bool,
-    /// If the datapath has been declared dead, the time at which the first unanswered probe was sent. `None` if the
-    /// datapath has never answered this agent's probes.
+    /// The send time of the first probe after the datapath's last reply. `None` unless the datapath has answered this
+    /// agent before and is now declared dead.
     pub silent_since: Option<Moment>,
     /// Whether a firewall may be dropping the probes. True if the peer's kernel answers although its datapath does not,
     /// or if the peer is reached through a router.

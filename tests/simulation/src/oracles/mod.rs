@@ -235,7 +235,7 @@ impl World {
             && !self.faults.any(|fault| is_split(fault) || matches!(fault, Fault::Loss(n, _) if n == node))
     }
 
-    /// Whether the node's datapath runs and exchanges frames with the router.
+    /// Whether the node's datapath is running and can exchange frames with the router.
     fn is_reachable(&self, node: NodeId) -> bool {
         self.faults.reach_each_other(node, ROUTER) && self.nodes[node].is_forwarding(self.now)
     }

@@ -107,8 +107,8 @@ impl PeerPath {
             (PendingProbes::new(self.timing), false, None);
     }
 
-    /// Updates the path's state for probes that have timed out: resets the count of consecutive replies, and notes when
-    /// the peer's kernel has stopped answering.
+    /// Handles probe timeouts: resets the count of consecutive replies, and detects that the peer's kernel has stopped
+    /// answering.
     pub(super) fn update(&mut self, segment: &Segment, now: Moment) {
         if self.is_silent(now) {
             self.answers_in_row = 0;
