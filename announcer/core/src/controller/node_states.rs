@@ -65,18 +65,15 @@ impl Controller {
     /// if this node has neither computed nor received it.
     fn may_lack_tables(&self, now: Moment) -> bool {
         let is_view_stale = self.state.judgement_time(now) < now;
-        let is_unsynced = |(node, state): (&String, &NodeState)| state.is_responding() && !self.is_connected(node);
+        // Without the peer protocol, no tables ever arrive, and waiting for them would prevent all resets.
+        let awaits_tables = |node: &str| self.state.peering.error.is_none() && !self.peer_tables.has_received(node);
+        let is_unsynced = |(node, state): (&String, &NodeState)| {
+            state.is_responding() && !self.is_connected(node) && (is_view_stale || awaits_tables(node))
+        };
         self.is_isolated(now)
             || !self.node_states.unsynced.is_empty()
-            || self.may_lack_node(now)
-            || is_view_stale && self.node_states.known.iter().any(is_unsynced)
-    }
-
-    /// Whether another node's Maglev tables may list a node that is unknown to this agent. This happens if the listed
-    /// node's heartbeat Lease was deleted before this agent started.
-    fn may_lack_node(&self, now: Moment) -> bool {
-        self.peer_tables.differing_for(TABLES_DELAY, now).any(|peer| self.is_connected(peer))
-            && self.state.nodes.keys().any(|node| !self.state.heartbeats.contains_key(node))
+            || self.node_states.known.iter().any(is_unsynced)
+            || self.peer_tables.differing_for(TABLES_DELAY, now).any(|peer| self.is_connected(peer))
     }
 
     fn is_connected(&self, node: &str) -> bool {

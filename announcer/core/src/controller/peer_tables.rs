@@ -33,6 +33,11 @@ impl PeerTables {
         self.differing_since.iter().filter(move |(_, since)| now.since(**since) > time).map(|(node, _)| &**node)
     }
 
+    /// Whether `node` has sent its Maglev tables since this agent started.
+    pub(super) fn has_received(&self, node: &str) -> bool {
+        self.by_node.contains_key(node)
+    }
+
     fn compare(&mut self, me: &str, now: Moment) {
         let own_digest = self.by_node.get(me).map(|own| own.digest);
         self.differing_since = self
