@@ -85,7 +85,9 @@ impl NodeTables {
             let hash = finalise(frontend_hash(&frontend));
             let digest = finalise(hash ^ newest);
             published.newest_digests[hash as usize % SHARDS] ^= digest as u32;
-            let earlier = history.earlier.iter().map(|earlier| finalise(digest ^ earlier.table.fingerprint()));
+            // A table whose inputs are unknown is not published, so no peer can ever have it.
+            let earlier = history.earlier.iter().filter(|earlier| earlier.table.nodes().is_some());
+            let earlier = earlier.map(|earlier| finalise(digest ^ earlier.table.fingerprint()));
             published.digest ^= earlier.fold(digest, u64::wrapping_add);
             if !is_plain(history) || flows.displaced > 0 {
                 published.lists.insert(frontend, peer_table_list(history, flows));

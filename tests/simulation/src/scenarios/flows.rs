@@ -19,6 +19,7 @@ scenarios![
     connections_survive_brief_outage_of_only_backend_node,
     connections_to_replaced_pod_are_reset_within_five_seconds,
     agent_restart_with_empty_run_directory_loses_no_packets,
+    tables_converge_if_endpoints_change_while_run_directory_is_lost,
     flows_stay_on_their_pods_when_session_affinity_is_toggled,
 ];
 
@@ -79,6 +80,19 @@ fn agent_restart_with_empty_run_directory_loses_no_packets() {
         cluster.end(Fault::StopAgent(node));
         cluster.run_for(TIMEOUT);
     }
+    cluster.assert_nothing_lost();
+}
+
+fn tables_converge_if_endpoints_change_while_run_directory_is_lost() {
+    let mut cluster = Cluster::start(THREE_NODES);
+    cluster.open(FlowKind::Tcp, 90);
+    cluster.begin(Fault::StopAgent(0));
+    cluster.world.nodes[0].run_directory = RunDirectory::default();
+    cluster.add_pod(1);
+    cluster.run_for(TIMEOUT);
+    cluster.end(Fault::StopAgent(0));
+    // The oracles check that the tables are in sync after 45 s.
+    cluster.run_for(Duration::from_secs(50));
     cluster.assert_nothing_lost();
 }
 
