@@ -109,7 +109,11 @@ impl World {
         } else if node.agent.is_none() && !node.is_agent_stalled {
             let mut agent = Agent::start(id, node, !self.schedule.keyless, &mut self.random, node.uptime(self.now));
             agent.set_carrier(self.faults.has_carrier(id));
+            agent.is_loading = true;
             node.agent = Some(agent);
+        }
+        if let Some(agent) = &mut node.agent {
+            agent.is_loading &= self.faults.has(Fault::SlowStart(id));
         }
     }
 }

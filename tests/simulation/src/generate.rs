@@ -26,7 +26,10 @@ pub(crate) fn schedule(seed: u64, nodes: Option<usize>) -> Schedule {
             steps.push(step);
             if let Fault::PowerLoss(node) = step.fault {
                 // The kernel is back before the agent.
-                steps.push(Step { lasts: step.lasts + duration(random), fault: Fault::StopAgent(node), ..step });
+                let lasts = step.lasts + duration(random);
+                steps.push(Step { lasts, fault: Fault::StopAgent(node), ..step });
+                let lasts = lasts + duration(random).min(Duration::from_secs(15));
+                steps.extend(random.random_bool(0.5).then_some(Step { lasts, fault: Fault::SlowStart(node), ..step }));
             }
             let after_end = random.random_bool(0.25).then_some(step.lasts);
             at += after_end.unwrap_or_default() + duration(random).min(Duration::from_secs(10));

@@ -96,6 +96,8 @@ pub(crate) enum Fault {
     CutApi(NodeId),
     /// The agent's EndpointSlice watch stops delivering events without reporting an error.
     StallWatch(NodeId),
+    /// A starting agent is loading its BPF programs. It responds to other agents, but does nothing else.
+    SlowStart(NodeId),
     /// The Node has the label that excludes it from load balancing.
     Exclude(NodeId),
     DeleteVipLeases,
@@ -147,6 +149,7 @@ impl Fault {
             ["stall-agent", n] => Self::StallAgent(node(n)?),
             ["api-down"] => Self::ApiDown,
             ["cut-api", n] => Self::CutApi(node(n)?),
+            ["slow-start", n] => Self::SlowStart(node(n)?),
             ["stall-watch", n] => Self::StallWatch(node(n)?),
             ["exclude", n] => Self::Exclude(node(n)?),
             ["delete-vip-leases"] => Self::DeleteVipLeases,
@@ -183,6 +186,7 @@ impl fmt::Display for Fault {
             Self::StallAgent(n) => write!(f, "stall-agent {}", name(n)),
             Self::ApiDown => write!(f, "api-down"),
             Self::CutApi(n) => write!(f, "cut-api {}", name(n)),
+            Self::SlowStart(n) => write!(f, "slow-start {}", name(n)),
             Self::StallWatch(n) => write!(f, "stall-watch {}", name(n)),
             Self::Exclude(n) => write!(f, "exclude {}", name(n)),
             Self::DeleteVipLeases => write!(f, "delete-vip-leases"),

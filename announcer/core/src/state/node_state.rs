@@ -178,9 +178,10 @@ impl ClusterState {
         let datapath = self.datapath_of(node);
         let is_newer =
             |renewed: Moment| datapath.silent_since.is_none_or(|since| renewed.since(since) >= RENEWAL_MARGIN);
-        // A watch that resumes delivers old renewals. If the agent does not respond either, it takes a second renewal
-        // to show that the first was not its last.
-        let has_lost_agent = self.peering.peers.get(node).is_some_and(|peer| peer.agent == Liveness::Dead);
+        // A watch that resumes delivers old renewals. If the agent does not respond either, or a new agent has not sent
+        // its report yet, it takes a second renewal to show that the first was not from before a reboot.
+        let has_lost_agent = self.peering.peers.get(node).is_some_and(|peer| peer.agent != Liveness::Unknown)
+            && self.announcement_of(node).is_none();
         let is_confirmed = !has_lost_agent || heartbeat.renewed_before.is_some_and(is_newer);
         datapath.may_be_filtered && heartbeat.report.ready && heartbeat.renewed.is_some_and(is_newer) && is_confirmed
     }

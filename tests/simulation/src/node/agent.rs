@@ -96,6 +96,8 @@ pub(crate) struct Agent {
     pub(crate) api: ApiClient,
     /// The routes that the BGP speaker advertises.
     pub(crate) routes: Option<Routes>,
+    /// Whether the agent is still loading its BPF programs, so that its controller does not run yet.
+    pub(crate) is_loading: bool,
     keys: [[u64; 2]; 2],
     peers: Option<PeerProtocol>,
     detector: FailureDetector,
@@ -141,6 +143,7 @@ impl Agent {
             map_sync,
             api: ApiClient::default(),
             routes: None,
+            is_loading: false,
             keys: probe_keys,
             peers,
             detector: FailureDetector::new(random.random(), Timing::default()),
@@ -205,7 +208,7 @@ impl Agent {
 
     /// Returns the node's uptime at which [`Self::run`] must be called next.
     pub(crate) fn due(&self) -> Duration {
-        let is_idle = self.events.is_empty()
+        let is_idle = (self.is_loading || self.events.is_empty())
             && self.frames.is_empty()
             && self.datagrams.is_empty()
             && self.datapath_events.is_empty();
@@ -225,7 +228,10 @@ impl Agent {
         if !self.datagrams.is_empty() || self.peers_due.is_some_and(|at| at <= now) {
             self.run_peer_protocol(output);
         }
-        if !self.events.is_empty() || !self.datapath_events.is_empty() || self.controller_due <= now {
+        if self.is_loading {
+            self.datapath_events.clear();
+            self.controller_due = Moment(now.0 + Duration::from_secs(1));
+        } else if !self.events.is_empty() || !self.datapath_events.is_empty() || self.controller_due <= now {
             self.run_controller(files, output);
         }
         if self.announcements.next().is_some_and(|at| at <= now.0) {
