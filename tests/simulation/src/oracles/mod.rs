@@ -27,6 +27,9 @@ use crate::{
 
 /// Maximum time for traffic to recover from a fault.
 const FAILOVER: Duration = Duration::from_millis(250);
+/// Maximum time for traffic to recover during a network partition. The two sides may disagree about the next leader,
+/// which then takes over only after the first candidate's time slot of one second.
+const SPLIT_FAILOVER: Duration = Duration::from_millis(3_500);
 /// Maximum time for traffic to recover in the slower cases: after a network partition or frame loss, when a node
 /// rejoins, or when an agent has just stopped or started.
 const SLOW_FAILOVER: Duration = Duration::from_millis(2_500);
@@ -151,8 +154,11 @@ impl World {
             Fault::ApiDown | Fault::CutApi(_) | Fault::StallWatch(_) if self.schedule.keyless => true,
             _ => return,
         };
+        if self.has_split() {
+            return self.allow_recovery(SPLIT_FAILOVER);
+        }
         let has_agent_changed = self.now - self.observations.agent_changed_at < SLOW_FAILOVER;
-        let is_slow = is_slow || has_agent_changed || self.has_split();
+        let is_slow = is_slow || has_agent_changed;
         self.allow_recovery(if is_slow { SLOW_FAILOVER } else { FAILOVER });
     }
 

@@ -38,7 +38,11 @@ impl World {
         } else if path.end == End::Pod(twin.pod) {
         } else if is_reset {
             let is_down = self.may_be_down(node) && self.has_ready_pod(service, |other| other != node);
-            if !is_down && !self.may_be_unknown() {
+            // Without a peer key, a rebooted node cannot get the earlier tables that list the node of an unready pod.
+            let may_lack_table = self.schedule.keyless
+                && !self.kubernetes.pods[twin.pod].is_ready
+                && self.nodes.iter().any(|node| node.boot > 0);
+            if !is_down && !may_lack_table && !self.may_be_unknown() {
                 self.violate(Oracle::ConnectionReset, describe());
             }
         } else if twin.is_forwarded(self)
