@@ -127,7 +127,7 @@ impl Rig {
         Ok(Self { bpf, maps, lan: &V4, filter: Box::default(), services, vips })
     }
 
-    /// Loads the XDP program for `hook`, in addition to the programs that are loaded by default.
+    /// Loads the XDP program for `hook`, in addition to the BPF programs that are loaded by default.
     pub fn load_also(&mut self, hook: Hook) -> Result<()> {
         let program: &mut Xdp = named(&mut self.bpf, name(hook))?.try_into()?;
         program.load().with_context(|| format!("load {}", name(hook)))

@@ -82,7 +82,7 @@ impl DryRun {
     }
 }
 
-/// A private copy of one interface's BPF programs, used for dry runs. Dropping the value unloads the programs.
+/// A private copy of one interface's BPF programs, used for dry runs. Dropping the value unloads the BPF programs.
 #[derive(Debug)]
 struct CopiedPrograms {
     object: Ebpf,

@@ -209,7 +209,7 @@ pub(super) fn has_xdp_on_physical_nic(link: &str, dir: &Path) -> bool {
 }
 
 /// Whether the datapath is still attached to the interface in the way that `attached` describes. Another process may
-/// have detached the programs or removed their pins.
+/// have detached the BPF programs or removed their pins.
 #[must_use]
 pub fn is_in_place(pins: &Pins, link: &str, index: u32, attached: &Attached) -> bool {
     let dir = pins.link(link);

@@ -2,8 +2,8 @@
 //! later, and otherwise with a clsact filter.
 //!
 //! A filter cannot be pinned, but it outlives the process that created it. The filter's program is pinned instead, so
-//! that later agent runs and `announcer cleanup` can tell that the filter exists. During an upgrade, the programs of
-//! two BPF map layout versions may briefly share a hook; the second ignores packets that the first has rewritten.
+//! that later agent runs and `announcer cleanup` can tell that the filter exists. During an upgrade, the BPF programs
+//! of two BPF map layout versions may briefly share a hook; the second ignores packets that the first has rewritten.
 
 use std::path::{Path, PathBuf};
 

@@ -1,8 +1,8 @@
-//! Replaces the programs of another BPF map layout version with those of the current version, on all interfaces at
+//! Replaces the BPF programs of another BPF map layout version with those of the current version, on all interfaces at
 //! once.
 //!
-//! The programs of each version use only that version's maps. At egress, both versions run briefly, the new one first;
-//! each translates the replies of the flows in its own maps and ignores the rest. At ingress, only one version runs:
+//! The BPF programs of each version use only that version's maps. At egress, both versions run briefly, the new one
+//! first; each translates the replies of the flows in its own maps and ignores the rest. At ingress, only one version runs:
 //! the XDP program is replaced inside the BPF link that the other version pinned, and the pin is moved.
 
 use std::{

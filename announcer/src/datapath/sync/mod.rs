@@ -95,8 +95,8 @@ impl Datapath {
         self.options.leave_xdp = leave;
     }
 
-    /// Attaches the datapath to an interface in this thread's network namespace, replacing the programs of a previous
-    /// agent run without interrupting traffic.
+    /// Attaches the datapath to an interface in this thread's network namespace, replacing the BPF programs of a
+    /// previous agent run without interrupting traffic.
     ///
     /// Does nothing if this agent's programs are still attached and nothing that affects the attach mode has changed.
     ///
