@@ -200,9 +200,13 @@ impl World {
                 node.endpoints_received_at = self.now;
             }
             // After a reboot, an agent learns of the other nodes and the VIPs only from their Leases.
-            node.lacks_nodes =
-                (node.lacks_nodes || node.endpoints_version == 0) && self.api.heartbeats() < self.schedule.nodes;
-            node.lacks_vips = (node.lacks_vips || node.endpoints_version == 0) && is_vip_lease_missing;
+            let lacks = |lacked: bool, is_missing: bool| {
+                lacked && !self.faults.reaches_api(id) || (lacked || node.endpoints_version == 0) && is_missing
+            };
+            (node.lacks_nodes, node.lacks_vips) = (
+                lacks(node.lacks_nodes, self.api.heartbeats() < self.schedule.nodes),
+                lacks(node.lacks_vips, is_vip_lease_missing),
+            );
             if node.lacks_nodes || node.lacks_vips {
                 node.endpoints_received_at = self.now;
             }

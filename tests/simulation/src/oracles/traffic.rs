@@ -136,9 +136,10 @@ impl World {
     /// Whether a TCP segment must be answered with RST by now if its pod has lost the connection. This requires that
     /// the only active faults are power losses, and that the nodes have had time to detect them.
     fn must_reset(&self, service: usize) -> bool {
-        // Each node measures a peer's silence itself, and starts again when it returns from an outage of its own.
+        // Each agent measures a peer's silence itself, and starts again after its own restart or outage.
         let running = (0..self.nodes.len()).filter(|node| !self.faults.has(Fault::PowerLoss(*node)));
-        let returned_at = running.map(|node| self.observations.nodes[node].unhealthy_at).max().unwrap_or_default();
+        let histories = running.map(|node| &self.observations.nodes[node]);
+        let returned_at = histories.map(|node| node.unhealthy_at.max(node.agentless_at)).max().unwrap_or_default();
         let is_old = |node: NodeId| self.now - self.nodes[node].clock_offset.max(returned_at) >= RESET_AFTER_POWER_LOSS;
         let is_blocking = |fault| match fault {
             Fault::PowerLoss(node) | Fault::StopAgent(node) => {
