@@ -19,7 +19,7 @@ pub use self::{
 };
 use crate::abi::{
     NO_NODE, NODE_SELF, NodeEntry, Outcome, PacketRoute, Reachability, Runtime, SERVICE_NO_ENDPOINTS, ServiceEntry,
-    Ticks,
+    Ticks, elapsed,
 };
 
 /// Read access to one node's maps, as seen from the interface on which a packet arrived.
@@ -153,12 +153,17 @@ pub enum Selection {
 /// 1. the first Up node that the newest table lists or, if there is none, the first Stale node;
 /// 2. an Up or Stale node that an earlier table lists, unless the packet is a SYN;
 /// 3. a listed node that is Suspect or Down, so that a node that is wrongly suspected still receives its traffic.
+///
+/// Shortly after a table change, the preferred node may not have the new table yet, and may not have noticed that. It
+/// would then reset the connections of a Suspect node that only the new table lists. During that time, this node starts
+/// the search for such a TCP segment itself, which marks the segment as incomplete.
 #[inline(always)]
-pub fn select_node(maps: &impl Maps, service: &ServiceEntry, packet: &Packet) -> Selection {
+pub fn select_node(maps: &impl Maps, service: &ServiceEntry, packet: &Packet, now: Ticks) -> Selection {
     let mut node = service.newest.primary(packet.hash, |index| maps.slot(index));
     let mut route = Route::DIRECT;
     if node == NO_NODE || Reachability::of(maps.node(node).flags) != Reachability::Up {
-        let OwnerSummary { newest, earlier, .. } = maps.summarize(service, packet.hash, OwnerSummary::default());
+        let OwnerSummary { newest, earlier, has_suspect, .. } =
+            maps.summarize(service, packet.hash, OwnerSummary::default());
         let is_syn = packet.kind == PacketKind::Syn;
         // A pod that is no longer ready keeps its connections, and only earlier tables list its node.
         let prefers_earlier = !is_syn && !newest.state.answers() && earlier.state < newest.state;
@@ -172,8 +177,12 @@ pub fn select_node(maps: &impl Maps, service: &ServiceEntry, packet: &Packet) ->
             return if is_unserved { Selection::Reject } else { Selection::Drop(Outcome::DropNodeUnreachable) };
         }
         node = choice.node;
-        if packet.kind == PacketKind::Segment && !choice.state.answers() {
-            route = Route::LAST_RESORT;
+        if packet.kind == PacketKind::Segment {
+            if !choice.state.answers() {
+                route = Route::LAST_RESORT;
+            } else if has_suspect && elapsed(now, service.table_added) < search::CATCH_UP_TIME {
+                return Selection::Local;
+            }
         }
     }
     if maps.node(node).flags & NODE_SELF != 0 { Selection::Local } else { Selection::Forward { node, route } }

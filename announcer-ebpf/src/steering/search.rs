@@ -33,10 +33,10 @@ use crate::conntrack::{self, Segment, Table};
 use crate::liveness::agent_silence;
 
 /// Maximum age of the agent's last heartbeat. If the heartbeat is older, the datapath assumes that its Maglev tables
-/// may be outdated.
-const MAX_AGENT_SILENCE: Ticks = ticks_of_ms(3_000);
-/// How long after a loss of contact with its peers a node assumes that its Maglev tables may be outdated.
-const CATCH_UP_TIME: Ticks = ticks_of_ms(8_000);
+/// may be outdated. An idle agent renews the heartbeat every second.
+const MAX_AGENT_SILENCE: Ticks = ticks_of_ms(1_500);
+/// How long a node may have outdated Maglev tables after it has lost contact with its peers.
+pub(super) const CATCH_UP_TIME: Ticks = ticks_of_ms(8_000);
 /// How long it takes until this node learns of flows that were redirected to other nodes while it was unreachable.
 /// Those nodes must first count and report the flows.
 const DISPLACED_REPORT_TIME: Ticks = ticks_of_ms(20_000);

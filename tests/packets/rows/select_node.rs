@@ -9,12 +9,12 @@ use announcer_ebpf::abi::{
 };
 use anyhow::{Result, ensure};
 
-use super::handover::{HANDED, LAST_RESORT};
+use super::handover::{HANDED, INCOMPLETE, LAST_RESORT};
 use crate::packets::{
     frames::Packet,
     rig::{Hook, Rig, Verdict},
     row::{Row, delivered, dropped, forwarded, handed, pass},
-    scene::{CLIENT_MAC, Lan, NODE_MACS, OWN, V4, V6, VIP_INDEX, one, served_by, with_list},
+    scene::{CLIENT_MAC, Lan, NODE_MACS, OWN, V4, V6, VIP_INDEX, ago, one, served_by, with_list},
 };
 
 /// Sets up the VIP with its Service's endpoints on node 1.
@@ -125,6 +125,12 @@ impl Row {
     }
 }
 
+/// Sets up tables that list the Suspect node 2 and then node 1. The newest table is `age_ms` old.
+fn skip_node_two(rig: &mut Rig, age_ms: u64) -> Result<()> {
+    rig.services(ServiceEntry { table_added: ago(age_ms)?, ..with_list(&[2, 1], one(1))? })?;
+    rig.node(2, NODE_HAS_PATH)
+}
+
 fn unreachable(lan: &'static Lan) -> Vec<Row> {
     let data = Packet::tcp(lan.from(), lan.to());
     let syn = Packet::syn(lan.from(), lan.to());
@@ -144,6 +150,14 @@ fn unreachable(lan: &'static Lan) -> Vec<Row> {
         })
         .ingress(data.clone(), handed(HandoverForwarded, to_one(data.clone()).handed(HANDED, LAST_RESORT)))
         .ingress(syn.clone(), forwarded(to_one(syn))),
+        Row::new(
+            "TCP segment that skips unresponsive node is marked incomplete for 8 s after Maglev change",
+            Rig::pods,
+        )
+        .then("changed 7 s ago", |rig| skip_node_two(rig, 7_000))
+        .ingress(data.clone(), handed(HandoverForwarded, to_one(data.clone()).handed(HANDED, INCOMPLETE)))
+        .then("changed 9 s ago", |rig| skip_node_two(rig, 9_000))
+        .ingress(data.clone(), forwarded(to_one(data.clone()))),
         Row::new("packets are dropped when backend node has no known MAC on ingress interface", |rig| {
             rig.pods()?;
             rig.services(served_by(900, one(1)))

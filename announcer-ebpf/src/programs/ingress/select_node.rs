@@ -10,6 +10,7 @@ use super::steering_maps::SteeringMaps;
 use crate::{
     maps::RANGES,
     programs::{
+        counters::now_by,
         lookup::tables,
         packet_context::{PacketContext, next, row_hash},
     },
@@ -30,8 +31,9 @@ pub(crate) extern "C" fn announcer_select_node(packet: *mut PacketContext, servi
         return Outcome::DropSourceRange as u32;
     }
     packet.hash = row_hash(tables.cast(), service, &packet.flow);
+    let Some(now) = now_by(tables.cast()) else { return Outcome::Expired as u32 };
     let steered = packet.steered();
-    match steering::select_node(&SteeringMaps::new(tables, packet), service, &steered) {
+    match steering::select_node(&SteeringMaps::new(tables, packet), service, &steered, now) {
         Selection::Local => next::FIND_FLOW,
         Selection::Forward { node, route } => packet.set_forward(node, route),
         Selection::Reject => packet.set_reject(Outcome::DropNoBackend),

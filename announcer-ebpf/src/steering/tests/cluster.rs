@@ -140,7 +140,7 @@ impl Cluster {
         let mut packet = Packet { kind, hash: 0x1234_5678, route: Route::DIRECT, sender: NO_NODE };
         let first = &self.0[usize::from(entry)];
         let mut at = entry;
-        match select_node(first, &first.service, &packet) {
+        match select_node(first, &first.service, &packet, NOW) {
             Selection::Local => {}
             Selection::Forward { node, route: Route::DIRECT } => at = node,
             Selection::Forward { node, route } => (at, packet.route, packet.sender) = (node, route, entry),

@@ -115,9 +115,24 @@ fn connection_is_not_reset_while_maglev_tables_may_be_outdated() {
             assert_eq!(end(&|node| cause(node, lasts_ms + 100)), Accepted(0));
         }
         assert_eq!(end(&|node| node.runtime.policy = POLICY_COPYING), Dropped(DropSearchIncomplete));
-        assert_eq!(end(&|node| node.set_agent_stamp(ago(3_100))), Dropped(DropSearchIncomplete));
-        assert_eq!(end(&|node| node.set_agent_stamp(ago(2_900))), Accepted(0));
+        assert_eq!(end(&|node| node.set_agent_stamp(ago(1_600))), Dropped(DropSearchIncomplete));
+        assert_eq!(end(&|node| node.set_agent_stamp(ago(1_400))), Accepted(0));
     }
+}
+
+/// Node 1 has missed the table that added node 0, and has not noticed yet.
+#[test]
+fn outdated_fallback_does_not_reset_connection_to_new_suspect_node() {
+    let cluster = |age_ms| {
+        Cluster::new(&[&[0, 1], &[1]])
+            .with(|node| node.service.table_added = ago(age_ms))
+            .with_node(1, |node| *node = Node::new(1, &[[1]]))
+            .with_state(0, SUSPECT)
+    };
+    assert_eq!(cluster(7_900).send(ENTRY, Segment), (vec![ENTRY, 1], Dropped(DropSearchIncomplete)));
+    assert_eq!(cluster(7_900).with_node(1, holds_flow).send(ENTRY, Segment).1, Found(1));
+    assert_eq!(cluster(7_900).send(ENTRY, Syn), (vec![1], Accepted(1)));
+    assert_eq!(cluster(8_100).send(ENTRY, Segment).0, [1], "the entry node no longer searches");
 }
 
 #[test]

@@ -231,7 +231,7 @@ impl Controller {
     ///
     /// If the timer expired before this agent started, the BPF maps are stale. In that case, the timer is not restarted
     /// until the maps have been programmed.
-    pub fn restart_hold_timer(&mut self, maps: &impl Maps, now: Moment) {
+    fn restart_hold_timer(&mut self, maps: &impl Maps, now: Moment) {
         self.next_hold_timer_restart = Moment(now.0 + MAX_HOLD_TIMER_INTERVAL.min(self.settings.hold_time / 10));
         if self.is_programmed || !maps.has_expired() {
             self.actions.push(Action::RestartHoldTimer);

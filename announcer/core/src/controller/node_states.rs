@@ -1,9 +1,9 @@
 //! Reacts to changes in the other nodes' health, and keeps the datapath informed of this agent's own state.
 //!
-//! A node is *disturbed* when it may have missed changes that its peers know of: its agent resumes after a stall or a
-//! long absence, it reaches no peer at all, or it cannot get or compute Maglev tables that its peers may use. For a few
-//! seconds afterwards, its datapath resets no connection after a flow miss, and also searches the fallback nodes for
-//! UDP flows.
+//! A node is *disturbed* when it may have missed changes that its peers know of: its agent exits, or resumes after a
+//! stall or a long absence; it reaches no peer at all; or it cannot get or compute Maglev tables that its peers may use.
+//! For a few seconds afterwards, its datapath resets no connection after a flow miss, and also searches the fallback
+//! nodes for UDP flows.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -53,6 +53,15 @@ impl Controller {
         self.stamp(was_stalled || self.may_lack_tables(now), now);
         if was_stalled {
             self.reconcile_now(now);
+        }
+    }
+
+    /// Prepares the datapath for the agent's exit: restarts the hold timer, and reports that table changes will be
+    /// missed from now on. After a crash, the datapath needs a few seconds to notice that.
+    pub fn on_exit(&mut self, maps: &impl Maps, now: Moment) {
+        self.restart_hold_timer(maps, now);
+        if self.is_programmed {
+            self.stamp(true, now);
         }
     }
 

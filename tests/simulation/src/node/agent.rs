@@ -162,7 +162,7 @@ impl Agent {
     /// Shuts the agent down gracefully, and returns the datagrams that notify the other agents of the shutdown.
     pub(crate) fn exit(mut self, files: &mut RunDirectory, uptime: Duration) -> Vec<Output> {
         self.uptime = uptime;
-        self.controller.restart_hold_timer(&MapsAt(&self.map_sync, uptime), self.now());
+        self.controller.on_exit(&MapsAt(&self.map_sync, uptime), self.now());
         self.act(files);
         self.save_snapshot(files);
         self.peers.iter_mut().for_each(PeerProtocol::leave);

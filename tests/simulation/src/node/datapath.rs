@@ -66,7 +66,7 @@ impl Maps {
         match peer {
             Some(_) => {}
             None if is_handover => return Verdict::Drop(Outcome::DropUntrustedHandover),
-            None => match steering::select_node(self, &service, &packet) {
+            None => match steering::select_node(self, &service, &packet, now) {
                 Selection::Local => {}
                 Selection::Forward { node, route } => return Verdict::Forward(Mac(self.node(node).mac), route),
                 Selection::Reject => return Verdict::Reject,
