@@ -58,8 +58,12 @@ fn service(random: &mut Random, nodes: usize) -> ServiceSpec {
     ServiceSpec { is_sticky: random.random_bool(0.25), pods: (0..pods).map(|index| node(random, index)).collect() }
 }
 
-/// Returns a random duration between 50 ms and 90 s. Each order of magnitude is about equally likely.
+/// Returns a random duration. It is usually between 50 ms and 90 s, and each order of magnitude is about equally likely.
+/// Rarely, it is long enough for Kubernetes to evict the pods of an unreachable node.
 fn duration(random: &mut Random) -> Duration {
+    if random.random_bool(0.005) {
+        return Duration::from_secs(random.random_range(350..400));
+    }
     let longest = [300, 1_500, 6_000, 25_000, 90_000][random.random_range(0..5)];
     Duration::from_millis(random.random_range(longest / 6..=longest))
 }
@@ -75,6 +79,7 @@ fn fault(random: &mut Random, nodes: usize, services: usize) -> Fault {
         (2, Fault::Split(node, other)),
         (1, Fault::OneWay(node, other)),
         (1, Fault::Loss(node, [5, 30, 60][random.random_range(0..3)])),
+        (1, Fault::FilterEtherType),
         (1, Fault::BlockPeerPort(node, other)),
         (5, Fault::PowerLoss(node)),
         (1, Fault::Pause(node)),
