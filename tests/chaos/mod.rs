@@ -20,7 +20,7 @@ mod services;
 
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use k8s_openapi::jiff::SignedDuration;
 
 use self::schedule::Schedule;
@@ -88,6 +88,7 @@ fn run(scope: &mut Scope, schedule: &Schedule, replay_flags: &str) -> anyhow::Re
     schedule.episodes.iter().for_each(|episode| eprintln!("{episode}"));
     let history = round::play(scope.run, schedule)?;
     scope.note(oracle::coverage(&history));
+    ensure!(oracle::has_coverage(&history), "too little traffic was checked: {}", oracle::coverage(&history));
     let violations = oracle::check(&history);
     let Some(first) = violations.first() else { return Ok(()) };
     eprintln!("played, on {} nodes:", schedule.nodes);

@@ -82,18 +82,22 @@ impl History {
     /// Whether flows to the pod on `node` are required to survive `period`. This is the case if the node stayed powered
     /// on and the pod remained an endpoint.
     pub(super) fn keeps_flows(&self, service: Service, node: NodeNumber, period: Range<Duration>) -> bool {
-        self.is_known_endpoint(service, node, period.clone())
-            && self.faults_in(period).all(|fault| !fault.powers_off(node))
+        self.is_known_endpoint(service, node, period.clone()) && !self.loses_flows(service, node, period)
     }
 
-    /// Whether a UDP flow or session affinity that was bound to the pod on `node` at the start of `period` must still be
-    /// bound to it at the end. A binding that began shortly after a fault is guaranteed only through outages of one node.
-    pub(super) fn keeps_binding(&self, service: Service, node: NodeNumber, period: Range<Duration>) -> bool {
+    /// Whether `node` may have lost its flows to the Service during `period`.
+    pub(super) fn loses_flows(&self, service: Service, node: NodeNumber, period: Range<Duration>) -> bool {
+        self.faults_in(period).any(|fault| fault.powers_off(node) || fault == Fault::EndpointRemoved(service, node))
+    }
+
+    /// Whether the outages during `period` leave a UDP flow or session affinity guaranteed that began at the start of
+    /// `period`. A binding that began during or shortly after an outage is guaranteed only through outages of one node.
+    pub(super) fn guarantees_binding(&self, period: Range<Duration>) -> bool {
         let before = period.start.saturating_sub(AFTERMATH);
         let impaired = |fault: Fault| fault.unreachable_node().or(fault.agentless_node());
         let nodes: BTreeSet<_> = self.faults_in(before..period.end).filter_map(impaired).collect();
         let began_in_outage = self.faults_in(before..period.start).any(|fault| impaired(fault).is_some());
-        (!began_in_outage || nodes.len() < 2) && self.keeps_flows(service, node, period)
+        !began_in_outage || nodes.len() < 2
     }
 
     /// Whether a connection opened at time `at` is allowed to be reset, because its backend pod may no longer exist.

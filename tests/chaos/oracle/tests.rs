@@ -141,6 +141,18 @@ fn udp_flow_must_return_to_original_pod_after_fault_ends(
     assert_eq!(violated(&history), Vec::from_iter(is_violation.then_some(Oracle::BindingReturns)));
 }
 
+/// Nodes 1 and 3 fail from 100 s, and the flow then moves from node 2 to node 1.
+#[rstest]
+#[case::began_in_healthy_cluster(0, true)]
+#[case::began_during_outage(15, false)]
+fn only_flow_that_began_in_healthy_cluster_must_survive_two_outages(#[case] began: u64, #[case] is_violation: bool) {
+    let mut history = history(&[Fault::Gap(3)]);
+    history.episodes.extend([Fault::Gap(1), Fault::Gap(3)].map(|fault| Episode::new(100.0..101.0, fault)));
+    send(&mut history, Service::Everywhere, Client::Udp(40_000), began..100, Outcome::Answered(2));
+    send(&mut history, Service::Everywhere, Client::Udp(40_000), 102..120, Outcome::Answered(1));
+    assert_eq!(violated(&history), Vec::from_iter(is_violation.then_some(Oracle::BindingReturns)));
+}
+
 fn vip(number: u8) -> IpAddr {
     pool_address(number).into()
 }

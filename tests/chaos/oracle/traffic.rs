@@ -101,8 +101,17 @@ fn wrong_moves(
     let mut moves = Vec::new();
     // Each is a node, and the time since which it has answered.
     let (mut bound, mut other) = (None::<(NodeNumber, Duration)>, None);
+    // When each node's binding began. The guarantee depends on the faults at that time, however long ago it was.
+    let mut began = BTreeMap::new();
     for &(at, node) in answers {
-        bound = bound.filter(|(bound, since)| history.keeps_binding(service, *bound, *since..at + REQUEST_TIMEOUT));
+        let first = began.entry(node).or_insert(at);
+        if history.loses_flows(service, node, *first..at) {
+            *first = at;
+        }
+        let end = at + REQUEST_TIMEOUT;
+        bound = bound.filter(|(bound, since)| {
+            history.keeps_flows(service, *bound, *since..end) && history.guarantees_binding(began[bound]..end)
+        });
         let is_significant = match bound {
             Some((bound, _)) => node != bound && history.must_reach(bound, at),
             None => (1..=history.nodes).all(|node| history.must_reach(node, at)),
