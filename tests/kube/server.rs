@@ -331,6 +331,8 @@ fn set_up_apiserver(
     }
     fs::write(&tokens, lines)?;
     command
+        // Garbage collection is a large part of the API server's CPU time, and the lab is CPU-bound.
+        .env("GOGC", "300")
         .arg("--token-auth-file")
         .arg(tokens)
         .arg("--service-account-signing-key-file")
@@ -354,6 +356,8 @@ fn set_up_apiserver(
             // There is no controller manager to create default ServiceAccounts and endpoints.
             "--disable-admission-plugins=ServiceAccount",
             "--endpoint-reconciler-type=none",
+            // With the default of one hour, the number of Events would not reach a steady state in a soak test.
+            "--event-ttl=5m",
         ][..],
         Components::Cluster => &[
             "--authorization-mode=Node,RBAC",
