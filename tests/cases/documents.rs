@@ -1,18 +1,14 @@
 //! Tests the commands and manifests in the user documentation.
 
-use std::{collections::BTreeSet, fs};
-
-use announcer::k8s::crd::cilium;
-use announcer_core::state::PoolCounts;
 use anyhow::{Context, ensure};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::{
     cluster::Cluster,
     lab::Shape,
     pages::{
-        self, Terminal,
-        blocks::{BGP_PASSWORD, CHANGE_KEY, NOT_RUN, TAKEN},
+        Terminal,
+        blocks::{BGP_PASSWORD, CHANGE_KEY},
         manifests::{self, Manifest},
         repository,
     },
@@ -21,8 +17,6 @@ use crate::{
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "every_code_block_in_docs_is_tested_or_exempt", |_| all_taken()),
-        Case::new(Suite::Lab, "docs_list_status_conditions_written_to_cilium_objects", |_| ciliums_conditions()),
         Case::new(Suite::Lab, "api_server_accepts_every_manifest_in_docs", accepted).group("control-plane"),
         Case::new(Suite::Lab, "documented_commands_create_secrets_that_agents_mount", secrets).group("control-plane"),
     ]
@@ -30,38 +24,6 @@ pub(super) fn cases() -> Vec<Case> {
 
 fn terminal(scope: &mut Scope) -> anyhow::Result<Terminal> {
     Terminal::new(scope.shared(|scope| Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 }))?)
-}
-
-fn all_taken() -> anyhow::Result<()> {
-    let places = || TAKEN.iter().chain(NOT_RUN.iter().map(|(place, _)| place));
-    for place in places() {
-        place.text()?;
-    }
-    // `accepted` covers all YAML blocks, and fails on a fragment that it cannot complete.
-    for block in pages::all()?.iter().filter(|block| !block.is_yaml) {
-        let (page, text) = (&block.page, &block.text);
-        ensure!(
-            places().any(|place| place.is(block)),
-            "no test covers this code block in {page}; list it in tests/pages/blocks.rs:\n{text}"
-        );
-    }
-    Ok(())
-}
-
-/// Checks that the docs list every condition type that announcer writes to Cilium's objects. A unit test in
-/// `status_reason.rs` checks announcer's own conditions.
-fn ciliums_conditions() -> anyhow::Result<()> {
-    let page = fs::read_to_string(repository().join("docs/reference/conditions.md"))?;
-    let types = |title: &str| -> BTreeSet<&str> {
-        let rows = page.lines().skip_while(|line| !line.starts_with(title)).skip(2);
-        rows.map_while(|row| row.split(" | ").nth(1)).collect()
-    };
-    let (own, in_table) = (types("| Conditions of |"), types("| On Cilium's |"));
-    let conditions = own.iter().map(|name| json!({"type": name})).collect();
-    let written = cilium::pool_conditions(conditions, PoolCounts::default(), "");
-    let in_code: BTreeSet<&str> = written.iter().filter_map(|condition| condition["type"].as_str()).collect();
-    ensure!(&in_code - &own == in_table, "the table lists {in_table:?}, but the code writes {:?}", &in_code - &own);
-    Ok(())
 }
 
 /// Applies each manifest in the documentation as a server-side dry run. Manifests that need Helm or third-party CRDs

@@ -29,6 +29,7 @@ macro_rules! taken {
     ($($name:ident: $page:ident $words:literal,)*) => {
         $(pub(crate) const $name: Place = Place($page, $words);)*
         /// The documentation code blocks that the tests run.
+        #[cfg(test)]
         pub(crate) const TAKEN: &[Place] = &[$(Place($page, $words)),*];
     };
 }

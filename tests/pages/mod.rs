@@ -3,6 +3,8 @@
 pub(crate) mod blocks;
 pub(crate) mod manifests;
 mod terminal;
+#[cfg(test)]
+mod tests;
 
 use std::{fs, path::Path};
 

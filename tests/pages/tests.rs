@@ -1,0 +1,48 @@
+//! Checks of the documentation that need no cluster.
+
+use std::{collections::BTreeSet, fs};
+
+use announcer::k8s::crd::cilium;
+use announcer_core::state::PoolCounts;
+use anyhow::ensure;
+use serde_json::json;
+
+use super::{
+    all,
+    blocks::{NOT_RUN, TAKEN},
+    repository,
+};
+
+#[test]
+fn every_code_block_in_docs_is_tested_or_exempt() -> anyhow::Result<()> {
+    let places = || TAKEN.iter().chain(NOT_RUN.iter().map(|(place, _)| place));
+    for place in places() {
+        place.text()?;
+    }
+    // A lab case covers all YAML blocks, and fails on a fragment that it cannot complete.
+    for block in all()?.iter().filter(|block| !block.is_yaml) {
+        let (page, text) = (&block.page, &block.text);
+        ensure!(
+            places().any(|place| place.is(block)),
+            "no test covers this code block in {page}; list it in tests/pages/blocks.rs:\n{text}"
+        );
+    }
+    Ok(())
+}
+
+/// Checks that the docs list every condition type that announcer writes to Cilium's objects. A unit test in
+/// `status_reason.rs` checks announcer's own conditions.
+#[test]
+fn docs_list_status_conditions_written_to_cilium_objects() -> anyhow::Result<()> {
+    let page = fs::read_to_string(repository().join("docs/reference/conditions.md"))?;
+    let types = |title: &str| -> BTreeSet<&str> {
+        let rows = page.lines().skip_while(|line| !line.starts_with(title)).skip(2);
+        rows.map_while(|row| row.split(" | ").nth(1)).collect()
+    };
+    let (own, in_table) = (types("| Conditions of |"), types("| On Cilium's |"));
+    let conditions = own.iter().map(|name| json!({"type": name})).collect();
+    let written = cilium::pool_conditions(conditions, PoolCounts::default(), "");
+    let in_code: BTreeSet<&str> = written.iter().filter_map(|condition| condition["type"].as_str()).collect();
+    ensure!(&in_code - &own == in_table, "the table lists {in_table:?}, but the code writes {:?}", &in_code - &own);
+    Ok(())
+}
