@@ -1,4 +1,4 @@
-# Runs the long forms of the fault tests with fresh seeds, and the long lab cases, every night. A failed seed prints the
+# Runs the long forms of the fault tests with fresh seeds, and all long cases, every night. A failed seed prints the
 # command that replays it.
 name: faults
 
@@ -23,6 +23,8 @@ jobs:
           - { name: chaos, suite: chaos, duration: 3m, seeds: 20, long: true }
           - { name: soak, suite: chaos, duration: 30m, seeds: 1 }
           - { name: lab, suite: lab, long: true }
+          - { name: environments, suite: environments, long: true }
+          - { name: vm, suite: vm, long: true }
     container:
       # xtask installs its dependencies from Debian 12. The tests create network namespaces and load BPF programs.
       image: rust:1.95.0-bookworm

@@ -18,7 +18,7 @@ use crate::{
 const WITHIN: Duration = Duration::from_secs(20);
 
 pub(super) fn cases() -> Vec<Case> {
-    vec![Case::new(Suite::Lab, "service_ips_survive_temporary_removal_of_pool_crd", without_kind).limit(90)]
+    vec![Case::new(Suite::Lab, "service_ips_survive_temporary_removal_of_pool_crd", without_kind).long().limit(90)]
 }
 
 fn without_kind(scope: &mut Scope) -> anyhow::Result<()> {

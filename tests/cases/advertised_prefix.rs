@@ -31,7 +31,11 @@ const WITHIN: Duration = Duration::from_secs(30);
 const VALID: u32 = 20;
 
 pub(super) fn cases() -> Vec<Case> {
-    vec![Case::new(Suite::Lab, "service_ips_are_renumbered_when_advertised_ipv6_prefix_changes", followed).limit(120)]
+    vec![
+        Case::new(Suite::Lab, "service_ips_are_renumbered_when_advertised_ipv6_prefix_changes", followed)
+            .long()
+            .limit(120),
+    ]
 }
 
 /// The LAN's router, implemented with radvd.

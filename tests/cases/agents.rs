@@ -32,8 +32,8 @@ pub(super) fn cases() -> Vec<Case> {
     .into_iter()
     .map(|case| case.group("agents").limit(90))
     .chain([
-        Case::new(Suite::Lab, "status_reports_asymmetric_return_path", asymmetric_return_path),
-        Case::new(Suite::Lab, "node_without_default_route_keeps_serving_after_agent_restart", without_router),
+        Case::new(Suite::Lab, "status_reports_asymmetric_return_path", asymmetric_return_path).long(),
+        Case::new(Suite::Lab, "node_without_default_route_keeps_serving_after_agent_restart", without_router).long(),
     ])
     .collect()
 }

@@ -18,7 +18,7 @@ const WITHIN: Duration = Duration::from_secs(30);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "renamed_node_deletes_old_heartbeat_lease", renamed).limit(120),
+        Case::new(Suite::Lab, "renamed_node_deletes_old_heartbeat_lease", renamed).long().limit(120),
         Case::new(Suite::Lab, "unannounced_service_reports_reason_and_recovers", unannounced).limit(120),
     ]
 }

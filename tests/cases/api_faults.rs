@@ -50,15 +50,15 @@ pub(super) fn cases() -> Vec<Case> {
         .map(|(what, trouble, time)| {
             let name = format!("no_request_is_lost_while_api_server_{what}");
             let case = Case::new(Suite::Lab, name, move |scope| survives_fault(scope, trouble, time));
-            // By default, 429 represents error responses, and the hanging server represents delays.
-            if matches!(trouble, ApiFault::Fails(500) | ApiFault::Slow(_)) { case.long() } else { case }
+            // By default, expired watches represent error responses, and the hanging server represents outages.
+            if matches!(trouble, ApiFault::Silent | ApiFault::Expires) { case } else { case.long() }
         })
         .collect();
     cases.extend([
-        Case::new(Suite::Lab, "no_request_is_lost_while_api_server_restarts", server_restarts),
+        Case::new(Suite::Lab, "no_request_is_lost_while_api_server_restarts", server_restarts).long(),
         Case::new(Suite::Lab, "agent_can_restart_while_api_server_is_unresponsive", restarts),
         Case::new(Suite::Lab, "deleted_vip_lease_is_recreated_with_one_leader", deleted),
-        Case::new(Suite::Lab, "heartbeat_clock_skew_of_one_hour_has_no_effect", clocks),
+        Case::new(Suite::Lab, "heartbeat_clock_skew_of_one_hour_has_no_effect", clocks).long(),
     ]);
     cases.into_iter().map(|case| case.group("api-faults").limit(150)).collect()
 }

@@ -51,7 +51,7 @@ pub(super) fn cases() -> Vec<Case> {
     let name = "connections_survive_spoofing_attack_during_endpoint_changes";
     // Runs alone: CPU contention with another lab would make the nodes declare each other dead.
     vec![
-        Case::new(Suite::Lab, name, attacked).limit(180).alone(),
+        Case::new(Suite::Lab, name, attacked).limit(180).alone().long(),
         Case::new(Suite::Lab, "pod_cannot_spoof_vip_through_another_nodes_tunnel", by_pod).limit(60),
     ]
 }

@@ -24,7 +24,9 @@ pub(super) fn cases() -> Vec<Case> {
     ]
     .into_iter()
     .map(|case| case.group("control-plane"))
-    .chain([Case::new(Suite::Lab, "agent_retries_until_api_server_and_metrics_port_are_available", early).limit(120)])
+    .chain([Case::new(Suite::Lab, "agent_retries_until_api_server_and_metrics_port_are_available", early)
+        .long()
+        .limit(120)])
     .collect()
 }
 

@@ -27,7 +27,7 @@ pub(super) fn cases() -> Vec<Case> {
             accelerated,
         )
         .limit(120),
-        Case::new(Suite::Lab, "agent_uses_xdp_only_while_cilium_acceleration_is_disabled", left).limit(120),
+        Case::new(Suite::Lab, "agent_uses_xdp_only_while_cilium_acceleration_is_disabled", left).long().limit(120),
     ]
 }
 

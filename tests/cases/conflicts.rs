@@ -41,7 +41,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "ipv6_conflict_does_not_block_ipv4_vip", taken_v6),
         Case::new(Suite::Lab, "automatic_allocation_skips_conflicting_address", passed),
         Case::new(Suite::Lab, "leader_defends_announced_vip_and_reports_conflict", claimed),
-        Case::new(Suite::Lab, "conflicting_vip_is_announced_when_detection_is_disabled", unasked),
+        Case::new(Suite::Lab, "conflicting_vip_is_announced_when_detection_is_disabled", unasked).long(),
         Case::new(Suite::Lab, "periodic_gratuitous_arp_detects_conflict_with_idle_host", silent).limit(150).long(),
     ]
     .into_iter()

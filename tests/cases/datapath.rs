@@ -35,7 +35,7 @@ pub(super) fn cases() -> Vec<Case> {
     let case = |name, body: fn(&mut Scope) -> anyhow::Result<()>| Case::new(Suite::Lab, name, body).limit(60);
     vec![
         case("datapath_forwards_tcp_and_udp_to_pods_on_every_node", carries),
-        case("reopening_pinned_datapath_causes_no_packet_loss", adopted),
+        case("reopening_pinned_datapath_causes_no_packet_loss", adopted).long(),
         case("connections_survive_scaling_and_leader_changes", survives),
         case("cleanup_removes_programs_maps_and_files_and_is_idempotent", cleaned),
         case("datapath_rejects_non_bpffs_path_and_suggests_mount_command", no_bpffs),

@@ -32,7 +32,7 @@ pub(super) fn cases() -> Vec<Case> {
     .into_iter()
     .map(|case| case.group("in_place").limit(120))
     .collect();
-    all.push(Case::new(Suite::Lab, "detached_programs_are_detected_in_every_attach_mode", missed));
+    all.push(Case::new(Suite::Lab, "detached_programs_are_detected_in_every_attach_mode", missed).long());
     all
 }
 

@@ -29,8 +29,8 @@ use crate::{
 pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "explain_reports_each_injected_fault", faults).group(GROUP).limit(300),
-        Case::new(Suite::Lab, "explain_is_inconclusive_if_leader_agent_hangs", hanging_agent).group(GROUP),
-        Case::new(Suite::Lab, "explain_checks_local_pods_in_single_node_cluster", one_node),
+        Case::new(Suite::Lab, "explain_is_inconclusive_if_leader_agent_hangs", hanging_agent).long().group(GROUP),
+        Case::new(Suite::Lab, "explain_checks_local_pods_in_single_node_cluster", one_node).long(),
     ]
 }
 

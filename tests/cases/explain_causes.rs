@@ -27,11 +27,13 @@ use crate::{
 pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "explain_reports_misconfigured_objects", in_objects).long(),
-        Case::new(Suite::Lab, "explain_reports_node_and_lan_faults", on_nodes),
+        Case::new(Suite::Lab, "explain_reports_node_and_lan_faults", on_nodes).long(),
     ]
     .into_iter()
     .map(|case| case.group("explain").limit(180))
-    .chain([Case::new(Suite::Lab, "explain_reports_missing_pool_and_xdp_attach_failure", on_a_lone_node).limit(120)])
+    .chain([Case::new(Suite::Lab, "explain_reports_missing_pool_and_xdp_attach_failure", on_a_lone_node)
+        .long()
+        .limit(120)])
     .collect()
 }
 

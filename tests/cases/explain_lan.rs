@@ -28,10 +28,10 @@ use crate::{
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "explain_reports_faults_that_affect_one_client", clients),
+        Case::new(Suite::Lab, "explain_reports_faults_that_affect_one_client", clients).long(),
         Case::new(Suite::Lab, "explain_reports_connectivity_ok_when_only_application_fails", application),
-        Case::new(Suite::Lab, "explain_reports_duplicate_arp_responders", others),
-        Case::new(Suite::Lab, "explain_reports_filtered_neighbour_solicitations", ipv6),
+        Case::new(Suite::Lab, "explain_reports_duplicate_arp_responders", others).long(),
+        Case::new(Suite::Lab, "explain_reports_filtered_neighbour_solicitations", ipv6).long(),
     ]
     .into_iter()
     .map(|case| case.group(GROUP).limit(180))

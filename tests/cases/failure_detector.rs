@@ -37,7 +37,7 @@ pub(super) fn cases() -> Vec<Case> {
     let case = |name, body: fn(&mut Scope) -> anyhow::Result<()>| Case::new(Suite::Lab, name, body).limit(120).alone();
     vec![
         case("power_loss_is_detected_in_under_one_second", dies),
-        case("cpu_load_causes_no_false_failure_detection", busy),
+        case("cpu_load_causes_no_false_failure_detection", busy).long(),
         case("node_answering_arp_but_not_probes_is_reported_as_possibly_firewalled", filtered),
         case("isolated_node_declares_no_peer_dead", cut_off),
         case("probing_resumes_on_recreated_interface", made_again),

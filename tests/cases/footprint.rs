@@ -21,7 +21,7 @@ use crate::{
 pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "cleanup_removes_pins_and_detaches_xdp_and_tcx", cleanup).group("agents"),
-        Case::new(Suite::Lab, "idle_api_request_rate_stays_low_with_26_services", idle).limit(150),
+        Case::new(Suite::Lab, "idle_api_request_rate_stays_low_with_26_services", idle).long().limit(150),
     ]
 }
 

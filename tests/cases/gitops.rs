@@ -72,7 +72,7 @@ pub(super) fn cases() -> Vec<Case> {
         case("running_agents_cause_no_drift_in_argo_cd", |cluster| no_drift(cluster, ARGO_CD)),
         case("invalid_pool_reports_stalled_and_not_ready_conditions", waited_for),
         case("agents_are_sole_field_managers_of_leases_and_peer_key_secret", own_objects),
-        Case::new(Suite::Lab, "agents_do_not_overwrite_user_provided_peer_key", declared_key),
+        Case::new(Suite::Lab, "agents_do_not_overwrite_user_provided_peer_key", declared_key).long(),
     ]
 }
 

@@ -18,7 +18,7 @@ const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "service_switches_to_ebpf_when_agent_starts_on_backend_node", late_agent),
+        Case::new(Suite::Lab, "service_switches_to_ebpf_when_agent_starts_on_backend_node", late_agent).long(),
         Case::new(Suite::Lab, "service_switches_to_kube_proxy_when_pod_moves_to_node_without_agent", moved_pod),
     ]
 }

@@ -54,11 +54,14 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "masquerade_exemption_ignores_marks_set_by_other_software", reply_rule::foreign_marks)
             .group("kube-proxy"),
     );
-    cases.push(case(
-        "masquerade_exemption_scales_to_thousands_of_endpoints".to_owned(),
-        Rules::Nftables,
-        reply_rule::many_endpoints,
-    ));
+    cases.push(
+        case(
+            "masquerade_exemption_scales_to_thousands_of_endpoints".to_owned(),
+            Rules::Nftables,
+            reply_rule::many_endpoints,
+        )
+        .long(),
+    );
     let name = "replies_from_bridged_pod_use_vip_after_conntrack_expiry";
     cases.push(case(name.to_owned(), Rules::Nftables, behind_a_bridge));
     let name = "masquerade_exemption_survives_agent_exit_until_cleanup";

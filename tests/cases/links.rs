@@ -37,7 +37,7 @@ pub(super) fn cases() -> Vec<Case> {
         .collect();
     let name = "stale_or_flushed_neighbour_entries_cause_no_request_loss";
     cases.push(Case::new(Suite::Lab, name, neighbours).group("links"));
-    cases.push(Case::new(Suite::Lab, "interface_can_be_selected_by_alias_or_altname", by_alias));
+    cases.push(Case::new(Suite::Lab, "interface_can_be_selected_by_alias_or_altname", by_alias).long());
     cases
 }
 

@@ -23,7 +23,9 @@ const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "pools_command_lists_assignments_and_diff_predicts_ip_changes", predicts).limit(120),
+        Case::new(Suite::Lab, "pools_command_lists_assignments_and_diff_predicts_ip_changes", predicts)
+            .long()
+            .limit(120),
         Case::new(Suite::Lab, "service_gets_ip_predicted_by_pools_diff_after_grace_period", moves).limit(180).long(),
     ]
 }

@@ -33,9 +33,9 @@ pub(super) fn cases() -> Vec<Case> {
     ]
     .into_iter()
     .map(|case| case.group("segments").limit(180))
-    .chain(
-        [Case::new(Suite::Lab, "node_failure_on_other_subnet_is_detected_before_lease_expiry", dead_node).limit(120)],
-    )
+    .chain([Case::new(Suite::Lab, "node_failure_on_other_subnet_is_detected_before_lease_expiry", dead_node)
+        .long()
+        .limit(120)])
     .collect()
 }
 

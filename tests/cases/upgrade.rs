@@ -32,6 +32,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "old_or_new_agent_recovers_from_interrupted_upgrade", |scope| {
             killed(scope, &STEPS[2..4])
         })
+        .long()
         .limit(240),
         Case::new(Suite::Lab, "agent_recovers_from_upgrade_interrupted_at_every_step", |scope| killed(scope, &STEPS))
             .limit(480)

@@ -42,6 +42,8 @@ pub(super) const MAIN_CASES: [(&str, Body); 6] = [
 ];
 /// Number of test cases, counted from the start of [`MAIN_CASES`], that also run in the `lab` suite.
 const IN_LAB: usize = 2;
+/// The environments in which the `lab` suite runs those cases. They are the most common among users.
+const COMMON: [&str; 2] = ["Cilium", "hypervisor firewall"];
 
 pub(super) fn case_name(environment: &str, what: &str) -> String {
     format!("{environment}: {what}")
@@ -52,7 +54,7 @@ pub(super) fn in_environment(environment: Environment) -> Vec<Case> {
         let case =
             Case::new(Suite::Environments, case_name(environment.name, what), move |scope| body(environment, scope));
         let case = case.group(environment.name).limit(300);
-        if number < IN_LAB { case.also_in(Suite::Lab) } else { case }
+        if number < IN_LAB && COMMON.contains(&environment.name) { case.also_in(Suite::Lab) } else { case }
     };
     MAIN_CASES.into_iter().enumerate().map(case).collect()
 }

@@ -23,7 +23,7 @@ const PINS: [&str; 2] = ["/bpf", "/sys/fs/bpf"];
 pub(super) fn cases() -> Vec<Case> {
     let kernel = KERNELS[1];
     let name = format!("kernel {kernel}: agent and cleanup work under containerd's AppArmor profile");
-    vec![Case::new(Suite::Vm, name, move |scope| confined(scope, kernel)).limit(300)]
+    vec![Case::new(Suite::Vm, name, move |scope| confined(scope, kernel)).limit(300).long()]
 }
 
 fn confined(scope: &mut Scope, kernel: &str) -> anyhow::Result<()> {

@@ -74,9 +74,10 @@ pub fn all() -> Vec<Case> {
             Case::new(Suite::Vm, format!("kernel {kernel}: {name}"), body).group(kernel).limit(300)
         };
         for name in [packets::verifier::NAME].into_iter().chain(attach::NAMES) {
-            all.push(case(name, Box::new(move |scope| ordered(scope, kernel, name))));
+            let case = case(name, Box::new(move |scope| ordered(scope, kernel, name)));
+            // Each verifier is different. For the other cases, the oldest kernel differs most from the host's.
+            all.push(if name == packets::verifier::NAME || kernel == KERNELS[0] { case } else { case.long() });
         }
-        // The oldest kernel differs most from the host's.
         if kernel == KERNELS[0] {
             all.push(case("every 20th packet test passes", Box::new(|scope| packet_tables(scope, KERNELS[0], 20))));
         }

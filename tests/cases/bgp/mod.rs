@@ -52,17 +52,20 @@ pub(super) fn cases() -> Vec<Case> {
     let mut cases: Vec<Case> = vec![
         Case::new(Suite::Lab, "connections_survive_ecmp_next_hop_changes", changing_routes),
         Case::new(Suite::Lab, "frr_removes_dead_next_hop_on_bfd_timeout", dead_node),
-        Case::new(Suite::Lab, "frr_accepts_ipv4_and_ipv6_routes_over_unnumbered_bgp", links::unnumbered),
-        Case::new(Suite::Lab, "host_routing_daemon_redistributes_vips_into_bgp_and_ospf", host_daemon::own_daemon),
+        Case::new(Suite::Lab, "frr_accepts_ipv4_and_ipv6_routes_over_unnumbered_bgp", links::unnumbered).long(),
+        Case::new(Suite::Lab, "host_routing_daemon_redistributes_vips_into_bgp_and_ospf", host_daemon::own_daemon)
+            .long(),
         Case::new(Suite::Lab, "only_selected_nodes_advertise_vip_over_bgp", which_nodes::chosen),
-        Case::new(Suite::Lab, "failed_bgp_session_reports_its_cause", mistakes::refused),
+        Case::new(Suite::Lab, "failed_bgp_session_reports_its_cause", mistakes::refused).long(),
         Case::new(Suite::Lab, "bgp_crd_validation_names_each_invalid_field", mistakes::bad_fields),
-        Case::new(Suite::Lab, "bgp_peer_without_ipv6_family_or_bfd_is_reported", mistakes::half_configured),
-        Case::new(Suite::Lab, "traffic_avoids_dead_node_when_nodes_are_on_separate_subnets", subnets::dead_node),
+        Case::new(Suite::Lab, "bgp_peer_without_ipv6_family_or_bfd_is_reported", mistakes::half_configured).long(),
+        Case::new(Suite::Lab, "traffic_avoids_dead_node_when_nodes_are_on_separate_subnets", subnets::dead_node).long(),
         Case::new(Suite::Lab, "gobgp_receives_aggregated_dual_stack_routes_with_communities", attributes::external),
-        Case::new(Suite::Lab, "multihop_ibgp_peer_receives_routes_with_loopback_next_hops", attributes::internal),
+        Case::new(Suite::Lab, "multihop_ibgp_peer_receives_routes_with_loopback_next_hops", attributes::internal)
+            .long(),
         Case::new(Suite::Lab, "typical_cilium_bgp_objects_work_unchanged", ciliums_objects),
-        Case::new(Suite::Lab, "bgp_session_starts_only_after_other_speaker_on_node_stops", other_speaker::takeover),
+        Case::new(Suite::Lab, "bgp_session_starts_only_after_other_speaker_on_node_stops", other_speaker::takeover)
+            .long(),
     ]
     .into_iter()
     .map(|case| case.group("bgp").limit(180))

@@ -60,9 +60,9 @@ pub(super) fn cases() -> Vec<Case> {
         .limit(180)
         .long(),
         Case::new(Suite::Lab, "cilium_gateways_migrate_without_interruption", gateway::migrate).limit(180).long(),
-        Case::new(Suite::Lab, "migration_from_k3s_servicelb_assigns_pool_ips", from_k3s),
+        Case::new(Suite::Lab, "migration_from_k3s_servicelb_assigns_pool_ips", from_k3s).long(),
         Case::new(Suite::Lab, "cilium_migration_configures_bgp_before_stopping_old_speaker", cilium_bgp).long(),
-        Case::new(Suite::Lab, "metallb_migration_configures_bgp_before_stopping_old_speaker", metallb_bgp),
+        Case::new(Suite::Lab, "metallb_migration_configures_bgp_before_stopping_old_speaker", metallb_bgp).long(),
     ]
 }
 
