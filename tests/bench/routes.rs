@@ -4,7 +4,7 @@
 //! 1,000 active long-lived connections while pods scale up and down. A node, an agent or the BGP daemon then fails and
 //! recovers.
 //!
-//! For comparison, a second client uses another VIP for the same pods. That VIP takes the kernel path (kube-proxy NAT
+//! For comparison, a second client uses another VIP for the same pods. That VIP uses passthrough mode (kube-proxy NAT
 //! on each node), as with other BGP speakers.
 
 use std::{
@@ -261,7 +261,7 @@ impl Stage {
         let pods: Vec<_> = cluster.pods.iter().enumerate().map(|(at, pod)| (pod, state(at))).collect();
         for name in SERVICES {
             let mut slice = objects::slice(name, &pods);
-            // Endpoints without a node name take the kernel path.
+            // Endpoints without a node name use passthrough mode.
             for endpoint in slice["endpoints"].as_array_mut().into_iter().flatten().filter(|_| name == SERVICES[1]) {
                 endpoint["nodeName"] = json!(null);
             }

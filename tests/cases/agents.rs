@@ -193,7 +193,7 @@ fn shown(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(vips[0]["address"] == served.vip.to_string() && vips[0]["leader"] == leader.as_str(), "{vips}");
     ensure!(vips[0]["announcedOn"][0] == "eth0", "{vips}");
     let services = agent.json("services")?;
-    ensure!(services[0]["name"] == "web" && services[0]["path"]["kind"] == "datapath", "{services}");
+    ensure!(services[0]["name"] == "web" && services[0]["forwarding"]["mode"] == "dsr", "{services}");
     for command in ["status", "vips", "services"] {
         let output = agent.cli(&[command])?;
         let text = String::from_utf8_lossy(&output.stdout);

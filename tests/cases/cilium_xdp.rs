@@ -76,23 +76,26 @@ fn accelerated(scope: &mut Scope) -> anyhow::Result<()> {
         Ok(arp_answers(cluster.lab.client(), vip, Duration::from_millis(200))?.len() == 1)
     })?;
     for agent in cluster.agents.values() {
-        wait_for("status shows the kernel path", WAIT_TIMEOUT, || {
+        wait_for("status shows passthrough mode", WAIT_TIMEOUT, || {
             let services = agent.json("services")?;
-            let path = &services[0]["path"];
-            ensure!(path["kind"] == "kernel", "{path}");
-            ensure!(path["why"].as_str().is_some_and(|why| why.contains("loadBalancer.acceleration")), "{path}");
+            let forwarding = &services[0]["forwarding"];
+            ensure!(forwarding["mode"] == "passthrough", "{forwarding}");
+            ensure!(
+                forwarding["why"].as_str().is_some_and(|why| why.contains("loadBalancer.acceleration")),
+                "{forwarding}"
+            );
             Ok(true)
         })?;
         wait_for("a metric shows it", WAIT_TIMEOUT, || {
             let metrics = agent.metrics()?;
-            let shown = metrics.lines().find(|line| line.starts_with("announcer_service_kernel_path{"));
+            let shown = metrics.lines().find(|line| line.starts_with("announcer_service_passthrough{"));
             Ok(shown.context("there is no such metric")?.contains("service=\"web\""))
         })?;
     }
-    wait_for("a KernelPath Event is recorded", WAIT_TIMEOUT, || {
+    wait_for("a Passthrough Event is recorded", WAIT_TIMEOUT, || {
         let events = cluster.events_about("web")?;
         Ok(events.iter().any(|(kind, reason, note)| {
-            kind == "Warning" && reason == "KernelPath" && note.contains("loadBalancer.acceleration")
+            kind == "Warning" && reason == "Passthrough" && note.contains("loadBalancer.acceleration")
         }))
     })
 }

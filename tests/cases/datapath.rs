@@ -163,7 +163,7 @@ fn plan(lab: &Lab, me: &Node, leader: u8, pods: &[&Pod]) -> Forwarding {
             affinity: None,
             ranges: None,
             node_port: None,
-            kernel_path: None,
+            passthrough: None,
         };
         plan.services.insert(Frontend { vip: VIP, protocol, port: 80 }, Arc::new(backend));
     }
@@ -352,7 +352,7 @@ fn many(services: u32, changed: u32) -> Forwarding {
             affinity: None,
             ranges: None,
             node_port: None,
-            kernel_path: None,
+            passthrough: None,
         };
         plan.services.insert(Frontend { vip, protocol: Protocol::Tcp, port: 80 }, Arc::new(backend));
     }

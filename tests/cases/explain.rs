@@ -114,7 +114,7 @@ fn is_expected(finding: &Value, expected: &str) -> bool {
 /// Returns a snapshot of the packet counters and VIP Leases, to detect side effects of `announcer explain`. Probe and
 /// ARP counters are excluded because they always increase.
 fn traces(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
-    const OUTCOMES: [&str; 6] = ["forwarded", "delivered", "drop", "rejected", "handover", "kernel_path"];
+    const OUTCOMES: [&str; 6] = ["forwarded", "delivered", "drop", "rejected", "handover", "passthrough"];
     let mut traces = Vec::new();
     for (node, agent) in &cluster.agents {
         let metrics = agent.metrics()?;

@@ -33,7 +33,6 @@ mod gitops;
 mod health_checks;
 mod hypervisor_firewall;
 mod ipv6;
-mod kernel_path;
 mod kube_proxy;
 mod links;
 mod migrate;
@@ -41,6 +40,7 @@ mod monitor;
 mod node_failure;
 mod not_ours;
 mod offloads;
+mod passthrough;
 mod path_mtu_and_icmp;
 mod peers;
 mod plain_lab;
@@ -77,7 +77,7 @@ pub fn all() -> Vec<Case> {
         api_faults::cases(),
         links::cases(),
         kube_proxy::cases(),
-        kernel_path::cases(),
+        passthrough::cases(),
         cilium_xdp::cases(),
         bgp::cases(),
         migrate::cases(),

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use announcer_core::{forwarding::KernelPath, state::Family};
+use announcer_core::{forwarding::Passthrough, state::Family};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
@@ -40,7 +40,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "source_ranges_are_enforced_for_both_ip_families", ranges),
         Case::new(Suite::Lab, "host_network_pod_receives_traffic", host_network),
         Case::new(Suite::Lab, "client_can_reach_same_pod_through_two_vips_from_one_source_port", one_port),
-        Case::new(Suite::Lab, "unsupported_services_are_reported_as_forwarded_by_kube_proxy", kernel_path),
+        Case::new(Suite::Lab, "unsupported_services_are_reported_as_forwarded_by_kube_proxy", passthrough),
         Case::new(Suite::Lab, "unserved_ports_are_rejected_or_dropped_as_configured", refused),
     ]
     .into_iter()
@@ -349,7 +349,7 @@ fn one_port(scope: &mut Scope) -> anyhow::Result<()> {
     remove(cluster, "right")
 }
 
-fn kernel_path(scope: &mut Scope) -> anyhow::Result<()> {
+fn passthrough(scope: &mut Scope) -> anyhow::Result<()> {
     let cluster = &DualStack::of(scope)?.cluster;
     let sctp = json!({"ports": [{"name": "sigtran", "protocol": "SCTP", "port": 2905, "targetPort": 2905}]});
     serve(cluster, "sctp", &[0], sctp)?;
@@ -362,15 +362,15 @@ fn kernel_path(scope: &mut Scope) -> anyhow::Result<()> {
         cluster.api().apply(&slice)?;
     }
     for agent in cluster.agents.values() {
-        for (name, why) in [("sctp", KernelPath::Sctp), ("nowhere", KernelPath::NoNode)] {
-            wait_for(&format!("{name} is reported as using the kernel path"), WAIT_TIMEOUT, || {
+        for (name, why) in [("sctp", Passthrough::Sctp), ("nowhere", Passthrough::NoNode)] {
+            wait_for(&format!("{name} is reported as using passthrough mode"), WAIT_TIMEOUT, || {
                 let services = agent.json("services")?;
                 let shown = services.as_array().into_iter().flatten().find(|service| service["name"] == name);
-                let path = &shown.context("it is not shown")?["path"];
+                let forwarding = &shown.context("it is not shown")?["forwarding"];
                 ensure!(
-                    path["kind"] == "kernel"
-                        && path["why"].as_str().is_some_and(|text| text.contains(&why.to_string())),
-                    "{path}"
+                    forwarding["mode"] == "passthrough"
+                        && forwarding["why"].as_str().is_some_and(|text| text.contains(&why.to_string())),
+                    "{forwarding}"
                 );
                 Ok(true)
             })?;

@@ -86,10 +86,10 @@ fn keeps(home: &mut Home) -> anyhow::Result<()> {
 fn found_by_name(home: &mut Home) -> anyhow::Result<()> {
     let name = home::host(gateway::NAME);
     for agent in home.cluster.agents.values() {
-        wait_for("endpoints without a node take the kernel path", PROPAGATION_TIMEOUT, || {
+        wait_for("endpoints without a node use passthrough mode", PROPAGATION_TIMEOUT, || {
             let services = agent.json("services")?;
             let shown = services.as_array().into_iter().flatten().find(|service| service["name"] == gateway::NAME);
-            Ok(shown.context("the Gateway's Service is not shown")?["path"]["kind"] == "kernel")
+            Ok(shown.context("the Gateway's Service is not shown")?["forwarding"]["mode"] == "passthrough")
         })?;
     }
     for (listener, port) in gateway::LISTENERS {

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use announcer_ebpf::abi::{
-    self, LINK_PARTIAL_CHECKSUMS, Outcome, POLICY_REPLY_BY_LEADER, SERVICE_AFFINITY, SERVICE_KERNEL_PATH,
-    SERVICE_SOURCE_RANGES, ServiceEntry, TableRef, VIP_KERNEL_PATH, ticks_of_ms,
+    self, LINK_PARTIAL_CHECKSUMS, Outcome, POLICY_REPLY_BY_LEADER, SERVICE_AFFINITY, SERVICE_PASSTHROUGH,
+    SERVICE_SOURCE_RANGES, ServiceEntry, TableRef, VIP_PASSTHROUGH, ticks_of_ms,
 };
 use anyhow::{Context, Result, ensure};
 use etherparse::ArpOperation;
@@ -37,7 +37,7 @@ const ROUND: u32 = 1_000;
 
 /// The datapath outcomes for which the frame must be unmodified.
 ///
-/// `KernelPath` is not one of them. If another node redirected the frame to this node, the datapath converts it back to
+/// `Passthrough` is not one of them. If another node redirected the frame to this node, the datapath converts it back to
 /// a regular IP packet before passing it to the kernel.
 const UNTOUCHED: [Outcome; 7] = [
     Outcome::NotOurs,
@@ -73,9 +73,9 @@ static SCENES: [(&str, Arrange); 8] = [
         let flags = SERVICE_AFFINITY | SERVICE_SOURCE_RANGES;
         Ok(ServiceEntry { flags, affinity_timeout: ticks_of_ms(60_000), ..with_list(&[0, 2], one(1))? })
     }),
-    ("kernel path", |rig| {
-        rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_KERNEL_PATH)?;
-        Ok(ServiceEntry { flags: SERVICE_KERNEL_PATH, ..served_by(0, one(1)) })
+    ("passthrough", |rig| {
+        rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_PASSTHROUGH)?;
+        Ok(ServiceEntry { flags: SERVICE_PASSTHROUGH, ..served_by(0, one(1)) })
     }),
 ];
 
@@ -256,7 +256,7 @@ impl VerdictCounts {
         );
         let untouched: u64 = UNTOUCHED.iter().map(more).sum();
         ensure!(
-            (untouched..=untouched + more(&Outcome::KernelPath)).contains(&self.passed_as_it_came),
+            (untouched..=untouched + more(&Outcome::Passthrough)).contains(&self.passed_as_it_came),
             "{self:?}, of which {untouched} should be untouched: {:?}",
             counted().collect::<Vec<_>>()
         );

@@ -30,7 +30,7 @@ outcomes! {
     /// Passed to the kernel: the agent has been down for longer than the datapath hold time.
     Expired = "expired",
     /// Passed to the kernel: the Service, or another Service on the same VIP, is handled by kube-proxy or Cilium.
-    KernelPath = "kernel_path",
+    Passthrough = "passthrough",
     /// Deferred from XDP to the tc program: the checksum may be partial (offloaded), which only tc can detect.
     LeftToTc = "left_to_tc",
     /// Answered an ARP request for a VIP that this node announces.
@@ -155,7 +155,7 @@ impl Outcome {
         match self {
             Self::NotOurs
             | Self::Expired
-            | Self::KernelPath
+            | Self::Passthrough
             | Self::LeftToTc
             | Self::ArpForeignClaim
             | Self::NdpForeignClaim

@@ -19,8 +19,8 @@ pub const MAX_SLOTS: u32 = 1 << 24;
 /// The Service uses ClientIP session affinity: the Maglev lookup ignores the ports, and a client stays with its pod for
 /// [`ServiceEntry::affinity_timeout`].
 pub const SERVICE_AFFINITY: u16 = 1 << 0;
-/// The Service uses the kernel path: its packets are passed up to kube-proxy or Cilium.
-pub const SERVICE_KERNEL_PATH: u16 = 1 << 1;
+/// The Service uses passthrough mode: its packets are passed up to kube-proxy or Cilium.
+pub const SERVICE_PASSTHROUGH: u16 = 1 << 1;
 /// Service flag: only clients in [`ServiceEntry::source_ranges`] are served.
 pub const SERVICE_SOURCE_RANGES: u16 = 1 << 2;
 /// Service flag: Kubernetes lists no usable endpoint, so the datapath may reject packets.

@@ -21,7 +21,7 @@ pub struct VipEntry {
 
 /// VIP flag: kube-proxy or Cilium handles at least one of the VIP's Services. Packets for unknown ports and protocols
 /// are therefore passed to the kernel instead of being rejected.
-pub const VIP_KERNEL_PATH: u32 = 1 << 0;
+pub const VIP_PASSTHROUGH: u32 = 1 << 0;
 /// This node is running duplicate address detection before it becomes the leader. The agent is notified of every host
 /// that claims the address.
 pub const VIP_CONFLICT_CHECK: u32 = 1 << 1;
@@ -104,12 +104,12 @@ mod tests {
     #[test]
     fn node_does_not_announce_vip_for_ten_seconds_after_another_node_takes_over() {
         for then in [0, 63, 1_000, Ticks::MAX - 5] {
-            let flags = VipEntry::yield_at(VIP_KERNEL_PATH | 0xABCD_0000, then);
-            assert_eq!(flags & 0xFFFF, VIP_KERNEL_PATH | VIP_YIELDED);
+            let flags = VipEntry::yield_at(VIP_PASSTHROUGH | 0xABCD_0000, then);
+            assert_eq!(flags & 0xFFFF, VIP_PASSTHROUGH | VIP_YIELDED);
             let after = |ms| VipEntry::is_paused(flags, then.wrapping_add(ticks_of_ms(ms)));
             assert!(after(0) && after(9_500), "from {then}");
             assert!(!after(10_800) && !after(3_600_000), "from {then}");
-            assert!(!VipEntry::is_paused(VIP_KERNEL_PATH, then));
+            assert!(!VipEntry::is_paused(VIP_PASSTHROUGH, then));
         }
     }
 }

@@ -244,7 +244,7 @@ impl Hook for Tc {
     #[inline(always)]
     fn has_counted(self, outcome: u32) -> bool {
         const COUNTED: u64 =
-            1 << Outcome::NotOurs as u64 | 1 << Outcome::KernelPath as u64 | 1 << Outcome::Expired as u64;
+            1 << Outcome::NotOurs as u64 | 1 << Outcome::Passthrough as u64 | 1 << Outcome::Expired as u64;
         self.runs_after_xdp() && COUNTED >> (outcome & 63) & 1 != 0
     }
 }

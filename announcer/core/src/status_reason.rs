@@ -51,13 +51,11 @@ reasons! {
     ConflictingRequests: "Two annotations or fields request different IP addresses or pools.",
     DHCPNotSupported: "The Service requests an IPv6 address over DHCP, which is not supported.",
     DHCPRenewalFailed: "The DHCP lease could not be renewed; the Service keeps its IP address until the lease expires.",
-    DataPath: "The Service's traffic is forwarded by announcer's eBPF datapath again, instead of by kube-proxy or Cilium.",
     DataPathFull: "The Service cannot be added to the datapath because a BPF map is full.",
+    DirectServerReturn: "The Service's traffic is forwarded by announcer's eBPF datapath again, instead of by kube-proxy or Cilium.",
     FamilyMismatch: "The requested IP addresses do not match the Service's ipFamilies or ipFamilyPolicy.",
     ForbiddenAddress: "The IP address belongs to a node, a gateway or the API server, or is a subnet's network, broadcast or \
          anycast address.",
-    KernelPath: "kube-proxy or Cilium forwards the Service's traffic; pods may see a node's IP instead of the client's \
-         source IP.",
     MalformedRequest: "An annotation or field of the Service has an invalid value.",
     Moving: "The Service is moving to a new IP address.",
     NoAdvertisedPrefix: "The pool has IPv6 suffix blocks, but no node has received a prefix in a Router Advertisement.",
@@ -74,6 +72,8 @@ reasons! {
     OutOfIPs: "The matching pools have no free IP addresses.",
     OutsideNamedPool: "The requested IP address is not in the requested pool.",
     OutsidePools: "The requested IP address is not in any pool.",
+    Passthrough: "kube-proxy or Cilium forwards the Service's traffic; pods may see a node's IP instead of the client's \
+         source IP.",
     PolicyInvalid: "The policy is invalid and announces nothing.",
     PolicyReady: "The policy is in effect.",
     PoolChanged: "The Service's IP address is no longer available from the pool and will soon be replaced or released.",

@@ -36,9 +36,9 @@ impl Agent {
     /// Publishes Events for Services whose forwarding switched between the eBPF datapath and the kernel's network
     /// stack.
     pub(super) fn publish_path_events(&mut self) {
-        let events = self.service_paths.update(
+        let events = self.service_modes.update(
             self.controller.state(),
-            service_events::service_paths(self.controller.state(), self.controller.forwarding()),
+            service_events::service_modes(self.controller.state(), self.controller.forwarding()),
         );
         // All nodes see the same changes, so one of them publishes the Events.
         for event in events.iter().filter(|_| self.controller.election().is_allocator) {

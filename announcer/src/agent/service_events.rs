@@ -1,4 +1,4 @@
-//! Generates Kubernetes Events on Services when the forwarding path changes, a BPF map is full, or a new leader is
+//! Generates Kubernetes Events on Services when the forwarding mode changes, a BPF map is full, or a new leader is
 //! elected.
 
 use std::{
@@ -8,7 +8,7 @@ use std::{
 
 use announcer_core::{
     election::{Reason, VipDecision},
-    forwarding::{Forwarding, KernelPath},
+    forwarding::{Forwarding, Passthrough},
     ipam::{EventSeverity, EventSubject, ObjectEvent},
     state::{ClusterState, ObjectName},
     status_reason::StatusReason,
@@ -16,58 +16,62 @@ use announcer_core::{
 
 use crate::{
     datapath::sync::Refusal,
-    observe::status::{PathKind, PathStatus},
+    observe::status::{ForwardingStatus, ServiceMode},
 };
 
-/// The forwarding path (datapath or kernel) of each Service at the last update.
+/// The forwarding mode of each Service at the last update.
 #[derive(Debug, Default)]
-pub(super) struct ServicePaths(BTreeMap<ObjectName, PathStatus>);
+pub(super) struct ServiceModes(BTreeMap<ObjectName, ForwardingStatus>);
 
-/// Returns the forwarding path of each Service that has an IP address from announcer.
-pub(super) fn service_paths(state: &ClusterState, forwarding: &Forwarding) -> BTreeMap<ObjectName, PathStatus> {
-    let mut reasons = BTreeMap::<&ObjectName, Vec<Option<KernelPath>>>::new();
+/// Returns the forwarding mode of each Service that has an IP address from announcer.
+pub(super) fn service_modes(state: &ClusterState, forwarding: &Forwarding) -> BTreeMap<ObjectName, ForwardingStatus> {
+    let mut reasons = BTreeMap::<&ObjectName, Vec<Option<Passthrough>>>::new();
     for backend in forwarding.services.values() {
-        reasons.entry(&backend.service).or_default().push(backend.kernel_path);
+        reasons.entry(&backend.service).or_default().push(backend.passthrough);
     }
     let claimed: BTreeSet<&ObjectName> = state.vip_leases.values().flat_map(|lease| &lease.services).collect();
     let claimed = claimed.into_iter().filter_map(|name| state.services.get_key_value(name));
-    claimed.map(|(name, _)| (name.clone(), path(&reasons.remove(name).unwrap_or_default()))).collect()
+    claimed.map(|(name, _)| (name.clone(), forwarding_status(&reasons.remove(name).unwrap_or_default()))).collect()
 }
 
-/// Returns a Service's forwarding path. `ports` has one entry for each port: the reason why kube-proxy or Cilium
-/// forwards the port (the kernel path), or `None` if the datapath forwards it.
-fn path(ports: &[Option<KernelPath>]) -> PathStatus {
-    let why: BTreeSet<KernelPath> = ports.iter().copied().flatten().collect();
+/// Returns a Service's forwarding mode. `ports` has one entry for each port: the reason why kube-proxy or Cilium
+/// forwards the port (passthrough mode), or `None` if the datapath forwards it.
+fn forwarding_status(ports: &[Option<Passthrough>]) -> ForwardingStatus {
+    let why: BTreeSet<Passthrough> = ports.iter().copied().flatten().collect();
     let by_design =
-        !why.is_empty() && why.iter().all(|why| matches!(why, KernelPath::CiliumProxy | KernelPath::NoNode));
+        !why.is_empty() && why.iter().all(|why| matches!(why, Passthrough::CiliumProxy | Passthrough::NoNode));
     let why: Vec<String> = why.iter().map(ToString::to_string).collect();
-    let (kind, why) = match why.join("; ") {
-        _ if ports.is_empty() => (PathKind::None, "this node does not forward the Service's IPs".to_owned()),
-        why if ports.iter().all(Option::is_some) => (PathKind::Kernel, why),
-        why if why.is_empty() => (PathKind::Datapath, why),
-        why => (PathKind::Datapath, format!("some ports are forwarded by kube-proxy or Cilium: {why}")),
+    let (mode, why) = match why.join("; ") {
+        _ if ports.is_empty() => (ServiceMode::None, "this node does not forward the Service's IPs".to_owned()),
+        why if ports.iter().all(Option::is_some) => (ServiceMode::Passthrough, why),
+        why if why.is_empty() => (ServiceMode::Dsr, why),
+        why => (ServiceMode::Dsr, format!("some ports are forwarded by kube-proxy or Cilium: {why}")),
     };
-    PathStatus { kind, why, by_design }
+    ForwardingStatus { mode, why, by_design }
 }
 
-impl ServicePaths {
-    /// Stores the current forwarding paths and returns an Event for each change. A new Service gets an Event only if it
-    /// uses the kernel path.
-    pub(super) fn update(&mut self, state: &ClusterState, now: BTreeMap<ObjectName, PathStatus>) -> Vec<ObjectEvent> {
-        let changed = now.iter().filter_map(|(name, path)| {
-            let before = self.0.get(name).map(|path| path.kind);
-            let (severity, reason, note) = match (before, path.kind) {
-                (before, PathKind::Kernel) if before != Some(PathKind::Kernel) => {
+impl ServiceModes {
+    /// Stores the current forwarding modes and returns an Event for each change. A new Service gets an Event only if it
+    /// uses passthrough mode.
+    pub(super) fn update(
+        &mut self,
+        state: &ClusterState,
+        now: BTreeMap<ObjectName, ForwardingStatus>,
+    ) -> Vec<ObjectEvent> {
+        let changed = now.iter().filter_map(|(name, status)| {
+            let before = self.0.get(name).map(|status| status.mode);
+            let (severity, reason, note) = match (before, status.mode) {
+                (before, ServiceMode::Passthrough) if before != Some(ServiceMode::Passthrough) => {
                     let note = format!(
                         "Service traffic is forwarded by kube-proxy or Cilium instead of announcer: {}",
-                        path.why
+                        status.why
                     );
-                    let severity = if path.by_design { EventSeverity::Normal } else { EventSeverity::Warning };
-                    (severity, StatusReason::KernelPath, note)
+                    let severity = if status.by_design { EventSeverity::Normal } else { EventSeverity::Warning };
+                    (severity, StatusReason::Passthrough, note)
                 }
-                (Some(PathKind::Kernel), PathKind::Datapath) => (
+                (Some(ServiceMode::Passthrough), ServiceMode::Dsr) => (
                     EventSeverity::Normal,
-                    StatusReason::DataPath,
+                    StatusReason::DirectServerReturn,
                     "Service traffic is forwarded by announcer again".to_owned(),
                 ),
                 _ => return None,
@@ -80,11 +84,11 @@ impl ServicePaths {
         events
     }
 
-    pub(super) fn on_kernel_path(&self) -> impl Iterator<Item = &ObjectName> {
-        self.0.iter().filter(|(_, path)| path.kind == PathKind::Kernel).map(|(name, _)| name)
+    pub(super) fn in_passthrough(&self) -> impl Iterator<Item = &ObjectName> {
+        self.0.iter().filter(|(_, status)| status.mode == ServiceMode::Passthrough).map(|(name, _)| name)
     }
 
-    pub(super) fn get(&self, service: &ObjectName) -> Option<&PathStatus> {
+    pub(super) fn get(&self, service: &ObjectName) -> Option<&ForwardingStatus> {
         self.0.get(service)
     }
 }
@@ -172,24 +176,24 @@ mod tests {
         ObjectName { namespace: "shop".to_owned(), name: "web".to_owned() }
     }
 
-    fn status(kind: PathKind) -> BTreeMap<ObjectName, PathStatus> {
-        BTreeMap::from([(name(), PathStatus { kind, why: String::new(), by_design: false })])
+    fn status(mode: ServiceMode) -> BTreeMap<ObjectName, ForwardingStatus> {
+        BTreeMap::from([(name(), ForwardingStatus { mode, why: String::new(), by_design: false })])
     }
 
     #[test]
     fn switch_between_ebpf_and_kube_proxy_forwarding_emits_one_event() {
         let mut state = ClusterState::new("n1");
         state.services.insert(name(), Service::default());
-        let mut paths = ServicePaths::default();
-        let mut reasons = |kind| -> Vec<StatusReason> {
-            paths.update(&state, status(kind)).into_iter().map(|event| event.reason).collect()
+        let mut modes = ServiceModes::default();
+        let mut reasons = |mode| -> Vec<StatusReason> {
+            modes.update(&state, status(mode)).into_iter().map(|event| event.reason).collect()
         };
-        assert_eq!(reasons(PathKind::Datapath), Vec::<StatusReason>::new());
-        assert_eq!(reasons(PathKind::Kernel), [StatusReason::KernelPath]);
-        assert_eq!(reasons(PathKind::Kernel), Vec::<StatusReason>::new());
-        assert_eq!(reasons(PathKind::Datapath), [StatusReason::DataPath]);
-        assert_eq!(ServicePaths::default().update(&state, status(PathKind::Kernel)).len(), 1);
-        assert_eq!(ServicePaths::default().update(&state, status(PathKind::None)).len(), 0);
+        assert_eq!(reasons(ServiceMode::Dsr), Vec::<StatusReason>::new());
+        assert_eq!(reasons(ServiceMode::Passthrough), [StatusReason::Passthrough]);
+        assert_eq!(reasons(ServiceMode::Passthrough), Vec::<StatusReason>::new());
+        assert_eq!(reasons(ServiceMode::Dsr), [StatusReason::DirectServerReturn]);
+        assert_eq!(ServiceModes::default().update(&state, status(ServiceMode::Passthrough)).len(), 1);
+        assert_eq!(ServiceModes::default().update(&state, status(ServiceMode::None)).len(), 0);
     }
 
     #[test]
@@ -220,14 +224,14 @@ mod tests {
 
     #[test]
     fn service_is_reported_as_forwarded_by_kube_proxy_only_if_all_ports_are() {
-        let kind = |ports: &[Option<KernelPath>]| {
-            let PathStatus { kind, why, .. } = path(ports);
-            (kind, why.is_empty())
+        let mode = |ports: &[Option<Passthrough>]| {
+            let ForwardingStatus { mode, why, .. } = forwarding_status(ports);
+            (mode, why.is_empty())
         };
-        assert_eq!(kind(&[Some(KernelPath::Sctp), Some(KernelPath::NoNode)]), (PathKind::Kernel, false));
-        assert_eq!(kind(&[Some(KernelPath::Sctp), None]), (PathKind::Datapath, false));
-        assert_eq!(kind(&[None]), (PathKind::Datapath, true));
-        assert_eq!(kind(&[]), (PathKind::None, false));
+        assert_eq!(mode(&[Some(Passthrough::Sctp), Some(Passthrough::NoNode)]), (ServiceMode::Passthrough, false));
+        assert_eq!(mode(&[Some(Passthrough::Sctp), None]), (ServiceMode::Dsr, false));
+        assert_eq!(mode(&[None]), (ServiceMode::Dsr, true));
+        assert_eq!(mode(&[]), (ServiceMode::None, false));
     }
 
     fn refusal(what: &str, service: Option<&ObjectName>) -> Refusal {

@@ -25,7 +25,7 @@ use crate::{
         dry_run::{Connections, DryRunners},
         metrics::{PoolReading, Readings, VipReading},
         status::{
-            ConditionStatus, LinkStatus, MapStatus, NodeStatus, NodeWeight, PathKind, PathStatus, PortStatus,
+            ConditionStatus, ForwardingStatus, LinkStatus, MapStatus, NodeStatus, NodeWeight, PortStatus, ServiceMode,
             ServiceStatus, Status, VipStatus,
         },
     },
@@ -173,12 +173,12 @@ impl Agent {
         let external = service.external_ips.iter().copied().filter(claimed);
         let mut addresses: Vec<IpAddr> = service.ingress.iter().map(|ingress| ingress.ip).collect();
         addresses.extend(external.filter(|ip| !service.ingress.iter().any(|ingress| ingress.ip == *ip)));
-        let none = || PathStatus { kind: PathKind::None, why: String::new(), by_design: false };
+        let none = || ForwardingStatus { mode: ServiceMode::None, why: String::new(), by_design: false };
         ServiceStatus {
             namespace: name.namespace.clone(),
             name: name.name.clone(),
             addresses,
-            path: self.service_paths.get(name).cloned().unwrap_or_else(none),
+            forwarding: self.service_modes.get(name).cloned().unwrap_or_else(none),
             ports: backends.into_iter().map(|(frontend, backend)| self.port(frontend, backend)).collect(),
             conditions: service
                 .conditions
@@ -274,7 +274,7 @@ impl Agent {
             problems: self.problem_counts(),
             pools: self.pool_readings(),
             endpoints: self.endpoint_count(),
-            kernel_path: self.service_paths.on_kernel_path().cloned().collect(),
+            passthrough: self.service_modes.in_passthrough().cloned().collect(),
             conflicts: self.controller.conflicting_hosts().map(|(vip, host)| (vip, host.clone())).collect(),
             peers_alive: self
                 .controller

@@ -15,7 +15,7 @@ use super::{
     packet_capture::PacketCapture,
     probes::ProbeState,
     problems::Problems,
-    service_events::{CapacityRefusals, LeaderEvents, ServicePaths},
+    service_events::{CapacityRefusals, LeaderEvents, ServiceModes},
     shutdown::Shutdown,
 };
 use crate::{
@@ -49,7 +49,7 @@ pub(super) struct Agent {
     pub(super) flow_scan: FlowScan,
     pub(super) problems: Problems,
     pub(super) conflict_writer: ConflictWriter,
-    pub(super) service_paths: ServicePaths,
+    pub(super) service_modes: ServiceModes,
     pub(super) capacity_refusals: CapacityRefusals,
     pub(super) leader_events: LeaderEvents,
     pub(super) peers: peers::Handle,
@@ -98,7 +98,7 @@ impl Agent {
             flow_scan: FlowScan::default(),
             problems: Problems::new(&settings.node_name),
             conflict_writer: ConflictWriter::start(api.client.clone(), &settings.namespace),
-            service_paths: ServicePaths::default(),
+            service_modes: ServiceModes::default(),
             capacity_refusals: CapacityRefusals::default(),
             leader_events: LeaderEvents::default(),
             peers,

@@ -9,7 +9,7 @@ use announcer_core::{
 };
 use comfy_table::{Table, presets};
 
-use crate::observe::status::{ConditionStatus, LinkStatus, PathKind, PortStatus, ServiceStatus, Status, VipStatus};
+use crate::observe::status::{ConditionStatus, LinkStatus, PortStatus, ServiceMode, ServiceStatus, Status, VipStatus};
 
 /// Creates a table in kubectl's style: no borders, and two spaces between columns.
 pub(super) fn table(header: &[&str]) -> Table {
@@ -202,23 +202,23 @@ pub(super) fn services(services: &[ServiceStatus]) -> String {
         return "No Services: announcer does not manage any Service of type LoadBalancer.\n".to_owned();
     }
     let mut rows =
-        table(&["SERVICE", "ADDRESS", "PORT", "PATH", "NODES (WEIGHT)", "LOCAL ENDPOINTS", "LOCAL FLOWS", "TABLES"]);
+        table(&["SERVICE", "ADDRESS", "PORT", "MODE", "NODES (WEIGHT)", "LOCAL ENDPOINTS", "LOCAL FLOWS", "TABLES"]);
     let mut notes = String::new();
     for service in services {
         let name = format!("{}/{}", service.namespace, service.name);
-        let path = match service.path.kind {
-            PathKind::Datapath => "datapath",
-            PathKind::Kernel => "kernel",
-            PathKind::None => "none",
+        let mode = match service.forwarding.mode {
+            ServiceMode::Dsr => "dsr",
+            ServiceMode::Passthrough => "passthrough",
+            ServiceMode::None => "none",
         };
         if service.ports.is_empty() {
-            rows.add_row([&name, &list(&service.addresses), "-", path, "-", "-", "-", "-"]);
+            rows.add_row([&name, &list(&service.addresses), "-", mode, "-", "-", "-", "-"]);
         }
         for port in &service.ports {
-            rows.add_row(port_row(&name, path, port));
+            rows.add_row(port_row(&name, mode, port));
         }
-        if !service.path.why.is_empty() {
-            notes += &format!("{name}: {}\n", service.path.why);
+        if !service.forwarding.why.is_empty() {
+            notes += &format!("{name}: {}\n", service.forwarding.why);
         }
         let needs_attention =
             |condition: &&ConditionStatus| condition.status == (condition.kind == CONDITION_ADDRESS_CONFLICT);
@@ -229,12 +229,12 @@ pub(super) fn services(services: &[ServiceStatus]) -> String {
     with_notes(&text(&rows), &notes)
 }
 
-fn port_row(name: &str, path: &str, port: &PortStatus) -> [String; 8] {
+fn port_row(name: &str, mode: &str, port: &PortStatus) -> [String; 8] {
     [
         name.to_owned(),
         port.address.to_string(),
         format!("{}/{}", port.port, port.protocol),
-        path.to_owned(),
+        mode.to_owned(),
         list(port.nodes.iter().map(|node| format!("{} ({})", node.name, node.weight))),
         list(&port.local),
         port.flows.to_string(),

@@ -45,7 +45,7 @@ pub struct Readings {
     pub pools: Vec<PoolReading>,
     pub endpoints: usize,
     /// Services whose traffic is forwarded by kube-proxy or Cilium instead of the datapath.
-    pub kernel_path: Vec<ObjectName>,
+    pub passthrough: Vec<ObjectName>,
     /// Address conflicts on VIPs whose current or prospective leader is this node.
     pub conflicts: Vec<(IpAddr, ConflictingHost)>,
     /// Number of peers that respond to this agent.
@@ -369,8 +369,8 @@ impl Collector for ReadingsCollector {
             ConstGauge::new(1_i64).encode(metric.encode_family(&labels)?)?;
         }
         let help = "Services whose traffic is forwarded by kube-proxy or Cilium instead of announcer (always 1)";
-        let mut metric = encoder.encode_descriptor("service_kernel_path", help, None, MetricType::Gauge)?;
-        for ObjectName { namespace, name } in &readings.kernel_path {
+        let mut metric = encoder.encode_descriptor("service_passthrough", help, None, MetricType::Gauge)?;
+        for ObjectName { namespace, name } in &readings.passthrough {
             let labels = Labels([("namespace", namespace.clone()), ("service", name.clone())]);
             ConstGauge::new(1_i64).encode(metric.encode_family(&labels)?)?;
         }
@@ -442,7 +442,7 @@ pub(crate) mod tests {
             problems: [("error", 1), ("warning", 0)],
             pools: vec![PoolReading { pool: "lan".to_owned(), family: "ipv4", used: 3, available: 27 }],
             endpoints: 3,
-            kernel_path: vec![ObjectName { namespace: "shop".to_owned(), name: "web".to_owned() }],
+            passthrough: vec![ObjectName { namespace: "shop".to_owned(), name: "web".to_owned() }],
             conflicts: vec![(
                 "192.0.2.11".parse().unwrap(),
                 ConflictingHost {
@@ -476,7 +476,7 @@ pub(crate) mod tests {
             "announcer_takeover_seconds_count 1",
             "announcer_node_state_changes_total{peer=\"n2\",state=\"suspect\"} 1",
             "announcer_vips_without_leader{reason=\"no_policy\"} 2",
-            "announcer_service_kernel_path{namespace=\"shop\",service=\"web\"} 1",
+            "announcer_service_passthrough{namespace=\"shop\",service=\"web\"} 1",
             "announcer_vip_conflict{vip=\"192.0.2.11\",mac=\"02:00:00:00:00:09\",link=\"eth0\"} 1",
             "announcer_map_capacity{map=\"flows\"} 10",
             "announcer_api_requests_total{method=\"PATCH\",code=\"409\"} 1",

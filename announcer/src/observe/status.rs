@@ -157,7 +157,7 @@ pub struct ServiceStatus {
     pub namespace: String,
     pub name: String,
     pub addresses: Vec<IpAddr>,
-    pub path: PathStatus,
+    pub forwarding: ForwardingStatus,
     pub ports: Vec<PortStatus>,
     pub conditions: Vec<ConditionStatus>,
 }
@@ -165,9 +165,9 @@ pub struct ServiceStatus {
 /// The component that forwards a Service's traffic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct PathStatus {
-    pub kind: PathKind,
-    /// Human-readable explanation of why the Service's traffic takes this forwarding path. Empty if announcer's
+pub struct ForwardingStatus {
+    pub mode: ServiceMode,
+    /// Human-readable explanation of why the Service has this forwarding mode. Empty if announcer's
     /// datapath forwards all ports.
     pub why: String,
     /// Whether it is expected that kube-proxy or Cilium forwards this Service instead of the datapath. If true, the
@@ -178,11 +178,11 @@ pub struct PathStatus {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum PathKind {
+pub enum ServiceMode {
     /// announcer's BPF datapath.
-    Datapath,
-    /// The node's kernel (kube-proxy, Cilium).
-    Kernel,
+    Dsr,
+    /// kube-proxy or Cilium.
+    Passthrough,
     /// Not forwarded, because the Service has no IP yet.
     None,
 }

@@ -7,7 +7,7 @@ use announcer::datapath::Store;
 use announcer_ebpf::abi::{
     Event, EventKind, Outcome,
     Outcome::{ArpAnswered, ArpForeignClaim, ArpSuppressed, NdpAnswered, NdpForeignClaim, NdpSuppressed},
-    Runtime, VIP_CONFLICT_CHECK, VIP_KERNEL_PATH, VipEntry,
+    Runtime, VIP_CONFLICT_CHECK, VIP_PASSTHROUGH, VipEntry,
 };
 use anyhow::{Result, ensure};
 use etherparse::ArpOperation;
@@ -89,7 +89,7 @@ fn reported(mac: Mac) -> impl Fn(&mut Rig) -> Result<()> {
 
 /// Returns the packet tests for address conflict detection, which a node runs before it starts to announce a VIP.
 fn first(frames: &Frames) -> Vec<Row> {
-    let asks = |rig: &mut Rig| rig.vip(rig.lan.vip, VIP_INDEX, false, VIP_CONFLICT_CHECK | VIP_KERNEL_PATH);
+    let asks = |rig: &mut Rig| rig.vip(rig.lan.vip, VIP_INDEX, false, VIP_CONFLICT_CHECK | VIP_PASSTHROUGH);
     vec![
         Row::new("reply to address conflict probe is reported to agent", asks)
             .ingress((frames.free)(STRANGER_MAC), pass(frames.claim))

@@ -3,9 +3,9 @@
 use announcer_ebpf::abi::{
     Outcome::{
         DeliveredFragment, DeliveredNew, DropFragment, DropSearchIncomplete, DropUnknownService, HandoverForwarded,
-        HandoverNewFlow, KernelPath, ReplyNotOurs, ReplyTranslated,
+        HandoverNewFlow, Passthrough, ReplyNotOurs, ReplyTranslated,
     },
-    TableRef, VIP_KERNEL_PATH, VipCounters,
+    TableRef, VIP_PASSTHROUGH, VipCounters,
 };
 
 use super::{
@@ -80,9 +80,9 @@ fn following(lan: &'static Lan) -> Vec<Row> {
             .ingress(by_leader(&last).handed(0x88b6, 1), delivered(DeliveredFragment, at_pod(&last))),
         Row::new("non-first fragment to VIP served by kube-proxy is passed to the stack", |rig| {
             rig.pods()?;
-            rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_KERNEL_PATH)
+            rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_PASSTHROUGH)
         })
-        .ingress(last, pass(KernelPath)),
+        .ingress(last, pass(Passthrough)),
     ]
 }
 

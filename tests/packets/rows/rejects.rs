@@ -5,7 +5,7 @@ use announcer_ebpf::abi::{
         DropNoBackend, DropNoService, DropNodeUnreachable, DropRejectLimit, DropSearchIncomplete, RejectedReset,
         RejectedUnreachable,
     },
-    POLICY_SILENT, SERVICE_NO_ENDPOINTS, ServiceEntry, TableRef, VIP_KERNEL_PATH,
+    POLICY_SILENT, SERVICE_NO_ENDPOINTS, ServiceEntry, TableRef, VIP_PASSTHROUGH,
 };
 use anyhow::{Result, ensure};
 
@@ -139,9 +139,9 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         .ingress(Packet::udp(lan.from(), lan.to()), dropped(DropNoService)),
         Row::new("packet to closed port of VIP served by kube-proxy is not rejected", |rig| {
             rig.pods()?;
-            rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_KERNEL_PATH)
+            rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_PASSTHROUGH)
         })
-        .ingress(syn, pass(announcer_ebpf::abi::Outcome::KernelPath)),
+        .ingress(syn, pass(announcer_ebpf::abi::Outcome::Passthrough)),
         Row::new("node without endpoints sends rejection back through node that redirected packet", empty)
             .ingress(searched(&segment), refused(RejectedReset, to_sender(reset(&segment, 80))))
             .ingress(searched(&query), refused(RejectedUnreachable, to_sender(unreachable(lan, &query, true).bytes()))),

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use announcer_ebpf::abi::{
     NODE_HAS_PATH, NODE_UP,
-    Outcome::{DeliveredKnown, DeliveredNew, DropNodeUnreachable, DropTtl, HandoverForwarded, KernelPath},
-    SERVICE_AFFINITY, SERVICE_KERNEL_PATH, ServiceEntry, TableRef, VIP_KERNEL_PATH,
+    Outcome::{DeliveredKnown, DeliveredNew, DropNodeUnreachable, DropTtl, HandoverForwarded, Passthrough},
+    SERVICE_AFFINITY, SERVICE_PASSTHROUGH, ServiceEntry, TableRef, VIP_PASSTHROUGH,
 };
 use anyhow::{Result, ensure};
 
@@ -31,7 +31,7 @@ pub fn to_one(packet: Packet) -> Packet {
 pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let mut rows = forwarding(lan);
     rows.extend(unreachable(lan));
-    rows.extend(kernel_path(lan));
+    rows.extend(passthrough(lan));
     rows
 }
 
@@ -166,7 +166,7 @@ fn unreachable(lan: &'static Lan) -> Vec<Row> {
     ]
 }
 
-fn kernel_path(lan: &'static Lan) -> Vec<Row> {
+fn passthrough(lan: &'static Lan) -> Vec<Row> {
     let (syn, udp) = (Packet::syn(lan.from(), lan.to()), Packet::udp(lan.from(), lan.to()));
     let data = Packet::tcp(lan.from(), lan.to());
     let elsewhere = (OWN, lan.vip, 81);
@@ -174,20 +174,20 @@ fn kernel_path(lan: &'static Lan) -> Vec<Row> {
     vec![
         Row::new("packets to Service handled by kube-proxy are passed to the stack on every node", |rig| {
             rig.pods()?;
-            rig.services(ServiceEntry { flags: SERVICE_KERNEL_PATH, ..served_by(1, one(1)) })
+            rig.services(ServiceEntry { flags: SERVICE_PASSTHROUGH, ..served_by(1, one(1)) })
         })
-        .ingress(syn.clone(), pass(KernelPath))
-        .ingress(udp, pass(KernelPath))
-        .ingress(data.clone().ttl(1), pass(KernelPath))
-        .ingress(data.hop(NODE_MACS[1], OWN), pass(KernelPath)),
+        .ingress(syn.clone(), pass(Passthrough))
+        .ingress(udp, pass(Passthrough))
+        .ingress(data.clone().ttl(1), pass(Passthrough))
+        .ingress(data.hop(NODE_MACS[1], OWN), pass(Passthrough)),
         Row::new("packet to unknown port of VIP served by kube-proxy is passed to the stack", |rig| {
             rig.pods()?;
-            rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_KERNEL_PATH)?;
+            rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_PASSTHROUGH)?;
             rig.services(served_by(1, one(1)))
         })
-        .ingress(Packet::syn(lan.from(), elsewhere), pass(KernelPath))
-        .ingress(Packet::udp(lan.from(), elsewhere), pass(KernelPath))
-        .ingress(sctp, pass(KernelPath))
+        .ingress(Packet::syn(lan.from(), elsewhere), pass(Passthrough))
+        .ingress(Packet::udp(lan.from(), elsewhere), pass(Passthrough))
+        .ingress(sctp, pass(Passthrough))
         .ingress(syn.clone(), forwarded(to_one(syn))),
     ]
 }

@@ -2,8 +2,8 @@
 
 use announcer_ebpf::abi::{
     LINK_XDP,
-    Outcome::{DeliveredNew, KernelPath},
-    VIP_KERNEL_PATH,
+    Outcome::{DeliveredNew, Passthrough},
+    VIP_PASSTHROUGH,
 };
 use anyhow::{Result, ensure};
 use aya::EbpfLoader;
@@ -29,7 +29,7 @@ pub fn tc_does_not_repeat_xdp_work() -> Result<()> {
     for lan in [&V4, &V6] {
         rig.lan = lan;
         select_endpoint::here(&mut rig)?;
-        rig.vip(lan.other_vip, OTHER_VIP_INDEX + u32::from(lan.vip.is_ipv6()), true, VIP_KERNEL_PATH)?;
+        rig.vip(lan.other_vip, OTHER_VIP_INDEX + u32::from(lan.vip.is_ipv6()), true, VIP_PASSTHROUGH)?;
     }
     liveness::with_keys(&mut rig)?;
 
@@ -58,6 +58,6 @@ pub fn tc_does_not_repeat_xdp_work() -> Result<()> {
         let ran = rig.run(Hook::Ingress, &left.bytes())?;
         ensure!(ran.frame == lan.at_pod(left, 0).bytes(), "{}: tc did not process the deferred packet", lan.family);
     }
-    ensure!(rig.outcome(DeliveredNew)? == 2 && rig.outcome(KernelPath)? == 0, "counted {:?}", rig.outcomes()?);
+    ensure!(rig.outcome(DeliveredNew)? == 2 && rig.outcome(Passthrough)? == 0, "counted {:?}", rig.outcomes()?);
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Handles non-initial IP fragments. They have no ports, so they follow the forwarding decision for the first fragment.
 
 use announcer_ebpf::abi::{
-    FRAGMENT_TIMEOUT_MS, FragmentEntry, Outcome, PacketRoute, VIP_KERNEL_PATH, elapsed, ticks_of_ms,
+    FRAGMENT_TIMEOUT_MS, FragmentEntry, Outcome, PacketRoute, VIP_PASSTHROUGH, elapsed, ticks_of_ms,
 };
 
 use crate::{
@@ -34,9 +34,9 @@ pub(crate) fn later_fragment<H: Hook>(hook: H, packet: *mut PacketContext) -> u3
     let without_first = match find_vip(packet.flow.vip) {
         Some((index, vip)) => {
             packet.vip_index = index as u16;
-            // If one of the VIP's Services uses the kernel path, the kernel may need the fragment.
+            // If one of the VIP's Services uses passthrough mode, the kernel may need the fragment.
             // SAFETY: the pointer refers to a valid map value.
-            if unsafe { (*vip).flags } & VIP_KERNEL_PATH != 0 { Outcome::KernelPath } else { Outcome::DropFragment }
+            if unsafe { (*vip).flags } & VIP_PASSTHROUGH != 0 { Outcome::Passthrough } else { Outcome::DropFragment }
         }
         None if packet.origin == FROM_CLIENT => return Outcome::NotOurs as u32,
         // The first fragment may have been returned to its sender. A packet from another node is no longer as the

@@ -12,7 +12,7 @@ mod steering_maps;
 pub(super) mod tunnel;
 
 use announcer_ebpf::{
-    abi::{Addr, NO_NODE, Outcome, RUNTIME_EXPIRED, SERVICE_KERNEL_PATH, ServiceEntry, hash_addr},
+    abi::{Addr, NO_NODE, Outcome, RUNTIME_EXPIRED, SERVICE_PASSTHROUGH, ServiceEntry, hash_addr},
     handover::wire,
     packet::{Frame, ethernet, ip, ipv4, ipv6},
     steering,
@@ -126,8 +126,8 @@ fn unknown_service(packet: &mut PacketContext) -> u32 {
 fn service_packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
     // SAFETY: map values; the context is this CPU's, as in `slow_path`.
     let from_other_node = unsafe {
-        if (*service).flags & SERVICE_KERNEL_PATH != 0 {
-            return Outcome::KernelPath as u32;
+        if (*service).flags & SERVICE_PASSTHROUGH != 0 {
+            return Outcome::Passthrough as u32;
         }
         (*packet).vip_index = (*service).vip as u16;
         if (*packet).origin == FROM_CLIENT && maybe_from_peer(hook) {

@@ -2,7 +2,7 @@
 //! echo requests to a VIP, and packets that are rejected.
 
 use announcer_ebpf::{
-    abi::{Outcome, VIP_KERNEL_PATH},
+    abi::{Outcome, VIP_PASSTHROUGH},
     packet::{Frame, ethernet, icmp, ip, ipv4, ipv6},
 };
 
@@ -25,11 +25,11 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, reason: u32) 
     let Some((index, vip)) = find_vip(packet.flow.vip) else { return Outcome::NotOurs as u32 };
     packet.vip_index = index as u16;
     // SAFETY: the pointer refers to a valid map value.
-    let kernel_path = unsafe { (*vip).flags } & VIP_KERNEL_PATH != 0;
+    let passthrough = unsafe { (*vip).flags } & VIP_PASSTHROUGH != 0;
     match reason {
         reason::MALFORMED => Outcome::DropMalformed as u32,
-        reason::UNKNOWN_PROTOCOL if is_icmp(packet) => icmp_message(hook, packet, kernel_path),
-        _ if kernel_path => Outcome::KernelPath as u32,
+        reason::UNKNOWN_PROTOCOL if is_icmp(packet) => icmp_message(hook, packet, passthrough),
+        _ if passthrough => Outcome::Passthrough as u32,
         _ => packet.set_reject(Outcome::DropNoService),
     }
 }
@@ -41,10 +41,10 @@ fn is_icmp(packet: &PacketContext) -> bool {
 
 /// Handles an ICMP message to a VIP, except errors about a flow. Answers echo requests.
 #[inline(always)]
-fn icmp_message<H: Hook>(hook: H, packet: &PacketContext, kernel_path: bool) -> u32 {
+fn icmp_message<H: Hook>(hook: H, packet: &PacketContext, passthrough: bool) -> u32 {
     let v6 = packet.is_v6();
     let frame = hook.frame();
-    let unhandled = if kernel_path { Outcome::KernelPath as u32 } else { Outcome::DropIcmp as u32 };
+    let unhandled = if passthrough { Outcome::Passthrough as u32 } else { Outcome::DropIcmp as u32 };
     if packet.fragment != ip::UNFRAGMENTED
         || !frame.has(ethernet::LEN + ipv4::MIN_LEN)
         || (v6 && !frame.has(ethernet::LEN + ipv6::LEN))

@@ -105,7 +105,7 @@ impl<'s> ServedAddresses<'s> {
         let mut addresses: HashMap<(IpAddr, &ObjectName), BTreeSet<NodeName>> = HashMap::new();
         for (frontend, backend) in &forwarding.services {
             let (ip, name) = (frontend.vip, &backend.service);
-            // The kernel path can also reach endpoints outside the nodes that run announcer.
+            // Passthrough mode can also reach endpoints outside the nodes that run announcer.
             let is_served = || {
                 let mut endpoints = state.endpoints.get(name).into_iter().flatten();
                 endpoints.any(|endpoint| endpoint.ready && endpoint.ip.is_ipv4() == ip.is_ipv4())
@@ -113,7 +113,7 @@ impl<'s> ServedAddresses<'s> {
             if state.services.get(name).is_some_and(Service::is_cilium_proxy) {
                 // The proxy on each node counts as a local endpoint, as in Cilium's own BGP control plane.
                 addresses.entry((ip, name)).or_insert_with(|| forwarding.nodes.keys().cloned().collect());
-            } else if backend.has_endpoints || backend.kernel_path.is_some() && is_served() {
+            } else if backend.has_endpoints || backend.passthrough.is_some() && is_served() {
                 let nodes = addresses.entry((ip, name)).or_default();
                 nodes.extend(backend.weights.iter().map(|(node, _)| node.clone()));
             }

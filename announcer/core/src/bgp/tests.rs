@@ -2,7 +2,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::*;
 use crate::{
-    forwarding::{Backend, Frontend, KernelPath},
+    forwarding::{Backend, Frontend, Passthrough},
     state::{
         AdvertisedServices, AttachMode, BgpAdvertisement, BgpClusterConfig, BgpPeerAddress, DatapathHealth, Endpoint,
         Heartbeat, Kind, Link, Liveness, Node, NodeReport, ObjectName, Protocol, Selector, Service,
@@ -57,7 +57,7 @@ fn cluster(me: &str, services: u8) -> (ClusterState, Forwarding) {
             affinity: None,
             ranges: None,
             node_port: None,
-            kernel_path: None,
+            passthrough: None,
         };
         let frontend = Frontend { vip: vip(n), protocol: Protocol::Tcp, port: 80 };
         forwarding.services.insert(frontend, Arc::new(backend));
@@ -165,9 +165,9 @@ fn bgp_max_nodes_limit_counts_only_nodes_with_established_session() {
 fn service_forwarded_by_kube_proxy_is_advertised_only_with_ready_endpoint() {
     let (mut state, mut forwarding) = cluster("n1", 1);
     let first = forwarding.services.values_mut().next().unwrap();
-    let kernel_path = Some(KernelPath::NoNode);
+    let passthrough = Some(Passthrough::NoNode);
     let weights = [("n1", 0)].into_iter().collect();
-    *first = Arc::new(Backend { weights, has_endpoints: false, kernel_path, ..(**first).clone() });
+    *first = Arc::new(Backend { weights, has_endpoints: false, passthrough, ..(**first).clone() });
     assert_eq!(prefixes(&(state.clone(), forwarding.clone())), [""; 0]);
     let endpoint = Endpoint {
         port_name: String::new(),
@@ -385,7 +385,7 @@ fn cilium_gateway_without_endpoints_is_advertised_by_every_node() {
         advertise(&mut state, AdvertisedServices { only_with_endpoints, ..entry });
         forwarding.nodes = state.nodes.keys().map(|name| (name.as_str().into(), <_>::default())).collect();
         let backend = Arc::make_mut(forwarding.services.values_mut().next().unwrap());
-        (backend.weights, backend.kernel_path) = ([("n1", 0)].into_iter().collect(), Some(KernelPath::CiliumProxy));
+        (backend.weights, backend.passthrough) = ([("n1", 0)].into_iter().collect(), Some(Passthrough::CiliumProxy));
         assert_eq!(prefixes(&(state, forwarding)), ["10.9.0.1/32"], "{node}");
     }
 }

@@ -11,7 +11,7 @@ use crate::state::{ClusterState, Liveness, Moment, NodeState};
 ///
 /// A failover of such a VIP resets all of its connections. Waiting lets them survive a short outage, because TCP
 /// retransmits.
-const KERNEL_PATH_TAKEOVER_DELAY: Duration = Duration::from_secs(3);
+const PASSTHROUGH_TAKEOVER_DELAY: Duration = Duration::from_secs(3);
 
 /// The inputs to the choice of one VIP's leader.
 pub(super) struct Contest<'a> {
@@ -43,7 +43,7 @@ pub(super) struct Contest<'a> {
 pub(super) enum Reprieve {
     /// The leader keeps the VIP until it is Down. It hosts all usable endpoints, so no other node could serve the VIP.
     UntilDown,
-    /// The leader keeps the VIP until the given time; see [`KERNEL_PATH_TAKEOVER_DELAY`].
+    /// The leader keeps the VIP until the given time; see [`PASSTHROUGH_TAKEOVER_DELAY`].
     Until(Moment),
 }
 
@@ -92,7 +92,7 @@ impl<'a> Contests<'a> {
         let should_move = holder
             .is_some_and(|holder| !pod_nodes.contains(holder) && self.state.is_alive(holder, self.now))
             && !pod_nodes.is_empty()
-            && !placement.is_kernel_path
+            && !placement.is_passthrough
             && self.is_connected;
         let affinity = timers.handovers.observe(vip, &pod_nodes, should_move.then_some(term), self.now);
         let turns_passed = timers.backoff.turns_passed(vip, self.now);
@@ -115,13 +115,13 @@ impl<'a> Contests<'a> {
             let answers = |node: &&&str| self.is_own(node) || self.state.datapath_of(node).liveness == Liveness::Alive;
             let reached = placement.active.iter().filter(answers).count();
             contest.must_wait = reached <= self.partitions.count_reached(leader, &placement.active);
-            // A partition is reported after about 2 s. One unused time slot extends that to the kernel path's delay.
-            if placement.is_kernel_path {
+            // A partition is reported after about 2 s. One unused time slot extends that to the takeover delay.
+            if placement.is_passthrough {
                 contest.must_wait |= turns_passed == 0;
                 contest.turns_passed = turns_passed.saturating_sub(1);
             }
-        } else if placement.is_kernel_path && leader.is_some_and(|leader| self.has_lost_carrier(leader, vip)) {
-            // The first two time slots add up to the kernel path's delay.
+        } else if placement.is_passthrough && leader.is_some_and(|leader| self.has_lost_carrier(leader, vip)) {
+            // The first two time slots add up to the takeover delay.
             contest.must_wait = turns_passed < 2;
             contest.turns_passed = turns_passed.saturating_sub(2);
         }
@@ -156,8 +156,8 @@ impl<'a> Contests<'a> {
         }
         // A heartbeat takes much longer to expire than the delay.
         let is_probed = self.state.datapath_of(leader).liveness == Liveness::Dead;
-        let ends = Moment(self.state.suspected_since(leader)?.0 + KERNEL_PATH_TAKEOVER_DELAY);
-        (placement.is_kernel_path && is_probed && self.now < ends).then_some(Reprieve::Until(ends))
+        let ends = Moment(self.state.suspected_since(leader)?.0 + PASSTHROUGH_TAKEOVER_DELAY);
+        (placement.is_passthrough && is_probed && self.now < ends).then_some(Reprieve::Until(ends))
     }
 
     /// Whether this node reaches none of the VIP's endpoints, while another candidate may reach one.
@@ -174,8 +174,8 @@ impl<'a> Contests<'a> {
         }
         let reached = |node: &str| self.partitions.count_reached(node, &placement.active);
         let best = candidates.takers().map(reached).max().unwrap_or(0);
-        // On the kernel path, a takeover would also reset the connections to the endpoints that the leader does reach.
-        let required = if placement.is_kernel_path { best.min(1) } else { best };
+        // In passthrough mode, a takeover would also reset the connections to the endpoints that the leader does reach.
+        let required = if placement.is_passthrough { best.min(1) } else { best };
         let nodes = candidates.nodes.keys().copied();
         nodes.filter(|node| self.partitions.separate(node, &placement.active) && reached(node) < required).collect()
     }

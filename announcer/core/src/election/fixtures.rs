@@ -118,9 +118,9 @@ pub(super) fn endpoint(on_node: Option<usize>, serving: bool) -> Endpoint {
     }
 }
 
-/// Gives Service `n` an SCTP port, so that kube-proxy or Cilium forwards its traffic instead of the datapath (the
-/// kernel path).
-pub(super) fn use_kernel_path(state: &mut ClusterState, n: usize) {
+/// Gives Service `n` an SCTP port, so that kube-proxy or Cilium forwards its traffic instead of the datapath
+/// (passthrough mode).
+pub(super) fn use_passthrough(state: &mut ClusterState, n: usize) {
     let sctp = ServicePort { name: String::new(), protocol: Protocol::Sctp, port: 80, node_port: None };
     state.services.get_mut(&service(n)).unwrap().ports = vec![sctp];
 }

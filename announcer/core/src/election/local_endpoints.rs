@@ -28,7 +28,7 @@ pub(crate) fn serving_nodes<'a>(
         if service.traffic_policy != TrafficPolicy::Local
             // Endpoints outside the cluster are equally reachable from all nodes.
             || endpoints.iter().all(|endpoint| endpoint.node.is_none())
-            || !(cilium_first || uses_kernel_path(state, service, &endpoints))
+            || !(cilium_first || uses_passthrough(state, service, &endpoints))
         {
             is_one_served_anywhere = true;
             continue;
@@ -63,9 +63,9 @@ pub(super) fn narrow<'a>(older: BTreeSet<&'a str>, newer: BTreeSet<&'a str>) -> 
     [both, older, newer].into_iter().find(|nodes| !nodes.is_empty()).unwrap_or_default()
 }
 
-/// Whether kube-proxy or Cilium, instead of the datapath, forwards the traffic of any port of `service` (the kernel
-/// path).
-pub(crate) fn uses_kernel_path(state: &ClusterState, service: &Service, endpoints: &[&Endpoint]) -> bool {
+/// Whether kube-proxy or Cilium, instead of the datapath, forwards the traffic of any port of `service` (passthrough
+/// mode).
+pub(crate) fn uses_passthrough(state: &ClusterState, service: &Service, endpoints: &[&Endpoint]) -> bool {
     let mut by_port = BTreeMap::<&str, Vec<&Endpoint>>::new();
     for endpoint in endpoints {
         by_port.entry(&endpoint.port_name).or_default().push(endpoint);

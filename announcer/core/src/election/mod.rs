@@ -16,7 +16,7 @@
 //! | Situation | Rule | Module |
 //! | --- | --- | --- |
 //! | A Suspect leader has all usable endpoints | It keeps the VIP until it is Down. | `contest` |
-//! | A Suspect leader has a kernel-path VIP | It keeps the VIP for 3 s. | `contest` |
+//! | A Suspect leader has a passthrough VIP | It keeps the VIP for 3 s. | `contest` |
 //! | A partition separates a node from endpoints | It is not a candidate if another reaches more of them. | `reachability` |
 //! | The traffic policy is `Local`, or one node has all ready endpoints | A node with a ready endpoint is preferred, and replaces a healthy leader after 30 s. | `placement`, `handover_delay` |
 

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::{
     Reason,
     cluster_fixture::{Cluster, Takeover},
-    fixtures::{at, endpoint, node, place_pods, set_endpoints, state, use_kernel_path, vip},
+    fixtures::{at, endpoint, node, place_pods, set_endpoints, state, use_passthrough, vip},
     tests::{NOW, kill, takers},
 };
 use crate::state::{Endpoint, Reachability};
@@ -42,7 +42,7 @@ fn unresponsive_leader_loses_vip_when_another_node_gets_usable_endpoint() {
 #[test]
 fn vip_forwarded_by_kube_proxy_fails_over_only_after_three_seconds() {
     let mut cluster = Cluster::new(3, &[(Some(0), &[1, 2])]);
-    cluster.edit(|state, _| use_kernel_path(state, 0));
+    cluster.edit(|state, _| use_passthrough(state, 0));
     cluster.power_off(0);
     assert_eq!(cluster.run(2_900), []);
     cluster.heal();
@@ -59,7 +59,7 @@ fn vip_forwarded_by_kube_proxy_fails_over_only_after_three_seconds() {
 #[test]
 fn vip_forwarded_by_kube_proxy_stays_on_leader_that_briefly_loses_carrier() {
     let mut cluster = Cluster::new(3, &[(Some(0), &[1, 2])]);
-    cluster.edit(|state, _| use_kernel_path(state, 0));
+    cluster.edit(|state, _| use_passthrough(state, 0));
     cluster.without_carrier.insert(0);
     assert_eq!(cluster.run(2_800), []);
     cluster.without_carrier.clear();
@@ -71,7 +71,7 @@ fn vip_forwarded_by_kube_proxy_stays_on_leader_that_briefly_loses_carrier() {
 #[test]
 fn vip_forwarded_by_kube_proxy_fails_over_when_heartbeat_lease_expires() {
     let mut state = state(2, &[Some(1)], at(NOW));
-    use_kernel_path(&mut state, 0);
+    use_passthrough(&mut state, 0);
     place_pods(&mut state, 0, &[0], at(NOW));
     kill(&mut state, 1);
     assert_eq!(takers(&state, 2)[&vip(0)], [node(0)]);
@@ -130,7 +130,7 @@ fn vip_fails_over_when_no_candidate_reaches_its_endpoints() {
 #[test]
 fn vip_forwarded_by_kube_proxy_moves_only_if_leader_is_cut_off_from_all_endpoints() {
     let mut cluster = Cluster::new(3, &[(Some(0), &[1]), (Some(0), &[1, 2])]);
-    cluster.edit(|state, _| (0..2).for_each(|n| use_kernel_path(state, n)));
+    cluster.edit(|state, _| (0..2).for_each(|n| use_passthrough(state, n)));
     cluster.split(0, 1);
     assert_eq!(cluster.run(2_700), []);
     cluster.run(10_000);

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use super::local_endpoints::{endpoints_by_age, narrow, uses_kernel_path};
+use super::local_endpoints::{endpoints_by_age, narrow, uses_passthrough};
 use crate::state::{ClusterState, Endpoint, TrafficPolicy, VipLease};
 
 /// The placement of the endpoints of all Services that share a VIP. Only nodes that run announcer are listed.
@@ -22,7 +22,7 @@ pub(super) struct Placement<'a> {
     pub(super) only_node: Option<&'a str>,
     /// Whether kube-proxy or Cilium forwards the traffic of one of the VIP's Services. If so, a change of leader resets
     /// that Service's connections.
-    pub(super) is_kernel_path: bool,
+    pub(super) is_passthrough: bool,
 }
 
 impl<'a> Placement<'a> {
@@ -47,10 +47,10 @@ impl<'a> Placement<'a> {
             if service.is_cilium_proxy() {
                 // Cilium's proxy runs on every node, and needs no endpoints.
                 all_usable.insert(None);
-                placement.is_kernel_path = true;
+                placement.is_passthrough = true;
             }
-            placement.is_kernel_path |=
-                !endpoints.is_empty() && (cilium_first || uses_kernel_path(state, service, &endpoints));
+            placement.is_passthrough |=
+                !endpoints.is_empty() && (cilium_first || uses_passthrough(state, service, &endpoints));
         }
         placement.only_node = all_usable.first().copied().flatten().filter(|_| all_usable.len() == 1);
         placement

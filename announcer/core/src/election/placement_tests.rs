@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::{
     cluster_fixture::{Cluster, Takeover},
-    fixtures::{at, become_node, node, place_pods, service, state, use_kernel_path, vip},
+    fixtures::{at, become_node, node, place_pods, service, state, use_passthrough, vip},
     preference_tests::{label, prefer},
     tests::{NOW, executed, kill, takers},
     *,
@@ -102,7 +102,7 @@ fn vip_does_not_move_to_pod_node_immediately_after_node_recovers() {
 #[test]
 fn vip_forwarded_by_kube_proxy_does_not_move_to_node_with_its_pod() {
     let mut cluster = Cluster::new(2, &[(Some(0), &[1])]);
-    cluster.edit(|state, _| use_kernel_path(state, 0));
+    cluster.edit(|state, _| use_passthrough(state, 0));
     assert_eq!(cluster.run(40_000), []);
 }
 
@@ -157,13 +157,13 @@ fn cluster_states() -> impl Strategy<Value = (usize, ClusterState)> {
         |(nodes, vips, preferred, fail_back)| {
             let holders: Vec<_> = vips.iter().map(|(holder, ..)| *holder).collect();
             let mut state = state(nodes, &holders, at(NOW));
-            for (n, (_, pods, [is_local, is_kernel_path])) in vips.into_iter().enumerate() {
+            for (n, (_, pods, [is_local, is_passthrough])) in vips.into_iter().enumerate() {
                 place_pods(&mut state, n, &pods, at(NOW));
                 if is_local {
                     use_local_policy(&mut state, n);
                 }
-                if is_kernel_path {
-                    use_kernel_path(&mut state, n);
+                if is_passthrough {
+                    use_passthrough(&mut state, n);
                 }
             }
             (0..nodes).filter(|n| preferred >> n & 1 == 1).for_each(|n| label(&mut state, n, "role", "edge"));

@@ -50,7 +50,7 @@ pub enum Target {
     /// A pod on the named node. The pod is unknown, because the node's agent did not report which pod it selects.
     Node(String),
     /// kube-proxy or Cilium selects the pod.
-    Kernel,
+    Passthrough,
     /// The backend is unknown because the leader's agent did not respond. Holds the connection's source port.
     Unknown(u16),
 }
@@ -100,7 +100,7 @@ fn node_of<'a>(state: &'a ClusterState, path: &'a Path, target: &'a Target) -> &
     match target {
         Target::Pod(pod) => of_pod(pod).and_then(|endpoint| endpoint.node.as_deref()).unwrap_or(&path.leader),
         Target::Node(node) => node,
-        Target::Kernel | Target::Unknown(_) => &path.leader,
+        Target::Passthrough | Target::Unknown(_) => &path.leader,
     }
 }
 
@@ -147,9 +147,9 @@ pub fn judge(
                      node. Check the route from {node} to {client}, and any firewall between the nodes."
                 ));
             }
-            Target::Kernel => {
+            Target::Passthrough => {
                 return broken(cause!(
-                    KernelPathTimeout,
+                    PassthroughTimeout,
                     "The connection to {vip} timed out. Traffic for {service} is forwarded by kube-proxy or \
                      Cilium on {leader}, not by announcer. Check the forwarding rules on that node, and that the \
                      pods accept connections."

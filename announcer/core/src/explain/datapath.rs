@@ -18,7 +18,7 @@ pub enum TraceResult {
     /// The packet was forwarded to the named node.
     Node(String),
     /// The packet was passed to kube-proxy or Cilium.
-    Kernel,
+    Passthrough,
     /// The packet was not delivered. Holds the name of the datapath's result code, such as `drop_ttl`.
     Lost(String),
 }
@@ -55,7 +55,7 @@ pub fn fate(state: &ClusterState, outcome: &str, frame: &[u8]) -> TraceResult {
     let to = destination(frame);
     let fate = match known {
         Some(Outcome::DeliveredNew | Outcome::DeliveredKnown | Outcome::DeliveredUnknown) => to.map(TraceResult::Pod),
-        Some(Outcome::KernelPath) => Some(TraceResult::Kernel),
+        Some(Outcome::Passthrough) => Some(TraceResult::Passthrough),
         Some(Outcome::Tunnelled) => to.and_then(|to| node_with(state, to.ip())).map(TraceResult::Node),
         Some(Outcome::Forwarded | Outcome::HandoverForwarded | Outcome::HandoverNewFlow) => {
             let mac = frame.first_chunk().copied().map(Mac);
@@ -125,14 +125,14 @@ pub fn way(state: &ClusterState, path: &Path, client: IpAddr, hops: &[Hop]) -> F
     let pods: BTreeSet<&SocketAddr> =
         results().filter_map(|(_, fate)| if let TraceResult::Pod(pod) = fate { Some(pod) } else { None }).collect();
     let kernel: BTreeSet<&String> =
-        results().filter(|(_, fate)| **fate == TraceResult::Kernel).map(|(node, _)| node).collect();
+        results().filter(|(_, fate)| **fate == TraceResult::Passthrough).map(|(node, _)| node).collect();
     Finding::passed(
         Step::Datapath,
         if kernel.is_empty() {
             let nodes: BTreeSet<&String> = said().map(|(node, _)| node).collect();
             cause!(Delivered, "Packets from {client} are forwarded through {} to {}.", join(nodes), join(pods))
         } else {
-            cause!(KernelPath, "{} passes packets for {} to kube-proxy or Cilium.", join(kernel), path.vip)
+            cause!(Passthrough, "{} passes packets for {} to kube-proxy or Cilium.", join(kernel), path.vip)
         },
     )
 }

@@ -97,7 +97,7 @@ pub enum Reason {
     /// The datapath delivers synthetic packets to the pods.
     Delivered,
     /// The datapath passes packets to kube-proxy or Cilium.
-    KernelPath,
+    Passthrough,
     /// An agent did not respond to the trace request.
     TraceFailed,
     /// A node stopped forwarding because its agent has been down for longer than the datapath hold time.
@@ -143,7 +143,7 @@ pub enum Reason {
     /// Cilium's proxy refuses connections.
     ProxyRefused,
     /// A connection through kube-proxy or Cilium timed out.
-    KernelPathTimeout,
+    PassthroughTimeout,
     /// Connections time out and the leader's agent does not respond.
     LeaderUnresponsive,
     /// A ready pod does not respond.

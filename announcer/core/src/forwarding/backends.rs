@@ -9,7 +9,7 @@ use std::{
     sync::Arc,
 };
 
-use super::{Backend, addresses::PodRanges, kernel_path::KernelPath};
+use super::{Backend, addresses::PodRanges, mode::Passthrough};
 use crate::state::{
     ClusterState, Endpoint, Family, NodeName, ObjectName, Protocol, Service, ServicePort,
     source_ranges::SourceRangeError,
@@ -46,17 +46,17 @@ impl NodeRoles {
 
     /// Returns why kube-proxy or Cilium must forward a Service port with these endpoints, or `None` if the datapath
     /// serves it.
-    fn kernel_path(&self, service: &Service, endpoints: &[&Endpoint]) -> Option<KernelPath> {
+    fn passthrough(&self, service: &Service, endpoints: &[&Endpoint]) -> Option<Passthrough> {
         if service.is_cilium_proxy() {
-            Some(KernelPath::CiliumProxy)
+            Some(Passthrough::CiliumProxy)
         } else if self.cilium_first {
-            Some(KernelPath::CiliumFirst)
+            Some(Passthrough::CiliumFirst)
         } else if !service.is_beyond_datapath(endpoints, |node| self.with_announcer.contains(node)) {
             None
         } else if endpoints.iter().any(|endpoint| endpoint.node.is_some()) {
-            Some(KernelPath::NoAnnouncer)
+            Some(Passthrough::NoAnnouncer)
         } else {
-            Some(KernelPath::NoNode)
+            Some(Passthrough::NoNode)
         }
     }
 }
@@ -113,7 +113,7 @@ fn backends(
     let backend = |port: &ServicePort| {
         let endpoints = by_port.get(&(port.name.as_str(), port.protocol)).map(Vec::as_slice).unwrap_or_default();
         let (weights, local) = count_endpoints(roles, service, endpoints);
-        let path = roles.kernel_path(service, endpoints).filter(|_| !denies_all);
+        let path = roles.passthrough(service, endpoints).filter(|_| !denies_all);
         Arc::new(Backend {
             service: name.clone(),
             weights: weights.into_iter().map(|(node, endpoints)| (node.clone(), endpoints)).collect(),
@@ -122,7 +122,7 @@ fn backends(
             affinity: service.affinity,
             ranges: ranges.clone(),
             node_port: port.node_port,
-            kernel_path: if port.protocol == Protocol::Sctp { Some(KernelPath::Sctp) } else { path },
+            passthrough: if port.protocol == Protocol::Sctp { Some(Passthrough::Sctp) } else { path },
         })
     };
     service.ports.iter().map(backend).collect()

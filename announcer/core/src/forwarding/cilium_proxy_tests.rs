@@ -32,8 +32,8 @@ fn placeholder() -> Endpoint {
     Endpoint { port_name: String::new(), port: 9_999, node: None, ..endpoint("", "192.192.192.192") }
 }
 
-fn paths(plan: &Forwarding) -> Vec<Option<KernelPath>> {
-    plan.services.values().map(|backend| backend.kernel_path).collect()
+fn paths(plan: &Forwarding) -> Vec<Option<Passthrough>> {
+    plan.services.values().map(|backend| backend.passthrough).collect()
 }
 
 #[test]
@@ -43,8 +43,8 @@ fn cilium_gateway_service_is_forwarded_by_cilium_regardless_of_endpoints() {
             let (mut state, election) = labelled(label, endpoints);
             state.tunnels.insert("wg0".to_owned());
             let plan = plan(&state, &election);
-            assert_eq!(paths(&plan), [Some(KernelPath::CiliumProxy); 2], "{label:?}");
-            assert!(plan.vips.values().all(|vip| vip.kernel_path));
+            assert_eq!(paths(&plan), [Some(Passthrough::CiliumProxy); 2], "{label:?}");
+            assert!(plan.vips.values().all(|vip| vip.passthrough));
             assert!(node_services(&state, &plan).is_empty());
         }
     }
@@ -53,7 +53,7 @@ fn cilium_gateway_service_is_forwarded_by_cilium_regardless_of_endpoints() {
 #[test]
 fn service_is_forwarded_by_cilium_as_soon_as_it_has_gateway_label() {
     let mut planner = Planner::default();
-    for (label, path) in [(("app", "web"), None), (LABELS[0], Some(KernelPath::CiliumProxy)), (("app", "web"), None)] {
+    for (label, path) in [(("app", "web"), None), (LABELS[0], Some(Passthrough::CiliumProxy)), (("app", "web"), None)] {
         let (state, election) = labelled(label, vec![endpoint("n2", "10.244.2.1")]);
         let plan = planner.plan(&state, &election, DatapathOptions::default());
         assert_eq!(paths(&plan), [path; 2]);

@@ -4,8 +4,8 @@
 mod addresses;
 mod backends;
 mod incremental;
-mod kernel_path;
 pub mod maglev;
+mod mode;
 pub mod next_tables;
 pub mod node_services;
 mod nodes;
@@ -24,7 +24,7 @@ use std::{
 use announcer_ebpf::abi::{SourceKind, Ticks, ticks_of_ms};
 use ipnet::IpNet;
 
-pub use self::kernel_path::KernelPath;
+pub use self::mode::Passthrough;
 use self::{
     addresses::{PodRanges, may_serve_at, reserved_addresses},
     backends::{CachedBackends, NodeRoles},
@@ -83,7 +83,7 @@ pub struct Vip {
     pub leader: Option<NodeName>,
     /// Whether kube-proxy or Cilium forwards any Service on this VIP. If so, packets to unknown ports are passed to the
     /// kernel.
-    pub kernel_path: bool,
+    pub passthrough: bool,
     /// Whether this node is running duplicate address detection for the VIP. If so, the datapath reports ARP and NDP
     /// replies for it.
     pub check_conflict: bool,
@@ -125,8 +125,8 @@ pub struct Backend {
     pub ranges: Option<BTreeSet<IpNet>>,
     /// The node port that maps to the same endpoints.
     pub node_port: Option<u16>,
-    /// The reason for using the kernel path (kube-proxy or Cilium). `None` if the datapath serves the frontend.
-    pub kernel_path: Option<KernelPath>,
+    /// The reason for using passthrough mode (kube-proxy or Cilium). `None` if the datapath serves the frontend.
+    pub passthrough: Option<Passthrough>,
 }
 
 impl Backend {
@@ -302,12 +302,12 @@ impl Planner {
             leader_links: decision.map(|decision| decision.leader_links.clone()).unwrap_or_default(),
             term: decision.map_or(lease.term, |decision| decision.term),
             leader: decision.and_then(|decision| decision.leader.as_deref()).map(NodeName::from),
-            kernel_path: false,
+            passthrough: false,
             check_conflict: false,
             pass_requests: state.cilium.announces && decision.is_none_or(VipDecision::is_vacant),
         };
         for (name, service) in services {
-            entry.kernel_path |= self.serve(plan, state, vip, name, service);
+            entry.passthrough |= self.serve(plan, state, vip, name, service);
         }
         plan.vips.insert(vip, entry);
     }
@@ -327,9 +327,9 @@ impl Planner {
         let endpoints = state.endpoints.get(name).map(Vec::as_slice).unwrap_or_default();
         let cached = cached_backends(&mut self.backends, &self.roles, state, name);
         let backends = cached.backends(&self.roles, name, service, endpoints, Family::of(vip));
-        let mut kernel_path = false;
+        let mut passthrough = false;
         for (port, backend) in service.ports.iter().zip(backends) {
-            kernel_path |= backend.kernel_path.is_some();
+            passthrough |= backend.passthrough.is_some();
             let frontend = Frontend { vip, protocol: port.protocol, port: port.port };
             if let Some(first) = plan.services.get(&frontend) {
                 plan.refused.insert(ServiceRefusal::PortTaken {
@@ -343,7 +343,7 @@ impl Planner {
             }
             plan.services.insert(frontend, Arc::clone(backend));
         }
-        kernel_path
+        passthrough
     }
 
     /// Classifies source addresses as belonging to pods, BFD routers or nodes.

@@ -155,7 +155,7 @@ mod tests {
             affinity: None,
             ranges: None,
             node_port: None,
-            kernel_path: None,
+            passthrough: None,
         };
         let sctp = Frontend { protocol: Protocol::Sctp, ..frontend };
         let services = [(frontend, Arc::new(backend.clone())), (sctp, Arc::new(backend))];

@@ -122,7 +122,7 @@ fn node_weight_equals_ready_endpoint_count() {
     let backend = backend(&state, &election);
     assert_eq!(backend.weights, weights(&[("n1", 1), ("n2", 2)]));
     assert_eq!(backend.local, BTreeMap::from([("10.244.1.5:8080".parse().unwrap(), true)]));
-    assert_eq!((backend.affinity, backend.kernel_path, &backend.ranges), (None, None, &None));
+    assert_eq!((backend.affinity, backend.passthrough, &backend.ranges), (None, None, &None));
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn node_health_does_not_change_service_backends() {
         change(&mut state, &mut election);
         let backend = backend(&state, &election);
         assert_eq!(backend.weights, weights(&[("n1", 1), ("n2", 1), ("n3", 1)]));
-        assert_eq!(backend.kernel_path, None);
+        assert_eq!(backend.passthrough, None);
 
         state.endpoints.insert(web(), vec![terminating("n1", "10.244.1.5"), endpoint("n2", "10.244.2.5")]);
         let backend = self::backend(&state, &election);
@@ -198,19 +198,19 @@ fn node_health_does_not_change_service_backends() {
 fn kube_proxy_forwards_service_whose_pods_are_on_nodes_without_announcer() {
     let (mut state, election) = cluster();
     assert_eq!(
-        backend(&state, &election).kernel_path,
+        backend(&state, &election).passthrough,
         None,
         "the datapath rejects packets for a Service without endpoints"
     );
     state.endpoints.insert(web(), vec![endpoint("n9", "10.244.9.5")]);
-    assert_eq!(backend(&state, &election).kernel_path, Some(KernelPath::NoAnnouncer));
-    assert!(plan(&state, &election).vips[&VIP].kernel_path);
+    assert_eq!(backend(&state, &election).passthrough, Some(Passthrough::NoAnnouncer));
+    assert!(plan(&state, &election).vips[&VIP].passthrough);
     let outside = Endpoint { node: None, ..endpoint("", "192.168.1.7") };
     state.endpoints.insert(web(), vec![outside]);
-    assert_eq!(backend(&state, &election).kernel_path, Some(KernelPath::NoNode));
+    assert_eq!(backend(&state, &election).passthrough, Some(Passthrough::NoNode));
     state.endpoints.insert(web(), vec![endpoint("n9", "10.244.9.5"), endpoint("n2", "10.244.2.5")]);
     let mixed = backend(&state, &election);
-    assert_eq!((mixed.kernel_path, &mixed.weights), (None, &weights(&[("n2", 1)])));
+    assert_eq!((mixed.passthrough, &mixed.weights), (None, &weights(&[("n2", 1)])));
 }
 
 #[test]
@@ -219,8 +219,8 @@ fn cilium_forwards_services_when_its_xdp_program_runs_first() {
     state.endpoints.insert(web(), vec![endpoint("n2", "10.244.2.5")]);
     let options = DatapathOptions { cilium_first: true, ..DatapathOptions::default() };
     let plan = Planner::default().plan(&state, &election, options);
-    let paths: BTreeSet<_> = plan.services.values().map(|backend| backend.kernel_path).collect();
-    assert_eq!((paths, plan.vips[&VIP].kernel_path), (BTreeSet::from([Some(KernelPath::CiliumFirst)]), true));
+    let paths: BTreeSet<_> = plan.services.values().map(|backend| backend.passthrough).collect();
+    assert_eq!((paths, plan.vips[&VIP].passthrough), (BTreeSet::from([Some(Passthrough::CiliumFirst)]), true));
 }
 
 #[test]
@@ -288,8 +288,8 @@ fn sctp_is_forwarded_by_kube_proxy_or_cilium() {
     let (mut state, election) = cluster();
     state.services.get_mut(&web()).unwrap().ports[0].protocol = Protocol::Sctp;
     let plan = plan(&state, &election);
-    let paths: Vec<_> = plan.services.values().map(|backend| backend.kernel_path).collect();
-    assert_eq!((paths, plan.vips[&VIP].kernel_path), (vec![Some(KernelPath::Sctp)], true));
+    let paths: Vec<_> = plan.services.values().map(|backend| backend.passthrough).collect();
+    assert_eq!((paths, plan.vips[&VIP].passthrough), (vec![Some(Passthrough::Sctp)], true));
 }
 
 #[test]
@@ -452,7 +452,7 @@ proptest! {
         for me in ["n2", "n3"] {
             state.node_name = me.into();
             let there = backend(&state, &election);
-            prop_assert_eq!((&here.weights, here.kernel_path), (&there.weights, there.kernel_path));
+            prop_assert_eq!((&here.weights, here.passthrough), (&there.weights, there.passthrough));
         }
     }
 

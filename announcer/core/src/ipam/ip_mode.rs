@@ -2,7 +2,7 @@
 
 use super::{assignments::Assignments, ownership::NamedService, plan::IpMode, refusal::Refusal};
 use crate::{
-    election::local_endpoints::uses_kernel_path,
+    election::local_endpoints::uses_passthrough,
     names,
     state::{CiliumXdp, ClusterState, Endpoint, Service},
 };
@@ -44,5 +44,5 @@ fn is_left_to_kernel(state: &ClusterState, (name, service): NamedService<'_>) ->
     let endpoints: Vec<&Endpoint> = state.endpoints.get(name).into_iter().flatten().collect();
     state.cilium.xdp == CiliumXdp::Used
         || service.is_cilium_proxy()
-        || !endpoints.is_empty() && uses_kernel_path(state, service, &endpoints)
+        || !endpoints.is_empty() && uses_passthrough(state, service, &endpoints)
 }

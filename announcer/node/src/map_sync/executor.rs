@@ -21,8 +21,8 @@ use announcer_core::{
 };
 use announcer_ebpf::abi::{
     Addr, BloomFilter, CaptureFilter, MAX_VIPS, POLICY_BY_UDP, POLICY_REPLY_BY_LEADER, POLICY_SILENT,
-    RUNTIME_CAPTURING, RUNTIME_EXPIRED, Runtime, ServiceKey, TICK_SHIFT, Ticks, VIP_CONFLICT_CHECK, VIP_KERNEL_PATH,
-    VIP_PASS_REQUESTS, VipEntry, addr_bit, hash_addr, mac_bit,
+    RUNTIME_CAPTURING, RUNTIME_EXPIRED, Runtime, ServiceKey, TICK_SHIFT, Ticks, VIP_CONFLICT_CHECK, VIP_PASS_REQUESTS,
+    VIP_PASSTHROUGH, VipEntry, addr_bit, hash_addr, mac_bit,
 };
 use announcer_ebpf::{
     liveness::{PEER_STATES_AFTER, agent_silence},
@@ -460,7 +460,7 @@ fn entry(addr: Addr, vip: &Vip, slots: &BTreeMap<String, u32>) -> VipEntry {
     VipEntry {
         addr,
         leader_links: vip.leader_links.iter().filter_map(|link| slots.get(link)).fold(0, |lead, slot| lead | 1 << slot),
-        flags: if vip.kernel_path { VIP_KERNEL_PATH } else { 0 }
+        flags: if vip.passthrough { VIP_PASSTHROUGH } else { 0 }
             | if vip.check_conflict { VIP_CONFLICT_CHECK } else { 0 }
             | if vip.pass_requests { VIP_PASS_REQUESTS } else { 0 },
         term: vip.term,

@@ -12,7 +12,7 @@ use announcer_core::{
     state::{Moment, ObjectName, Protocol},
 };
 use announcer_ebpf::abi::{
-    Addr, EarlierTable, MAX_EARLIER_TABLES, SERVICE_AFFINITY, SERVICE_KERNEL_PATH, SERVICE_NO_ENDPOINTS,
+    Addr, EarlierTable, MAX_EARLIER_TABLES, SERVICE_AFFINITY, SERVICE_NO_ENDPOINTS, SERVICE_PASSTHROUGH,
     SERVICE_SOURCE_RANGES, ServiceEntry, ServiceKey, TableRef,
 };
 
@@ -206,7 +206,7 @@ fn stage<S: Store>(
         _ => 0,
     });
     let mut next = ProgrammedService { history: tables.history, ..current.cloned().unwrap_or_default() };
-    let mut complete = group.is_some() || backend.kernel_path.is_some();
+    let mut complete = group.is_some() || backend.passthrough.is_some();
     pass.recheck_at(tables.recheck_at);
     let mut has_users = false;
     if tables.changed || current.is_none() {
@@ -250,7 +250,7 @@ fn stage<S: Store>(
     next.entry.node_port = backend.node_port.unwrap_or(0).to_be();
     next.entry.flags = flag(backend.affinity.is_some(), SERVICE_AFFINITY)
         | flag(!backend.has_endpoints, SERVICE_NO_ENDPOINTS)
-        | flag(backend.kernel_path.is_some(), SERVICE_KERNEL_PATH)
+        | flag(backend.passthrough.is_some(), SERVICE_PASSTHROUGH)
         | flag(backend.ranges.is_some(), SERVICE_SOURCE_RANGES);
     if current.is_some_and(|current| current.entry == next.entry && current.history == next.history) {
         return Staged::Unchanged { complete };

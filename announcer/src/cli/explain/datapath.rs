@@ -164,7 +164,7 @@ fn packets(
                 let fate = datapath::fate(state, &outcome, &frame);
                 let target = match &fate {
                     TraceResult::Pod(pod) => Some(Target::Pod(*pod)),
-                    TraceResult::Kernel => Some(Target::Kernel),
+                    TraceResult::Passthrough => Some(Target::Passthrough),
                     TraceResult::Node(_) | TraceResult::Lost(_) => None,
                 };
                 if let (Some(target), Some(port)) = (target, port) {

@@ -4,7 +4,7 @@ use announcer_core::{
 };
 
 use super::*;
-use crate::observe::status::{BgpSessionStatus, MapStatus, NodeStatus, NodeWeight, PathStatus};
+use crate::observe::status::{BgpSessionStatus, ForwardingStatus, MapStatus, NodeStatus, NodeWeight};
 
 fn known() -> Status {
     Status {
@@ -149,7 +149,7 @@ fn services_table_shows_backends_and_allocation_failures() {
         namespace: "default".to_owned(),
         name: "web".to_owned(),
         addresses: vec!["192.0.2.100".parse().unwrap()],
-        path: PathStatus { kind: PathKind::Datapath, why: String::new(), by_design: false },
+        forwarding: ForwardingStatus { mode: ServiceMode::Dsr, why: String::new(), by_design: false },
         ports: vec![PortStatus {
             address: "192.0.2.100".parse().unwrap(),
             port: 80,
@@ -164,7 +164,7 @@ fn services_table_shows_backends_and_allocation_failures() {
     let waits = ServiceStatus {
         name: "waits".to_owned(),
         addresses: vec![],
-        path: PathStatus { kind: PathKind::None, why: String::new(), by_design: false },
+        forwarding: ForwardingStatus { mode: ServiceMode::None, why: String::new(), by_design: false },
         ports: vec![],
         conditions: vec![ConditionStatus {
             kind: "announcer.dev/IPAMRequestSatisfied".to_owned(),
@@ -175,9 +175,9 @@ fn services_table_shows_backends_and_allocation_failures() {
         ..web.clone()
     };
     insta::assert_snapshot!(services(&[web, waits]), @r"
-    SERVICE        ADDRESS      PORT    PATH      NODES (WEIGHT)  LOCAL ENDPOINTS  LOCAL FLOWS  TABLES
-    default/web    192.0.2.100  80/TCP  datapath  n1 (2)          10.244.1.5:8080  12           1
-    default/waits  -            -       none      -               -                -            -
+    SERVICE        ADDRESS      PORT    MODE  NODES (WEIGHT)  LOCAL ENDPOINTS  LOCAL FLOWS  TABLES
+    default/web    192.0.2.100  80/TCP  dsr   n1 (2)          10.244.1.5:8080  12           1
+    default/waits  -            -       none  -               -                -            -
 
     default/waits: no pool selects this Service (NoPool)
     ");

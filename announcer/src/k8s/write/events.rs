@@ -174,7 +174,7 @@ fn event_json(event: &ObjectEvent, name: &str, node: &str, now: Timestamp) -> Va
 /// Returns the value of the Event's `action` field for `reason`.
 fn action(reason: StatusReason) -> &'static str {
     match reason {
-        StatusReason::DataPath | StatusReason::DataPathFull | StatusReason::KernelPath => "Forward",
+        StatusReason::DirectServerReturn | StatusReason::DataPathFull | StatusReason::Passthrough => "Forward",
         StatusReason::AddressConflict
         | StatusReason::AddressConflictResolved
         | StatusReason::Announced

@@ -90,7 +90,7 @@ fn explain_derives_failure_reason_from_test_connection_state() {
         assert!(finding.verdict == Verdict::Failed && finding.is(expected), "{expected:?}: {finding:?}");
     }
     for (target, expected) in [
-        (Target::Kernel, "KernelPathTimeout n1 shop/web"),
+        (Target::Passthrough, "PassthroughTimeout n1 shop/web"),
         (Target::Node("n2".to_owned()), "NodeUnreachable shop/web n2 n3"),
     ] {
         let endings = [((7, target), no)];

@@ -33,7 +33,7 @@ fn explain_derives_verdict_and_reason_from_packet_trace() {
         (vec![first(), lost("drop_no_backend")], Verdict::Failed, "DatapathOutOfSync n2 192.0.2.200"),
         (vec![first(), lost("drop_ttl")], Verdict::Failed, "PacketDropped n2 192.0.2.200 drop_ttl"),
         (vec![first(), stop("n2", &[pod(9)])], Verdict::Failed, "StaleEndpoint n2 10.244.9.5:8080 shop/web"),
-        (vec![stop("n1", &[TraceResult::Kernel])], Verdict::Passed, "KernelPath n1 192.0.2.200"),
+        (vec![stop("n1", &[TraceResult::Passthrough])], Verdict::Passed, "Passthrough n1 192.0.2.200"),
     ] {
         let found = judged(&hops);
         assert!(found.verdict == verdict && found.is(expected), "{expected:?}: {found:?}");
@@ -59,7 +59,7 @@ fn packet_trace_identifies_next_node_pod_or_drop_reason() {
     assert_eq!(fate("tunnelled"), TraceResult::Node("n3".to_owned()), "identified by tunnel endpoint");
     assert_eq!(fate("delivered_new"), TraceResult::Pod("192.0.2.3:80".parse().unwrap()));
     assert_eq!(
-        (fate("kernel_path"), fate("drop_ttl")),
-        (TraceResult::Kernel, TraceResult::Lost("drop_ttl".to_owned()))
+        (fate("passthrough"), fate("drop_ttl")),
+        (TraceResult::Passthrough, TraceResult::Lost("drop_ttl".to_owned()))
     );
 }

@@ -68,7 +68,7 @@ pub(super) fn plan(changes: &[Change]) -> Forwarding {
             affinity: None,
             ranges: None,
             node_port: None,
-            kernel_path: None,
+            passthrough: None,
         };
         plan.services.insert(frontend(port), Arc::new(backend));
     }

@@ -1,12 +1,12 @@
-//! The reasons why kube-proxy or Cilium (the kernel path) forwards a Service port instead of the datapath.
+//! The reasons why kube-proxy or Cilium (passthrough mode) forwards a Service port instead of the datapath.
 //!
 //! The path depends on the current cluster state only, so all nodes switch as soon as they see a change, regardless of
 //! when their agents started. Connections do not survive a switch. A delay would not save them: it would postpone the
 //! reset, and let nodes whose timers differ forward the same Service on different paths.
 
-/// The reason that a Service uses the kernel path (kube-proxy or Cilium). `Display` gives the user-facing text.
+/// The reason that a Service uses passthrough mode (kube-proxy or Cilium). `Display` gives the user-facing text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub enum KernelPath {
+pub enum Passthrough {
     #[error("none of the Service's usable endpoints is on a node that runs announcer")]
     NoAnnouncer,
     #[error("the Service belongs to a Cilium Gateway or Ingress, which Cilium serves on each node")]
@@ -26,7 +26,7 @@ pub enum KernelPath {
 mod tests {
     use super::*;
     use crate::{
-        election::local_endpoints::uses_kernel_path,
+        election::local_endpoints::uses_passthrough,
         forwarding::{
             DatapathOptions, Forwarding, Planner,
             tests::{cluster, endpoint, plan, terminating, web},
@@ -34,10 +34,10 @@ mod tests {
         state::{Endpoint, ServicePort},
     };
 
-    const KERNEL: Option<KernelPath> = Some(KernelPath::NoAnnouncer);
+    const KERNEL: Option<Passthrough> = Some(Passthrough::NoAnnouncer);
 
-    fn paths(plan: &Forwarding) -> Vec<Option<KernelPath>> {
-        plan.services.values().map(|backend| backend.kernel_path).collect()
+    fn paths(plan: &Forwarding) -> Vec<Option<Passthrough>> {
+        plan.services.values().map(|backend| backend.passthrough).collect()
     }
 
     #[test]
@@ -58,7 +58,7 @@ mod tests {
         ] {
             state.endpoints.insert(web(), endpoints.clone());
             assert_eq!(paths(&planner.plan(&state, &election, DatapathOptions::default())), [path], "{endpoints:?}");
-            let in_election = uses_kernel_path(&state, &state.services[&web()], &Vec::from_iter(&endpoints));
+            let in_election = uses_passthrough(&state, &state.services[&web()], &Vec::from_iter(&endpoints));
             assert_eq!(in_election, path.is_some(), "{endpoints:?}");
         }
     }

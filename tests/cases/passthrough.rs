@@ -1,4 +1,4 @@
-//! Tests of Services that switch between the eBPF datapath and the kernel path (forwarding by kube-proxy). An nftables
+//! Tests of Services that switch between the eBPF datapath and passthrough mode (forwarding by kube-proxy). An nftables
 //! table simulates kube-proxy.
 
 use std::{net::Ipv4Addr, time::Duration};
@@ -33,12 +33,12 @@ fn with_one_agent(scope: &Scope) -> anyhow::Result<Cluster> {
     Ok(cluster)
 }
 
-/// Waits until every agent reports the forwarding path `kind` (`kernel` or `datapath`) for the cluster's only Service.
-fn wait_path(cluster: &Cluster, kind: &str) -> anyhow::Result<()> {
-    wait_for(&format!("all agents report the path {kind}"), SWITCH_TIMEOUT, || {
+/// Waits until every agent reports the forwarding mode `mode` (`dsr` or `passthrough`) for the cluster's only Service.
+fn wait_mode(cluster: &Cluster, mode: &str) -> anyhow::Result<()> {
+    wait_for(&format!("all agents report the mode {mode}"), SWITCH_TIMEOUT, || {
         for (node, agent) in &cluster.agents {
-            let path = agent.json("services")?[0]["path"].take();
-            ensure!(path["kind"] == kind, "{node} reports {path}");
+            let forwarding = agent.json("services")?[0]["forwarding"].take();
+            ensure!(forwarding["mode"] == mode, "{node} reports {forwarding}");
         }
         Ok(true)
     })
@@ -53,10 +53,10 @@ fn wait_pod(cluster: &Cluster, vip: Ipv4Addr, pod: &str) -> anyhow::Result<()> {
 fn late_agent(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = with_one_agent(scope)?;
     let vip = cluster.serve("web", &[1])?;
-    wait_path(&cluster, "kernel")?;
+    wait_mode(&cluster, "passthrough")?;
     cluster.start_agent(2, &[])?;
     cluster.wait_agents()?;
-    wait_path(&cluster, "datapath")?;
+    wait_mode(&cluster, "dsr")?;
     wait_pod(&cluster, vip, "p2-1")
 }
 
@@ -71,10 +71,10 @@ fn moved_pod(scope: &mut Scope) -> anyhow::Result<()> {
              ip daddr {vip} tcp dport 80 dnat to {pod}:{POD_PORT} ; }} ; \
            chain leaving {{ type nat hook postrouting priority srcnat ; ip daddr {pod} masquerade ; }} ; }}"
     ))?;
-    for (pod, name, path) in [(1, "p2-1", "kernel"), (0, "p1-1", "datapath")] {
+    for (pod, name, mode) in [(1, "p2-1", "passthrough"), (0, "p1-1", "dsr")] {
         cluster.set_pods("web", &[pod])?;
         wait_pod(&cluster, vip, name)?;
-        wait_path(&cluster, path)?;
+        wait_mode(&cluster, mode)?;
     }
     Ok(())
 }
