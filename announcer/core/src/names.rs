@@ -105,10 +105,17 @@ pub const SHARING_NAMESPACES_ANNOTATIONS: [&str; 3] = [
     "io.cilium/lb-ipam-sharing-cross-namespace",
 ];
 
+/// Selects the forwarding mode: `dsr` or `passthrough`. With `dsr`, announcer's datapath forwards the traffic, pods see
+/// the client's source IP, and connections survive a failover. With `passthrough`, announcer only announces the IP, as
+/// MetalLB does, and the traffic passes the node's firewall and kube-proxy or Cilium. The default is the agents'
+/// `--forwarding` setting. A change resets open connections. The [`CONDITION_IPAM`] condition reports a value that is
+/// invalid or overridden.
+pub const FORWARDING_ANNOTATION: &str = "announcer.dev/forwarding";
+
 /// Sets `ipMode` in the Service's status: `VIP` (default) or `Proxy`. With `VIP`, kube-proxy or Cilium handles
 /// in-cluster traffic to the load balancer IP. With `Proxy`, they ignore the IP, and announcer's own rules direct
-/// traffic from nodes and pods to the Service. `Proxy` is not supported for Services that kube-proxy or Cilium must
-/// forward, such as Cilium Gateways; these use `VIP`.
+/// traffic from nodes and pods to the Service. `Proxy` is not supported for Services in passthrough mode,
+/// such as Cilium Gateways; these use `VIP`.
 pub const IP_MODE_ANNOTATION: &str = "announcer.dev/ip-mode";
 
 /// Set by announcer; do not edit. Shows which nodes announce the Service's IP addresses, or why none does. It repeats

@@ -56,6 +56,8 @@ reasons! {
     FamilyMismatch: "The requested IP addresses do not match the Service's ipFamilies or ipFamilyPolicy.",
     ForbiddenAddress: "The IP address belongs to a node, a gateway or the API server, or is a subnet's network, broadcast or \
          anycast address.",
+    ForwardingModeOverridden: "The Service is not in the forwarding mode that its annotation requests; the message gives \
+         the reason.",
     MalformedRequest: "An annotation or field of the Service has an invalid value.",
     Moving: "The Service is moving to a new IP address.",
     NoAdvertisedPrefix: "The pool has IPv6 suffix blocks, but no node has received a prefix in a Router Advertisement.",

@@ -38,8 +38,7 @@ pub(super) fn service_modes(state: &ClusterState, forwarding: &Forwarding) -> BT
 /// forwards the port (passthrough mode), or `None` if the datapath forwards it.
 fn forwarding_status(ports: &[Option<Passthrough>]) -> ForwardingStatus {
     let why: BTreeSet<Passthrough> = ports.iter().copied().flatten().collect();
-    let by_design =
-        !why.is_empty() && why.iter().all(|why| matches!(why, Passthrough::CiliumProxy | Passthrough::NoNode));
+    let by_design = !why.is_empty() && !why.iter().any(|why| why.is_unexpected());
     let why: Vec<String> = why.iter().map(ToString::to_string).collect();
     let (mode, why) = match why.join("; ") {
         _ if ports.is_empty() => (ServiceMode::None, "this node does not forward the Service's IPs".to_owned()),

@@ -187,6 +187,7 @@ fn controller_settings(settings: &Settings) -> controller::Settings {
         conflict_detection: settings.conflict_detection == ConflictDetection::Yes,
         classless: settings.classless,
         classes: settings.classes.clone(),
+        forwarding: settings.forwarding,
         tunnels: match settings.tunnel {
             Tunnel::Auto => None,
             Tunnel::Remote => Some(false),

@@ -6,12 +6,15 @@ use std::{
     time::Duration,
 };
 
-use announcer_core::{ipam::Classless, state::link_pattern::LinkPattern};
+use announcer_core::{
+    ipam::Classless,
+    state::{ForwardingMode, link_pattern::LinkPattern},
+};
 use serde::{Deserialize, Deserializer, de::Error};
 
 use super::{
     ConfigError,
-    value::{self, CiliumObjects, ConflictDetection, LogFormat, Reply, Tunnel, UnservedPorts},
+    value::{self, CiliumObjects, ConflictDetection, EnforceForwarding, LogFormat, Reply, Tunnel, UnservedPorts},
 };
 use crate::datapath::attach::ModeSetting;
 
@@ -45,6 +48,8 @@ pub struct FileSettings {
     #[serde(deserialize_with = "classes")]
     pub classes: Vec<String>,
     pub cilium_objects: Option<CiliumObjects>,
+    pub forwarding: Option<ForwardingMode>,
+    pub enforce_forwarding: Option<EnforceForwarding>,
     pub unserved_ports: Option<UnservedPorts>,
     pub conflict_detection: Option<ConflictDetection>,
     pub reply: Option<Reply>,

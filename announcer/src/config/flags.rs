@@ -3,11 +3,14 @@
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
-use announcer_core::{ipam::Classless, state::link_pattern::LinkPattern};
+use announcer_core::{
+    ipam::Classless,
+    state::{ForwardingMode, link_pattern::LinkPattern},
+};
 
 use super::{
     ConfigError, DEFAULT_BPFFS, DEFAULT_RUN_DIR, FileSettings, Paths,
-    value::{self, CiliumObjects, ConflictDetection, LogFormat, Reply, Tunnel, UnservedPorts},
+    value::{self, CiliumObjects, ConflictDetection, EnforceForwarding, LogFormat, Reply, Tunnel, UnservedPorts},
 };
 use crate::datapath::attach::ModeSetting;
 
@@ -85,6 +88,16 @@ pub struct Flags {
     /// [default: ignore]
     #[arg(long, env = "ANNOUNCER_CILIUM_OBJECTS", value_enum)]
     pub cilium_objects: Option<CiliumObjects>,
+
+    /// Forwarding mode of Services without the annotation announcer.dev/forwarding; with passthrough, announcer only
+    /// announces the IPs, and kube-proxy or Cilium forwards the traffic; must be the same on all nodes [default: dsr]
+    #[arg(long, env = "ANNOUNCER_FORWARDING", value_parser = value::forwarding())]
+    pub forwarding: Option<ForwardingMode>,
+
+    /// Whether --forwarding applies even to Services whose annotation requests the other mode; must be the same on all
+    /// nodes [default: no]
+    #[arg(long, env = "ANNOUNCER_ENFORCE_FORWARDING", value_enum)]
+    pub enforce_forwarding: Option<EnforceForwarding>,
 
     /// What to do with packets to a port that no Service exposes: reject them with a TCP reset or an ICMP error, or
     /// drop them silently [default: reject]

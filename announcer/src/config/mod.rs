@@ -8,10 +8,14 @@ mod value;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
-use announcer_core::{ipam::Classless, names, state::link_pattern::LinkPattern};
+use announcer_core::{
+    ipam::Classless,
+    names,
+    state::{ForwardingSettings, link_pattern::LinkPattern},
+};
 pub use file::FileSettings;
 pub use flags::{Flags, PathFlags};
-pub use value::{CiliumObjects, ConflictDetection, LogFormat, Reply, Tunnel, UnservedPorts};
+pub use value::{CiliumObjects, ConflictDetection, EnforceForwarding, LogFormat, Reply, Tunnel, UnservedPorts};
 
 use crate::{datapath::attach::ModeSetting, peers::probe::Timing};
 
@@ -92,6 +96,8 @@ pub struct Settings {
     pub classes: Vec<String>,
     /// Whether to use Cilium's pools and policies in addition to announcer's.
     pub cilium_objects: CiliumObjects,
+    /// The default forwarding mode of Services, and whether it is enforced.
+    pub forwarding: ForwardingSettings,
     /// Whether packets to a port that no Service exposes are rejected or dropped.
     pub unserved_ports: UnservedPorts,
     /// Whether to run duplicate address detection before first announcing an IP.
@@ -170,6 +176,10 @@ impl Settings {
             classless: flags.classless.or(file.classless).unwrap_or_default(),
             classes,
             cilium_objects,
+            forwarding: ForwardingSettings {
+                mode: flags.forwarding.or(file.forwarding).unwrap_or_default(),
+                is_enforced: flags.enforce_forwarding.or(file.enforce_forwarding) == Some(EnforceForwarding::Yes),
+            },
             unserved_ports: flags.unserved_ports.or(file.unserved_ports).unwrap_or_default(),
             conflict_detection: flags.conflict_detection.or(file.conflict_detection).unwrap_or_default(),
             reply: flags.reply.or(file.reply).unwrap_or_default(),

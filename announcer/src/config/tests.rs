@@ -1,3 +1,4 @@
+use announcer_core::state::ForwardingMode;
 use clap::{CommandFactory, FromArgMatches, Parser};
 use rstest::rstest;
 
@@ -74,6 +75,19 @@ fn flags_override_config_file() {
     assert_eq!(names(&settings), ["eth0", "eth1"]);
     assert_eq!(settings.paths.run_dir, PathBuf::from("/r"));
     assert_eq!(settings.flows, 2048);
+}
+
+#[test]
+fn forwarding_mode_and_enforcement_are_set_independently() {
+    let merged = |line: &[&str], text: &str| {
+        let settings = Settings::merge(flags(line), file(&format!("node-name: n1\n{text}"))).unwrap().forwarding;
+        (settings.mode, settings.is_enforced)
+    };
+    assert_eq!(merged(&[], ""), (ForwardingMode::Dsr, false));
+    assert_eq!(merged(&["--forwarding", "passthrough"], ""), (ForwardingMode::Passthrough, false));
+    let enforced = "forwarding: passthrough\nenforce-forwarding: yes";
+    assert_eq!(merged(&[], enforced), (ForwardingMode::Passthrough, true));
+    assert_eq!(merged(&["--forwarding", "dsr"], enforced), (ForwardingMode::Dsr, true));
 }
 
 #[test]

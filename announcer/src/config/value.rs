@@ -2,7 +2,10 @@
 
 use std::{net::SocketAddr, ops::RangeInclusive, time::Duration};
 
-use announcer_core::{ipam::Classless, state::link_pattern::LinkPattern};
+use announcer_core::{
+    ipam::Classless,
+    state::{ForwardingMode, link_pattern::LinkPattern},
+};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::Deserialize;
 
@@ -26,6 +29,14 @@ pub enum ConflictDetection {
     #[default]
     Yes,
     /// Skip detection, for networks with proxy ARP
+    No,
+}
+
+/// Whether `--forwarding` overrides the Services' annotations.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum EnforceForwarding {
+    Yes,
     No,
 }
 
@@ -88,6 +99,12 @@ pub(super) fn classless() -> impl TypedValueParser<Value = Classless> {
         "no" => Classless::No,
         _ => Classless::Auto,
     })
+}
+
+/// Parses `--forwarding`.
+pub(super) fn forwarding() -> impl TypedValueParser<Value = ForwardingMode> {
+    PossibleValuesParser::new(["dsr", "passthrough"])
+        .map(|text| if text == "dsr" { ForwardingMode::Dsr } else { ForwardingMode::Passthrough })
 }
 
 pub(super) fn hold_time(text: &str) -> Result<Duration, String> {

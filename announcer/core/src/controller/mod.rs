@@ -45,7 +45,7 @@ use crate::{
         table_sync::{NodeTables, TableFingerprints},
     },
     ipam::Classless,
-    state::{ChangeSet, ClusterState, Moment, StateEvent},
+    state::{ChangeSet, ClusterState, ForwardingSettings, Moment, StateEvent},
 };
 
 /// Interval between flow table scans, which find the Maglev tables that no flow needs any more.
@@ -70,6 +70,7 @@ pub struct Settings {
     pub classless: Classless,
     /// Load balancer classes to serve in addition to [`CLASS`](crate::names::CLASS).
     pub classes: Vec<String>,
+    pub forwarding: ForwardingSettings,
     /// Whether traffic to nodes on the same L2 segment is tunnelled. `None` tunnels it only if a hypervisor firewall is
     /// detected.
     pub tunnels: Option<bool>,
@@ -137,7 +138,7 @@ impl Controller {
     #[must_use]
     pub fn new(settings: Settings, now: Moment) -> Self {
         Self {
-            state: ClusterState::new(&settings.node_name),
+            state: ClusterState { own_forwarding: Some(settings.forwarding), ..ClusterState::new(&settings.node_name) },
             election_cache: ElectionCache::default(),
             elected: Election::default(),
             election: Election::default(),

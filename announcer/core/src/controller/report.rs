@@ -28,6 +28,7 @@ impl Controller {
             gateways,
             classless: self.settings.classless,
             classes: self.settings.classes.clone(),
+            forwarding: self.settings.forwarding,
             hypervisor_firewall: tunnels::own(&self.state),
             tunnels: self.forwarding.uses_tunnels,
             reachability: self.election.reachability.clone(),

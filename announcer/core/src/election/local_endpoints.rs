@@ -25,10 +25,11 @@ pub(crate) fn serving_nodes<'a>(
 ) -> Option<BTreeSet<&'a str>> {
     let (mut nodes, mut is_one_served_anywhere) = (None::<BTreeSet<&str>>, false);
     for (service, endpoints) in endpoints_by_age(state, vip, lease) {
+        // Endpoints outside the cluster are equally reachable from all nodes.
+        let is_outside = !endpoints.is_empty() && endpoints.iter().all(|endpoint| endpoint.node.is_none());
         if service.traffic_policy != TrafficPolicy::Local
-            // Endpoints outside the cluster are equally reachable from all nodes.
-            || endpoints.iter().all(|endpoint| endpoint.node.is_none())
-            || !(cilium_first || uses_passthrough(state, service, &endpoints))
+            || is_outside
+            || !uses_passthrough(state, service, &endpoints, cilium_first)
         {
             is_one_served_anywhere = true;
             continue;
@@ -64,14 +65,20 @@ pub(super) fn narrow<'a>(older: BTreeSet<&'a str>, newer: BTreeSet<&'a str>) -> 
 }
 
 /// Whether kube-proxy or Cilium, instead of the datapath, forwards the traffic of any port of `service` (passthrough
-/// mode).
-pub(crate) fn uses_passthrough(state: &ClusterState, service: &Service, endpoints: &[&Endpoint]) -> bool {
+/// mode). A Service without endpoints counts only if the whole Service is in that mode.
+pub(crate) fn uses_passthrough(
+    state: &ClusterState,
+    service: &Service,
+    endpoints: &[&Endpoint],
+    cilium_first: bool,
+) -> bool {
     let mut by_port = BTreeMap::<&str, Vec<&Endpoint>>::new();
     for endpoint in endpoints {
         by_port.entry(&endpoint.port_name).or_default().push(endpoint);
     }
     let runs_announcer = |node: &str| state.heartbeats.contains_key(node);
-    service.is_cilium_proxy()
-        || service.ports.iter().any(|port| port.protocol == Protocol::Sctp)
+    let has_sctp = service.ports.iter().any(|port| port.protocol == Protocol::Sctp);
+    state.passthrough(service).is_some()
+        || !endpoints.is_empty() && (cilium_first || has_sctp)
         || by_port.values().any(|endpoints| service.is_beyond_datapath(endpoints, runs_announcer))
 }

@@ -47,10 +47,8 @@ impl<'a> Placement<'a> {
             if service.is_cilium_proxy() {
                 // Cilium's proxy runs on every node, and needs no endpoints.
                 all_usable.insert(None);
-                placement.is_passthrough = true;
             }
-            placement.is_passthrough |=
-                !endpoints.is_empty() && (cilium_first || uses_passthrough(state, service, &endpoints));
+            placement.is_passthrough |= uses_passthrough(state, service, &endpoints, cilium_first);
         }
         placement.only_node = all_usable.first().copied().flatten().filter(|_| all_usable.len() == 1);
         placement

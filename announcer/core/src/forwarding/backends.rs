@@ -9,10 +9,10 @@ use std::{
     sync::Arc,
 };
 
-use super::{Backend, addresses::PodRanges, mode::Passthrough};
+use super::{Backend, addresses::PodRanges};
 use crate::state::{
-    ClusterState, Endpoint, Family, NodeName, ObjectName, Protocol, Service, ServicePort,
-    source_ranges::SourceRangeError,
+    ClusterState, Endpoint, Family, ForwardingSettings, NodeName, ObjectName, Passthrough, Protocol, Service,
+    ServicePort, source_ranges::SourceRangeError,
 };
 
 /// The node information needed to compute a Service's backends, such as which nodes run announcer.
@@ -26,6 +26,7 @@ pub(super) struct NodeRoles {
     pub(super) pod_ranges: PodRanges,
     /// Whether Cilium's XDP program runs before announcer. See [`super::DatapathOptions::cilium_first`].
     cilium_first: bool,
+    forwarding: ForwardingSettings,
 }
 
 impl NodeRoles {
@@ -36,6 +37,7 @@ impl NodeRoles {
             nodes: state.nodes.keys().cloned().collect(),
             pod_ranges,
             cilium_first,
+            forwarding: state.forwarding_settings(),
         }
     }
 
@@ -47,8 +49,8 @@ impl NodeRoles {
     /// Returns why kube-proxy or Cilium must forward a Service port with these endpoints, or `None` if the datapath
     /// serves it.
     fn passthrough(&self, service: &Service, endpoints: &[&Endpoint]) -> Option<Passthrough> {
-        if service.is_cilium_proxy() {
-            Some(Passthrough::CiliumProxy)
+        if let Some(reason) = self.forwarding.passthrough(service) {
+            Some(reason)
         } else if self.cilium_first {
             Some(Passthrough::CiliumFirst)
         } else if !service.is_beyond_datapath(endpoints, |node| self.with_announcer.contains(node)) {
@@ -113,16 +115,19 @@ fn backends(
     let backend = |port: &ServicePort| {
         let endpoints = by_port.get(&(port.name.as_str(), port.protocol)).map(Vec::as_slice).unwrap_or_default();
         let (weights, local) = count_endpoints(roles, service, endpoints);
-        let path = roles.passthrough(service, endpoints).filter(|_| !denies_all);
+        let passthrough = match port.protocol {
+            Protocol::Sctp => roles.forwarding.passthrough(service).or(Some(Passthrough::Sctp)),
+            Protocol::Tcp | Protocol::Udp => roles.passthrough(service, endpoints).filter(|_| !denies_all),
+        };
         Arc::new(Backend {
             service: name.clone(),
             weights: weights.into_iter().map(|(node, endpoints)| (node.clone(), endpoints)).collect(),
             has_endpoints: endpoints.iter().any(|endpoint| service.can_use(endpoint)),
-            local,
+            local: if passthrough.is_some() { BTreeMap::new() } else { local },
             affinity: service.affinity,
             ranges: ranges.clone(),
             node_port: port.node_port,
-            passthrough: if port.protocol == Protocol::Sctp { Some(Passthrough::Sctp) } else { path },
+            passthrough,
         })
     };
     service.ports.iter().map(backend).collect()

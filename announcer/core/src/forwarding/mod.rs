@@ -5,7 +5,6 @@ mod addresses;
 mod backends;
 mod incremental;
 pub mod maglev;
-mod mode;
 pub mod next_tables;
 pub mod node_services;
 mod nodes;
@@ -24,7 +23,6 @@ use std::{
 use announcer_ebpf::abi::{SourceKind, Ticks, ticks_of_ms};
 use ipnet::IpNet;
 
-pub use self::mode::Passthrough;
 use self::{
     addresses::{PodRanges, may_serve_at, reserved_addresses},
     backends::{CachedBackends, NodeRoles},
@@ -32,6 +30,7 @@ use self::{
     maglev::Weights,
     table_sync::PeerTableView,
 };
+pub use crate::state::Passthrough;
 use crate::{
     election::{Election, VipDecision},
     state::{ClusterState, Family, Mac, NodeName, NodeState, ObjectName, Protocol, Service, Sharing, VipLease},
@@ -117,7 +116,8 @@ pub struct Backend {
     /// This node's endpoints, each with a flag that is true if the endpoint accepts new flows.
     ///
     /// If an endpoint is removed from this map, its existing flows become invalid. For a UDP port, the map contains
-    /// only endpoints that are still serving.
+    /// only endpoints that are still serving. In passthrough mode it is empty, so that neither the datapath nor the
+    /// nftables rules act on the pods' replies.
     pub local: BTreeMap<SocketAddr, bool>,
     /// Session affinity timeout. If set, the Maglev lookup hashes only the client's IP address.
     pub affinity: Option<Duration>,
@@ -396,6 +396,8 @@ fn cached_backends<'k>(
 mod cilium_proxy_tests;
 #[cfg(test)]
 mod incremental_tests;
+#[cfg(test)]
+mod mode_tests;
 #[cfg(test)]
 mod sharing_tests;
 #[cfg(test)]

@@ -12,9 +12,9 @@ impl Assignments<'_, '_> {
     pub(super) fn set_ip_modes(&mut self, state: &ClusterState) {
         for claim in &mut self.claims {
             match requested(claim.named.1) {
-                Ok(IpMode::Proxy) if is_left_to_kernel(state, claim.named) => claim.refusals.push(
+                Ok(IpMode::Proxy) if is_passed_through(state, claim.named) => claim.refusals.push(
                     Refusal::malformed(
-                        "is not supported for a Service that kube-proxy or Cilium forwards, because in-cluster \
+                        "is not supported for a Service in passthrough mode, because in-cluster \
                          clients would be unable to reach the Service; falling back to ipMode VIP",
                     )
                     .at(names::IP_MODE_ANNOTATION, "Proxy"),
@@ -40,9 +40,7 @@ fn requested(service: &Service) -> Result<IpMode, Refusal> {
 /// Whether kube-proxy or Cilium, rather than the datapath, forwards the Service's traffic.
 ///
 /// Such a Service cannot use `ipMode: Proxy`, because kube-proxy and Cilium ignore addresses in that mode.
-fn is_left_to_kernel(state: &ClusterState, (name, service): NamedService<'_>) -> bool {
+fn is_passed_through(state: &ClusterState, (name, service): NamedService<'_>) -> bool {
     let endpoints: Vec<&Endpoint> = state.endpoints.get(name).into_iter().flatten().collect();
-    state.cilium.xdp == CiliumXdp::Used
-        || service.is_cilium_proxy()
-        || !endpoints.is_empty() && uses_passthrough(state, service, &endpoints)
+    state.cilium.xdp == CiliumXdp::Used || uses_passthrough(state, service, &endpoints, false)
 }

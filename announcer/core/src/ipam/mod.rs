@@ -20,6 +20,7 @@ mod external_ips;
 mod fixtures;
 #[cfg(test)]
 mod foreign_tests;
+mod forwarding_mode;
 mod freed;
 mod ip_mode;
 mod leases;
@@ -133,6 +134,7 @@ pub fn plan_and_check(
     let next_return = assignments.keep_dhcp_leases();
     assignments.sort_addresses();
     assignments.set_ip_modes(state);
+    assignments.check_forwarding_modes(state);
     let Steps { releases, grants, recheck_at } =
         Steps::new(state, &ownership, &pools, &assignments, announceable, settings);
     let refusals = assignments.claims.iter().flat_map(|claim| &claim.refusals);

@@ -7,7 +7,7 @@ use super::{
     sharing::{MAX_SERVICES, SharingConflict},
 };
 use crate::{
-    state::{Family, ObjectName},
+    state::{Family, ForwardingMode, ObjectName},
     status_reason::StatusReason,
 };
 
@@ -136,6 +136,12 @@ impl Refusal {
     /// annotation or field to the start of `message`.
     pub(super) fn malformed(message: &str) -> Self {
         Self::new(StatusReason::MalformedRequest, message.to_owned())
+    }
+
+    /// Reports that the Service is in `mode`, for the reason `why`, although it requests the other mode.
+    pub(super) fn mode_overridden(mode: ForwardingMode, why: &str) -> Self {
+        let message = format!("has no effect, because {why}; the Service is in {mode} mode; remove the annotation");
+        Self::new(StatusReason::ForwardingModeOverridden, message)
     }
 
     /// Reports that the DHCP server has not leased an address to the Service yet.

@@ -14,6 +14,7 @@ mod dhcp;
 pub mod event;
 #[cfg(test)]
 mod fixtures;
+mod forwarding_mode;
 mod heartbeats;
 mod leadership;
 pub mod link_pattern;
@@ -48,6 +49,7 @@ pub use self::{
     cilium::{CiliumSettings, CiliumXdp},
     dhcp::{DhcpAnswer, DhcpClientId, DhcpLease},
     event::{ChangeSet, Kind, Lease, SliceEndpoints, StateEvent, WatchUpdate},
+    forwarding_mode::{ForwardingMode, ForwardingSettings, Passthrough},
     links::{AttachMode, Link, Mac},
     node_state::NodeState,
     nodes::{
@@ -89,6 +91,8 @@ pub struct ClusterState {
     /// The UID of the kube-system namespace, which identifies the cluster. The flow hash key is derived from it.
     pub cluster_uid: Option<String>,
     pub cilium: CiliumSettings,
+    /// This agent's forwarding settings, or `None` outside an agent. Read them with [`Self::forwarding_settings`].
+    pub own_forwarding: Option<ForwardingSettings>,
     pub services: BTreeMap<ObjectName, Service>,
     pub overwrites: overwrites::Overwrites,
     /// Each Service's endpoints, merged from its EndpointSlices, deduplicated and sorted.

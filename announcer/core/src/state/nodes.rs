@@ -8,7 +8,7 @@ use std::{
 
 use ipnet::IpNet;
 
-use super::{AdvertisedPrefix, Classless, DhcpLease, Family, Mac, Moment, ObjectName};
+use super::{AdvertisedPrefix, Classless, DhcpLease, Family, ForwardingSettings, Mac, Moment, ObjectName};
 use crate::problem::{Object, Problem, ProblemKind};
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
@@ -163,6 +163,8 @@ pub struct NodeReport {
     pub classes: Vec<String>,
     /// Whether this agent also uses Cilium's pools and policies.
     pub cilium_objects: bool,
+    /// The agent's default forwarding mode, and whether it is enforced.
+    pub forwarding: ForwardingSettings,
     /// The node's most important problems, errors first.
     ///
     /// In JSON, this field does not use the key `problems`. Older agents expect strings under that key, and would

@@ -1,0 +1,91 @@
+//! Tests of the forwarding mode of each Service port.
+
+use super::{Passthrough, node_services::node_services};
+use crate::{
+    election::local_endpoints::uses_passthrough,
+    forwarding::{
+        DatapathOptions, Forwarding, Planner,
+        tests::{VIP, cluster, endpoint, plan, terminating, web},
+    },
+    names,
+    state::{Endpoint, ForwardingMode, ForwardingSettings, ObjectName, Service, ServicePort},
+};
+
+const NO_AGENT: Option<Passthrough> = Some(Passthrough::NoAnnouncer);
+
+fn paths(plan: &Forwarding) -> Vec<Option<Passthrough>> {
+    plan.services.values().map(|backend| backend.passthrough).collect()
+}
+
+#[test]
+fn service_switches_between_ebpf_and_kube_proxy_as_endpoints_move() {
+    // n2 runs announcer, and n9 does not.
+    let (inside, outside) = (endpoint("n2", "10.244.2.5"), endpoint("n9", "10.244.9.5"));
+    let unready = |endpoint: &Endpoint| Endpoint { ready: false, serving: false, ..endpoint.clone() };
+    let (mut state, election) = cluster();
+    let mut planner = Planner::default();
+    for (endpoints, path) in [
+        (vec![inside.clone()], None),
+        (vec![terminating("n2", "10.244.2.5"), outside.clone()], None),
+        (vec![unready(&inside), outside.clone()], NO_AGENT),
+        (vec![unready(&inside)], None),
+        (vec![outside.clone()], NO_AGENT),
+        (vec![unready(&outside)], NO_AGENT),
+        (vec![inside, outside], None),
+    ] {
+        state.endpoints.insert(web(), endpoints.clone());
+        assert_eq!(paths(&planner.plan(&state, &election, DatapathOptions::default())), [path], "{endpoints:?}");
+        let in_election = uses_passthrough(&state, &state.services[&web()], &Vec::from_iter(&endpoints), false);
+        assert_eq!(in_election, path.is_some(), "{endpoints:?}");
+    }
+}
+
+#[test]
+fn service_switches_to_ebpf_when_agent_starts_on_node_with_its_pods() {
+    let (mut state, election) = cluster();
+    state.endpoints.insert(web(), vec![endpoint("n2", "10.244.2.5")]);
+    let mut planner = Planner::default();
+    let (node, heartbeat) = state.heartbeats.remove_entry("n2").unwrap();
+    assert_eq!(paths(&planner.plan(&state, &election, DatapathOptions::default())), [NO_AGENT]);
+    state.heartbeats.insert(node, heartbeat);
+    assert_eq!(paths(&planner.plan(&state, &election, DatapathOptions::default())), [None]);
+}
+
+#[test]
+fn ebpf_or_kube_proxy_forwarding_is_chosen_per_service_port() {
+    let (mut state, election) = cluster();
+    let ports = &mut state.services.get_mut(&web()).unwrap().ports;
+    ports.push(ServicePort { name: "metrics".into(), port: 81, ..ports[0].clone() });
+    let metrics = Endpoint { port_name: "metrics".into(), ..endpoint("n9", "10.244.9.5") };
+    state.endpoints.insert(web(), vec![endpoint("n2", "10.244.2.5"), metrics]);
+    assert_eq!(paths(&plan(&state, &election)), [None, NO_AGENT]);
+}
+
+#[test]
+fn passthrough_service_gets_no_local_endpoints_or_nftables_rules() {
+    let (mut state, election) = cluster();
+    state.endpoints.insert(web(), vec![endpoint("n1", "10.244.1.5")]);
+    state.tunnels.insert("wg0".to_owned());
+    for (mode, reason, count) in
+        [(ForwardingMode::Dsr, None, 1), (ForwardingMode::Passthrough, Some(Passthrough::Setting), 0)]
+    {
+        state.own_forwarding = Some(ForwardingSettings { mode, is_enforced: false });
+        let plan = plan(&state, &election);
+        assert_eq!(paths(&plan), [reason]);
+        assert_eq!(plan.services.values().map(|backend| backend.local.len()).sum::<usize>(), count);
+        assert_eq!(node_services(&state, &plan).len(), count);
+    }
+}
+
+#[test]
+fn services_that_share_vip_keep_their_own_forwarding_modes() {
+    let (mut state, election) = cluster();
+    let (name, first) = (ObjectName { name: "mail".to_owned(), ..web() }, state.services[&web()].clone());
+    let annotations = [(names::FORWARDING_ANNOTATION.to_owned(), "passthrough".to_owned())].into();
+    let ports = vec![ServicePort { port: 587, ..first.ports[0].clone() }];
+    state.services.insert(name.clone(), Service { annotations, ports, ..first });
+    state.vip_leases.get_mut(&VIP).unwrap().services.insert(name);
+    let plan = plan(&state, &election);
+    assert_eq!(paths(&plan), [None, Some(Passthrough::Annotation)]);
+    assert!(plan.vips[&VIP].passthrough);
+}

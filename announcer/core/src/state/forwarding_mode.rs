@@ -1,0 +1,169 @@
+//! Decides each Service's forwarding mode: whether the datapath forwards its traffic (`dsr`), or kube-proxy or Cilium
+//! does (`passthrough`).
+//!
+//! [`ForwardingSettings::passthrough`] decides for a whole Service. A single port of a `dsr` Service is also passed
+//! through if the datapath cannot serve its protocol or its endpoints.
+//!
+//! The mode depends on the current cluster state only, so all nodes switch as soon as they see a change, regardless of
+//! when their agents started. Connections do not survive a switch. A delay would not save them: it would postpone the
+//! reset, and let nodes whose timers differ forward the same Service in different modes.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::{ClusterState, Service};
+use crate::names;
+
+/// A value of [`names::FORWARDING_ANNOTATION`] or `--forwarding`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ForwardingMode {
+    /// The datapath forwards the traffic, with direct server return.
+    #[default]
+    Dsr,
+    /// announcer only announces the VIP, and kube-proxy or Cilium forwards the traffic.
+    Passthrough,
+}
+
+impl fmt::Display for ForwardingMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Dsr => "dsr",
+            Self::Passthrough => "passthrough",
+        })
+    }
+}
+
+/// The reason that a Service or one of its ports is in passthrough mode. `Display` gives the user-facing text.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub enum Passthrough {
+    #[error("the Service has the annotation announcer.dev/forwarding: passthrough")]
+    Annotation,
+    #[error("the agents run with --forwarding passthrough")]
+    Setting,
+    #[error("none of the Service's usable endpoints is on a node that runs announcer")]
+    NoAnnouncer,
+    #[error("the Service belongs to a Cilium Gateway or Ingress, which Cilium serves on each node")]
+    CiliumProxy,
+    #[error("the endpoints are not on cluster nodes, so kube-proxy or Cilium forwards the traffic")]
+    NoNode,
+    #[error(
+        "Cilium's XDP load balancer (loadBalancer.acceleration) handles the traffic first; announcer only \
+         announces the VIPs"
+    )]
+    CiliumFirst,
+    #[error("announcer's datapath does not support SCTP")]
+    Sctp,
+}
+
+impl Passthrough {
+    /// Whether a user would be surprised that the Service is in passthrough mode for this reason, and needs a warning.
+    #[must_use]
+    pub fn is_unexpected(self) -> bool {
+        matches!(self, Self::NoAnnouncer | Self::CiliumFirst | Self::Sctp)
+    }
+}
+
+/// The administrator's choice of forwarding mode. It must be the same on every node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ForwardingSettings {
+    /// The mode of Services without a valid [`names::FORWARDING_ANNOTATION`].
+    pub mode: ForwardingMode,
+    /// Whether `mode` applies even to Services whose annotation requests the other mode.
+    pub is_enforced: bool,
+}
+
+impl ForwardingSettings {
+    /// Returns why all ports of `service` are in passthrough mode, or `None` if the Service is in `dsr` mode.
+    ///
+    /// A Service that the datapath cannot serve correctly is passed through even if `dsr` is enforced.
+    #[must_use]
+    pub fn passthrough(self, service: &Service) -> Option<Passthrough> {
+        required_passthrough(service).or(match service.requested_mode() {
+            Ok(Some(ForwardingMode::Passthrough)) if !self.is_enforced => Some(Passthrough::Annotation),
+            Ok(Some(ForwardingMode::Dsr)) if !self.is_enforced => None,
+            _ => (self.mode == ForwardingMode::Passthrough).then_some(Passthrough::Setting),
+        })
+    }
+}
+
+/// Returns why only kube-proxy or Cilium can serve `service`, whichever mode is configured.
+fn required_passthrough(service: &Service) -> Option<Passthrough> {
+    service.is_cilium_proxy().then_some(Passthrough::CiliumProxy)
+}
+
+impl Service {
+    /// Returns the mode that [`names::FORWARDING_ANNOTATION`] requests, or `None` if it is absent or empty.
+    ///
+    /// # Errors
+    /// Returns the annotation's value if it is not a mode.
+    pub fn requested_mode(&self) -> Result<Option<ForwardingMode>, &str> {
+        match self.annotations.get(names::FORWARDING_ANNOTATION).map(|text| text.trim()) {
+            None | Some("") => Ok(None),
+            Some("dsr") => Ok(Some(ForwardingMode::Dsr)),
+            Some("passthrough") => Ok(Some(ForwardingMode::Passthrough)),
+            Some(text) => Err(text),
+        }
+    }
+}
+
+impl ClusterState {
+    /// Returns this agent's forwarding settings. Outside an agent, as in the CLI, returns those of the IP allocator.
+    #[must_use]
+    pub fn forwarding_settings(&self) -> ForwardingSettings {
+        self.own_forwarding.or_else(|| Some(self.allocator_report()?.forwarding)).unwrap_or_default()
+    }
+
+    /// Returns why all ports of `service` are in passthrough mode. See [`ForwardingSettings::passthrough`].
+    #[must_use]
+    pub fn passthrough(&self, service: &Service) -> Option<Passthrough> {
+        self.forwarding_settings().passthrough(service)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ForwardingMode::Dsr, *};
+    use crate::state::{AllocatorLease, Heartbeat};
+
+    fn annotated(value: &str) -> Service {
+        Service { annotations: [(names::FORWARDING_ANNOTATION.into(), value.into())].into(), ..Service::default() }
+    }
+
+    #[test]
+    fn valid_annotation_overrides_default_mode_unless_enforced() {
+        let (annotation, setting) = (Some(Passthrough::Annotation), Some(Passthrough::Setting));
+        for (mode, is_enforced, expected) in [
+            (Dsr, false, [None, None, annotation, None]),
+            (Dsr, true, [None; 4]),
+            (ForwardingMode::Passthrough, false, [setting, None, annotation, setting]),
+            (ForwardingMode::Passthrough, true, [setting; 4]),
+        ] {
+            let settings = ForwardingSettings { mode, is_enforced };
+            let reasons = ["", "dsr", " passthrough", "nat"].map(|value| settings.passthrough(&annotated(value)));
+            assert_eq!(reasons, expected, "{settings:?}");
+        }
+    }
+
+    #[test]
+    fn cilium_gateway_is_passed_through_even_if_dsr_is_enforced() {
+        let gateway =
+            Service { labels: [(names::CILIUM_GATEWAY_LABEL.into(), "home".into())].into(), ..annotated("dsr") };
+        let settings = ForwardingSettings { mode: Dsr, is_enforced: true };
+        assert_eq!(settings.passthrough(&gateway), Some(Passthrough::CiliumProxy));
+    }
+
+    #[test]
+    fn state_outside_agent_uses_forwarding_settings_of_allocator() {
+        let mut state = ClusterState::new("n1");
+        let mut allocator = Heartbeat::default();
+        allocator.report.forwarding.mode = ForwardingMode::Passthrough;
+        state.heartbeats.insert("n2".to_owned(), allocator);
+        state.ipam_lease = Some(AllocatorLease { holder: Some("n2".to_owned()), ..AllocatorLease::default() });
+        assert_eq!(state.passthrough(&Service::default()), Some(Passthrough::Setting));
+        state.own_forwarding = Some(ForwardingSettings::default());
+        assert_eq!(state.passthrough(&Service::default()), None);
+    }
+}
