@@ -19,7 +19,7 @@ pub const MAX_SLOTS: u32 = 1 << 24;
 /// The Service uses ClientIP session affinity: the Maglev lookup ignores the ports, and a client stays with its pod for
 /// [`ServiceEntry::affinity_timeout`].
 pub const SERVICE_AFFINITY: u16 = 1 << 0;
-/// The Service uses passthrough mode: its packets are passed up to kube-proxy or Cilium.
+/// The Service uses passthrough mode: packets from admitted clients are passed up to kube-proxy or Cilium.
 pub const SERVICE_PASSTHROUGH: u16 = 1 << 1;
 /// Service flag: only clients in [`ServiceEntry::source_ranges`] are served.
 pub const SERVICE_SOURCE_RANGES: u16 = 1 << 2;

@@ -2,8 +2,8 @@
 
 use announcer::datapath::Store;
 use announcer_ebpf::abi::{
-    Outcome::{DeliveredKnown, DeliveredNew, DropMalformed, DropSourceRange, HandoverForwarded},
-    SERVICE_AFFINITY, SERVICE_SOURCE_RANGES, ServiceEntry, TableRef, ticks_of_ms,
+    Outcome::{DeliveredKnown, DeliveredNew, DropMalformed, DropSourceRange, HandoverForwarded, Passthrough},
+    SERVICE_AFFINITY, SERVICE_PASSTHROUGH, SERVICE_SOURCE_RANGES, ServiceEntry, TableRef, ticks_of_ms,
 };
 use anyhow::Result;
 use ipnet::IpNet;
@@ -12,7 +12,7 @@ use super::{flows::accepts, select_endpoint::here, select_node::to_one};
 use crate::packets::{
     frames::Packet,
     rig::Rig,
-    row::{Row, delivered, dropped, forwarded, handed},
+    row::{Row, delivered, dropped, forwarded, handed, pass},
     scene::{CLIENT_MAC, Lan, NODE_MACS, OWN, TERMINATING, one, served_by, with_list},
 };
 
@@ -65,6 +65,14 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(syn.clone(), forwarded(to_one(syn.clone())))
             .then("its range is gone", gone(subnet))
             .ingress(syn.clone(), dropped(DropSourceRange)),
+        Row::new("source ranges are enforced in passthrough mode", |rig| {
+            only(subnet)(rig)?;
+            let flags = SERVICE_PASSTHROUGH | SERVICE_SOURCE_RANGES;
+            rig.services(ServiceEntry { flags, source_ranges: 5, ..served_by(1, one(1)) })
+        })
+        .ingress(syn.clone(), pass(Passthrough))
+        .then("its range is gone", gone(subnet))
+        .ingress(syn.clone(), dropped(DropSourceRange)),
         Row::new("source range with single address is enforced", only(host))
             .ingress(syn.clone(), forwarded(to_one(syn.clone())))
             .then("its range is gone", gone(host))

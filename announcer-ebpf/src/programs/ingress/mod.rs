@@ -127,7 +127,7 @@ fn service_packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const 
     // SAFETY: map values; the context is this CPU's, as in `slow_path`.
     let from_other_node = unsafe {
         if (*service).flags & SERVICE_PASSTHROUGH != 0 {
-            return Outcome::Passthrough as u32;
+            return select_node::announcer_pass_through(packet, service);
         }
         (*packet).vip_index = (*service).vip as u16;
         if (*packet).origin == FROM_CLIENT && maybe_from_peer(hook) {

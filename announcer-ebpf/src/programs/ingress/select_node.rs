@@ -41,6 +41,27 @@ pub(crate) extern "C" fn announcer_select_node(packet: *mut PacketContext, servi
     }
 }
 
+/// Returns the outcome for a packet to a Service in passthrough mode. This is a BPF global function; see
+/// [`crate::programs::hook`].
+///
+/// The source ranges are checked here, because the node's proxy may read them differently: kube-proxy takes a deny list
+/// for an allow list, and neither it nor Cilium reads the ranges from the annotation.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(crate) extern "C" fn announcer_pass_through(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
+    if packet.is_null() || service.is_null() {
+        return Outcome::DropMalformed as u32;
+    }
+    // SAFETY: callers pass map values.
+    let (packet, service) = unsafe { (&mut *packet, &*service) };
+    if is_in_source_ranges(service, packet.flow.client) {
+        return Outcome::Passthrough as u32;
+    }
+    // Counts the drop for the VIP.
+    packet.vip_index = service.vip as u16;
+    Outcome::DropSourceRange as u32
+}
+
 /// Returns whether the Service's `loadBalancerSourceRanges` admit this client.
 #[inline(always)]
 pub(crate) fn is_in_source_ranges(service: &ServiceEntry, client: Addr) -> bool {

@@ -206,7 +206,7 @@ fn stage<S: Store>(
         _ => 0,
     });
     let mut next = ProgrammedService { history: tables.history, ..current.cloned().unwrap_or_default() };
-    let mut complete = group.is_some() || backend.passthrough.is_some();
+    let mut complete = group.is_some();
     pass.recheck_at(tables.recheck_at);
     let mut has_users = false;
     if tables.changed || current.is_none() {

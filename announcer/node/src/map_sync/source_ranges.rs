@@ -95,8 +95,7 @@ impl Ranges {
     ) -> Result<(), Error> {
         self.reclaim(store, pass)?;
         self.is_full = false;
-        // The datapath does not check the clients of Services in passthrough mode.
-        for backend in plan.services.values().filter(|backend| backend.passthrough.is_none()) {
+        for backend in plan.services.values() {
             let Some(set) = backend.ranges.as_ref().filter(|set| self.group(set).is_none()) else { continue };
             let room = self.used + set.len() <= MAX_RANGES as usize;
             let Some(group) = room.then(|| self.indices.take(1)).flatten() else {

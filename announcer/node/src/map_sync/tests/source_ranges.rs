@@ -28,6 +28,15 @@ fn admitted(agent: &Agent) -> [bool; 2] {
 }
 
 #[test]
+fn source_ranges_are_programmed_in_passthrough_mode() {
+    let (mut agent, mut plan) = (Agent::new(), restricted(&[1]));
+    let passthrough = Some(announcer_core::forwarding::Passthrough::NoNode);
+    Arc::make_mut(plan.services.get_mut(&frontend(80)).unwrap()).passthrough = passthrough;
+    agent.apply(&plan);
+    assert_eq!(admitted(&agent), [false, true]);
+}
+
+#[test]
 fn source_ranges_fail_closed_while_their_bpf_map_is_full() {
     for (before, after, while_full, finally) in
         [(&[][..], &[1][..], [false, false], [false, true]), (&[0], &[0, 1], [true, false], [true, true])]
