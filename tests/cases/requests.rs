@@ -106,9 +106,16 @@ fn refused(scope: &mut Scope) -> anyhow::Result<()> {
 
 fn left(scope: &mut Scope) -> anyhow::Result<()> {
     let cluster = &Served::of(scope)?.cluster;
-    cluster.api().apply(&objects::service("leaver"))?;
+    cluster.api().apply(&asking("leaver", json!({"kube-vip.io/egress": "true"})))?;
     let vip = cluster.address("leaver", WITHIN)?;
     wait_until("the Service has its condition", WITHIN, || cluster.condition("leaver"))?;
+    wait_for("a condition and an Event report the ignored annotation", WITHIN, || {
+        let status = cluster.service_status("leaver")?;
+        let mut conditions = status["conditions"].as_array().into_iter().flatten();
+        let mut events = cluster.events_about("leaver")?.into_iter();
+        Ok(conditions.any(|condition| condition["type"] == "announcer.dev/SettingsIgnored")
+            && events.any(|(_, reason, note)| reason == "SettingsIgnored" && note.contains("kube-vip.io/egress")))
+    })?;
     let internal =
         json!({"spec": {"type": "ClusterIP", "loadBalancerClass": null, "allocateLoadBalancerNodePorts": null}});
     cluster.api().merge(Kind::Service, (Some(NAMESPACE), "leaver"), internal, false)?;

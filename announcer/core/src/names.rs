@@ -136,6 +136,8 @@ pub const CONDITION_IPAM: &str = "announcer.dev/IPAMRequestSatisfied";
 pub const CONDITION_ADDRESS_CONFLICT: &str = "announcer.dev/AddressConflict";
 /// Service condition that reports which nodes announce the Service's addresses, or why none does.
 pub const CONDITION_ANNOUNCED: &str = "announcer.dev/Announced";
+/// Service condition that is present while an annotation or label of another load balancer has no effect.
+pub const CONDITION_SETTINGS_IGNORED: &str = "announcer.dev/SettingsIgnored";
 /// Pool condition that reports whether the pool's blocks overlap each other or an older pool.
 pub const CONDITION_POOL_CONFLICT: &str = "PoolConflict";
 /// Condition that reports whether a pool or policy is in effect. `kubectl wait`, Flux and Argo CD recognize this type.
@@ -159,6 +161,9 @@ pub const SOURCE_RANGES_POLICY_ANNOTATION: &str = "service.cilium.io/src-ranges-
 /// only if `spec.loadBalancerSourceRanges` is empty. If neither is set, all clients can connect.
 /// [`SOURCE_RANGES_POLICY_ANNOTATION`] selects whether the ranges are allowed or denied.
 pub const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+
+/// Label of a Service that a proxy other than the cluster's default forwards. The value is the proxy's name.
+pub const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 
 /// Label of the Service that Cilium creates for a Gateway. The value is the Gateway's name.
 pub const CILIUM_GATEWAY_LABEL: &str = "io.cilium.gateway/owning-gateway";

@@ -89,6 +89,7 @@ reasons! {
     PortInUse: "Another Service uses the same port on the shared IP address.",
     ReservedAddress: "The IP address is excluded by the pool's allowFirstLastIPs or avoidBuggyIPs setting.",
     Satisfied: "The Service has been assigned all of its requested IP addresses.",
+    SettingsIgnored: "An annotation or label of another load balancer has no effect; the message names it.",
     SharingLimitReached: "The IP address is already shared by the maximum number of Services.",
     SharingNotPermitted: "The IP address is used by a Service in another namespace, and at least one of the two Services does not \
          allow sharing with the other's namespace.",

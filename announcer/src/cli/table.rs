@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use announcer_core::{
     address_conflict::describe_conflict,
-    names::CONDITION_ADDRESS_CONFLICT,
+    names::{CONDITION_ADDRESS_CONFLICT, CONDITION_SETTINGS_IGNORED},
     state::{AttachMode, Liveness, NodeState},
 };
 use comfy_table::{Table, presets};
@@ -220,8 +220,10 @@ pub(super) fn services(services: &[ServiceStatus]) -> String {
         if !service.forwarding.why.is_empty() {
             notes += &format!("{name}: {}\n", service.forwarding.why);
         }
-        let needs_attention =
-            |condition: &&ConditionStatus| condition.status == (condition.kind == CONDITION_ADDRESS_CONFLICT);
+        let needs_attention = |condition: &&ConditionStatus| {
+            condition.status
+                == [CONDITION_ADDRESS_CONFLICT, CONDITION_SETTINGS_IGNORED].contains(&condition.kind.as_str())
+        };
         for condition in service.conditions.iter().filter(needs_attention) {
             notes += &format!("{name}: {} ({})\n", condition.message, condition.reason);
         }

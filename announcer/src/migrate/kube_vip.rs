@@ -28,30 +28,6 @@ pub(super) const QUERIES: [ObjectQuery; 1] =
 
 const GLOBAL: &str = "global";
 const REQUESTED_IPS: &str = "kube-vip.io/loadbalancerIPs";
-const INTERFACE: &str = "kube-vip.io/serviceInterface";
-
-/// The kube-vip annotations that announcer does not support, each with advice for the user.
-const UNSUPPORTED_ANNOTATIONS: [(&str, &str); 6] = [
-    ("kube-vip.io/egress", "announcer does not support egress IPs; outgoing connections from pods use the node's IP"),
-    (
-        "kube-vip.io/serviceVLAN",
-        "create the VLAN interface on the nodes, and select it with the agent's --interface flag",
-    ),
-    ("kube-vip.io/forwardUPNP", "announcer does not support UPnP; configure port forwarding on the router manually"),
-    (
-        "kube-vip.io/loadbalancerHostname",
-        "announcer does not send a host name to the DHCP server; use external-dns to create DNS records",
-    ),
-    (
-        "kube-vip.io/ddns",
-        "announcer does not send a host name to the DHCP server; use external-dns to create DNS records",
-    ),
-    (
-        "kube-vip.io/ignore",
-        "kube-vip ignores these Services, but announcer would handle them; re-create them with the \
-         loadBalancerClass of the load balancer that should handle them",
-    ),
-];
 
 /// The set of namespaces to which a kube-vip setting applies.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -122,33 +98,13 @@ pub(super) fn convert(objects: &[Value], state: &ClusterState) -> Migration {
         )),
     }
     migration.policies = policies(&data);
-    let served = || state.services.iter().filter(|(_, service)| service.load_balancer);
-    migration.edits = served().filter_map(fix_dhcp_address).collect();
+    let served = state.services.iter().filter(|(_, service)| service.load_balancer);
+    migration.edits = served.filter_map(fix_dhcp_address).collect();
     if !migration.edits.is_empty() {
         let names = migration.edits.iter().map(|edit| edit.service.to_string()).collect();
         let text = "these Services have IPs from DHCP, and announcer does not take over their leases. The migration \
              steps make the current IPs static. Reserve these IPs on the DHCP server so that they are not assigned \
              to other hosts";
-        migration.notes.push(Note::new(abbreviated_list("Service", names), text));
-    }
-    for (key, text) in UNSUPPORTED_ANNOTATIONS {
-        let names: Vec<String> = served()
-            .filter(|(_, service)| service.annotations.contains_key(key))
-            .map(|(name, _)| name.to_string())
-            .collect();
-        if !names.is_empty() {
-            migration.notes.push(Note::new(abbreviated_list("Service", names), format!("{key}: {text}")));
-        }
-    }
-    let has_own_link = |(name, service): &(&ObjectName, &Service)| {
-        service.annotations.get(INTERFACE).is_some_and(|link| interface(&data, &name.namespace) != Some(link))
-    };
-    let names: Vec<String> = served().filter(has_own_link).map(|(name, _)| name.to_string()).collect();
-    if !names.is_empty() {
-        let text = format!(
-            "{INTERFACE} is not supported: announcer announces each IP on the interfaces whose subnet contains \
-             it. To use other interfaces, create an L2AnnouncementPolicy with spec.interfaces for these Services"
-        );
         migration.notes.push(Note::new(abbreviated_list("Service", names), text));
     }
     migration
@@ -264,11 +220,6 @@ fn unique(name: String, taken: &mut BTreeSet<String>) -> String {
         n += 1;
     }
     free
-}
-
-/// Returns the interface on which kube-vip announces a namespace's Services, according to its ConfigMap `data`.
-fn interface<'a>(data: &'a BTreeMap<String, String>, namespace: &str) -> Option<&'a String> {
-    data.get(&format!("interface-{namespace}")).or_else(|| data.get("interface-global"))
 }
 
 /// Builds policies that announce every Service, as kube-vip does. Namespaces with their own interface get a separate

@@ -7,6 +7,7 @@ mod bgp;
 mod cilium;
 #[cfg(test)]
 mod fixtures;
+mod foreign_settings;
 mod gateways;
 mod in_use;
 mod kube_vip;
@@ -161,7 +162,9 @@ pub fn migrate(provider: Provider, objects: &[Value], state: &ClusterState) -> M
     migration.edits.extend(sharing::edits(state, &settings));
     let after_gateways =
         if provider == Provider::Cilium { gateways::pin(&mut migration, objects, state, &settings) } else { None };
-    migration.address_changes = address_changes(provider, &migration, state, &settings);
+    let migrated = migrated_state(provider, &migration, state);
+    migration.notes.extend(foreign_settings::notes(&migrated, &settings));
+    migration.address_changes = address_changes(&migrated, state, &settings);
     migration.steps = steps(provider, &migration, &settings, objects, after_gateways);
     migration
 }
@@ -211,13 +214,8 @@ fn served<'a>(state: &'a ClusterState, settings: &IpamSettings) -> impl Iterator
     state.services.iter().filter(move |(_, service)| service.load_balancer && is_served(&service.class))
 }
 
-/// Previews the allocator's assignments after the migration. Returns the Services that would not keep their addresses.
-fn address_changes(
-    provider: Provider,
-    migration: &Migration,
-    state: &ClusterState,
-    settings: &IpamSettings,
-) -> Vec<AddressChange> {
+/// Returns the cluster state with the converted objects and the edits of Services applied.
+fn migrated_state(provider: Provider, migration: &Migration, state: &ClusterState) -> ClusterState {
     let mut migrated = state.clone();
     if provider == Provider::Cilium {
         // If the agents read Cilium's objects at present, the new ones replace them.
@@ -231,7 +229,12 @@ fn address_changes(
         service.annotations.extend(edit.annotations.clone());
         service.load_balancer_ip = edit.load_balancer_ip.map(|ip| ip.to_string()).or(service.load_balancer_ip.take());
     }
-    let preview = Preview::new(&migrated, settings);
+    migrated
+}
+
+/// Previews the allocator's assignments after the migration. Returns the Services that would not keep their addresses.
+fn address_changes(migrated: &ClusterState, state: &ClusterState, settings: &IpamSettings) -> Vec<AddressChange> {
+    let preview = Preview::new(migrated, settings);
     let address_change = |(name, service): (&ObjectName, &Service)| {
         let mut now: Vec<IpAddr> = service.ingress.iter().map(|ingress| ingress.ip).collect();
         now.sort_unstable();

@@ -3,6 +3,7 @@
 mod commands;
 mod crds;
 mod doc_comments;
+mod foreign_settings;
 mod metrics;
 
 use std::{env, fs, path::Path};
@@ -45,6 +46,11 @@ fn crd_reference_page_is_up_to_date() {
 #[test]
 fn annotation_reference_page_is_up_to_date() {
     assert_current("annotations.md", "Annotations", &doc_comments::annotations());
+}
+
+#[test]
+fn foreign_settings_reference_page_is_up_to_date() {
+    assert_current("foreign-annotations.md", "Annotations of other load balancers", &foreign_settings::page());
 }
 
 #[test]

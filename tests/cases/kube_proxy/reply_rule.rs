@@ -87,6 +87,7 @@ pub(super) fn many_endpoints(fixture: &mut KubeProxyCluster) -> anyhow::Result<(
     service["spec"]["ports"] = ports.collect();
     // kube-proxy would take long to write rules for so many endpoints.
     service["metadata"]["labels"]["service.kubernetes.io/service-proxy-name"] = "none".into();
+    service["metadata"]["annotations"]["announcer.dev/forwarding"] = "dsr".into();
     let mut slice = objects::slice_of("many", &[(&fixture.cluster.pods[1], State::Ready)], Family::V6);
     slice["ports"] = service["spec"]["ports"].clone();
     let endpoint = |number: u16| json!({"addresses": [format!("fd00:244:99::{number:x}")], "nodeName": name});

@@ -252,7 +252,12 @@ impl ApiServer {
             Write::SetService { service: name, uid, status } => {
                 let ip_mode = Some(status.ip_mode.name().to_owned());
                 let ingress = status.addresses.iter().map(|ip| Ingress { ip: *ip, ip_mode: ip_mode.clone() }).collect();
-                let conditions = [Some(status.condition.clone()), status.conflict.clone(), status.announced.clone()];
+                let conditions = [
+                    Some(status.condition.clone()),
+                    status.conflict.clone(),
+                    status.announced.clone(),
+                    status.ignored.clone(),
+                ];
                 let unix_time = Some((BOOT_TIME + now).as_secs() as i64);
                 let stamp = |old: Condition| Condition { last_transition: old.last_transition.or(unix_time), ..old };
                 let conditions = conditions.into_iter().flatten().map(stamp).collect();

@@ -14,6 +14,7 @@ use ipnet::IpNet;
 use super::{
     ElectionSettings, Reason,
     eligibility::{Ineligible, is_last_resort, may_lead},
+    exposure::exposed_nodes,
     local_endpoints::serving_nodes,
 };
 use crate::state::{ClusterState, Link, LinkReport, Moment, NodeReport, Policy, VipLease, link_pattern::LinkPattern};
@@ -102,6 +103,8 @@ pub(super) enum Obstacle {
     /// No interface is both in the VIP's subnet and allowed by a policy's `interfaces`.
     NoLink,
     LinkDown,
+    /// Cilium's node annotations on the Service do not select the node.
+    NotExposed,
     /// The Service requires a local endpoint, and the node has none. See [`serving_nodes`].
     NoEndpoint,
 }
@@ -119,6 +122,10 @@ impl fmt::Display for Obstacle {
                  spec.interfaces",
             ),
             Self::LinkDown => f.write_str("interface is down, or the datapath is not attached to it"),
+            Self::NotExposed => f.write_str(
+                "node is not selected by the Service's service.cilium.io/node or node-selector annotation; change the \
+                 annotation or the node's labels",
+            ),
             Self::NoEndpoint => {
                 f.write_str("node has no ready endpoint for the Service, and externalTrafficPolicy is Local")
             }
@@ -236,6 +243,7 @@ impl<'a> CandidateIndex<'a> {
         let Ok(policies) = self.policies_of(vip, lease) else { return Vec::new() };
         let networks = self.networks_of(vip);
         let serving = serving_nodes(self.state, vip, lease, self.cilium_first);
+        let exposed = exposed_nodes(self.state, lease);
         let obstacle = |node: &str, report: &NodeReport| {
             let labels = self.state.nodes.get(node).map(|object| &object.labels);
             let selecting: Vec<&CompiledPolicy<'_>> = policies
@@ -253,6 +261,8 @@ impl<'a> CandidateIndex<'a> {
                 Obstacle::NotSelected
             } else if !report.links.iter().any(|link| is_allowed(&link)) {
                 Obstacle::NoLink
+            } else if exposed.as_ref().is_some_and(|exposed| !exposed.contains(node)) {
+                Obstacle::NotExposed
             } else if serving.as_ref().is_some_and(|serving| !serving.contains(node)) {
                 Obstacle::NoEndpoint
             } else {

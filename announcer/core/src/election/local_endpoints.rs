@@ -5,6 +5,7 @@ use std::{
     net::IpAddr,
 };
 
+use super::exposure::exposed_nodes;
 use crate::state::{ClusterState, Endpoint, Family, Protocol, Service, TrafficPolicy, VipLease};
 
 /// Returns the nodes that can serve `vip`, or `None` if any node can.
@@ -15,6 +16,8 @@ use crate::state::{ClusterState, Endpoint, Family, Protocol, Service, TrafficPol
 ///
 /// For a Cilium Gateway, only TCPRoutes and UDPRoutes have endpoints on specific nodes. If none of those endpoints is
 /// serving, any node can serve the Gateway's other listeners.
+///
+/// Cilium's node annotations restrict the nodes further. See [`exposed_nodes`].
 ///
 /// If `cilium_first` is set, Cilium forwards all Services. See [`super::ElectionSettings::cilium_first`].
 pub(crate) fn serving_nodes<'a>(
@@ -40,7 +43,10 @@ pub(crate) fn serving_nodes<'a>(
         let serving: BTreeSet<&str> = serving.filter(|node| state.heartbeats.contains_key(*node)).collect();
         nodes = Some(narrow(nodes.unwrap_or_default(), serving));
     }
-    nodes.filter(|nodes| !nodes.is_empty() || !is_one_served_anywhere)
+    match (nodes.filter(|nodes| !nodes.is_empty() || !is_one_served_anywhere), exposed_nodes(state, lease)) {
+        (Some(nodes), Some(exposed)) => Some(&nodes & &exposed),
+        (nodes, exposed) => nodes.or(exposed),
+    }
 }
 
 /// Returns the Services that use `vip`, oldest first, each with its endpoints in the VIP's address family.

@@ -29,6 +29,7 @@ mod cluster_fixture;
 mod contest;
 mod decide;
 pub mod eligibility;
+mod exposure;
 #[cfg(test)]
 mod fixtures;
 mod handover_delay;

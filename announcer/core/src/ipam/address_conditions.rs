@@ -24,7 +24,7 @@ pub(super) enum ProbeVerdict {
     Taken,
 }
 
-/// The inputs for computing a Service's `Announced` and `AddressConflict` conditions.
+/// The inputs for computing a Service's `Announced`, `AddressConflict` and `SettingsIgnored` conditions.
 pub(super) struct AddressConditions<'a, 's> {
     state: &'a ClusterState,
     conflicts: AddressConflicts,
@@ -67,6 +67,11 @@ impl<'a, 's> AddressConditions<'a, 's> {
     /// Returns the `AddressConflict` condition for the Service's addresses, or `None` if there is no conflict.
     pub(super) fn conflict(&self, named: NamedService<'_>, addresses: &[IpAddr]) -> Option<Condition> {
         self.conflicts.condition(named, addresses, self.reserved)
+    }
+
+    /// Returns the `SettingsIgnored` condition, or `None` if all of the Service's settings have their effect.
+    pub(super) fn ignored(&self, named: NamedService<'_>) -> Option<Condition> {
+        super::ignored_settings::condition(self.state, named)
     }
 
     /// Returns the `Announced` condition, which reports the nodes that announce the addresses, or why no node does.

@@ -131,6 +131,7 @@ pub(super) fn write(state: &mut ClusterState, write: &Write, version: &mut u64) 
             object.conditions.push(status.condition.clone());
             object.conditions.extend(status.conflict.clone());
             object.conditions.extend(status.announced.clone());
+            object.conditions.extend(status.ignored.clone());
         }
         Write::ClearService { service, uid, addresses } => {
             let object = state.services.get_mut(service).filter(|object| object.uid == *uid).ok_or("gone")?;

@@ -40,7 +40,7 @@ fn requested(service: &Service) -> Result<IpMode, Refusal> {
 /// Whether kube-proxy or Cilium, rather than the datapath, forwards the Service's traffic.
 ///
 /// Such a Service cannot use `ipMode: Proxy`, because kube-proxy and Cilium ignore addresses in that mode.
-fn is_passed_through(state: &ClusterState, (name, service): NamedService<'_>) -> bool {
+pub(super) fn is_passed_through(state: &ClusterState, (name, service): NamedService<'_>) -> bool {
     let endpoints: Vec<&Endpoint> = state.endpoints.get(name).into_iter().flatten().collect();
     state.cilium.xdp == CiliumXdp::Used || uses_passthrough(state, service, &endpoints, false)
 }

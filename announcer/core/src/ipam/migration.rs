@@ -93,6 +93,7 @@ fn leaving_status(
         condition: condition_of(claim, false, StatusReason::PoolChanged, message),
         conflict: conditions.conflict(claim.named, &addresses),
         announced: conditions.announced(claim.named, &addresses),
+        ignored: conditions.ignored(claim.named),
         addresses,
     }
 }

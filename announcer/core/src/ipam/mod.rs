@@ -22,6 +22,7 @@ mod fixtures;
 mod foreign_tests;
 mod forwarding_mode;
 mod freed;
+mod ignored_settings;
 mod ip_mode;
 mod leases;
 mod migration;

@@ -154,6 +154,8 @@ pub struct ServiceStatus {
     /// The `Announced` condition: which nodes announce the addresses, or why none does. `None` if the Service has no
     /// address or the result is not known yet.
     pub announced: Option<Condition>,
+    /// The `SettingsIgnored` condition, present while a setting of another load balancer has no effect.
+    pub ignored: Option<Condition>,
 }
 
 impl ServiceStatus {

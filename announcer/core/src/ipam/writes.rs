@@ -9,7 +9,7 @@ use super::{
     EventSeverity, EventSubject, IpamSettings, ObjectEvent, ServiceStatus, Step, Write,
     address_conditions::{AddressConditions, ProbeVerdict, announced_condition},
     assignments::{Assignments, ReleaseReason, ServiceClaim, status_addresses},
-    conflict,
+    conflict, ignored_settings,
     leases::LeaseWrites,
     migration::Migrations,
     ownership::{NamedService, ServiceOwnership, condition, foreign_marks},
@@ -175,6 +175,7 @@ impl Steps {
         let warnings: Vec<ObjectEvent> = refused_event(claim, &status.condition)
             .into_iter()
             .chain(not_announced_event(claim.named, status.announced.as_ref()))
+            .chain(ignored_event(claim.named, status.ignored.as_ref()))
             .collect();
         let set_final = is_changed.then(|| set(status));
 
@@ -250,6 +251,7 @@ fn final_status(claim: &ServiceClaim<'_>, taken: &[IpAddr], conditions: &Address
         condition: satisfied_condition(claim, &addresses, taken),
         conflict: conditions.conflict(claim.named, &claim.addresses),
         announced: conditions.announced(claim.named, &claim.addresses),
+        ignored: conditions.ignored(claim.named),
         addresses,
     }
 }
@@ -295,7 +297,8 @@ fn interim_status(claim: &ServiceClaim<'_>, new: &[IpAddr]) -> ServiceStatus {
         cut(format!("the Service is changing addresses and is about to be assigned {}", join_addresses(new))),
     );
     let addresses = without(&claim.addresses, new);
-    ServiceStatus { addresses, ip_mode: claim.ip_mode, condition, conflict: None, announced: None }
+    let ignored = ignored_settings::current_condition(claim.named.1).cloned();
+    ServiceStatus { addresses, ip_mode: claim.ip_mode, condition, conflict: None, announced: None, ignored }
 }
 
 pub(super) fn condition_of(claim: &ServiceClaim<'_>, status: bool, reason: StatusReason, message: String) -> Condition {
@@ -329,6 +332,7 @@ pub(super) fn is_shown((_, service): NamedService<'_>, status: &ServiceStatus) -
         && service.status_annotation.as_ref().is_none_or(|text| status.matches_annotation(text))
         && is_same(conflict::current_condition(service), &status.conflict)
         && is_same(announced_condition(service), &status.announced)
+        && is_same(ignored_settings::current_condition(service), &status.ignored)
         && condition(service).is_some_and(|old| is_same_condition(old, &status.condition))
 }
 
@@ -366,6 +370,14 @@ fn not_announced_event(named @ (_, service): NamedService<'_>, new: Option<&Cond
     let new = new.filter(|new| !new.status && !service.deleting)?;
     let is_new = announced_condition(service).is_none_or(|old| old.status || old.message != new.message);
     is_new.then(|| service_event(named, EventSeverity::Warning, StatusReason::NotAnnounced, new.message.clone()))
+}
+
+/// Returns the warning Event for settings that have no effect. Returns `None` if there are none or the Service's
+/// `SettingsIgnored` condition already lists them.
+fn ignored_event(named @ (_, service): NamedService<'_>, new: Option<&Condition>) -> Option<ObjectEvent> {
+    let new = new.filter(|_| !service.deleting)?;
+    let is_new = ignored_settings::current_condition(service).is_none_or(|old| old.message != new.message);
+    is_new.then(|| service_event(named, EventSeverity::Warning, StatusReason::SettingsIgnored, new.message.clone()))
 }
 
 fn released_event(named: NamedService<'_>, ip: IpAddr, reason: &ReleaseReason) -> ObjectEvent {

@@ -42,6 +42,9 @@ pub enum Passthrough {
     Annotation,
     #[error("the agents run with --forwarding passthrough")]
     Setting,
+    /// The key of an annotation or label. See [`super::foreign`].
+    #[error("the Service has {0}, which only the node's proxy can apply")]
+    Foreign(&'static str),
     #[error("none of the Service's usable endpoints is on a node that runs announcer")]
     NoAnnouncer,
     #[error("the Service belongs to a Cilium Gateway or Ingress, which Cilium serves on each node")]
@@ -78,13 +81,15 @@ pub struct ForwardingSettings {
 impl ForwardingSettings {
     /// Returns why all ports of `service` are in passthrough mode, or `None` if the Service is in `dsr` mode.
     ///
-    /// A Service that the datapath cannot serve correctly is passed through even if `dsr` is enforced.
+    /// A Service that the datapath cannot serve correctly is passed through even if `dsr` is enforced. So is a Service
+    /// with a setting that only the node's proxy can apply, unless the Service itself requests `dsr`.
     #[must_use]
     pub fn passthrough(self, service: &Service) -> Option<Passthrough> {
         required_passthrough(service).or(match service.requested_mode() {
             Ok(Some(ForwardingMode::Passthrough)) if !self.is_enforced => Some(Passthrough::Annotation),
-            Ok(Some(ForwardingMode::Dsr)) if !self.is_enforced => None,
-            _ => (self.mode == ForwardingMode::Passthrough).then_some(Passthrough::Setting),
+            Ok(Some(ForwardingMode::Dsr)) if !self.is_enforced || self.mode == ForwardingMode::Dsr => None,
+            _ if self.mode == ForwardingMode::Passthrough => Some(Passthrough::Setting),
+            _ => service.passthrough_setting().map(Passthrough::Foreign),
         })
     }
 }
@@ -153,6 +158,17 @@ mod tests {
             Service { labels: [(names::CILIUM_GATEWAY_LABEL.into(), "home".into())].into(), ..annotated("dsr") };
         let settings = ForwardingSettings { mode: Dsr, is_enforced: true };
         assert_eq!(settings.passthrough(&gateway), Some(Passthrough::CiliumProxy));
+    }
+
+    #[test]
+    fn proxy_name_label_selects_passthrough_unless_service_requests_dsr() {
+        for is_enforced in [false, true] {
+            let reasons = ["", "dsr"].map(|value| {
+                let labels = [(names::PROXY_NAME_LABEL.into(), "other".into())].into();
+                ForwardingSettings { mode: Dsr, is_enforced }.passthrough(&Service { labels, ..annotated(value) })
+            });
+            assert_eq!(reasons, [Some(Passthrough::Foreign(names::PROXY_NAME_LABEL)), None]);
+        }
     }
 
     #[test]

@@ -14,6 +14,7 @@ mod dhcp;
 pub mod event;
 #[cfg(test)]
 mod fixtures;
+pub mod foreign;
 mod forwarding_mode;
 mod heartbeats;
 mod leadership;

@@ -153,6 +153,7 @@ fn service_status(service: &ObjectName, uid: &str, status: &ServiceStatus, now: 
     let conditions: Vec<Value> = std::iter::once(&status.condition)
         .chain(&status.conflict)
         .chain(&status.announced)
+        .chain(&status.ignored)
         .map(|condition| condition_json(condition, now))
         .collect();
     let summary = status.annotation(&format!("{:.0}", transition_time(status.summary(), now)));
@@ -167,7 +168,12 @@ fn service_status(service: &ObjectName, uid: &str, status: &ServiceStatus, now: 
 }
 
 fn service_cleared(uid: &str, addresses: bool) -> Value {
-    let ours = [names::CONDITION_IPAM, names::CONDITION_ADDRESS_CONFLICT, names::CONDITION_ANNOUNCED];
+    let ours = [
+        names::CONDITION_IPAM,
+        names::CONDITION_ADDRESS_CONFLICT,
+        names::CONDITION_ANNOUNCED,
+        names::CONDITION_SETTINGS_IGNORED,
+    ];
     let mut status = json!({"conditions": ours.map(|kind| json!({"$patch": "delete", "type": kind}))});
     if addresses {
         status["loadBalancer"] = json!({"ingress": null});
@@ -265,6 +271,7 @@ mod tests {
             condition: sample(Some(60)),
             conflict: None,
             announced: None,
+            ignored: None,
         };
         let value = service_status(&name, "u1", &status, Timestamp::now());
         assert_eq!(value["metadata"]["uid"], "u1");
@@ -293,6 +300,7 @@ mod tests {
                 {"$patch": "delete", "type": "announcer.dev/IPAMRequestSatisfied"},
                 {"$patch": "delete", "type": "announcer.dev/AddressConflict"},
                 {"$patch": "delete", "type": "announcer.dev/Announced"},
+                {"$patch": "delete", "type": "announcer.dev/SettingsIgnored"},
             ]})
         );
         assert!(service_cleared("u1", true)["status"]["loadBalancer"]["ingress"].is_null());

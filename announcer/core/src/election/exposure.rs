@@ -1,0 +1,64 @@
+//! Restricts a VIP to the nodes that Cilium's node annotations select, because Cilium serves it on no other node.
+
+use std::collections::BTreeSet;
+
+use super::local_endpoints::narrow;
+use crate::state::{ClusterState, VipLease};
+
+/// Returns the nodes on which Cilium serves the Services of a VIP, or `None` if it does on all nodes.
+///
+/// If Services that share the VIP select different nodes, older Services take precedence. A Service that selects no
+/// node does not keep the others from being announced.
+pub(super) fn exposed_nodes<'a>(state: &'a ClusterState, lease: &VipLease) -> Option<BTreeSet<&'a str>> {
+    let services = lease.services.iter().filter_map(|name| state.services.get(name));
+    let selectors = services.filter_map(|service| {
+        let selector = service.cilium_node_selector().filter(|_| state.passthrough(service).is_some())?;
+        Some((service.created, selector))
+    });
+    let mut selectors: Vec<_> = selectors.collect();
+    selectors.sort_by_key(|(created, _)| *created);
+    let selected = selectors.iter().map(|(_, selector)| {
+        let nodes = state.nodes.iter().filter(|(_, node)| selector.matches(&node.labels));
+        nodes.map(|(name, _)| name.as_str()).collect::<BTreeSet<_>>()
+    });
+    selected.reduce(narrow).filter(|nodes| !nodes.is_empty() || selectors.len() == lease.services.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{
+        election::{
+            ElectionSettings,
+            announceable::{Announceable, AnnounceableCheck},
+            fixtures::{at, node, service, state, vip},
+            local_endpoints::serving_nodes,
+        },
+        names,
+        state::ClusterState,
+    };
+
+    const KEY: &str = "service.cilium.io/node";
+
+    fn serving(state: &ClusterState) -> Option<Vec<&str>> {
+        serving_nodes(state, vip(0), &state.vip_leases[&vip(0)], false).map(Vec::from_iter)
+    }
+
+    #[test]
+    fn only_nodes_selected_by_cilium_annotation_announce_passthrough_vip() {
+        let mut state = state(3, &[None, None], at(1_000));
+        state.services.get_mut(&service(0)).unwrap().annotations.insert(KEY.into(), "edge".into());
+        let check = AnnounceableCheck::new(&state, at(1_000), &ElectionSettings::default());
+        let result = check.check(vip(0), &[service(0)].into());
+        assert!(matches!(&result, Announceable::No(text) if text.contains(KEY)), "{result:?}");
+        drop(check);
+
+        state.vip_leases.get_mut(&vip(0)).unwrap().services.insert(service(1));
+        assert_eq!(serving(&state), None, "the other Service on the VIP must stay reachable");
+        state.nodes.get_mut(&node(1)).unwrap().labels.insert(KEY.into(), "edge".into());
+        assert_eq!(serving(&state), Some(vec!["n1"]));
+
+        let annotations = &mut state.services.get_mut(&service(0)).unwrap().annotations;
+        annotations.insert(names::FORWARDING_ANNOTATION.into(), "dsr".into());
+        assert_eq!(serving(&state), None);
+    }
+}

@@ -1,0 +1,83 @@
+//! The Service condition that lists the settings of other load balancers that have no effect.
+
+use super::{ownership::NamedService, refusal::cut};
+use crate::{
+    names,
+    state::{ClusterState, Condition, Service},
+    status_reason::StatusReason,
+};
+
+/// Maximum number of settings that the message describes. Further settings are only counted.
+const MAX_DESCRIBED: usize = 4;
+
+/// Returns the Service's `SettingsIgnored` condition, or `None` if all of its settings have their effect.
+pub(super) fn condition(state: &ClusterState, named @ (name, service): NamedService<'_>) -> Option<Condition> {
+    let findings = service.foreign_settings(name, &state.policies);
+    let is_passthrough = !findings.is_empty() && super::ip_mode::is_passed_through(state, named);
+    let mut messages: Vec<String> = findings.iter().filter_map(|finding| finding.ignored(is_passthrough)).collect();
+    if messages.len() > MAX_DESCRIBED {
+        let omitted = messages.len() - MAX_DESCRIBED;
+        messages.truncate(MAX_DESCRIBED);
+        messages.push(format!("{omitted} more not shown"));
+    }
+    (!messages.is_empty()).then(|| Condition {
+        kind: names::CONDITION_SETTINGS_IGNORED.to_owned(),
+        status: true,
+        reason: StatusReason::SettingsIgnored.name().to_owned(),
+        message: cut(messages.join(". ")),
+        observed_generation: (service.generation > 0).then_some(service.generation),
+        last_transition: current_condition(service).and_then(|old| old.last_transition),
+    })
+}
+
+/// Returns the `SettingsIgnored` condition in the Service's status.
+pub(super) fn current_condition(service: &Service) -> Option<&Condition> {
+    service.conditions.iter().find(|condition| condition.kind == names::CONDITION_SETTINGS_IGNORED)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ipam::fixtures::{name, pool, service, settle, shown, state};
+
+    /// Sets the annotations of shop/web and runs the allocator. Returns the condition's message and the number of
+    /// Events that repeat it.
+    fn annotate(state: &mut ClusterState, annotations: &[(&str, &str)]) -> (Option<String>, usize) {
+        let web = state.services.entry(name("web")).or_insert_with(service);
+        web.annotations = annotations.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+        let plan = settle(state);
+        let events = plan.releases.iter().chain(&plan.grants).flat_map(|step| &step.events);
+        let message = current_condition(&state.services[&name("web")]).map(|condition| condition.message.clone());
+        (message, events.filter(|event| event.reason == StatusReason::SettingsIgnored).count())
+    }
+
+    #[test]
+    fn ignored_setting_is_reported_once_and_until_it_is_removed() {
+        let mut state = state([("p", pool(&["10.0.0.1/32"]))]);
+        let egress = [("kube-vip.io/egress", "true")];
+        let (message, events) = annotate(&mut state, &egress);
+        assert!(message.as_ref().is_some_and(|text| text.contains(egress[0].0)) && events == 1, "{message:?}");
+        assert_eq!(shown(&state, "web"), ["10.0.0.1"]);
+        state.services.get_mut(&name("web")).unwrap().generation += 1;
+        assert_eq!(annotate(&mut state, &egress), (message, 0));
+        assert_eq!(annotate(&mut state, &[]), (None, 0));
+    }
+
+    #[test]
+    fn setting_that_needs_passthrough_is_reported_only_in_dsr_mode() {
+        let mut state = state([("p", pool(&["10.0.0.1/32"]))]);
+        let l7 = ("service.cilium.io/lb-l7", "enabled");
+        assert_eq!(annotate(&mut state, &[l7]), (None, 0));
+        let (message, _) = annotate(&mut state, &[l7, (names::FORWARDING_ANNOTATION, "dsr")]);
+        assert!(message.as_ref().is_some_and(|text| text.contains(l7.0)), "{message:?}");
+    }
+
+    #[test]
+    fn message_counts_settings_that_it_omits() {
+        let mut state = state([("p", pool(&["10.0.0.1/32"]))]);
+        let keys: Vec<String> = (0..MAX_DESCRIBED + 17).map(|i| format!("metallb.io/key-{i}")).collect();
+        let annotations: Vec<(&str, &str)> = keys.iter().map(|key| (key.as_str(), "")).collect();
+        let message = annotate(&mut state, &annotations).0.unwrap();
+        assert!(message.contains(" 17 more"), "{message}");
+    }
+}
