@@ -155,7 +155,8 @@ pub const MANAGER_NODE: &str = "announcer-node";
 pub const REPORTER: &str = "announcer.dev/announcer";
 
 /// How the Service's source ranges are applied. With `allow` (default), only clients in the ranges can connect. With
-/// `deny`, clients in the ranges are blocked and all others can connect.
+/// `deny`, clients in the ranges are blocked and all others can connect. Unless Cilium replaces kube-proxy, `deny`
+/// implies `ipMode: Proxy` and needs `dsr` mode.
 pub const SOURCE_RANGES_POLICY_ANNOTATION: &str = "service.cilium.io/src-ranges-policy";
 /// The client source ranges to filter on, as a comma-separated list of CIDRs such as `192.0.2.0/24,2001:db8::/32`. Used
 /// only if `spec.loadBalancerSourceRanges` is empty. If neither is set, all clients can connect.

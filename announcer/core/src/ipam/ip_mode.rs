@@ -4,14 +4,30 @@ use super::{assignments::Assignments, ownership::NamedService, plan::IpMode, ref
 use crate::{
     election::local_endpoints::uses_passthrough,
     names,
-    state::{CiliumXdp, ClusterState, Endpoint, Service},
+    state::{CiliumXdp, ClusterState, Endpoint, Service, source_ranges::SourceRangeError},
 };
 
 impl Assignments<'_, '_> {
     /// Sets each Service's requested `ipMode`, or records why it is not supported.
+    ///
+    /// A Service whose source ranges the node's proxy would misread always gets `Proxy`, which hides its IPs from that
+    /// proxy. Otherwise, the proxy would serve the denied clients whose packets bypass the datapath.
     pub(super) fn set_ip_modes(&mut self, state: &ClusterState) {
         for claim in &mut self.claims {
-            match requested(claim.named.1) {
+            let service = claim.named.1;
+            let denies_all = service.source_range_errors().iter().any(SourceRangeError::denies_all);
+            if denies_all || is_deny_list_misread(state, service) {
+                claim.ip_mode = IpMode::Proxy;
+                if !denies_all && is_passed_through(state, claim.named) {
+                    let refusal = Refusal::malformed(
+                        "needs Cilium in passthrough mode, because other proxies would serve only the listed \
+                         clients; no client is served in this mode; use dsr mode or an allow list",
+                    );
+                    claim.refusals.push(refusal.at(names::SOURCE_RANGES_POLICY_ANNOTATION, "deny"));
+                }
+                continue;
+            }
+            match requested(service) {
                 Ok(IpMode::Proxy) if is_passed_through(state, claim.named) => claim.refusals.push(
                     Refusal::malformed(
                         "is not supported for a Service in passthrough mode, because in-cluster \
@@ -23,6 +39,21 @@ impl Assignments<'_, '_> {
                 Err(refusal) => claim.refusals.push(refusal),
             }
         }
+    }
+}
+
+/// Whether the Service has a deny list, and a proxy other than Cilium, which would take it for an allow list.
+fn is_deny_list_misread(state: &ClusterState, service: &Service) -> bool {
+    if service.source_ranges.is_none() || !service.has_deny_list() {
+        return false;
+    }
+    match state.cilium.xdp {
+        _ if service.is_cilium_proxy() => false,
+        _ if service.labels.contains_key(names::PROXY_NAME_LABEL) => true,
+        // Keep the published mode until Cilium's settings have been read.
+        CiliumXdp::Unknown => service.ingress.iter().all(|at| at.ip_mode.as_deref() == Some(IpMode::Proxy.name())),
+        CiliumXdp::Used => false,
+        CiliumXdp::Unused | CiliumXdp::Unreadable => !state.cilium.replaces_kube_proxy,
     }
 }
 
@@ -43,4 +74,58 @@ fn requested(service: &Service) -> Result<IpMode, Refusal> {
 pub(super) fn is_passed_through(state: &ClusterState, (name, service): NamedService<'_>) -> bool {
     let endpoints: Vec<&Endpoint> = state.endpoints.get(name).into_iter().flatten().collect();
     state.cilium.xdp == CiliumXdp::Used || uses_passthrough(state, service, &endpoints, false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ipam::fixtures::{condition, name, pool, service, settle, state};
+
+    fn filtered(policy: &str, mode: &str) -> Service {
+        let annotations = [(names::SOURCE_RANGES_POLICY_ANNOTATION, policy), (names::FORWARDING_ANNOTATION, mode)];
+        Service {
+            annotations: annotations.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
+            source_ranges: Some(vec!["192.0.2.0/24".parse().unwrap()]),
+            ..service()
+        }
+    }
+
+    fn allocate(web: Service, has_cilium: bool) -> ClusterState {
+        let mut state = state([("p", pool(&["10.0.0.1/32"]))]);
+        (state.cilium.xdp, state.cilium.replaces_kube_proxy) = (CiliumXdp::Unused, has_cilium);
+        state.services.insert(name("web"), web);
+        settle(&mut state);
+        state
+    }
+
+    fn ip_mode(state: &ClusterState) -> &str {
+        state.services[&name("web")].ingress[0].ip_mode.as_deref().unwrap()
+    }
+
+    #[test]
+    fn vip_is_hidden_from_proxy_that_would_misread_source_ranges() {
+        let labels = [(names::PROXY_NAME_LABEL.into(), "other".into())].into();
+        for (web, has_cilium, expected) in [
+            (filtered("allow", "passthrough"), false, ("VIP", "Satisfied")),
+            (filtered("deny", "passthrough"), true, ("VIP", "Satisfied")),
+            (filtered("deny", "dsr"), false, ("Proxy", "Satisfied")),
+            (filtered("deny", "passthrough"), false, ("Proxy", "MalformedRequest")),
+            (filtered("block", "passthrough"), true, ("Proxy", "Satisfied")),
+            (Service { source_ranges: None, ..filtered("deny", "passthrough") }, false, ("VIP", "Satisfied")),
+            (Service { labels, ..filtered("deny", "") }, true, ("Proxy", "MalformedRequest")),
+        ] {
+            let state = allocate(web.clone(), has_cilium);
+            assert_eq!((ip_mode(&state), condition(&state, "web").0.as_str()), expected, "{web:?}");
+        }
+    }
+
+    #[test]
+    fn ip_mode_of_deny_list_is_kept_until_cilium_settings_are_known() {
+        for (has_cilium, expected) in [(true, "VIP"), (false, "Proxy")] {
+            let mut state = allocate(filtered("deny", "dsr"), has_cilium);
+            state.cilium = Default::default();
+            settle(&mut state);
+            assert_eq!(ip_mode(&state), expected);
+        }
+    }
 }
