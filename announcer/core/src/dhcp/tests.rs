@@ -1,0 +1,147 @@
+//! Tests of the DHCP client's state machine.
+
+use super::*;
+
+const SERVER: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
+const FIRST: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 50);
+const SECOND: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 51);
+
+fn at(seconds: u64) -> Duration {
+    Duration::from_secs(1_000_000 + seconds)
+}
+
+fn desired() -> DhcpLeaseRequest {
+    let client = DhcpClientId { mac: Mac([2, 0, 0, 0, 0, 1]), host: "web".into(), pool: "lan".into() };
+    DhcpLeaseRequest { client, interface: None, address: None, held: None, declined: None }
+}
+
+fn reply(kind: ReplyKind, to: &DhcpMessage, address: Ipv4Addr) -> DhcpReply {
+    let (transaction, mac) = (to.transaction, to.client.mac);
+    DhcpReply { kind, transaction, mac, address, server: SERVER, lease: 100, renew: None }
+}
+
+/// Returns the message that is due, and panics unless there is exactly one.
+fn due(clients: &mut DhcpClients, now: Duration) -> DhcpMessage {
+    let [message] = &clients.due(now)[..] else { panic!("expected exactly one message") };
+    message.clone()
+}
+
+/// Returns a client that obtained a 100 s lease for [`FIRST`] at time 0.
+fn bound() -> DhcpClients {
+    let mut clients = DhcpClients::default();
+    assert!(clients.set(vec![desired()], at(0)).is_empty());
+    let discover = due(&mut clients, at(0));
+    assert_eq!((discover.kind, discover.address), (MessageKind::Discover, None));
+    clients.receive(&reply(ReplyKind::Offer, &discover, FIRST), at(0));
+    let request = due(&mut clients, at(0));
+    assert_eq!((request.kind, request.address, request.server), (MessageKind::Request, Some(FIRST), Some(SERVER)));
+    clients.receive(&reply(ReplyKind::Ack, &request, FIRST), at(0));
+    assert_eq!(held(&clients), (Some(FIRST), None));
+    clients
+}
+
+fn held(clients: &DhcpClients) -> (Option<Ipv4Addr>, Option<String>) {
+    let answer = clients.answers().into_values().next().unwrap();
+    (answer.lease.map(|(address, _)| address), answer.problem)
+}
+
+#[test]
+fn dhcp_lease_is_renewed_at_t1_and_released_when_unused() {
+    let mut clients = bound();
+    assert_eq!((clients.next(), clients.is_waiting()), (Some(at(50)), false));
+    let renewal = due(&mut clients, at(50));
+    assert_eq!((renewal.kind, renewal.address, renewal.server), (MessageKind::Request, Some(FIRST), None));
+    clients.receive(&reply(ReplyKind::Ack, &renewal, FIRST), at(50));
+    assert_eq!(clients.next(), Some(at(100)));
+    let released = clients.set(vec![], at(60));
+    assert_eq!((released[0].kind, released[0].address), (MessageKind::Release, Some(FIRST)));
+    assert_eq!(clients.next(), None);
+}
+
+#[test]
+fn dhcp_address_is_kept_until_lease_expires_when_server_is_down() {
+    let mut clients = bound();
+    let mut now = at(50);
+    while now < at(100) {
+        assert_eq!(due(&mut clients, now).kind, MessageKind::Request);
+        now = clients.next().unwrap();
+        assert_eq!(held(&clients).0, Some(FIRST));
+    }
+    assert!(held(&clients).1.unwrap().contains("10.0.0.50"));
+    assert_eq!((now, due(&mut clients, now).kind), (at(100), MessageKind::Discover));
+    assert_eq!(held(&clients).0, None);
+}
+
+#[test]
+fn failed_dhcp_renewal_keeps_address_until_lease_expires() {
+    for (kind, address) in [(ReplyKind::Nak, Ipv4Addr::UNSPECIFIED), (ReplyKind::Ack, SECOND)] {
+        let mut clients = bound();
+        let renewal = due(&mut clients, at(50));
+        clients.receive(&reply(kind, &renewal, address), at(50));
+        let (address, problem) = held(&clients);
+        assert!(address == Some(FIRST) && problem.is_some());
+        assert_eq!(clients.next(), Some(at(75)));
+    }
+}
+
+#[test]
+fn dhcp_lease_is_renewed_by_new_allocator_after_failover() {
+    let answer = bound().answers().into_values().next().unwrap();
+    let mut clients = DhcpClients::default();
+    clients.set(vec![DhcpLeaseRequest { held: answer.lease, ..desired() }], at(10));
+    assert_eq!(held(&clients).0, Some(FIRST));
+    let renewal = due(&mut clients, at(10));
+    assert_eq!((renewal.kind, renewal.address), (MessageKind::Request, Some(FIRST)));
+}
+
+#[test]
+fn conflicting_address_is_declined_with_backoff() {
+    let mut clients = bound();
+    let declined = clients.set(vec![DhcpLeaseRequest { declined: Some(FIRST), ..desired() }], at(1));
+    assert_eq!((declined[0].kind, declined[0].address), (MessageKind::Decline, Some(FIRST)));
+    assert!(clients.due(at(10)).is_empty());
+    let discover = due(&mut clients, at(11));
+    clients.receive(&reply(ReplyKind::Offer, &discover, SECOND), at(11));
+    let request = due(&mut clients, at(11));
+    clients.receive(&reply(ReplyKind::Ack, &request, SECOND), at(11));
+    assert_eq!(held(&clients).0, Some(SECOND));
+
+    // Back off, so that proxy ARP does not make the client decline the server's whole range.
+    clients.set(vec![DhcpLeaseRequest { declined: Some(SECOND), ..desired() }], at(12));
+    assert_eq!((clients.next(), held(&clients).1), (Some(at(12 + 20)), None));
+    let discover = due(&mut clients, at(32));
+    clients.receive(&reply(ReplyKind::Offer, &discover, FIRST), at(32));
+    let request = due(&mut clients, at(32));
+    clients.receive(&reply(ReplyKind::Ack, &request, FIRST), at(32));
+    clients.set(vec![DhcpLeaseRequest { declined: Some(FIRST), ..desired() }], at(33));
+    assert_eq!(clients.next(), Some(at(33 + 40)));
+    assert!(held(&clients).1.unwrap().contains("--conflict-detection no"));
+}
+
+#[test]
+fn ignores_offers_with_wrong_address_or_transaction_id() {
+    let mut clients = DhcpClients::default();
+    clients.set(vec![DhcpLeaseRequest { address: Some(SECOND), ..desired() }], at(0));
+    let discover = due(&mut clients, at(0));
+    assert_eq!(discover.address, Some(SECOND));
+    let foreign = DhcpReply { transaction: !discover.transaction, ..reply(ReplyKind::Offer, &discover, SECOND) };
+    clients.receive(&foreign, at(0));
+    assert!(clients.due(at(0)).is_empty());
+    clients.receive(&reply(ReplyKind::Offer, &discover, FIRST), at(0));
+    assert!(held(&clients).1.unwrap().contains("10.0.0.50"));
+    assert_eq!(clients.next(), Some(at(60)));
+}
+
+#[test]
+fn discover_is_retransmitted_with_exponential_backoff() {
+    let mut clients = DhcpClients::default();
+    clients.set(vec![desired()], at(0));
+    let mut times = Vec::new();
+    for _ in 0..9 {
+        let now = clients.next().unwrap();
+        times.push((now - at(0)).as_secs());
+        due(&mut clients, now);
+    }
+    assert_eq!(times, [0, 1, 3, 7, 15, 31, 63, 123, 183]);
+    assert!(held(&clients).1.unwrap().contains("DHCP server"));
+}
