@@ -3,6 +3,15 @@
 //! The address is not configured on any host while it is being requested, and afterwards it belongs to the VIP's
 //! leader. All messages are therefore broadcast, and leases are renewed from the INIT-REBOOT state, so that any node
 //! can renew them when it becomes the allocator.
+//!
+//! | Phase | Sends | Event | Next phase |
+//! | --- | --- | --- | --- |
+//! | Discovering | DHCPDISCOVER, with the previous address | acceptable DHCPOFFER | Requesting |
+//! | Requesting | DHCPREQUEST to the offering server | DHCPACK | Bound |
+//! | | | DHCPNAK from that server, or no reply | Discovering |
+//! | Bound | DHCPREQUEST, from T1 | DHCPACK from any server | Bound |
+//! | | | DHCPNAK from the lease's server | Discovering; the lease ends within 15 s |
+//! | | | the lease expires, or is declined or released | Discovering |
 
 use std::{collections::BTreeMap, net::Ipv4Addr, time::Duration};
 
@@ -21,6 +30,11 @@ const MAX_UNANSWERED: u32 = 3;
 const DECLINE_BACKOFF: Duration = Duration::from_secs(10);
 /// Number of declined addresses after which a problem is reported.
 const MAX_DECLINED: u32 = 3;
+/// Maximum time for which a Service keeps its address after a DHCPNAK.
+///
+/// RFC 2131 section 4.4.5 requires a client to stop using the address immediately. However, a server that has lost its
+/// leases often grants the same address again, and removing it from the Service in between would reset all connections.
+const NAK_GRACE_PERIOD: Duration = Duration::from_secs(15);
 
 /// A Service's request for a DHCP lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -86,6 +100,10 @@ pub struct DhcpClients(BTreeMap<Mac, Client>);
 struct Client {
     desired: DhcpLeaseRequest,
     phase: Phase,
+    /// The current lease. After a DHCPNAK, it remains valid for a short time while another is requested.
+    lease: Option<(Ipv4Addr, DhcpLease)>,
+    /// The most recently leased address, unless it was declined or released. It is suggested in each DHCPDISCOVER.
+    previous: Option<Ipv4Addr>,
     /// Number of messages sent in the current phase.
     sent: u32,
     transaction: u32,
@@ -95,13 +113,13 @@ struct Client {
     declined: u32,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Discovering,
     /// An offer was received and is being requested. Holds the offered address and the server's address.
     Requesting(Ipv4Addr, Ipv4Addr),
     /// The lease is valid. The next message renews it.
-    Bound(Ipv4Addr, DhcpLease),
+    Bound,
 }
 
 impl DhcpClients {
@@ -133,13 +151,15 @@ impl DhcpClients {
 
     /// Returns the messages that are due for transmission at `now`.
     pub fn due(&mut self, now: Duration) -> Vec<DhcpMessage> {
+        self.0.values_mut().for_each(|client| client.expire(now));
         self.0.values_mut().filter(|client| client.next <= now).map(|client| client.send(now)).collect()
     }
 
-    /// Returns the Unix time at which the next message is due, or `None` if there are no clients.
+    /// Returns the Unix time at which the next message is due or a lease expires, or `None` if there are no clients.
     #[must_use]
     pub fn next(&self) -> Option<Duration> {
-        self.0.values().map(|client| client.next).min()
+        let expiries = self.0.values().filter_map(|client| Some(expiry(&client.lease.as_ref()?.1)));
+        self.0.values().map(|client| client.next).chain(expiries).min()
     }
 
     /// Whether any client is waiting for a reply.
@@ -165,11 +185,10 @@ impl DhcpClients {
 impl Client {
     fn new(desired: DhcpLeaseRequest, now: Duration) -> Self {
         // Renew immediately, to check that the server still has the lease.
-        let phase = match desired.held.clone() {
-            Some((address, lease)) => Phase::Bound(address, lease),
-            None => Phase::Discovering,
-        };
-        Self { desired, phase, sent: 0, transaction: 0, next: now, problem: None, declined: 0 }
+        let lease = desired.held.clone();
+        let phase = if lease.is_some() { Phase::Bound } else { Phase::Discovering };
+        let previous = lease.as_ref().map(|(address, _)| *address);
+        Self { desired, phase, lease, previous, sent: 0, transaction: 0, next: now, problem: None, declined: 0 }
     }
 
     fn change(&mut self, desired: DhcpLeaseRequest, now: Duration) -> Option<DhcpMessage> {
@@ -182,6 +201,7 @@ impl Client {
             return None;
         }
         let message = self.give_up(if is_declined { MessageKind::Decline } else { MessageKind::Release });
+        (self.lease, self.previous) = (None, None);
         let mut pause = Duration::ZERO;
         if is_declined {
             pause = DECLINE_BACKOFF * 2_u32.pow(self.declined.min(8));
@@ -199,10 +219,12 @@ impl Client {
     }
 
     fn address(&self) -> Option<Ipv4Addr> {
-        match self.phase {
-            Phase::Bound(address, _) => Some(address),
-            _ => None,
-        }
+        self.lease.as_ref().map(|(address, _)| *address)
+    }
+
+    /// Returns the identifier of the server that granted the current lease.
+    fn server(&self) -> Option<Ipv4Addr> {
+        self.lease.as_ref().map(|(_, lease)| lease.server)
     }
 
     fn enter(&mut self, phase: Phase, next: Duration) {
@@ -211,7 +233,7 @@ impl Client {
 
     /// Builds a DHCPDECLINE or DHCPRELEASE for the leased address. Returns `None` if the client has no lease.
     fn give_up(&self, kind: MessageKind) -> Option<DhcpMessage> {
-        let Phase::Bound(address, lease) = &self.phase else { return None };
+        let (address, lease) = self.lease.as_ref()?;
         Some(self.message(kind, Some(*address), Some(lease.server)))
     }
 
@@ -220,50 +242,56 @@ impl Client {
         DhcpMessage { kind, transaction: self.transaction, client, interface, address, server }
     }
 
+    /// Drops the lease if it has expired.
+    fn expire(&mut self, now: Duration) {
+        let Some((address, _)) = self.lease.take_if(|(_, lease)| expiry(lease) <= now) else { return };
+        self.problem.get_or_insert_with(|| format!("the DHCP lease for {address} has expired"));
+        if self.phase == Phase::Bound {
+            self.enter(Phase::Discovering, now);
+        }
+    }
+
     fn send(&mut self, now: Duration) -> DhcpMessage {
-        match &self.phase {
-            Phase::Bound(address, lease) if expiry(lease) <= now => {
-                self.problem.get_or_insert_with(|| format!("the DHCP lease for {address} has expired"));
-                self.enter(Phase::Discovering, now);
-            }
-            Phase::Requesting(..) if self.sent >= MAX_UNANSWERED => self.enter(Phase::Discovering, now),
-            _ => {}
+        if matches!(self.phase, Phase::Requesting(..)) && self.sent >= MAX_UNANSWERED {
+            self.enter(Phase::Discovering, now);
         }
         if self.sent >= MAX_UNANSWERED {
-            self.problem = Some(match &self.phase {
-                Phase::Bound(address, _) => {
-                    format!(
-                        "no DHCP server responded to the renewal of {address}; check that the server is running \
-                         and reachable"
-                    )
-                }
-                _ => "no DHCP server responded; check that a DHCP server is running on the LAN, or use a pool with \
-                     static ranges (spec.blocks)"
+            self.problem = Some(match self.address() {
+                Some(address) => format!(
+                    "no DHCP server responded to the renewal of {address}; check that the server is running and \
+                     reachable"
+                ),
+                None => "no DHCP server responded; check that a DHCP server is running on the LAN, or use a pool with \
+                         static ranges (spec.blocks)"
                     .to_owned(),
             });
         }
-        if self.sent == 0 {
+        // The request for an offer continues the offer's transaction (RFC 2131 section 4.4.1).
+        if self.sent == 0 && !matches!(self.phase, Phase::Requesting(..)) {
             let seed = fnv1a(FNV_OFFSET_BASIS, &self.desired.client.mac.0) ^ now.as_nanos() as u64;
             self.transaction = finalise(seed) as u32;
         }
         let retry = (INITIAL_RETRY_INTERVAL * 2_u32.pow(self.sent.min(6))).min(MAX_RETRY_INTERVAL);
         self.sent += 1;
         self.next = now + retry;
-        match self.phase.clone() {
-            Phase::Discovering => self.message(MessageKind::Discover, self.desired.address, None),
+        match self.phase {
+            Phase::Discovering => self.message(MessageKind::Discover, self.desired.address.or(self.previous), None),
             Phase::Requesting(address, server) => self.message(MessageKind::Request, Some(address), Some(server)),
-            Phase::Bound(address, lease) => {
-                // Wake up no later than the lease's expiry, to request a new address.
-                self.next = self.next.min(expiry(&lease));
-                self.message(MessageKind::Request, Some(address), None)
+            // A server that has lost its leases ignores INIT-REBOOT requests (RFC 2131 section 4.3.2). Every second
+            // attempt therefore names the server, like the request that obtained the lease. A DHCPDISCOVER would not
+            // keep the address: dnsmasq pings an address before offering it, and the VIP replies (2.90, rfc2131.c).
+            Phase::Bound => {
+                let server = self.server().filter(|_| self.sent.is_multiple_of(2));
+                self.message(MessageKind::Request, self.address(), server)
             }
         }
     }
 
     fn receive(&mut self, reply: &DhcpReply, now: Duration) {
         let DhcpReply { address, server, .. } = *reply;
-        match (self.phase.clone(), reply.kind) {
-            (Phase::Discovering, ReplyKind::Offer) => {
+        match (self.phase, reply.kind) {
+            // Proxy DHCP servers send offers without an address.
+            (Phase::Discovering, ReplyKind::Offer) if !address.is_unspecified() => {
                 let refused = if self.desired.address.is_some_and(|wanted| wanted != address) {
                     Some(format!(
                         "the DHCP server offered {address} instead of the requested address; add a reservation on \
@@ -288,49 +316,56 @@ impl Client {
                 }
             }
             (Phase::Requesting(wanted, _), ReplyKind::Ack) if wanted == address => self.hold(reply, now),
-            (Phase::Requesting(..), ReplyKind::Nak) => self.enter(Phase::Discovering, now + INITIAL_RETRY_INTERVAL),
-            (Phase::Bound(held, _), ReplyKind::Ack) if held == address => {
+            // All requests are broadcast, so a second server on the LAN may reject those that are meant for the first.
+            (Phase::Requesting(_, selected), ReplyKind::Nak) if selected == server => {
+                self.enter(Phase::Discovering, now + INITIAL_RETRY_INTERVAL);
+            }
+            (Phase::Bound, ReplyKind::Ack) if self.address() == Some(address) => {
                 self.declined = 0;
                 self.hold(reply, now);
             }
-            // The Service keeps its address until the lease expires.
-            (Phase::Bound(held, lease), ReplyKind::Ack | ReplyKind::Nak) => {
-                let what = if reply.kind == ReplyKind::Nak {
-                    "sent DHCPNAK".to_owned()
-                } else {
-                    format!("returned a different address ({address})")
-                };
-                self.problem = Some(format!(
-                    "the DHCP server {what} when announcer tried to renew {held}; the Service's address will change \
-                     when the lease expires"
-                ));
-                let pause = expiry(&lease).saturating_sub(now) / 2;
-                self.enter(
-                    Phase::Bound(held, lease.clone()),
-                    (now + pause.max(INITIAL_RETRY_INTERVAL)).min(expiry(&lease)),
-                );
+            (Phase::Bound, ReplyKind::Ack | ReplyKind::Nak) if self.sent > 0 && self.server() == Some(server) => {
+                self.on_renewal_rejected(reply, now);
             }
             _ => {}
         }
     }
 
+    /// Shortens the lease to [`NAK_GRACE_PERIOD`] and requests a new one.
+    fn on_renewal_rejected(&mut self, reply: &DhcpReply, now: Duration) {
+        let Some((held, lease)) = &mut self.lease else { return };
+        lease.expires_at = lease.expires_at.min(unix_secs(now + NAK_GRACE_PERIOD));
+        let what = match reply.kind {
+            ReplyKind::Nak => "sent DHCPNAK".to_owned(),
+            _ => format!("returned a different address ({})", reply.address),
+        };
+        self.problem = Some(format!(
+            "DHCP server {} {what} when announcer tried to renew {held}; requesting a new lease, which may have a \
+             different address",
+            reply.server
+        ));
+        self.enter(Phase::Discovering, now);
+    }
+
     /// Handles a DHCPACK that grants or renews the lease.
     fn hold(&mut self, reply: &DhcpReply, now: Duration) {
         let length = Duration::from_secs(reply.lease.into());
-        let renew = reply.renew.map_or(length / 2, |seconds| Duration::from_secs(seconds.into()).min(length));
-        let expires_at = i64::try_from((now + length).as_secs()).unwrap_or(i64::MAX);
+        // T1 must be earlier than the expiry, and defaults to half of the lease time (RFC 2131 section 4.4.5).
+        let renew = reply.renew.filter(|seconds| *seconds < reply.lease);
+        let renew = renew.map_or(length / 2, |seconds| Duration::from_secs(seconds.into()));
+        let expires_at = unix_secs(now + length);
         let lease = DhcpLease { client: self.desired.client.clone(), server: reply.server, expires_at };
-        self.problem = None;
-        self.enter(Phase::Bound(reply.address, lease), now + renew.max(INITIAL_RETRY_INTERVAL));
+        (self.lease, self.previous, self.problem) = (Some((reply.address, lease)), Some(reply.address), None);
+        self.enter(Phase::Bound, now + renew.max(INITIAL_RETRY_INTERVAL));
     }
 
     fn answer(&self) -> DhcpAnswer {
-        let lease = match &self.phase {
-            Phase::Bound(address, lease) => Some((*address, lease.clone())),
-            _ => None,
-        };
-        DhcpAnswer { lease, problem: self.problem.clone() }
+        DhcpAnswer { lease: self.lease.clone(), problem: self.problem.clone() }
     }
+}
+
+fn unix_secs(time: Duration) -> i64 {
+    i64::try_from(time.as_secs()).unwrap_or(i64::MAX)
 }
 
 fn expiry(lease: &DhcpLease) -> Duration {

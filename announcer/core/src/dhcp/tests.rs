@@ -3,6 +3,7 @@
 use super::*;
 
 const SERVER: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
+const OTHER_SERVER: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 2);
 const FIRST: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 50);
 const SECOND: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 51);
 
@@ -68,20 +69,87 @@ fn dhcp_address_is_kept_until_lease_expires_when_server_is_down() {
         assert_eq!(held(&clients).0, Some(FIRST));
     }
     assert!(held(&clients).1.unwrap().contains("10.0.0.50"));
-    assert_eq!((now, due(&mut clients, now).kind), (at(100), MessageKind::Discover));
+    let discover = due(&mut clients, now);
+    assert_eq!((now, discover.kind, discover.address), (at(100), MessageKind::Discover, Some(FIRST)));
     assert_eq!(held(&clients).0, None);
 }
 
 #[test]
-fn failed_dhcp_renewal_keeps_address_until_lease_expires() {
-    for (kind, address) in [(ReplyKind::Nak, Ipv4Addr::UNSPECIFIED), (ReplyKind::Ack, SECOND)] {
+fn rejected_renewal_restarts_discovery_without_interrupting_lease() {
+    let rejections = [(ReplyKind::Nak, Ipv4Addr::UNSPECIFIED), (ReplyKind::Ack, SECOND)];
+    for ((kind, address), offered) in rejections.into_iter().zip([FIRST, SECOND]) {
         let mut clients = bound();
         let renewal = due(&mut clients, at(50));
         clients.receive(&reply(kind, &renewal, address), at(50));
-        let (address, problem) = held(&clients);
-        assert!(address == Some(FIRST) && problem.is_some());
-        assert_eq!(clients.next(), Some(at(75)));
+        let discover = due(&mut clients, at(50));
+        assert_eq!((discover.kind, discover.address), (MessageKind::Discover, Some(FIRST)));
+        clients.receive(&reply(ReplyKind::Offer, &discover, offered), at(53));
+        let request = due(&mut clients, at(53));
+        assert_eq!(request.transaction, discover.transaction);
+        assert_eq!(held(&clients).0, Some(FIRST));
+        clients.receive(&reply(ReplyKind::Ack, &request, offered), at(53));
+        assert_eq!(held(&clients), (Some(offered), None));
     }
+}
+
+#[test]
+fn rejected_lease_ends_after_grace_period_without_offer() {
+    let mut clients = bound();
+    let renewal = due(&mut clients, at(50));
+    clients.receive(&reply(ReplyKind::Nak, &renewal, Ipv4Addr::UNSPECIFIED), at(50));
+    let mut now = at(50);
+    while held(&clients).0.is_some() {
+        now = clients.next().unwrap();
+        clients.due(now);
+    }
+    assert_eq!(now, at(50) + NAK_GRACE_PERIOD);
+}
+
+#[test]
+fn unanswered_renewal_is_repeated_with_server_identifier() {
+    // The server has lost its leases, and ignores INIT-REBOOT requests.
+    let mut clients = bound();
+    assert_eq!(due(&mut clients, at(50)).server, None);
+    let request = due(&mut clients, at(51));
+    assert_eq!((request.kind, request.address, request.server), (MessageKind::Request, Some(FIRST), Some(SERVER)));
+    assert_eq!(due(&mut clients, at(53)).server, None, "another server may have taken over the lease");
+    clients.receive(&reply(ReplyKind::Ack, &request, FIRST), at(53));
+    assert_eq!((held(&clients), clients.next()), ((Some(FIRST), None), Some(at(103))));
+}
+
+#[test]
+fn nak_from_another_server_is_ignored() {
+    let nak = |to: &DhcpMessage| DhcpReply { server: OTHER_SERVER, ..reply(ReplyKind::Nak, to, Ipv4Addr::UNSPECIFIED) };
+    let mut clients = DhcpClients::default();
+    clients.set(vec![desired()], at(0));
+    let discover = due(&mut clients, at(0));
+    clients.receive(&reply(ReplyKind::Offer, &discover, FIRST), at(0));
+    for now in [at(0), at(50)] {
+        let request = due(&mut clients, now);
+        clients.receive(&nak(&request), now);
+        clients.receive(&reply(ReplyKind::Ack, &request, FIRST), now);
+        assert_eq!((held(&clients), clients.next()), ((Some(FIRST), None), Some(now + Duration::from_secs(50))));
+    }
+}
+
+#[test]
+fn renewal_time_is_ignored_unless_earlier_than_expiry() {
+    for (renew, expected) in [(20, 70), (100, 100), (500, 100)] {
+        let mut clients = bound();
+        let renewal = due(&mut clients, at(50));
+        clients.receive(&DhcpReply { renew: Some(renew), ..reply(ReplyKind::Ack, &renewal, FIRST) }, at(50));
+        assert_eq!(clients.next(), Some(at(expected)), "T1 = {renew} s");
+    }
+}
+
+#[test]
+fn offer_without_address_is_ignored() {
+    let mut clients = DhcpClients::default();
+    clients.set(vec![desired()], at(0));
+    let discover = due(&mut clients, at(0));
+    clients.receive(&reply(ReplyKind::Offer, &discover, Ipv4Addr::UNSPECIFIED), at(0));
+    clients.receive(&reply(ReplyKind::Offer, &discover, FIRST), at(0));
+    assert_eq!(due(&mut clients, at(0)).address, Some(FIRST));
 }
 
 #[test]
@@ -101,6 +169,7 @@ fn conflicting_address_is_declined_with_backoff() {
     assert_eq!((declined[0].kind, declined[0].address), (MessageKind::Decline, Some(FIRST)));
     assert!(clients.due(at(10)).is_empty());
     let discover = due(&mut clients, at(11));
+    assert_eq!(discover.address, None, "a declined address must not be suggested");
     clients.receive(&reply(ReplyKind::Offer, &discover, SECOND), at(11));
     let request = due(&mut clients, at(11));
     clients.receive(&reply(ReplyKind::Ack, &request, SECOND), at(11));

@@ -106,7 +106,7 @@ pub(super) enum ReleaseReason {
     NoPool,
     /// The address's IPv6 prefix is no longer advertised.
     NoPrefix,
-    /// The address's DHCP lease has expired.
+    /// The address's DHCP lease has expired or was revoked.
     DhcpLeaseExpired,
     /// None of the pools that the Service requests exists.
     NoNamedPool,
@@ -136,7 +136,7 @@ impl fmt::Display for ReleaseReason {
             Self::Reserved(holder) => write!(f, "the address is {holder}"),
             Self::Overwritten => f.write_str("another controller or a user wrote the address to the Service's status"),
             Self::NoPool => f.write_str("the address is no longer in any pool"),
-            Self::DhcpLeaseExpired => f.write_str("the DHCP lease expired and the server did not renew it"),
+            Self::DhcpLeaseExpired => f.write_str("the DHCP lease expired, or the server revoked it"),
             Self::NoPrefix => f.write_str("the IPv6 prefix is no longer advertised on the LAN"),
             Self::NoNamedPool => f.write_str("the requested pool does not exist"),
             Self::NotSelected(pool) => {

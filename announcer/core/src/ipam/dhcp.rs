@@ -51,9 +51,12 @@ impl<'s> DhcpLeases<'s> {
         self.by_address.get(&ip).copied()
     }
 
-    /// Whether the DHCP lease of `ip` has expired.
+    /// Whether the DHCP lease of `ip` has expired, or its client has since obtained a lease for another address.
     pub(super) fn is_over(&self, ip: IpAddr) -> bool {
-        self.of(ip).is_some_and(|lease| lease.expires_at <= self.now)
+        self.of(ip).is_some_and(|lease| {
+            let current = self.answer(lease.client.mac).and_then(|answer| answer.lease.as_ref());
+            lease.expires_at <= self.now || current.is_some_and(|(current, _)| IpAddr::from(*current) != ip)
+        })
     }
 
     /// The addresses currently leased for a pool.
@@ -332,6 +335,19 @@ mod tests {
         let (reason, message) = condition(&state, "web");
         assert_eq!((shown(&state, "web"), reason.as_str()), (vec!["10.0.0.50".to_owned()], "DHCPRenewalFailed"));
         assert!(message.contains("renewal timed out"), "{message}");
+    }
+
+    #[test]
+    fn service_follows_its_client_to_new_dhcp_address() {
+        // The reservation has changed. The old lease has not expired yet.
+        let mut state = cluster();
+        let request = requests(&mut state, 0).remove(0);
+        answer(&mut state, &request, "10.0.0.50", 0);
+        answer(&mut state, &request, "10.0.0.40", 10);
+        assert_eq!(shown(&state, "web"), ["10.0.0.40"]);
+        let [held] = &requests(&mut state, 10)[..] else { panic!() };
+        assert_eq!(held.held.as_ref().map(|(ip, _)| ip.to_string()), Some("10.0.0.40".into()));
+        assert!(!state.vip_leases.contains_key(&ip("10.0.0.50")) && state.freed_addresses.is_empty());
     }
 
     #[test]
