@@ -20,6 +20,10 @@ const HOST_NAME: u8 = 12;
 const PARAMETERS: [u8; 4] = [1, 3, 51, 58];
 /// Maximum DHCP message size that we accept (option 57).
 const MAX_SIZE: u16 = 1_500;
+/// Minimum length of a BOOTP message in bytes. Relay agents may drop shorter ones (RFC 1542 section 2.1).
+const MIN_SIZE: usize = 300;
+/// Lease time in seconds if a DHCPACK lacks option 51. BusyBox udhcpc uses the same value.
+const DEFAULT_LEASE_SECS: u32 = 3_600;
 
 /// Encodes the message as a broadcast frame with source MAC `from`.
 pub(super) fn frame(message: &DhcpMessage, from: Mac) -> Vec<u8> {
@@ -56,12 +60,13 @@ pub(super) fn frame(message: &DhcpMessage, from: Mac) -> Vec<u8> {
         rebind_duration: None,
         additional_options: if is_request { &host } else { &[] },
     };
+    let length = dhcp.buffer_len().max(MIN_SIZE);
     let udp = UdpRepr { src_port: CLIENT_PORT, dst_port: SERVER_PORT };
     let ip = Ipv4Repr {
         src_addr: none,
         dst_addr: Ipv4Address::BROADCAST,
         next_header: IpProtocol::Udp,
-        payload_len: udp.header_len() + dhcp.buffer_len(),
+        payload_len: udp.header_len() + length,
         hop_limit: 64,
     };
     let ethernet = EthernetRepr {
@@ -76,11 +81,11 @@ pub(super) fn frame(message: &DhcpMessage, from: Mac) -> Vec<u8> {
     ip.emit(&mut packet, &ChecksumCapabilities::default());
     let mut datagram = UdpPacket::new_unchecked(packet.payload_mut());
     let write = |payload: &mut [u8]| {
-        // The buffer has the message's length, so this cannot fail.
+        // The buffer is at least as long as the message, so this cannot fail.
         let _ = dhcp.emit(&mut DhcpPacket::new_unchecked(payload));
     };
     let (source, destination) = (ip.src_addr.into(), ip.dst_addr.into());
-    udp.emit(&mut datagram, &source, &destination, dhcp.buffer_len(), write, &ChecksumCapabilities::default());
+    udp.emit(&mut datagram, &source, &destination, length, write, &ChecksumCapabilities::default());
     frame
 }
 
@@ -103,7 +108,7 @@ pub(super) fn reply(frame: &[u8]) -> Option<DhcpReply> {
         mac: Mac(dhcp.client_hardware_address.0),
         address: dhcp.your_ip,
         server: dhcp.server_identifier.unwrap_or_else(|| packet.src_addr()),
-        lease: dhcp.lease_duration.unwrap_or_default(),
+        lease: dhcp.lease_duration.unwrap_or(DEFAULT_LEASE_SECS),
         renew: dhcp.renew_duration,
     })
 }
@@ -135,6 +140,7 @@ mod tests {
             (&[255, 255, 255, 255, 255, 255, 2, 0, 0, 0, 0, 1][..], &[0, 68, 0, 67][..])
         );
         assert_eq!((&dhcp[..8], &dhcp[10..12]), (&[1, 1, 6, 0, 0x12, 0x34, 0x56, 0x78][..], &[0x80, 0][..]));
+        assert_eq!(dhcp.len(), 300);
         assert_eq!(&dhcp[28..34], [2, 0, 0, 0, 0, 9]);
         for option in [
             &[53, 1, 3][..],
@@ -157,6 +163,7 @@ mod tests {
         frame[42 + 16..42 + 20].copy_from_slice(&[10, 0, 0, 50]);
         let ack = reply(&frame).unwrap();
         assert_eq!((ack.kind, ack.address, ack.transaction), (ReplyKind::Ack, [10, 0, 0, 50].into(), 0x1234_5678));
+        assert_eq!(ack.lease, 3_600, "the reply has no lease time");
         for length in 0..42 + 240 {
             assert_eq!(reply(&frame[..length]), None, "{length} bytes");
         }
