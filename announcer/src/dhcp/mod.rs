@@ -4,8 +4,8 @@ mod wire;
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
-    io::Read,
-    net::Ipv4Addr,
+    io::{self, Read},
+    net::{Ipv4Addr, UdpSocket},
     time::{Duration, SystemTime},
 };
 
@@ -35,7 +35,7 @@ pub struct DhcpLink {
     pub name: String,
     pub index: u32,
     pub mac: Mac,
-    /// The interface's IPv4 subnets.
+    /// The interface's IPv4 addresses, with their prefix lengths.
     pub networks: Vec<Ipv4Net>,
 }
 
@@ -154,7 +154,8 @@ impl Wire {
         self.sockets.retain(|index, _| links.iter().any(|link| link.index == *index));
         for link in links {
             if let Entry::Vacant(entry) = self.sockets.entry(link.index) {
-                match packet_socket::open(libc::ETH_P_IP as u16, link.index, &to_clients()) {
+                // Only `ETH_P_ALL` also receives outgoing frames, such as the replies of a server on this node.
+                match packet_socket::open(libc::ETH_P_ALL as u16, link.index, &to_clients()) {
                     Ok(socket) => _ = entry.insert(socket),
                     Err(error) => debug!(link = link.name, "cannot open DHCP socket: {error}"),
                 }
@@ -163,7 +164,7 @@ impl Wire {
     }
 
     /// Closes the packet sockets. They are not kept open while idle, because the kernel runs a packet socket's filter
-    /// on every IPv4 packet that its interface receives.
+    /// on every frame that its interface receives or sends.
     fn close(&mut self) {
         for socket in std::mem::take(&mut self.sockets).into_values() {
             packet_socket::close(socket.into_inner());
@@ -196,7 +197,13 @@ impl Wire {
             .sockets
             .get(&link.index)
             .ok_or_else(|| format!("cannot open a DHCP socket on interface {}", link.name))?;
-        let sent = socket.get_ref().send(&wire::frame(message, link.mac));
+        let frame = wire::frame(message, link.mac);
+        if let Some(own) = link.networks.first()
+            && let Err(error) = send_to_local_server(&frame[wire::HEADERS_LEN..], own.addr())
+        {
+            debug!(link = link.name, "cannot send a DHCP message to this node's own address: {error}");
+        }
+        let sent = socket.get_ref().send(&frame);
         sent.map(drop).map_err(|error| format!("cannot send DHCP message on {}: {error}", link.name))
     }
 
@@ -214,6 +221,17 @@ impl Wire {
     }
 }
 
+/// Sends a DHCP message to the server port of `own`, an address of this node.
+///
+/// Frames from a packet socket bypass the local IP stack, so a server on this node that listens on a UDP socket, such
+/// as dnsmasq, does not receive them. The kernel reports this copy as received on the interface that has the address,
+/// and the server broadcasts its reply there.
+fn send_to_local_server(message: &[u8], own: Ipv4Addr) -> io::Result<()> {
+    let socket = UdpSocket::bind((own, 0))?;
+    socket.set_nonblocking(true)?;
+    socket.send_to(message, (own, wire::SERVER_PORT)).map(drop)
+}
+
 async fn read(socket: &AsyncFd<Socket>) -> Vec<u8> {
     let mut frame = vec![0; MAX_FRAME];
     match socket.async_io(Interest::READABLE, |mut socket| socket.read(&mut frame)).await {
@@ -227,10 +245,13 @@ async fn read(socket: &AsyncFd<Socket>) -> Vec<u8> {
     frame
 }
 
-/// A classic BPF filter that accepts UDP datagrams to the DHCP client port.
-fn to_clients() -> [SockFilter; 7] {
+/// A classic BPF filter that accepts IPv4 UDP datagrams to the DHCP client port.
+fn to_clients() -> [SockFilter; 9] {
     const UDP: u32 = 17;
     [
+        // Check that the EtherType is IPv4.
+        SockFilter::new(0x28, 0, 0, 12),
+        SockFilter::new(0x15, 0, 6, libc::ETH_P_IP as u32),
         // Check that the IP protocol is UDP.
         SockFilter::new(0x30, 0, 0, 23),
         SockFilter::new(0x15, 0, 4, UDP),

@@ -12,8 +12,10 @@ use smoltcp::{
     },
 };
 
-const SERVER_PORT: u16 = 67;
+pub(super) const SERVER_PORT: u16 = 67;
 pub(super) const CLIENT_PORT: u16 = 68;
+/// Offset of the DHCP message in the result of [`frame`]: the length of the Ethernet, IPv4 and UDP headers.
+pub(super) const HEADERS_LEN: usize = 14 + 20 + 8;
 const HOST_NAME: u8 = 12;
 /// The DHCP Parameter Request List (option 55): subnet mask, router, lease time and renewal time (T1). Some servers
 /// ignore requests that lack this option.
@@ -134,7 +136,7 @@ mod tests {
     #[test]
     fn dhcp_request_is_broadcast_with_client_mac_client_id_and_hostname() {
         let frame = frame(&request(), Mac([2, 0, 0, 0, 0, 1]));
-        let dhcp = &frame[42..];
+        let dhcp = &frame[HEADERS_LEN..];
         assert_eq!(
             (&frame[..12], &frame[34..38]),
             (&[255, 255, 255, 255, 255, 255, 2, 0, 0, 0, 0, 1][..], &[0, 68, 0, 67][..])
