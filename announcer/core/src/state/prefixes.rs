@@ -14,6 +14,7 @@ const PRECISION: i64 = 8;
 
 /// Maximum number of routers tracked per interface, since any host can send Router Advertisements.
 const MAX_ROUTERS: usize = 4;
+/// Maximum number of prefixes tracked per router.
 const MAX_PREFIXES: usize = 4;
 /// Number of consecutive advertisements that must omit a prefix before it is deprecated. A router may spread its
 /// prefixes over several advertisements (RFC 4861 section 6.2.3).
@@ -85,16 +86,16 @@ impl DiscoveredPrefixes {
     ///
     /// A prefix becomes deprecated if it is missing from two consecutive advertisements. This is needed because a home
     /// router that gets a new prefix when it reboots cannot withdraw the old prefix (RFC 8978).
+    ///
+    /// At the limits, a preferred prefix replaces the prefix that has been deprecated for the longest time, and its
+    /// router replaces one that has only deprecated prefixes. Preferred prefixes are never evicted.
     pub fn on_advertisement(&mut self, link: u32, router: Ipv6Addr, advertised: &[(Ipv6Net, u32, u32)], now: i64) {
         self.forget(now);
         let new = advertised.iter().filter(|(net, ..)| is_from_provider(*net));
         let new: Vec<_> =
             new.map(|(net, valid, preferred)| AdvertisedPrefix::new(*net, *valid, *preferred, now)).collect();
-        let is_new_router = !self.routers.contains_key(&(link, router));
-        let is_full =
-            self.routers.range((link, Ipv6Addr::UNSPECIFIED)..).take_while(|((of, _), _)| *of == link).count();
         // Some advertisements only name DNS servers.
-        if new.is_empty() || is_new_router && is_full >= MAX_ROUTERS {
+        if new.is_empty() || !self.admit_router(link, router, new.iter().any(|new| new.is_preferred(now)), now) {
             return;
         }
         let known = self.routers.entry((link, router)).or_default();
@@ -109,11 +110,34 @@ impl DiscoveredPrefixes {
             }
         }
         for new in new {
-            if known.len() < MAX_PREFIXES && known.iter().all(|(old, _)| old.net != new.net) {
+            if known.iter().any(|(old, _)| old.net == new.net) {
+                continue;
+            }
+            if known.len() < MAX_PREFIXES {
                 known.push((new, 0));
+            } else if let Some(oldest) = known.iter_mut().min_by_key(|(old, _)| old.preferred_until)
+                && !oldest.0.is_preferred(now)
+                && new.is_preferred(now)
+            {
+                *oldest = (new, 0);
             }
         }
         self.forget(now);
+    }
+
+    /// Returns whether the router's prefixes can be tracked. If the interface is at its limit and `may_evict` is set,
+    /// removes a router that has only deprecated prefixes.
+    fn admit_router(&mut self, link: u32, router: Ipv6Addr, may_evict: bool, now: i64) -> bool {
+        let on_link = || self.routers.iter().filter(|((of, _), _)| *of == link);
+        if self.routers.contains_key(&(link, router)) || on_link().count() < MAX_ROUTERS {
+            return true;
+        }
+        let preferred_until = |prefixes: &[(AdvertisedPrefix, u8)]| {
+            prefixes.iter().map(|(prefix, _)| prefix.preferred_until).max().unwrap_or_default()
+        };
+        let oldest = on_link().map(|(key, prefixes)| (preferred_until(prefixes), *key)).min();
+        let evicted = oldest.filter(|(until, _)| may_evict && *until <= now);
+        evicted.is_some_and(|(_, key)| self.routers.remove(&key).is_some())
     }
 
     /// Whether a router has advertised a prefix on this interface.
@@ -216,6 +240,42 @@ mod tests {
         assert_eq!(preferred(&discovered), [new]);
         discovered.on_advertisement(LINK, router(1), &[(old, 600, 600)], NOW);
         assert_eq!(preferred(&discovered), [old, new], "the prefix is advertised again");
+    }
+
+    fn numbered(number: u16) -> Ipv6Net {
+        net(&format!("2001:db8:{number}::/64"))
+    }
+
+    fn tracked(discovered: &DiscoveredPrefixes) -> Vec<Ipv6Net> {
+        discovered.by_link()[&LINK].iter().map(|prefix| prefix.net).collect()
+    }
+
+    #[test]
+    fn newest_prefix_replaces_longest_deprecated_prefix() {
+        // The router either omits its old prefixes, or advertises them as deprecated (RFC 9096).
+        for lists_old in [false, true] {
+            let mut discovered = DiscoveredPrefixes::default();
+            for number in 1..=6 {
+                let old = (1..number).filter(|_| lists_old).map(|old| (numbered(old), 7_200, 0));
+                let advertised: Vec<_> = old.chain([(numbered(number), 86_400, 14_400)]).collect();
+                for delay in [0, 10] {
+                    discovered.on_advertisement(LINK, router(1), &advertised, NOW + i64::from(number) * 600 + delay);
+                    assert!(tracked(&discovered).contains(&numbered(number)), "prefix {number}");
+                }
+            }
+            assert_eq!(tracked(&discovered), [3, 4, 5, 6].map(numbered));
+        }
+    }
+
+    #[test]
+    fn new_router_replaces_router_with_only_deprecated_prefixes() {
+        // The router has a new link-local address and a new prefix after each reboot.
+        let mut discovered = DiscoveredPrefixes::default();
+        for number in 1..=6 {
+            let now = NOW + i64::from(number) * 600;
+            discovered.on_advertisement(LINK, router(number), &[(numbered(number), 86_400, 900)], now);
+        }
+        assert_eq!(tracked(&discovered), [3, 4, 5, 6].map(numbered));
     }
 
     #[test]
