@@ -25,6 +25,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "vpn_client_reaches_vips_through_any_node", vpn),
+        Case::new(Suite::Lab, "client_of_tap_vpn_reaches_vips_through_leader", tap_vpn),
         Case::new(Suite::Lab, "source_ranges_apply_to_vpn_clients_without_breaking_open_connections", ranges),
         Case::new(Suite::Lab, "vip_dnat_preserves_packet_marks_set_by_other_software", foreign_marks),
         Case::new(Suite::Lab, "nodes_and_pods_reach_vip_with_ip_mode_proxy", proxy),
@@ -69,6 +70,18 @@ fn vpn(scope: &mut Scope) -> anyhow::Result<()> {
         ensure!(shown.contains("@open6"), "nft does not show the rules: {shown}");
     }
     Ok(())
+}
+
+fn tap_vpn(scope: &mut Scope) -> anyhow::Result<()> {
+    let run = scope.run;
+    let dual = DualStack::of(scope)?;
+    let leader = dual.cluster.leader(dual.v4)?;
+    let gateway = &dual.cluster.node(&leader)?.namespace;
+    wait_for("the rules for an earlier case's VPN are removed", RECOVERY_TIMEOUT, || {
+        Ok(!gateway.text("nft list ruleset")?.contains(&dual.v4.to_string()))
+    })?;
+    let road = RoadWarrior::connect_tap(run, "road-tap", gateway)?;
+    reaches(&road.client, dual, &format!("a client of the TAP VPN at {leader}"))
 }
 
 fn ranges(scope: &mut Scope) -> anyhow::Result<()> {

@@ -1,7 +1,8 @@
-//! A simulated VPN between two machines: a tun device at each end, as in Tailscale, but without encryption.
+//! A simulated VPN between two machines: a TUN device at each end, as in Tailscale, or a TAP device, as in
+//! ZeroTier, but without encryption.
 
 use std::{
-    ffi::c_short,
+    ffi::{c_int, c_short},
     fs::File,
     io::{Read, Write},
     os::fd::{AsFd, AsRawFd},
@@ -28,9 +29,9 @@ struct Vpn {
 
 impl Vpn {
     /// Connects a node (10.28.0.1, fd00:28::1) and a remote client (10.28.0.2, fd00:28::2), whose default routes use
-    /// the VPN.
-    fn connect(node: &Namespace, client: &Namespace) -> anyhow::Result<Self> {
-        let (near, far) = (tunnel(node)?, tunnel(client)?);
+    /// the VPN. `mode` is `IFF_TUN` or `IFF_TAP`.
+    fn connect(node: &Namespace, client: &Namespace, mode: c_int) -> anyhow::Result<Self> {
+        let (near, far) = (tunnel(node, mode)?, tunnel(client, mode)?);
         for (machine, number) in [(node, 1), (client, 2)] {
             machine.ip(&[
                 format!("addr add 10.28.0.{number}/24 dev {DEVICE}"),
@@ -38,7 +39,7 @@ impl Vpn {
                 format!("link set {DEVICE} mtu 1420 up"),
             ])?;
         }
-        client.ip(&[format!("route add default dev {DEVICE}"), format!("route add ::/0 dev {DEVICE}")])?;
+        client.ip(&["route add default via 10.28.0.1".to_owned(), "route add ::/0 via fd00:28::1".to_owned()])?;
         let stop = Arc::new(AtomicBool::new(false));
         let ends = [(near.try_clone()?, far.try_clone()?), (far, near)];
         let carriers = ends.map(|(from, to)| {
@@ -66,8 +67,17 @@ pub struct RoadWarrior {
 impl RoadWarrior {
     /// Creates the client in the run's namespace `name` and connects it to `node`.
     pub fn connect(run: RunId, name: &str, node: &Namespace) -> anyhow::Result<Self> {
+        Self::with_mode(run, name, node, libc::IFF_TUN)
+    }
+
+    /// Creates the client in the run's namespace `name` and connects it to `node` over a layer 2 VPN.
+    pub fn connect_tap(run: RunId, name: &str, node: &Namespace) -> anyhow::Result<Self> {
+        Self::with_mode(run, name, node, libc::IFF_TAP)
+    }
+
+    fn with_mode(run: RunId, name: &str, node: &Namespace, mode: c_int) -> anyhow::Result<Self> {
         let client = Namespace::create(run, &[name])?.pop().context("no namespace")?;
-        let vpn = Vpn::connect(node, &client)?;
+        let vpn = Vpn::connect(node, &client, mode)?;
         Ok(Self { client, _vpn: vpn })
     }
 }
@@ -79,8 +89,8 @@ impl Drop for RoadWarrior {
     }
 }
 
-/// Creates the tun device, which exists while the returned file is open.
-fn tunnel(machine: &Namespace) -> anyhow::Result<File> {
+/// Creates the TUN or TAP device, which exists while the returned file is open.
+fn tunnel(machine: &Namespace, mode: c_int) -> anyhow::Result<File> {
     let file = machine.run(|| -> anyhow::Result<File> {
         let file = File::options().read(true).write(true).open("/dev/net/tun").context("opening /dev/net/tun")?;
         // SAFETY: all zeros is a valid `ifreq`.
@@ -88,7 +98,7 @@ fn tunnel(machine: &Namespace) -> anyhow::Result<File> {
         for (to, from) in request.ifr_name.iter_mut().zip(DEVICE.bytes()) {
             *to = from.cast_signed();
         }
-        request.ifr_ifru.ifru_flags = (libc::IFF_TUN | libc::IFF_NO_PI) as c_short;
+        request.ifr_ifru.ifru_flags = (mode | libc::IFF_NO_PI) as c_short;
         // SAFETY: the request takes an `ifreq`, which lives until the call returns.
         nix::errno::Errno::result(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })?;
         Ok(file)

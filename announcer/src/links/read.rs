@@ -9,7 +9,7 @@ use rtnetlink::{
     Error, Handle, RouteMessageBuilder,
     packet_route::{
         address::{AddressAttribute, AddressHeaderFlags, AddressMessage},
-        link::{LinkAttribute, LinkFlags, LinkLayerType, LinkMessage, Prop},
+        link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage, Prop},
         neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState},
         route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteType, RouteVia},
     },
@@ -56,6 +56,7 @@ fn link(message: &LinkMessage) -> Option<RawLink> {
         name: String::new(),
         aliases: Vec::new(),
         mac: None,
+        is_tun_tap: false,
         mtu: 0,
         up: message.header.flags.contains(LinkFlags::Up | LinkFlags::LowerUp),
     };
@@ -69,6 +70,7 @@ fn link(message: &LinkMessage) -> Option<RawLink> {
                     _ => None,
                 }));
             }
+            LinkAttribute::LinkInfo(info) => link.is_tun_tap = info.contains(&LinkInfo::Kind(InfoKind::Tun)),
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
             LinkAttribute::Address(bytes) if message.header.link_layer_type == LinkLayerType::Ether => {
                 link.mac = bytes.as_slice().try_into().ok().map(Mac);

@@ -59,6 +59,8 @@ pub(super) struct RawLink {
     pub(super) aliases: Vec<String>,
     /// The interface's MAC address, or `None` if it is not an Ethernet interface.
     pub(super) mac: Option<Mac>,
+    /// Whether the interface is a TUN or TAP device, whose packets a process such as a VPN daemon reads and writes.
+    pub(super) is_tun_tap: bool,
     pub(super) mtu: u32,
     pub(super) up: bool,
 }
@@ -141,7 +143,7 @@ impl Selection {
             addresses: own_addresses.map(|address| address.net.addr()).collect(),
             link_addresses: link_addresses(snapshot),
             other_links: other_links(snapshot, &links),
-            tunnels: tunnels(snapshot),
+            tunnels: tunnels(snapshot, &links),
             gateways: snapshot.default_routes.iter().filter_map(|route| route.gateway).collect(),
             next_hops,
             links,
@@ -197,11 +199,13 @@ fn other_links(snapshot: &NetlinkSnapshot, served: &BTreeMap<String, Link>) -> B
     others.filter(|link| link.addresses.iter().any(is_network)).map(|link| (link.name.clone(), link)).collect()
 }
 
-/// Returns the tunnel interfaces; see [`LinkTable::tunnels`]. Cilium's and kube-proxy's interfaces are excluded.
-fn tunnels(snapshot: &NetlinkSnapshot) -> BTreeSet<String> {
+/// Returns the tunnel interfaces; see [`LinkTable::tunnels`]. Cilium's and kube-proxy's interfaces are excluded, and
+/// so are those in `served`, on which the datapath handles the traffic.
+fn tunnels(snapshot: &NetlinkSnapshot, served: &BTreeMap<String, Link>) -> BTreeSet<String> {
     let is_tunnel = |link: &&RawLink| {
         let mut addresses = snapshot.addresses.iter().filter(|address| address.link == link.index);
-        link.mac.is_none() && link.up && !is_ciliums(&link.name) && addresses.any(is_from_outside)
+        let is_vpn = link.mac.is_none() || link.is_tun_tap && !served.contains_key(&link.name);
+        is_vpn && link.up && !is_ciliums(&link.name) && addresses.any(is_from_outside)
     };
     snapshot.links.iter().filter(is_tunnel).map(|link| link.name.clone()).collect()
 }

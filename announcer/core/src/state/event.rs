@@ -251,7 +251,8 @@ pub struct LinkTable {
     pub gateways: BTreeSet<IpAddr>,
     /// Ethernet interfaces that are up and have an address, but that announcer does not use, by name.
     pub other_links: BTreeMap<String, Link>,
-    /// Layer 3 interfaces, such as WireGuard, that are up and have an address. Client traffic may arrive on them.
+    /// Layer 3 interfaces (WireGuard) and TAP devices (ZeroTier, OpenVPN) that are up and have an address. Client
+    /// traffic may arrive on them.
     pub tunnels: BTreeSet<String>,
     /// The IP and MAC addresses of the gateways on each interface that announcer uses, by interface name. Gateways
     /// whose MAC address is unresolved are omitted.

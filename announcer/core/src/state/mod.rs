@@ -153,7 +153,7 @@ pub struct ClusterState {
     pub link_addresses: BTreeMap<String, Vec<IpAddr>>,
     /// The Ethernet interfaces that announcer does not use. See [`event::LinkTable::other_links`].
     pub other_links: BTreeMap<String, Link>,
-    /// The names of layer 3 interfaces, such as WireGuard. See [`event::LinkTable::tunnels`].
+    /// The names of VPN interfaces, such as WireGuard. See [`event::LinkTable::tunnels`].
     pub tunnels: BTreeSet<String>,
     /// Next hops of this node's default routes. None of them can be a VIP.
     pub gateways: BTreeSet<IpAddr>,

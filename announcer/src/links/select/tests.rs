@@ -5,7 +5,7 @@ use super::*;
 fn snapshot() -> NetlinkSnapshot {
     let link = |index, name: &str, mac: Option<Mac>| {
         let aliases = if name == "eth1" { vec!["lan".to_owned(), "enx020000000003".to_owned()] } else { Vec::new() };
-        RawLink { index, name: name.to_owned(), aliases, mac, mtu: 1500, up: true }
+        RawLink { index, name: name.to_owned(), aliases, mac, is_tun_tap: false, mtu: 1500, up: true }
     };
     NetlinkSnapshot {
         links: vec![
@@ -187,4 +187,15 @@ fn neighbor_update_triggers_resync_only_if_next_hop_mac_changed() {
     assert!(is_new_mac(&table, &neighbour(2, "fe80::1", Some(ROUTER), true)));
     assert!(!is_new_mac(&table, &neighbour(2, "192.0.2.78", Some(ROUTER), true)));
     assert!(!is_new_mac(&table, &neighbour(3, "192.0.2.1", Some(ROUTER), true)));
+}
+
+#[test]
+fn tap_device_with_address_is_tunnel_unless_selected() {
+    let mut snapshot = snapshot();
+    let tunnels = |snapshot: &NetlinkSnapshot, pattern| Vec::from_iter(patterns(&[pattern]).table(snapshot).tunnels);
+    snapshot.links[2].is_tun_tap = true;
+    assert!(tunnels(&snapshot, "eth0").is_empty(), "a virtual machine's TAP device has no address");
+    snapshot.addresses.push(address(3, "10.28.0.1/24", true));
+    assert_eq!(tunnels(&snapshot, "eth0"), ["eth1"]);
+    assert!(tunnels(&snapshot, "eth.*").is_empty());
 }
