@@ -4,6 +4,7 @@ use std::{
     collections::BTreeSet,
     fs,
     net::{IpAddr, Ipv4Addr},
+    os::unix::fs::PermissionsExt,
     time::Duration,
 };
 
@@ -16,7 +17,7 @@ use crate::{
         Binaries, Kind,
         objects::{self, NAMESPACE},
     },
-    lab::{Lab, Process, Shape},
+    lab::{Lab, Namespace, Process, Shape},
     runner::{Case, Scope, Suite},
     wait::{wait_for, wait_until},
 };
@@ -28,6 +29,7 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "dhcp_leases_are_renewed_after_allocator_failover", dnsmasq).limit(180),
         Case::new(Suite::Lab, "dhcp_address_is_kept_until_expiry_when_renewal_fails", kea).limit(240).long(),
+        Case::new(Suite::Lab, "dhcp_client_follows_server_changes_like_dhclient", like_dhclient).limit(300).long(),
     ]
 }
 
@@ -158,4 +160,97 @@ fn kea(scope: &mut Scope) -> anyhow::Result<()> {
     .with_context(|| server.log_end(20))?;
     ensure!((80..90).contains(&second.octets()[3]), "{second}");
     cluster.wait_served(second)
+}
+
+/// A minimal dhclient-script(8). Debian's own would rewrite the host's /etc/resolv.conf.
+const DHCLIENT_SCRIPT: &str = r#"#!/bin/sh
+case $reason in
+    BOUND | RENEW | REBIND | REBOOT) ip -4 addr replace "$new_ip_address/24" dev "$interface" ;;
+    PREINIT | EXPIRE) ip -4 addr flush dev "$interface" ;;
+esac
+"#;
+
+/// Starts ISC dhclient on `machine`, with the host name `laptop`.
+fn start_dhclient(lab: &Lab, machine: &Namespace) -> anyhow::Result<Process> {
+    let file = |extension: &str| lab.run.directory().join(format!("dhclient.{extension}"));
+    fs::write(file("conf"), "send host-name \"laptop\"; initial-interval 1; backoff-cutoff 2;\n")?;
+    fs::write(file("leases"), "")?;
+    fs::write(file("sh"), DHCLIENT_SCRIPT)?;
+    fs::set_permissions(file("sh"), fs::Permissions::from_mode(0o755))?;
+    let mut command = machine.command(Binaries::other("dhclient").context("set-up has not fetched dhclient")?);
+    command.args(["-d", "--no-pid", "-cf"]).arg(file("conf")).arg("-lf").arg(file("leases"));
+    command.arg("-sf").arg(file("sh")).arg("eth0");
+    Process::start(lab.run, "dhclient", command)
+}
+
+/// Subjects a Service and ISC dhclient 4.4 to the same changes of a dnsmasq server, and expects the same results.
+///
+/// dnsmasq has its default behaviour: it is not authoritative, and it pings an address before offering it. The leases
+/// last an hour, so that no step can pass because one expires.
+fn like_dhclient(scope: &mut Scope) -> anyhow::Result<()> {
+    let cluster = home(scope, 1)?;
+    let lab = &cluster.lab;
+    let (laptop, leases) = (&lab.clients[1], lab.run.directory().join("dnsmasq.leases"));
+    let start = |name: &str, machine: &Namespace, interface: &str, reservations: &[(&str, Ipv4Addr)]| {
+        let mut command = machine.command(Binaries::other("dnsmasq").context("set-up has not fetched dnsmasq")?);
+        command.args(["--keep-in-foreground", "--conf-file=/dev/null", "--port=0", "--user=root", "--pid-file="]);
+        command.args([
+            "--bind-interfaces",
+            "--log-facility=-",
+            "--dhcp-option=option:T1,4",
+            "--dhcp-option=option:T2,10",
+        ]);
+        command.arg(format!("--interface={interface}")).arg(format!("--dhcp-leasefile={}", leases.display()));
+        command.arg(format!("--dhcp-range={},{},1h", address(60), address(99)));
+        command.args(reservations.iter().map(|(host, ip)| format!("--dhcp-host={host},{ip}")));
+        Process::start(lab.run, name, command)
+    };
+    // Returns the host's address once this server has acknowledged it and the host uses it.
+    let leased = |server: &Process, host: &str| {
+        wait_until(&format!("{host} uses the address that the server has acknowledged"), WITHIN, || {
+            let log = server.log();
+            let ack = log.lines().rfind(|line| line.contains("DHCPACK(") && line.ends_with(&format!(" {host}")));
+            let Some(ip) = ack.and_then(|line| line.split(' ').find_map(|word| word.parse::<Ipv4Addr>().ok())) else {
+                return Ok(None);
+            };
+            let is_used = match host {
+                "laptop" => laptop.text("ip -4 addr show dev eth0")?.contains(&format!(" {ip}/")),
+                service => shown(&cluster, service)? == Some(ip),
+            };
+            Ok(is_used.then_some(ip))
+        })
+        .with_context(|| server.log_end(40))
+    };
+    let both = |server: &Process| anyhow::Ok([leased(server, "laptop")?, leased(server, "web")?]);
+
+    let server = start("dnsmasq", &lab.lan, "br0", &[])?;
+    let client = start_dhclient(lab, laptop)?;
+    leased(&server, "laptop").with_context(|| client.log_end(20))?;
+    cluster.api().apply(&objects::service("web"))?;
+    cluster.set_pods("web", &[0])?;
+    let first = both(&server)?;
+    cluster.wait_served(first[1])?;
+
+    drop(server);
+    fs::remove_file(&leases)?;
+    let server = start("dnsmasq-without-leases", &lab.lan, "br0", &[])?;
+    let kept = both(&server)?;
+    ensure!(kept == first, "the lost lease file changed {first:?} to {kept:?}: {}", server.log_end(40));
+
+    drop(server);
+    let reservations = [("laptop", address(50)), ("web", address(51))];
+    let reserved = reservations.map(|(_, ip)| ip);
+    let server = start("dnsmasq-with-reservations", &lab.lan, "br0", &reservations)?;
+    // The Service's first request may name the server, and dnsmasq then extends the old lease once more.
+    wait_for("both clients follow their reservations", WITHIN, || Ok(both(&server)? == reserved))
+        .with_context(|| server.log_end(40))?;
+    cluster.wait_served(reserved[1])?;
+
+    // The only node is the allocator.
+    drop(server);
+    let server = start("dnsmasq-on-node", &lab.node(1).namespace, "eth0", &reservations)?;
+    let renewed = both(&server)?;
+    ensure!(renewed == reserved, "the server on the node changed {reserved:?} to {renewed:?}");
+    cluster.api().apply(&objects::service("new"))?;
+    leased(&server, "new").map(drop)
 }

@@ -62,12 +62,13 @@ pub(crate) const CHROMIUM: Unpacked = Unpacked {
     about: "chromium-headless-shell",
 };
 
-/// Router advertisement and DHCP daemons that are common in home routers and data centres.
+/// Router advertisement and DHCP daemons that are common in home routers and data centres, and a DHCP client to
+/// compare announcer with.
 pub(crate) const ROUTERS: Unpacked = Unpacked {
     name: "routers",
-    packages: &["radvd", "dnsmasq-base", "kea-dhcp4-server"],
-    programs: &["radvd", "dnsmasq", "kea-dhcp4"],
-    about: "radvd, dnsmasq and kea-dhcp4",
+    packages: &["radvd", "dnsmasq-base", "kea-dhcp4-server", "isc-dhcp-client"],
+    programs: &["radvd", "dnsmasq", "kea-dhcp4", "dhclient"],
+    about: "radvd, dnsmasq, kea-dhcp4 and dhclient",
 };
 
 /// BGP implementations: FRR (also used by UniFi gateways), BIRD and GoBGP.
@@ -97,7 +98,7 @@ root=$(dirname "$0")/../ROOT
 for libraries in "$root"/usr/lib/*-linux-gnu "$root"/usr/lib/*-linux-gnu/frr "$root"/usr/lib/*-linux-gnu/pulseaudio "$root"/lib/*-linux-gnu; do
     LD_LIBRARY_PATH=$libraries${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}
 done
-export LD_LIBRARY_PATH PATH="$root/usr/lib/chromium:$root/usr/sbin:$root/usr/bin:$root/usr/lib/frr:$PATH"
+export LD_LIBRARY_PATH PATH="$root/usr/lib/chromium:$root/usr/sbin:$root/sbin:$root/usr/bin:$root/usr/lib/frr:$PATH"
 exec PROGRAM "$@"
 "#;
 
