@@ -9,10 +9,14 @@ use std::{
 
 use super::{
     ElectionSettings, Reason,
-    candidates::{CandidateIndex, Obstacle},
+    candidates::{CandidateIndex, Candidates, Obstacle},
     eligibility::{Ineligible, may_lead},
+    local_endpoints::{endpoints_by_age, uses_passthrough},
 };
-use crate::state::{ClusterState, Moment, ObjectName, Policy, VipLease};
+use crate::{
+    names,
+    state::{ClusterState, Moment, ObjectName, Policy, VipLease},
+};
 
 /// How long a node may be starting or down before its state is reported as the reason why a VIP is not announced.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
@@ -23,7 +27,8 @@ const MAX_NAMED: usize = 10;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Announceable {
     Yes,
-    /// No node can announce the address. The message gives the cause and the remedy.
+    /// No node can announce the address, or its leader cannot forward its traffic. The message gives the cause and the
+    /// remedy.
     No(String),
     /// The result is not known yet, because nodes are starting or have just failed.
     Unknown,
@@ -33,6 +38,8 @@ pub enum Announceable {
 pub struct AnnounceableCheck<'a> {
     state: &'a ClusterState,
     now: Moment,
+    /// See [`ElectionSettings::cilium_first`].
+    cilium_first: bool,
     index: RefCell<CandidateIndex<'a>>,
     is_unsettled: Cell<bool>,
 }
@@ -49,6 +56,7 @@ impl<'a> AnnounceableCheck<'a> {
         Self {
             state,
             now,
+            cilium_first: settings.cilium_first,
             index: RefCell::new(CandidateIndex::new(state, now, settings)),
             is_unsettled: Cell::new(false),
         }
@@ -93,7 +101,9 @@ impl<'a> AnnounceableCheck<'a> {
         let lease = VipLease { services: services.clone(), ..VipLease::default() };
         let mut index = self.index.borrow_mut();
         match index.candidates(vip, &lease) {
-            Ok(candidates) if !candidates.nodes.is_empty() => Announceable::Yes,
+            Ok(candidates) if !candidates.nodes.is_empty() => {
+                self.missing_address(vip, &lease, &candidates).map_or(Announceable::Yes, Announceable::No)
+            }
             Err(Reason::NoPolicy) => Announceable::No(match self.silent_policy(services) {
                 Some(policy) => format!(
                     "{vip} is not announced: L2AnnouncementPolicy {policy} selects this Service but announces \
@@ -115,6 +125,26 @@ impl<'a> AnnounceableCheck<'a> {
                 Announceable::No(format!("no node can announce {vip}: {}", describe(self.state, &obstacles)))
             }
         }
+    }
+
+    /// Returns an error message if the leader announces a `dsr` VIP on an interface without an IP address.
+    ///
+    /// The datapath finds other nodes by the interface's subnets, so it cannot forward packets that arrive there.
+    fn missing_address(&self, vip: IpAddr, lease: &VipLease, candidates: &Candidates<'_>) -> Option<String> {
+        let leader = self.state.leader(vip).0?;
+        let announcing = &candidates.nodes.get(leader)?.links;
+        let mut links = self.state.heartbeats.get(leader)?.report.links.iter();
+        let link = &links.find(|link| announcing.contains(link.name.as_str()) && !link.has_routable_address())?.name;
+        let is_dsr = endpoints_by_age(self.state, vip, lease)
+            .any(|(service, endpoints)| !uses_passthrough(self.state, service, &endpoints, self.cilium_first));
+        is_dsr.then(|| {
+            format!(
+                "{leader} cannot forward traffic for {vip} that arrives on {link}, because that interface has no IP \
+                 address; give each node an IP address in that network, or set the annotation {}: passthrough. If no \
+                 client uses {link}, exclude it with an L2AnnouncementPolicy's spec.interfaces",
+                names::FORWARDING_ANNOTATION
+            )
+        })
     }
 
     /// Explains why no node can currently announce `vip`, including transient reasons. Returns `None` if a node can
@@ -179,7 +209,7 @@ mod tests {
     use crate::problem::{ObjectKind, Problem, ProblemKind};
     use crate::{
         election::fixtures::{at, node, service, state, vip},
-        state::{Node, Policy, Selector},
+        state::{LinkReport, Node, Policy, Selector},
     };
 
     const NOW: u64 = 1_000;
@@ -221,6 +251,27 @@ mod tests {
         for part in ["n0: node condition NetworkUnavailable", "n1: no L2AnnouncementPolicy", "n2: Node object"] {
             assert!(text.contains(part), "{part}: {text}");
         }
+    }
+
+    #[test]
+    fn dsr_vip_on_interface_without_address_is_not_announced() {
+        let mut state = state(2, &[Some(1)], at(NOW));
+        for heartbeat in state.heartbeats.values_mut() {
+            let links = &mut heartbeat.report.links;
+            let addresses = vec!["fe80::1/64".parse().unwrap()];
+            links.push(LinkReport { name: "vlan50".to_owned(), addresses, ..links[0].clone() });
+        }
+        assert_eq!(check(&state, NOW), Announceable::Yes, "the VIP is in the subnet of eth0");
+        for (n, heartbeat) in state.heartbeats.values_mut().enumerate() {
+            heartbeat.report.links[0].addresses = vec![format!("198.51.100.{}/24", n + 1).parse().unwrap()];
+        }
+        let text = text(&state, NOW);
+        for part in ["n1", "vlan50", names::FORWARDING_ANNOTATION] {
+            assert!(text.contains(part), "{part}: {text}");
+        }
+        let annotations = &mut state.services.get_mut(&service(0)).unwrap().annotations;
+        annotations.insert(names::FORWARDING_ANNOTATION.to_owned(), "passthrough".to_owned());
+        assert_eq!(check(&state, NOW), Announceable::Yes);
     }
 
     #[test]
