@@ -19,10 +19,6 @@ use aya_ebpf::maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerfEvent
 #[unsafe(no_mangle)]
 pub(crate) static LINK: Global<u32> = Global::new(0);
 
-/// The bit in the packet mark by which the node's NAT recognizes replies. Set by the loader.
-#[unsafe(no_mangle)]
-pub(crate) static MARK: Global<u32> = Global::new(abi::DEFAULT_MARK);
-
 /// Holds the state of the packet that the slow path is processing.
 ///
 /// This map is private to each loaded instance, so it is neither pinned nor part of the versioned map layout. One value

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use announcer::datapath::Pins;
 use announcer_core::state::Family;
 use anyhow::{Context, ensure};
 use aya::programs::{SchedClassifier, TcAttachType};
@@ -22,7 +23,11 @@ use crate::{
         KubeProxy, Rules, masquerade,
         objects::{self, State},
     },
-    lab::{Namespace, Node, Shape, client_address, lan_v6, node_address, pod_v6, traffic},
+    lab::{
+        Namespace, Node, Shape, client_address,
+        foreign::{Foreign, Place},
+        lan_v6, node_address, pod_v6, traffic,
+    },
     runner::{Case, Scope, Suite, skip},
     wait::{wait_for, wait_until},
 };
@@ -54,6 +59,8 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "masquerade_exemption_ignores_marks_set_by_other_software", reply_rule::foreign_marks)
             .group("kube-proxy"),
     );
+    let name = "replies_use_vip_after_conntrack_expiry_with_cilium_iptables_masquerading";
+    cases.push(case(name.to_owned(), Rules::Nftables, reply_rule::cilium_masquerading));
     cases.push(
         case(
             "masquerade_exemption_scales_to_thousands_of_endpoints".to_owned(),
@@ -273,6 +280,7 @@ fn late_replies(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Tests that flows which the pod opens from its serving port are masqueraded, as BitTorrent and WireGuard need.
 fn masqueraded(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
     let nodes = [IpAddr::from(node_address(2)), lan_v6(node_address(2)).into()];
     for (vip, node) in fixture.late.iter().zip(nodes) {
@@ -282,6 +290,27 @@ fn masqueraded(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
         pod.send_to(b"hello", (client_of(*vip), stranger.local_addr()?.port()))?;
         let (_, seen) = receive(&stranger)?;
         ensure!(seen.ip() == node, "the pod's own datagram came from {seen}");
+
+        // The response passes the node on its way to the endpoint, but must not count as a client's request.
+        let remote = SocketAddr::new(client_of(*vip), stranger.local_addr()?.port());
+        stranger.send_to(b"welcome", seen)?;
+        receive(&pod).context("the response to the pod's own datagram")?;
+        wait_forgotten(fixture.late_node(), remote.port())?;
+        pod.send_to(b"hello again", remote)?;
+        let (_, seen) = receive(&stranger)?;
+        ensure!(seen.ip() == node, "after conntrack expiry, the pod's own datagram came from {seen}");
+
+        let listener = fixture.cluster.lab.client().run(|| TcpListener::bind((remote.ip(), 0)))?;
+        let (from, to) = (pod.local_addr()?, listener.local_addr()?);
+        let _connection = fixture.late_pod().run(|| -> std::io::Result<Socket> {
+            let socket = Socket::new(Domain::for_address(from), Type::STREAM, None)?;
+            socket.set_reuse_address(true)?;
+            socket.bind(&from.into())?;
+            socket.connect_timeout(&to.into(), FETCH_TIMEOUT)?;
+            Ok(socket)
+        })?;
+        let (_, seen) = listener.accept()?;
+        ensure!(seen.ip() == node, "the pod's own connection came from {seen}");
     }
     Ok(())
 }
@@ -349,14 +378,12 @@ fn behind_a_bridge(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
     // The bridge is the pod's next hop now; its link-local address follows from the same MAC.
     node.ip(&[format!("link set {link} address 02:00:00:00:00:01 master cni0")])?;
     node.ip(&routes("cni0"))?;
-    wait_for("the program moves to the bridge", WAIT_TIMEOUT, || {
-        Ok(programs(node, "cni0")? == 1 && programs(node, link)? == 0)
-    })?;
+    wait_for("requests cross the bridge", WAIT_TIMEOUT, || fixture.send_requests().map(|_| true))?;
     fixture.send_requests()?.iter().try_for_each(|exchange| exchange.answer_late(fixture))?;
     node.ip(&[format!("link set {link} nomaster address {mac}")])?;
     node.ip(&routes(link))?;
     node.ip(&["link del cni0".to_owned()])?;
-    wait_for("the program moves back", WAIT_TIMEOUT, || Ok(programs(node, link)? == 1))
+    wait_for("requests reach the pod again", WAIT_TIMEOUT, || fixture.send_requests().map(|_| true))
 }
 
 /// Returns the number of programs on an interface's tcx ingress hook.
@@ -368,9 +395,6 @@ fn outlives(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
     let name = fixture.late_node().name.clone();
     let end = Duration::from_secs(10);
     wait_chain(fixture.late_node())?;
-    wait_for("the program is attached to the pod's interface", WAIT_TIMEOUT, || {
-        Ok(programs(&fixture.late_node().namespace, fixture.cluster.pods[1].link())? == 1)
-    })?;
     fixture.cluster.agent(&name)?.terminate(end)?;
     fixture
         .send_requests()?
@@ -386,9 +410,17 @@ fn outlives(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
         );
     }
 
+    // Earlier versions attached a program to each pod interface.
+    let (node, link) = (fixture.late_node().namespace.clone(), fixture.cluster.pods[1].link().to_owned());
+    let pins = Pins::new(fixture.cluster.agent(&name)?.bpffs()).map("pod-links");
+    std::fs::create_dir(&pins)?;
+    Foreign::attach(&node, &link, Place::TcxIngress)?.pin(&pins.join("7"))?;
+    ensure!(programs(&node, &link)? == 1, "invalid test setup: the pinned program is not attached");
+
     fixture.cluster.start_agent(2, &[])?;
     fixture.cluster.wait_agents()?;
     wait_chain(fixture.late_node())?;
+    ensure!(programs(&node, &link)? == 0 && !pins.exists(), "an earlier version's program is still on {link}");
     fixture
         .send_requests()?
         .iter()
@@ -404,11 +436,8 @@ fn outlives(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
     fixture.cluster.agent(&name)?.terminate(end)?;
     let cleanup = fixture.cluster.agent(&name)?.cli(&["cleanup"])?;
     ensure!(cleanup.status.success(), "cleanup: {}", String::from_utf8_lossy(&cleanup.stderr));
-    let node = &fixture.late_node().namespace;
     let tables = node.text("nft list tables")?;
     ensure!(!tables.contains("announcer") && tables.contains("flannel"), "tables after cleanup: {tables}");
-    let left = programs(node, fixture.cluster.pods[1].link())?;
-    ensure!(left == 0, "{left} programs are still attached to the pod's interface");
     Ok(())
 }
 

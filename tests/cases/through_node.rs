@@ -137,7 +137,7 @@ fn foreign_marks(scope: &mut Scope) -> anyhow::Result<()> {
     let pod = &dual.cluster.pods[0];
     let (gateway, v4, v6) = (&dual.cluster.node(&pod.node)?.namespace, pod.address, pod_v6(pod.address));
     let road = RoadWarrior::connect(run, "road-marks", gateway)?;
-    // NetBird's mark contains announcer's bit; the other one does not.
+    // The first mark is NetBird's.
     for mark in ["0x1bd21", "0x200"] {
         gateway.text(&format!(
             "nft table inet vpn {{ \

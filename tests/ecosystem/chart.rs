@@ -97,7 +97,7 @@ fn every_value(cluster: &mut Cluster) -> anyhow::Result<()> {
             "interface": ["eth0", "bond[0-9]+"], "attach-mode": "native", "bpffs": "/sys/fs/bpf/other",
             "run-dir": "/run/other", "listen": "0.0.0.0:9000", "peer-port": 7000, "hold-time": "5m", "classless": false,
             "classes": ["io.cilium/l2-announcer"], "unserved-ports": "drop", "conflict-detection": "no", "reply": "leader",
-            "flows": 16_777_216, "reply-mark": "0x2000", "log-format": "json", "log": "debug",
+            "flows": 16_777_216, "log-format": "json", "log": "debug",
         },
         "k8sServiceHost": "localhost", "k8sServicePort": 7445,
         "peerKey": {"existingSecret": "sealed"},

@@ -123,15 +123,9 @@ pub mod program {
     pub const EGRESS: &str = "announcer_egress";
     /// The egress fast path, which rewrites most replies; reached by a tail call.
     pub const KNOWN_REPLY: &str = "announcer_known_reply";
-    /// The tc ingress program for the host side of pod interfaces. It sets the packet mark by which the node's NAT
-    /// rules recognize replies.
-    pub const POD_INGRESS: &str = "announcer_pod_ingress";
     /// An XDP program that passes every packet. XDP_TX on a veth works only if the peer interface has an XDP program.
     pub const PASS: &str = "announcer_pass";
 }
-
-/// The bit of the packet mark (fwmark) that announcer uses by default. The agent can be configured to use another bit.
-pub const DEFAULT_MARK: u32 = 0x1000;
 
 /// Asserts the size of each type at compile time, and marks the types as plain data so that the agent can read and
 /// write them in BPF maps.

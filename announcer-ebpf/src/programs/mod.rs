@@ -99,13 +99,6 @@ fn announcer_known_reply(ctx: TcContext) -> i32 {
     egress::known_reply::rewrite(ctx.skb.skb)
 }
 
-/// Entry point of the tc ingress program for the host side of pod interfaces, which sets the packet mark on
-/// load-balanced replies.
-#[classifier]
-fn announcer_pod_ingress(ctx: TcContext) -> i32 {
-    egress::pod_ingress::reply(ctx.skb.skb)
-}
-
 /// An XDP program that passes every packet, including multi-buffer packets. XDP_TX on a veth works only if the
 /// peer interface has an XDP program.
 #[xdp(frags)]

@@ -1,7 +1,7 @@
 //! Runs one reconcile: the controller computes the forwarding plan, and the agent programs the BPF maps and updates
 //! everything else that depends on the plan.
 
-use std::time::Instant;
+use std::{net::SocketAddr, time::Instant};
 
 use announcer_core::{
     controller::Facts,
@@ -107,12 +107,13 @@ impl Agent {
 
     /// Updates the tc egress programs and NAT rules that handle the replies from this node's endpoints to clients.
     fn update_reply_path(&mut self) {
-        let served = self.served_here();
-        let errors: Vec<String> =
-            match self.datapath.set_reply_links(reply_links(self.controller.state(), &served.endpoints)) {
-                Ok(refused) => refused.cloned().collect(),
-                Err(error) => vec![error.to_string()],
-            };
+        let backends = self.controller.forwarding().services.values();
+        let endpoints = backends.flat_map(|backend| backend.local.keys().map(SocketAddr::ip)).collect();
+        let errors: Vec<String> = match self.datapath.set_reply_links(reply_links(self.controller.state(), &endpoints))
+        {
+            Ok(refused) => refused.cloned().collect(),
+            Err(error) => vec![error.to_string()],
+        };
         self.problems.set(
             ProblemKind::EgressAttachFailed,
             errors.iter().map(|error| {
@@ -122,20 +123,21 @@ impl Agent {
                 )
             }),
         );
-        self.nat.set(served);
+        self.nat.set(self.served_here());
     }
 
     /// Collects the local endpoints, interfaces and Services from which this node's NAT rules are generated.
     fn served_here(&self) -> ServedHere {
+        // In passthrough mode, the node's own rules apply unchanged.
         let local = self
             .controller
             .forwarding()
             .services
             .iter()
+            .filter(|(_, backend)| backend.passthrough.is_none())
             .flat_map(|(frontend, backend)| backend.local.keys().map(|endpoint| (*endpoint, frontend.protocol)));
         ServedHere {
-            endpoints: local.clone().map(|(endpoint, _)| endpoint.ip()).collect(),
-            endpoint_ports: local.collect(),
+            endpoints: local.collect(),
             uplinks: self.controller.state().links.values().map(|link| link.index).collect(),
             services: node_services(self.controller.state(), self.controller.forwarding()),
         }

@@ -26,14 +26,14 @@ use crate::{
     bgp::Speaker,
     config::Settings,
     datapath::{
-        Pins, Sizes,
+        Sizes,
         sync::{self, Datapath},
     },
     dhcp::DhcpTask,
     k8s::{RequestCounter, client, watch, write::peer_secret},
     l2::Announcer,
     links::{self, router_advertisements},
-    nat::{self, NatRules},
+    nat::NatRules,
     observe::{Observer, control, health::Health, http, metrics::Metrics, other_agents, remote_metrics},
     peers::{
         self,
@@ -146,9 +146,7 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
              the memory limit to get the full size"
         );
     }
-    let nat =
-        NatRules::start(nat::Settings { pins: Pins::new(&settings.paths.bpffs), sizes, mark: settings.reply_mark })
-            .context("cannot start the thread that manages the nftables rules")?;
+    let nat = NatRules::start().context("cannot start the thread that manages the nftables rules")?;
     let dhcp = DhcpTask::start(event_sender.clone());
     let advertisements = router_advertisements::listen(event_sender).inspect_err(|error| {
         warn!(

@@ -57,8 +57,6 @@ pub struct FileSettings {
     pub bgp_passwords: Option<PathBuf>,
     #[serde(deserialize_with = "flows")]
     pub flows: Option<u32>,
-    #[serde(deserialize_with = "reply_mark")]
-    pub reply_mark: Option<u32>,
     pub log_format: Option<LogFormat>,
     #[serde(deserialize_with = "object")]
     pub daemonset: Option<String>,
@@ -160,8 +158,4 @@ fn failure_detection_time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<
 
 fn flows<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
     scalar(deserializer, value::flows)
-}
-
-fn reply_mark<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
-    scalar(deserializer, value::reply_mark)
 }

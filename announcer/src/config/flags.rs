@@ -127,10 +127,6 @@ pub struct Flags {
     #[arg(long, env = "ANNOUNCER_FLOWS", value_name = "NUMBER", value_parser = value::flows)]
     pub flows: Option<u32>,
 
-    /// Packet mark bit that exempts replies from masquerading [default: 0x1000]
-    #[arg(long, env = "ANNOUNCER_REPLY_MARK", value_name = "BIT", value_parser = value::reply_mark)]
-    pub reply_mark: Option<u32>,
-
     /// Log format; set the log level with ANNOUNCER_LOG, such as info or announcer=debug [default: text]
     #[arg(long, env = "ANNOUNCER_LOG_FORMAT", value_enum)]
     pub log_format: Option<LogFormat>,

@@ -34,15 +34,6 @@ pub const DEFAULT_PEER_PORT: u16 = 7962;
 /// Default for `--hold-time`, which is how long the datapath keeps forwarding while the agent is down.
 pub const DEFAULT_HOLD_TIME: Duration = Duration::from_secs(600);
 
-/// Default packet mark bit that exempts replies from masquerading.
-///
-/// Other projects use these bits: kube-proxy 0xC000, the portmap CNI plugin 0x2000, AWS VPC CNI 0x80, Calico 0xFFFF0000
-/// (by default), Weave 0x60000, Tailscale 0xC0000, Antrea 0x800 (as the whole mark). Cilium may overwrite all bits
-/// except 0xE000 after announcer's program has run. That is harmless, because the bit is not read on nodes where Cilium
-/// handles Services and masquerading. NetBird's marks (0x1BDxx) include the bit, so the NAT rule also checks the
-/// neighbouring bits. See <https://github.com/fwmark/registry>.
-pub const DEFAULT_REPLY_MARK: u32 = announcer_ebpf::abi::DEFAULT_MARK;
-
 /// A configuration error.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
@@ -111,8 +102,6 @@ pub struct Settings {
     pub bgp_passwords: PathBuf,
     /// Number of entries in the flow table.
     pub flows: u32,
-    /// The packet mark bit that exempts replies from masquerading.
-    pub reply_mark: u32,
     pub log_format: LogFormat,
     /// Name of the agent DaemonSet. At shutdown, the agent checks this DaemonSet to find out whether announcer is being
     /// uninstalled. `None` disables the check.
@@ -186,7 +175,6 @@ impl Settings {
             tunnel: flags.tunnel.or(file.tunnel).unwrap_or_default(),
             bgp_passwords: flags.bgp_passwords.or(file.bgp_passwords).unwrap_or_else(|| DEFAULT_BGP_PASSWORDS.into()),
             flows: flags.flows.or(file.flows).unwrap_or(announcer_ebpf::abi::DEFAULT_FLOWS),
-            reply_mark: flags.reply_mark.or(file.reply_mark).unwrap_or(DEFAULT_REPLY_MARK),
             log_format: flags.log_format.or(file.log_format).unwrap_or_default(),
             daemonset: flags.daemonset.or(file.daemonset),
         };

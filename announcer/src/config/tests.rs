@@ -41,7 +41,6 @@ fn default_settings_match_documented_values() {
     assert_eq!(settings.failure_detection_time, Duration::from_millis(120));
     assert_eq!(settings.classless, Classless::Auto);
     assert_eq!((settings.unserved_ports, settings.reply), (UnservedPorts::Reject, Reply::Direct));
-    assert_eq!(settings.reply_mark, 0x1000);
     assert!(settings.interfaces.is_empty());
 }
 
@@ -125,8 +124,6 @@ fn missing_kubeconfig_error_includes_path() {
 #[case::bad_unserved_ports("unserved-ports: sometimes", "sometimes", "line 1")]
 #[case::bad_class("classes: [io.cilium/l2-announcer, a/b/c]", "a/b/c", "line 1")]
 #[case::bad_flows("flows: 3", "1024", "line 1")]
-#[case::mark_with_two_bits("reply-mark: 0x3000", "single bit", "line 1")]
-#[case::mark_used_by_kube_proxy("reply-mark: 0x4000", "kube-proxy", "line 1")]
 #[case::bad_port("peer-port: 70000", "65535", "line 1")]
 #[case::not_a_map("- a\n- b", "", "line 1")]
 fn invalid_config_file_is_rejected_with_line_number_and_hint(

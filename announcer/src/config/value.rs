@@ -138,24 +138,6 @@ pub(super) fn flows(text: &str) -> Result<u32, String> {
     })
 }
 
-/// The packet mark bits that kube-proxy uses for masquerading and dropping packets.
-const KUBE_PROXY: u32 = 0xC000;
-
-pub(super) fn reply_mark(text: &str) -> Result<u32, String> {
-    let number = match text.strip_prefix("0x") {
-        Some(digits) => u32::from_str_radix(digits, 16),
-        None => text.parse(),
-    };
-    let mark = number.ok().filter(|mark| mark.is_power_of_two());
-    let mark = mark.ok_or_else(|| format!("invalid packet mark {text:?}: expected a single bit, such as 0x1000"))?;
-    if mark & KUBE_PROXY != 0 {
-        return Err(format!(
-            "packet mark {text} is used by kube-proxy: choose a bit that is unused on this node, such as 0x1000"
-        ));
-    }
-    Ok(mark)
-}
-
 pub(super) fn port(text: &str) -> Result<u16, String> {
     text.parse()
         .ok()

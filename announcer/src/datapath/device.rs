@@ -1,6 +1,6 @@
 //! Device properties of an interface: driver, MTU, VLANs and VLAN offload.
 
-use std::{io, os::fd::AsRawFd};
+use std::{ffi::CStr, io, os::fd::AsRawFd};
 
 use socket2::{Domain, Socket, Type};
 
@@ -63,6 +63,19 @@ pub fn may_have_partial_checksums(link: &str) -> bool {
         }
     }
     false
+}
+
+/// Returns an interface's name, or `interface <index>` if the interface no longer exists.
+#[must_use]
+pub fn interface_name(index: u32) -> String {
+    let mut name = [0; libc::IF_NAMESIZE];
+    // SAFETY: the buffer is as large as the call requires.
+    let found = unsafe { libc::if_indextoname(index, name.as_mut_ptr()) };
+    if found.is_null() {
+        return format!("interface {index}");
+    }
+    // SAFETY: the call has written a NUL-terminated string into the buffer.
+    unsafe { CStr::from_ptr(name.as_ptr()) }.to_string_lossy().into_owned()
 }
 
 /// Whether the interface is a virtio NIC.

@@ -27,7 +27,7 @@ use self::{
     read::is_default,
     select::{NetlinkSnapshot, Selection},
 };
-use crate::datapath::pod_link::interface_name;
+use crate::datapath::interface_name;
 
 /// An error reading or selecting network interfaces.
 #[derive(Debug, thiserror::Error)]

@@ -1,7 +1,5 @@
 use std::io;
 
-use crate::datapath;
-
 /// An error updating the NAT rules. Each message describes the impact on traffic.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -26,14 +24,4 @@ pub enum Error {
          exempts replies from masquerading"
     )]
     Inspect { source: io::Error },
-    #[error(
-        "cannot look up the pod interfaces on this node: {source}; announcer's tc program will not be attached to new \
-         pod interfaces until the lookup succeeds"
-    )]
-    Routes { source: io::Error },
-    #[error(
-        "cannot update the tc program on pod interfaces {links}: {source}; replies on long-idle connections may be \
-         masqueraded to a node IP"
-    )]
-    Links { links: String, source: datapath::Error },
 }

@@ -7,6 +7,11 @@ use netlink_packet_netfilter::nftables::{
 };
 use rtnetlink::packet_core::DefaultNla;
 
+// From <linux/netfilter/nf_tables.h> and <linux/netfilter/nf_conntrack_common.h>. The status is in host byte order.
+pub(super) const NFT_CT_STATUS: u32 = 2;
+pub(super) const IPS_SRC_NAT: u32 = 1 << 4;
+pub(super) const IPS_DST_NAT: u32 = 1 << 5;
+
 /// The packet header from which an nftables payload expression reads. The values are the kernel's
 /// `NFT_PAYLOAD_NETWORK_HEADER` and `NFT_PAYLOAD_TRANSPORT_HEADER`.
 #[derive(Debug, Clone, Copy)]
@@ -44,15 +49,24 @@ pub(super) fn equals(register: Register, bytes: &[u8]) -> Expressions {
     Expressions::Cmp(vec![Cmp::SourceRegister(register), Cmp::Op(Operator::Equal), Cmp::Data(value(bytes))])
 }
 
-/// Builds a bitwise AND of the register with `mask`. Like packet marks, `mask` is in host byte order.
-pub(super) fn bits(register: Register, mask: u32) -> Expressions {
+/// Builds a bitwise AND of the first bytes of the register with `mask`.
+pub(super) fn bits(register: Register, mask: &[u8]) -> Expressions {
     Expressions::Bitwise(vec![
         Bitwise::SourceRegister(register),
         Bitwise::DestinationRegister(register),
-        Bitwise::Length(4),
-        Bitwise::Mask(value(&mask.to_ne_bytes())),
-        Bitwise::Xor(value(&[0; 4])),
+        Bitwise::Length(mask.len() as u32),
+        Bitwise::Mask(value(mask)),
+        Bitwise::Xor(value(&vec![0; mask.len()])),
     ])
+}
+
+/// Builds an expression that loads a field of the packet's conntrack entry into register `to`. The expression does not
+/// match if the packet is not tracked.
+pub(super) fn load_ct(key: u32, to: Register) -> Expressions {
+    // From <linux/netfilter/nf_tables.h>.
+    const NFTA_CT_DREG: u16 = 1;
+    const NFTA_CT_KEY: u16 = 2;
+    other("ct", &[(NFTA_CT_DREG, to.into()), (NFTA_CT_KEY, key)])
 }
 
 /// Builds an expression that matches if `set` contains the key that starts at register `key`. For a map, the value is

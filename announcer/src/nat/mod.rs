@@ -4,21 +4,17 @@
 //! The kernel decides whether to masquerade a flow at its first packet. For a VIP that is the client's packet, which is
 //! not masqueraded. But conntrack expires an idle UDP flow after 30 to 120 s. The pod's next packet then starts a new
 //! flow, the CNI's rules rewrite its source to the node's IP, and the client does not recognize it as a reply from the
-//! VIP. To prevent this:
+//! VIP. To prevent this, an nftables chain that runs just before the others SNATs such replies to their existing
+//! source, so that no later chain changes it (`rules`). Flows that a pod initiates are masqueraded as usual.
 //!
-//! - a tc program on the host side of the pod interfaces marks packets of flows that arrived through a VIP;
-//! - an nftables chain that runs just before the others SNATs marked packets from local endpoints to their existing
-//!   source, so that no later chain changes it (`rules`).
-//!
-//! Flows that a pod initiates have no mark and are masqueraded as usual. A NAT chain enables conntrack for the whole
-//! node, so announcer's chain exists only while another one does.
+//! No rule reads or writes the packet mark, which other software overwrites or compares as a whole. A NAT chain enables
+//! conntrack for the whole node, so announcer's chain exists only while another one does.
 
 mod conntrack;
 mod error;
 mod expression;
 mod netlink;
 mod nftables;
-mod pod_links;
 mod reconcile;
 mod rules;
 mod services;
@@ -27,7 +23,7 @@ mod sets;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     sync::{Arc, Mutex, PoisonError, mpsc},
     thread,
 };
@@ -39,7 +35,6 @@ use announcer_core::{
 };
 
 pub use self::error::Error;
-use crate::datapath::{Pins, Sizes};
 
 /// Names of announcer's nftables tables, all of family inet.
 pub const TABLES: [&str; 2] = [rules::TABLE, services::TABLE];
@@ -52,31 +47,18 @@ pub fn remove(table: &str) -> io::Result<bool> {
     nftables::remove(table)
 }
 
-/// Settings for the thread that maintains the nftables NAT rules.
-#[derive(Debug, Clone)]
-pub struct Settings {
-    /// Location of the datapath's pinned maps, which must already exist.
-    pub pins: Pins,
-    pub sizes: Sizes,
-    /// The packet mark bit that identifies replies from VIPs.
-    pub mark: u32,
-}
-
 /// The local endpoints and Services from which the nftables NAT rules are built.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServedHere {
-    /// Addresses of endpoints on this node. Their replies must not be masqueraded.
-    pub endpoints: BTreeSet<IpAddr>,
     /// Address, port and protocol of each local endpoint. Only packets from these sources are exempt from masquerading.
-    pub endpoint_ports: BTreeSet<(SocketAddr, Protocol)>,
-    /// Indexes of the interfaces on which client traffic arrives. They are never treated as pod interfaces.
+    pub endpoints: BTreeSet<(SocketAddr, Protocol)>,
+    /// Indexes of the interfaces on which client traffic arrives. The datapath translates their packets.
     pub uplinks: BTreeSet<u32>,
     /// VIPs to translate for locally generated and routed packets.
     pub services: BTreeMap<Frontend, NodeService>,
 }
 
-/// Handle to the thread that maintains the nftables tables and the tc programs on pod interfaces. The tables and
-/// programs stay in place after the thread exits.
+/// Handle to the thread that maintains the nftables tables. The tables stay in place after the thread exits.
 #[derive(Debug)]
 pub struct NatRules {
     /// Channel for updates to the thread. Dropping it stops the thread.
@@ -90,13 +72,11 @@ impl NatRules {
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub fn start(settings: Settings) -> io::Result<Self> {
+    pub fn start() -> io::Result<Self> {
         let (updates, receiver) = mpsc::channel();
         let errors = Arc::new(Mutex::new(BTreeSet::new()));
         let thread_errors = Arc::clone(&errors);
-        thread::Builder::new()
-            .name("masquerade".to_owned())
-            .spawn(move || run(&settings, &receiver, &thread_errors))?;
+        thread::Builder::new().name("masquerade".to_owned()).spawn(move || run(&receiver, &thread_errors))?;
         Ok(Self { updates, last_sent: ServedHere::default(), errors })
     }
 
@@ -117,10 +97,10 @@ impl NatRules {
     }
 }
 
-fn run(settings: &Settings, updates: &mpsc::Receiver<ServedHere>, errors: &Mutex<BTreeSet<String>>) {
-    // Before the first update, leave the chain and tc programs of the previous agent in place.
+fn run(updates: &mpsc::Receiver<ServedHere>, errors: &Mutex<BTreeSet<String>>) {
+    // Before the first update, leave the tables of the previous agent in place.
     let Ok(mut served) = updates.recv() else { return };
-    let mut reconciler = Reconciler::new(settings.clone());
+    let mut reconciler = Reconciler::default();
     loop {
         served = updates.try_iter().last().unwrap_or(served);
         let new_errors: BTreeSet<String> = reconciler.reconcile(&served).iter().map(ToString::to_string).collect();

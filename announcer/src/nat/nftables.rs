@@ -46,14 +46,14 @@ pub(super) fn others_masquerade() -> io::Result<bool> {
     Ok(rules::others_masquerade(&request(NLM_F_DUMP, NetfilterProtoFamily::Unspec, rules::all_chains())?))
 }
 
-/// Returns whether all rules of the nftables chain that exempts replies from masquerading are installed.
-pub(super) fn is_installed(mark: u32) -> io::Result<bool> {
-    Ok(rules::is_installed(&request(NLM_F_DUMP, NetfilterProtoFamily::Inet, rules::own_rules())?, mark))
+/// Returns whether all rules of the nftables table that exempts replies from masquerading are installed.
+pub(super) fn is_installed() -> io::Result<bool> {
+    Ok(rules::is_installed(&request(NLM_F_DUMP, NetfilterProtoFamily::Inet, rules::own_rules())?))
 }
 
 /// Installs the nftables table that exempts replies from masquerading, replacing an existing one.
-pub(super) fn install(mark: u32, elements: &Elements) -> Result<(), Error> {
-    transact(rules::install(mark, elements)).map_err(|source| Error::Chain { doing: "install", source })
+pub(super) fn install(elements: &Elements) -> Result<(), Error> {
+    transact(rules::install(elements)).map_err(|source| Error::Chain { doing: "install", source })
 }
 
 /// Updates the nftables sets of local endpoints to match `wanted`. The current contents are read from the kernel, so

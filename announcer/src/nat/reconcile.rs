@@ -1,18 +1,16 @@
-//! Reconciles the nftables chain and the tc programs on the pod interfaces.
+//! Reconciles the nftables tables.
 
 use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
 
 use announcer_core::state::Protocol;
 use tracing::info;
 
-use super::{Error, ServedHere, Settings, conntrack::UdpFlows, nftables, pod_links, rules, services, sets::Elements};
-use crate::datapath::pod_link;
+use super::{Error, ServedHere, conntrack::UdpFlows, nftables, rules, services, sets::Elements};
 
 /// Interval between checks for whether announcer's nftables chain was flushed and must be restored. If nothing has
 /// changed, a check reads only the ruleset generation ID.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Delay before retrying after a failure. It is long because the usual cause is missing kernel support, and each
-/// attempt loads BPF programs.
+/// Delay before retrying after a failure. It is long because the usual cause is missing kernel support.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Path of the procfs file that lists the legacy iptables tables of this network namespace. Only root can read it.
@@ -25,19 +23,11 @@ struct RulesetVersion {
     has_legacy_nat: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Reconciler {
-    settings: Settings,
     checked_version: Option<RulesetVersion>,
     /// The local endpoints at the time of the last successful reconciliation of the nftables chain.
     checked_endpoints: BTreeSet<(SocketAddr, Protocol)>,
-    /// Whether the chain that exempts replies from masquerading is needed. It is needed if other software may
-    /// masquerade packets. `None` until the first check.
-    is_needed: Option<bool>,
-    /// Whether this process has installed the chain that exempts replies from masquerading.
-    is_installed: bool,
-    /// Pod interfaces to which this process has attached the tc program that marks replies.
-    attached: BTreeSet<u32>,
     services: ServicesTable,
     udp_flows: UdpFlows,
 }
@@ -56,21 +46,8 @@ enum ServicesTable {
 }
 
 impl Reconciler {
-    pub(super) fn new(settings: Settings) -> Self {
-        Self {
-            settings,
-            checked_version: None,
-            checked_endpoints: BTreeSet::new(),
-            is_needed: None,
-            is_installed: false,
-            attached: BTreeSet::new(),
-            services: ServicesTable::default(),
-            udp_flows: UdpFlows::default(),
-        }
-    }
-
-    /// Brings the nftables tables and the tc programs on the pod interfaces in line with `served`, and deletes stale
-    /// conntrack entries. Returns all errors, so that the caller can retry.
+    /// Brings the nftables tables in line with `served`, and deletes stale conntrack entries. Returns all errors, so
+    /// that the caller can retry.
     pub(super) fn reconcile(&mut self, served: &ServedHere) -> Vec<Error> {
         let mut errors = Vec::new();
         if let Err(source) = self.reconcile_services(served) {
@@ -80,16 +57,7 @@ impl Reconciler {
         }
         // This must follow the update of the table, whose old rules would bind a flow to the same pod again.
         errors.extend(self.udp_flows.delete_stale().err().map(|source| Error::Conntrack { source }));
-        errors.extend(self.reconcile_chain(&served.endpoint_ports).err());
-        let links = match self.is_needed {
-            None => return errors,
-            Some(false) => Ok(BTreeSet::new()),
-            Some(true) => pod_links::links(served),
-        };
-        match links {
-            Ok(links) => errors.extend(self.reconcile_programs(&links).err()),
-            Err(source) => errors.push(Error::Routes { source }),
-        }
+        errors.extend(self.reconcile_chain(&served.endpoints).err());
         errors
     }
 
@@ -135,59 +103,25 @@ impl Reconciler {
         }
         let inspect_error = |source| Error::Inspect { source };
         let others_masquerade = version.generation.is_some() && nftables::others_masquerade().map_err(inspect_error)?;
-        let is_needed = others_masquerade || version.has_legacy_nat;
-        self.is_needed = Some(is_needed);
-        if !is_needed {
+        if !others_masquerade && !version.has_legacy_nat {
             if nftables::remove(rules::TABLE).map_err(|source| Error::Chain { doing: "remove", source })? {
                 info!(
                     "removed the nftables chain that exempts replies from masquerading, because this node no \
                      longer masquerades"
                 );
             }
-            self.is_installed = false;
-        } else if self.is_installed && nftables::is_installed(self.settings.mark).map_err(inspect_error)? {
+        } else if version.generation.is_some() && nftables::is_installed().map_err(inspect_error)? {
+            // Keep a previous agent's table too, because replacing it would discard the recorded flows.
             nftables::update_endpoints(&rules::elements(endpoints))
                 .map_err(|source| Error::Chain { doing: "update", source })?;
         } else {
-            nftables::install(self.settings.mark, &rules::elements(endpoints))?;
-            if self.is_installed {
-                info!(
-                    "reinstalled the nftables chain that exempts replies from masquerading, because another \
-                     process removed it"
-                );
-            }
-            self.is_installed = true;
+            nftables::install(&rules::elements(endpoints))?;
+            info!("installed the nftables chain that exempts replies from masquerading");
         }
         // The changes above have increased the generation, so the next check reads the chains once more.
         self.checked_version = Some(version);
         self.checked_endpoints.clone_from(endpoints);
         Ok(())
-    }
-
-    /// Attaches the reply-marking tc program to each interface in `links`, and detaches the program from all other
-    /// interfaces.
-    ///
-    /// On failure, returns the first error together with the names of all affected interfaces.
-    fn reconcile_programs(&mut self, links: &BTreeSet<u32>) -> Result<(), Error> {
-        let Settings { pins, sizes, mark } = &self.settings;
-        let gone: Vec<u32> = pod_link::pinned(pins).difference(links).copied().collect();
-        self.attached.retain(|index| links.contains(index));
-        let new: Vec<u32> = links.difference(&self.attached).copied().collect();
-        let mut outcomes: pod_link::LinkResults =
-            gone.iter().map(|index| (*index, pod_link::detach(pins, *index))).collect();
-        outcomes.extend(pod_link::attach(pins, *sizes, *mark, &new));
-        let (mut failed, mut first_error) = (Vec::new(), None);
-        for (index, outcome) in outcomes {
-            match outcome {
-                Ok(()) if links.contains(&index) => drop(self.attached.insert(index)),
-                Ok(()) => {}
-                Err(source) => {
-                    failed.push(pod_link::interface_name(index));
-                    first_error.get_or_insert(source);
-                }
-            }
-        }
-        first_error.map_or(Ok(()), |source| Err(Error::Links { links: failed.join(", "), source }))
     }
 }
 

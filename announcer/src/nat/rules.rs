@@ -2,37 +2,50 @@
 //!
 //! ```text
 //! table inet announcer {
-//!     set endpoints4 { type ipv4_addr . inet_proto . inet_service; }    # this node's endpoints; endpoints6 for IPv6
+//!     set endpoints4 { type ipv4_addr . inet_proto . inet_service; }                # this node's endpoints
+//!     set flows4 { type ipv4_addr . inet_service . ipv4_addr . inet_service; timeout 2m; }    # endpoint, client
 //!     chain replies {
-//!         type nat hook postrouting priority srcnat - 1; policy accept;
-//!         meta mark & 0xf07f == 0x1000 ip saddr . meta l4proto . th sport @endpoints4 snat ip to ip saddr
-//!         meta mark & 0xf07f == 0x1000 ip6 saddr . meta l4proto . th sport @endpoints6 snat ip6 to ip6 saddr
+//!         type nat hook postrouting priority srcnat - 1;
+//!         meta l4proto udp SOURCE @endpoints4 SOURCE . DESTINATION @flows4 snat ip to ip saddr
+//!         tcp flags ! syn SOURCE @endpoints4 snat ip to ip saddr
 //!     }
+//!     chain flows {
+//!         type filter hook postrouting priority srcnat + 1;
+//!         meta l4proto udp ct status ! snat,dnat DESTINATION @endpoints4 update @flows4 { DESTINATION . SOURCE }
+//!         meta l4proto udp ct status ! snat,dnat SOURCE . DESTINATION @flows4 update @flows4 { SOURCE . DESTINATION }
+//!     }
+//!     … and the same sets and rules for IPv6
 //! }
 //! ```
 //!
-//! An `accept` would end only this chain, and later ones could still masquerade. A translation, even to the same
-//! address, is final for the flow.
+//! An `accept` would end only the chain `replies`, and later ones could still masquerade. A translation, even to the
+//! same address, is final for the flow.
 //!
-//! Each condition is needed. Without the mark, the rule would match flows that a pod opens from its serving port.
-//! Without the set, it would match any packet to which other software gives the same mark. Without the wide mask
-//! ([`SHARED_MARK_BITS`]), it would match a pod's flows whose mark merely contains our bit, such as NetBird's 0x1bd21.
+//! The source alone does not identify a reply, because pods also open flows from their serving port. For TCP, such a
+//! flow starts with a SYN. For UDP, it is missing from the set of flows, to which only a packet *to* an endpoint adds.
+//! Packets that netfilter translates add nothing: they belong to a masqueraded flow, a node port or a host port. The
+//! datapath translates before netfilter, so its packets count as untranslated. See
+//! `docs/design/masquerade-exemption.md`.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use announcer_core::state::Protocol;
+use announcer_ebpf::{abi::UDP_TIMEOUT_MS, packet::transport};
 use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
     nftables::{
-        ChainAttribute, ChainMessage, Hook, InetHookNumber, MetaKey, NfTablesMessage, RuleAttribute, RuleMessage,
-        SetAttribute, SetMessage, TableAttribute, TableMessage,
+        ChainAttribute, ChainMessage, Expressions, Hook, InetHookNumber, MetaKey, NfTablesMessage, RuleAttribute,
+        RuleMessage, SetAttribute, SetDescription, SetFlags, SetMessage, TableAttribute, TableMessage,
     },
     none::ControlMessage,
 };
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST};
 
 use super::{
-    expression::{Header, bits, equals, load, load_meta, look_up, other, register},
+    expression::{
+        Header, IPS_DST_NAT, IPS_SRC_NAT, NFT_CT_STATUS, bits, equals, load, load_ct, load_meta, look_up, other,
+        register, update,
+    },
     netlink::Request,
     services,
     sets::{self, Elements, FAMILIES, Family, INET_PROTO, INET_SERVICE, fields, octets},
@@ -40,22 +53,24 @@ use super::{
 
 /// Name of the nftables table (family inet) that exempts replies from masquerading.
 pub(super) const TABLE: &str = "announcer";
-const CHAIN: &str = "replies";
+/// Name of the NAT chain that keeps the source of replies.
+const REPLIES: &str = "replies";
 /// Base name of the local endpoint sets, without the IP family suffix.
 const ENDPOINTS: &str = "endpoints";
-
-/// Packet mark bits that announcer's rules ignore, because a CNI plugin may set them on a packet that also has
-/// announcer's mark bit.
-///
-/// Calico uses 0xFFFF0000, Cilium 0xFFFF0F00 and AWS VPC CNI 0x80 (<https://github.com/fwmark/registry>). If a packet
-/// has announcer's bit and any other bit outside this mask, its mark is treated as belonging to other software.
-const SHARED_MARK_BITS: u32 = 0xFFFF_0F80;
+/// Name of the chain that records UDP flows, and base name of the sets that hold them.
+const FLOWS: &str = "flows";
+/// Maximum number of UDP flows in the set of each IP family. While a set is full, only conntrack protects new flows.
+const MAX_FLOWS: u32 = 1 << 17;
+/// Interval in milliseconds at which the kernel scans a set of flows to free expired elements. The default is 1 s.
+const GC_INTERVAL_MS: u32 = 10_000;
+/// Revision of the table's definition, which is recorded in each rule's comment. An agent adopts a table of the same
+/// revision and replaces any other, so increment this with every change to a chain, set or rule.
+const REVISION: u32 = 2;
 
 /// The netfilter subsystem ID of nf_tables (`NFNL_SUBSYS_NFTABLES`), used in the header of a batch.
 const NFTABLES: u16 = 10;
-/// Priority of the chain that exempts replies from masquerading. The chain runs just before other software's chains at
-/// the standard `srcnat` priority (100).
-const PRIORITY: u32 = 99;
+/// The standard `srcnat` priority, at which other software's chains masquerade.
+const SRCNAT: u32 = 100;
 
 // From <linux/netfilter/nf_tables.h>.
 const NFT_NAT_SNAT: u32 = 0;
@@ -93,13 +108,18 @@ pub(super) fn new_table(name: &str) -> Vec<Request<Message>> {
 
 /// Builds a transaction that atomically replaces the table and populates its sets. Only the last request is
 /// acknowledged.
-pub(super) fn install(mark: u32, elements: &Elements) -> Vec<Request<Message>> {
+pub(super) fn install(elements: &Elements) -> Vec<Request<Message>> {
     let create = NLM_F_REQUEST | NLM_F_CREATE;
     let mut requests = new_table(TABLE);
-    requests.push((create, inet(NfTablesMessage::NewChain(chain()))));
-    for (family, id) in FAMILIES.iter().zip(1..) {
-        requests.push((create, inet(NfTablesMessage::NewSet(set(family, id)))));
-        requests.push((create | NLM_F_APPEND, inet(NfTablesMessage::NewRule(rule(mark, family)))));
+    for chain in [chain(REPLIES, "nat", SRCNAT - 1), chain(FLOWS, "filter", SRCNAT + 1)] {
+        requests.push((create, inet(NfTablesMessage::NewChain(chain))));
+    }
+    for (mut set, id) in FAMILIES.iter().flat_map(|family| [endpoint_set(family), flow_set(family)]).zip(1..) {
+        set.attributes.push(SetAttribute::Id(id));
+        requests.push((create, inet(NfTablesMessage::NewSet(set))));
+    }
+    for rule in FAMILIES.iter().flat_map(rules) {
+        requests.push((create | NLM_F_APPEND, inet(NfTablesMessage::NewRule(rule))));
     }
     requests.extend(sets::change(TABLE, &Elements::new(), elements).into_iter().flatten());
     batch(requests)
@@ -143,86 +163,153 @@ pub(super) fn batch(mut requests: Vec<Request<Message>>) -> Vec<Request<Message>
     requests
 }
 
-fn chain() -> ChainMessage {
+fn chain(name: &str, kind: &str, priority: u32) -> ChainMessage {
     ChainMessage {
         attributes: vec![
             ChainAttribute::Table(TABLE.to_owned()),
-            ChainAttribute::Name(CHAIN.to_owned()),
-            ChainAttribute::Hook(vec![Hook::Number(InetHookNumber::PostRouting.into()), Hook::Priority(PRIORITY)]),
-            ChainAttribute::Type("nat".to_owned()),
+            ChainAttribute::Name(name.to_owned()),
+            ChainAttribute::Hook(vec![Hook::Number(InetHookNumber::PostRouting.into()), Hook::Priority(priority)]),
+            ChainAttribute::Type(kind.to_owned()),
         ],
     }
 }
 
-fn set(family: &Family, id: u32) -> SetMessage {
+fn endpoint_set(family: &Family) -> SetMessage {
     SetMessage {
         attributes: vec![
             SetAttribute::Table(TABLE.to_owned()),
             SetAttribute::Name(family.set(ENDPOINTS)),
             SetAttribute::KeyType((family.address_type << 6 | INET_PROTO) << 6 | INET_SERVICE),
             SetAttribute::KeyLen(family.length + 8),
-            SetAttribute::Id(id),
         ],
     }
 }
 
-fn rule(mark: u32, family: &Family) -> RuleMessage {
-    let words = family.length / 4;
-    let (first, protocol, port) = (register(0), register(words), register(words + 1));
-    let source = || load(Header::Network, family.source, family.length, first);
-    let expressions = [
-        load_meta(MetaKey::Mark, first),
-        bits(first, !SHARED_MARK_BITS | mark),
-        equals(first, &mark.to_ne_bytes()),
-        load_meta(MetaKey::Nfproto, first),
-        equals(first, &[family.number.into()]),
-        source(),
-        load_meta(MetaKey::L4Proto, protocol),
-        load(Header::Transport, 0, 2, port),
-        look_up(&family.set(ENDPOINTS), first, None),
-        // The register still holds the address, but nft can only print the rule if it is loaded again.
-        source(),
-        other(
-            "nat",
-            &[
-                (NFTA_NAT_TYPE, NFT_NAT_SNAT),
-                (NFTA_NAT_FAMILY, u8::from(family.number).into()),
-                (NFTA_NAT_REG_ADDR_MIN, first.into()),
-            ],
-        ),
+/// Builds the definition of a set of UDP flows.
+///
+/// The timeout is the datapath's. With a longer one, a packet that the datapath no longer translates would leave with
+/// the pod IP as its source.
+fn flow_set(family: &Family) -> SetMessage {
+    let end = family.address_type << 6 | INET_SERVICE;
+    SetMessage {
+        attributes: vec![
+            SetAttribute::Table(TABLE.to_owned()),
+            SetAttribute::Name(family.set(FLOWS)),
+            SetAttribute::Flags(SetFlags::Timeout | SetFlags::Eval),
+            SetAttribute::KeyType(end << 12 | end),
+            SetAttribute::KeyLen(2 * (family.length + 4)),
+            SetAttribute::Timeout(UDP_TIMEOUT_MS),
+            SetAttribute::GarbageCollectionInterval(GC_INTERVAL_MS),
+            SetAttribute::Description(vec![SetDescription::Size(MAX_FLOWS)]),
+        ],
+    }
+}
+
+/// The position of a packet's source or destination: offsets in bytes in the IP header and in the transport header.
+#[derive(Debug, Clone, Copy)]
+struct End {
+    address: u32,
+    port: u32,
+}
+
+/// Builds the rules of one IP family, in the order of the listing in the module's documentation.
+fn rules(family: &Family) -> [RuleMessage; 4] {
+    let (first, words) = (register(0), family.length / 4);
+    let source = End { address: family.source, port: 0 };
+    let destination = End { address: family.destination, port: 2 };
+    let load_address = |end: End, at: u32| load(Header::Network, end.address, family.length, register(at));
+    let load_port = |end: End, at: u32| load(Header::Transport, end.port, 2, register(at));
+    let load_flow = |pod: End, client: End| {
+        vec![
+            load_address(pod, 0),
+            load_port(pod, words),
+            load_address(client, words + 1),
+            load_port(client, 2 * words + 1),
+        ]
+    };
+    let is = |protocol: Protocol| {
+        vec![
+            load_meta(MetaKey::Nfproto, first),
+            equals(first, &[family.number.into()]),
+            load_meta(MetaKey::L4Proto, first),
+            equals(first, &[protocol.number()]),
+        ]
+    };
+    let is_endpoint = |end: End| {
+        vec![
+            load_address(end, 0),
+            load_meta(MetaKey::L4Proto, register(words)),
+            load_port(end, words + 1),
+            look_up(&family.set(ENDPOINTS), first, None),
+        ]
+    };
+    let is_udp_reply = || {
+        let mut expressions = load_flow(source, destination);
+        expressions.push(look_up(&family.set(FLOWS), first, None));
+        expressions
+    };
+    let record = |pod: End, client: End| {
+        let mut expressions = load_flow(pod, client);
+        expressions.push(update(&family.set(FLOWS), first));
+        expressions
+    };
+    let lacks_syn = vec![
+        load(Header::Transport, transport::TCP_FLAGS as u32, 1, first),
+        bits(first, &[transport::SYN]),
+        equals(first, &[0]),
     ];
+    let is_untranslated = || {
+        let translated = (IPS_SRC_NAT | IPS_DST_NAT).to_ne_bytes();
+        vec![load_ct(NFT_CT_STATUS, first), bits(first, &translated), equals(first, &[0; 4])]
+    };
+    let keep_source = || {
+        let nat = [
+            (NFTA_NAT_TYPE, NFT_NAT_SNAT),
+            (NFTA_NAT_FAMILY, u8::from(family.number).into()),
+            (NFTA_NAT_REG_ADDR_MIN, first.into()),
+        ];
+        vec![load_address(source, 0), other("nat", &nat)]
+    };
+    [
+        rule(REPLIES, [is(Protocol::Udp), is_endpoint(source), is_udp_reply(), keep_source()]),
+        rule(REPLIES, [is(Protocol::Tcp), lacks_syn, is_endpoint(source), keep_source()]),
+        rule(FLOWS, [is(Protocol::Udp), is_untranslated(), is_endpoint(destination), record(destination, source)]),
+        rule(FLOWS, [is(Protocol::Udp), is_untranslated(), is_udp_reply(), record(source, destination)]),
+    ]
+}
+
+fn rule(chain: &str, parts: [Vec<Expressions>; 4]) -> RuleMessage {
     RuleMessage {
         attributes: vec![
             RuleAttribute::Table(TABLE.to_owned()),
-            RuleAttribute::Chain(CHAIN.to_owned()),
-            RuleAttribute::Expressions(expressions.map(Into::into).into()),
-            RuleAttribute::UserData(comment(mark)),
+            RuleAttribute::Chain(chain.to_owned()),
+            RuleAttribute::Expressions(parts.into_iter().flatten().map(Into::into).collect()),
+            RuleAttribute::UserData(comment(REVISION)),
         ],
     }
 }
 
 /// Encodes the rule comment that [`is_installed`] uses to identify announcer's rules.
-fn comment(mark: u32) -> Vec<u8> {
-    let text = format!("replies from a VIP keep their source (mark {mark:#x})\0");
+fn comment(revision: u32) -> Vec<u8> {
+    let text = format!("replies from a VIP keep their source (revision {revision})\0");
     let mut bytes = vec![COMMENT, text.len() as u8];
     bytes.extend(text.into_bytes());
     bytes
 }
 
-/// Builds the request that lists the rules in announcer's chain.
+/// Builds the request that lists the rules in announcer's table.
 pub(super) fn own_rules() -> NfTablesMessage {
-    let attributes = vec![RuleAttribute::Table(TABLE.to_owned()), RuleAttribute::Chain(CHAIN.to_owned())];
-    NfTablesMessage::GetRule(RuleMessage { attributes })
+    NfTablesMessage::GetRule(RuleMessage { attributes: vec![RuleAttribute::Table(TABLE.to_owned())] })
 }
 
 /// Whether the responses to [`own_rules`] contain the rules that [`install`] creates.
-pub(super) fn is_installed(answers: &[Message], mark: u32) -> bool {
+pub(super) fn is_installed(answers: &[Message]) -> bool {
     let is_own = |message: &&Message| {
         let NetfilterMessageInner::NfTables(NfTablesMessage::NewRule(rule)) = &message.inner else { return false };
         let has = |wanted: &RuleAttribute| rule.attributes.contains(wanted);
-        has(&RuleAttribute::Table(TABLE.to_owned())) && has(&RuleAttribute::UserData(comment(mark)))
+        has(&RuleAttribute::Table(TABLE.to_owned())) && has(&RuleAttribute::UserData(comment(REVISION)))
     };
-    answers.iter().filter(is_own).count() == FAMILIES.len()
+    answers.iter().filter(is_own).count() == FAMILIES.iter().flat_map(rules).count()
 }
 
 /// Builds the request that lists the chains in all tables.
@@ -274,13 +361,17 @@ mod tests {
 
     #[test]
     fn incomplete_or_outdated_nftables_chain_is_not_considered_installed() {
-        let rules = |mark: u32| -> Vec<Message> {
-            let is_rule = |m: &Message| matches!(m.inner, NetfilterMessageInner::NfTables(NfTablesMessage::NewRule(_)));
-            install(mark, &Elements::new()).into_iter().map(|(_, message)| message).filter(is_rule).collect()
+        let answers = |revision: u32| -> Vec<Message> {
+            let answer = |mut rule: RuleMessage| {
+                rule.attributes.retain(|attribute| !matches!(attribute, RuleAttribute::UserData(_)));
+                rule.attributes.push(RuleAttribute::UserData(comment(revision)));
+                inet(NfTablesMessage::NewRule(rule))
+            };
+            FAMILIES.iter().flat_map(rules).map(answer).collect()
         };
-        assert!(is_installed(&rules(0x1000), 0x1000));
-        assert!(!is_installed(&rules(0x1000), 0x2000));
-        assert!(!is_installed(&rules(0x1000)[..1], 0x1000));
-        assert!(!is_installed(&[], 0x1000));
+        assert!(is_installed(&answers(REVISION)));
+        assert!(!is_installed(&answers(REVISION + 1)));
+        assert!(!is_installed(&answers(REVISION)[1..]));
+        assert!(!is_installed(&[]));
     }
 }

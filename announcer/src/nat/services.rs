@@ -54,7 +54,10 @@ use netlink_packet_netfilter::{
 use rtnetlink::packet_core::{DefaultNla, Emitable, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST};
 
 use super::{
-    expression::{Header, bits, equals, load, load_meta, look_up, other, register, update, verdict},
+    expression::{
+        Header, IPS_DST_NAT, NFT_CT_STATUS, bits, equals, load, load_ct, load_meta, look_up, other, register, update,
+        verdict,
+    },
     netlink::Request,
     rules::{batch, inet, new_table},
     sets::{self, Element, Elements, FAMILIES, Family, INET_PROTO, INET_SERVICE, INTEGER, MARK, fields, octets},
@@ -75,11 +78,7 @@ const NFTA_HASH_DREG: u16 = 2;
 const NFTA_HASH_LEN: u16 = 3;
 const NFTA_HASH_MODULUS: u16 = 4;
 const NFTA_HASH_SEED: u16 = 5;
-const NFTA_CT_DREG: u16 = 1;
-const NFTA_CT_KEY: u16 = 2;
-const NFT_CT_STATUS: u32 = 2;
 const NFT_CT_ID: u32 = 23;
-const IPS_DST_NAT: u32 = 1 << 5;
 const NFTA_MASQ_FLAGS: u16 = 1;
 const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 1 << 4;
 const NFTA_SET_FIELD_LEN: u16 = 1;
@@ -333,15 +332,10 @@ fn masquerade() -> Vec<Expressions> {
     let register = register(0);
     vec![
         load_ct(NFT_CT_STATUS, register),
-        bits(register, IPS_DST_NAT),
+        bits(register, &IPS_DST_NAT.to_ne_bytes()),
         equals(register, &IPS_DST_NAT.to_ne_bytes()),
         load_ct(NFT_CT_ID, register),
         look_up(TRANSLATED, register, None),
         other("masq", &[(NFTA_MASQ_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY)]),
     ]
-}
-
-/// Builds an expression that loads a field of the packet's conntrack entry into register `to`.
-fn load_ct(key: u32, to: Register) -> Expressions {
-    other("ct", &[(NFTA_CT_DREG, to.into()), (NFTA_CT_KEY, key)])
 }

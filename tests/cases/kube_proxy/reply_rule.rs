@@ -1,5 +1,5 @@
-//! Tests of the nftables rule that exempts replies from masquerading. The rule must match only marked packets from
-//! local endpoints.
+//! Tests of the nftables rules that exempt replies from masquerading. The rules must match only replies from local
+//! endpoints, whatever their packet mark.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -7,13 +7,13 @@ use announcer_core::state::Family;
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::{KubeProxyCluster, LATE, WAIT_TIMEOUT, client_of, masqueraded, receive, udp};
+use super::{KubeProxyCluster, LATE, WAIT_TIMEOUT, client_of, late_replies, masqueraded, receive, udp};
 use crate::{
     kube::{
-        Kind, Rules,
+        Kind, Rules, masquerade,
         objects::{self, NAMESPACE, State},
     },
-    lab::{Namespace, RoadWarrior, lan_v6},
+    lab::{Namespace, RoadWarrior, lan_v6, pod_address, pod_v6},
     runner::Scope,
     wait::wait_for,
 };
@@ -25,33 +25,50 @@ pub(super) fn foreign_marks(scope: &mut Scope) -> anyhow::Result<()> {
     let node = fixture.late_node().namespace.clone();
     let road = RoadWarrior::connect(run, "road", &node)?;
     let pod_link = fixture.cluster.pods[1].link().to_owned();
-    let mark = |interface: &str, value: &str| {
+    let mark = |interface: &str| {
         node.text(&format!(
             "nft add table inet netbird ; delete table inet netbird ; table inet netbird {{ \
                chain marks {{ type filter hook prerouting priority mangle ; \
-                 iifname {interface} ct state new meta mark set {value} ; }} ; \
+                 iifname {interface} ct state new meta mark set 0x1bd21 ; }} ; \
                chain out {{ type nat hook postrouting priority srcnat ; \
-                 meta mark {{ 0x1bd21, 0x1000 }} masquerade ; }} ; }}"
+                 meta mark 0x1bd21 masquerade ; }} ; }}"
         ))
     };
-    // Even announcer's own mark has no effect unless the packet comes from an endpoint's port.
-    for value in ["0x1bd21", "0x1000"] {
-        for (interface, sender) in [("wg0", &road.client), (pod_link.as_str(), fixture.late_pod())] {
-            mark(interface, value)?;
-            is_masqueraded(fixture, sender).with_context(|| format!("mark {value} on {interface}"))?;
+    for (interface, sender) in [("wg0", &road.client), (pod_link.as_str(), fixture.late_pod())] {
+        mark(interface)?;
+        is_masqueraded(fixture, sender).with_context(|| format!("with a mark on {interface}"))?;
+    }
+    masqueraded(fixture).context("a marked flow from the serving port")?;
+    fixture.send_requests()?.iter().try_for_each(|exchange| exchange.answer_late(fixture)).context("a marked reply")?;
+    node.text("nft delete table inet netbird").map(drop)
+}
+
+/// Tests late replies and the pod's own flows with a stand-in for the iptables masquerading of Cilium 1.19.7.
+///
+/// Cilium's program on the pod interface overwrites the whole packet mark with the pod's security identity and 0x0f00
+/// (`set_identity_mark` in bpf/lib/identity.h). Its NAT chain masquerades what leaves the node's pod CIDR, unless the
+/// destination is in the native routing CIDR or, in tunnel mode, in the same pod CIDR (`installMasqueradeRules` in
+/// pkg/datapath/iptables/iptables.go). The chain's other rules do not match packets that leave through an uplink.
+pub(super) fn cilium_masquerading(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
+    let (node, link) = (fixture.late_node().namespace.clone(), fixture.cluster.pods[1].link().to_owned());
+    let base = pod_address(fixture.late_node().number, 0);
+    node.text("nft delete table ip flannel ; delete table ip6 flannel")?;
+    for (program, pods) in [("iptables", format!("{base}/24")), ("ip6tables", format!("{}/64", pod_v6(base)))] {
+        for rule in [
+            format!("-t mangle -A PREROUTING -i {link} -j MARK --set-mark 0x2a510f00"),
+            "-t nat -N CILIUM_POST_nat".to_owned(),
+            "-t nat -I POSTROUTING -j CILIUM_POST_nat".to_owned(),
+            format!("-t nat -A CILIUM_POST_nat -s {pods} ! -d {pods} ! -o cilium_+ -j MASQUERADE"),
+        ] {
+            node.text(&format!("{program} {rule}"))?;
         }
     }
-    mark(&pod_link, "0x1bd21")?;
-    masqueraded(fixture).context("NetBird's mark on a flow from the serving port")?;
-
-    // Calico and Cilium add their bits to ours.
-    mark(&pod_link, "meta mark | 0x50f00")?;
-    fixture
-        .send_requests()?
-        .iter()
-        .try_for_each(|exchange| exchange.answer_late(fixture))
-        .context("with a CNI's mark bits")?;
-    node.text("nft delete table inet netbird").map(drop)
+    let result = late_replies(fixture).and_then(|()| masqueraded(fixture));
+    for table in ["ip mangle", "ip nat", "ip6 mangle", "ip6 nat"] {
+        node.text(&format!("nft delete table {table}"))?;
+    }
+    masquerade(fixture.late_node(), Rules::Nftables)?;
+    result
 }
 
 /// Checks, for IPv4 and IPv6, that a datagram from `sender` reaches the LAN with the node's IP as its source.
@@ -76,8 +93,9 @@ pub(super) fn many_endpoints(fixture: &mut KubeProxyCluster) -> anyhow::Result<(
     let count = |table: &str| table.matches("fd00:244:99::").count();
     let wait_elements = |expected: usize| {
         wait_for(&format!("the set has {expected} elements of the Service"), WAIT_TIMEOUT, || {
-            let table = list()?;
-            Ok(count(&table) == expected && table.matches(&format!(". {LATE}")).count() == 4)
+            let sets = node.text("nft list set inet announcer endpoints4")?
+                + node.text("nft list set inet announcer endpoints6")?.as_str();
+            Ok(count(&sets) == expected && sets.matches(&format!(". {LATE}")).count() == 4)
         })
     };
     let ports = (9000..9004).flat_map(|port| {
@@ -100,6 +118,8 @@ pub(super) fn many_endpoints(fixture: &mut KubeProxyCluster) -> anyhow::Result<(
     ensure!(handle(&list()?) == first, "an endpoint change replaced the table");
 
     fixture.cluster.agent(&name)?.terminate(Duration::from_secs(10))?;
+    // An agent replaces a table whose rules are not its own, such as that of an earlier version.
+    node.text("nft flush chain inet announcer flows")?;
     fixture.cluster.start_agent(2, &[])?;
     wait_for("the restarted agent replaces the table", WAIT_TIMEOUT, || Ok(handle(&list()?) != first))?;
     let elements = count(&list()?);

@@ -29,7 +29,6 @@ pub mod liveness;
 pub mod ndp;
 pub mod not_ours;
 pub mod offload;
-pub mod pod_ingress;
 pub mod rejects;
 mod search;
 pub mod select_endpoint;
@@ -120,7 +119,6 @@ pub const CHECKS: &[Check] = &[
     ("full flow table keeps existing flows", flows::full_table_keeps_existing_flows),
     ("SYN flood evicts only half-open flows", flows::syn_flood_evicts_only_half_open_flows),
     ("reply checksums are valid for many client ports", egress::reply_checksum_is_valid_for_every_port),
-    ("pod ingress program sets packet mark only on replies of VIP flows", pod_ingress::only_replies_are_marked),
     ("RST and ICMP rejections are limited to 1,000 per second per CPU", rejects::rejects_are_rate_limited),
     ("multi-buffer packets are handled like single-buffer ones", jumbo::multi_buffer_packets_are_handled),
     ("tc ingress processes only packets that XDP left for it to handle", tc_behind_xdp::tc_does_not_repeat_xdp_work),

@@ -5,7 +5,6 @@
 
 pub(super) mod icmp;
 pub(super) mod known_reply;
-pub(super) mod pod_ingress;
 pub(super) mod reply_by_leader;
 
 use announcer_ebpf::{

@@ -67,6 +67,7 @@ impl Datapath {
             map_sync::inherit_journal(JournalFile::new(&settings.run_dir), maps.id(), previous.ids())?;
             previous.finish()?;
         }
+        datapath::cleanup::detach_from_pod_interfaces(&pins, &mut datapath::Cleaned::default())?;
         let mut map_sync = MapSync::open(maps, JournalFile::new(&settings.run_dir))?;
         for name in pins.interfaces()? {
             if let Some(index) = attach::attached_ifindex(&pins, &name) {

@@ -39,7 +39,6 @@ use super::{
     cleanup::remove_layout,
     clock::ticks,
     mmap::{LINKS, RUNTIME, TablesView, map_tables},
-    pod_link,
 };
 
 /// An upgrade to a new BPF map layout, at the stage where the new datapath is already active. The old datapath's pins
@@ -138,7 +137,6 @@ pub fn upgrade_layout(bpffs: &Path, sizes: Sizes) -> Result<Option<LayoutUpgrade
     }
     let switch = switch_started.elapsed();
     set_copying(&own, false)?;
-    others.iter().try_for_each(|other| pod_link::move_pins(other, &own))?;
     step("flows_copied");
     let ids = copier.sources.iter().map(|source| source.id).collect();
     Ok(Some(LayoutUpgrade { others, ids, flows: copier.flows, started, switch }))
