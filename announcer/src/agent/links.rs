@@ -1,7 +1,7 @@
 //! Attaches the datapath to this node's interfaces, and detaches it from those that announcer no longer uses.
 
 use announcer_core::problem::{ObjectKind, ProblemKind};
-use announcer_core::state::{BgpPeer, BgpPeerAddress, Link, Moment};
+use announcer_core::state::{BgpPeer, BgpPeerAddress, CiliumXdp, Link, Moment};
 use tracing::info;
 
 use super::{tick::Agent, xdp_turn};
@@ -26,6 +26,12 @@ impl Agent {
         }
     }
 
+    /// Whether Cilium's acceleration is enabled while announcer's XDP program is still attached to an interface.
+    pub(super) fn holds_xdp_that_cilium_needs(&self) -> bool {
+        self.controller.state().cilium.xdp == CiliumXdp::Used
+            && self.datapath.attached().values().any(|mode| mode.is_xdp())
+    }
+
     /// Attaches the datapath to interfaces where it is missing or its attach mode must change.
     pub(super) fn attach(&mut self, now: Moment) {
         let leave_xdp = self.controller.state().cilium.xdp.needs_xdp(has_link(CILIUM_LINK));
@@ -33,7 +39,8 @@ impl Agent {
         let has_xdp = |link: &str| modes.get(link).is_some_and(|mode| mode.is_xdp());
         let is_due = |link: &String| leave_xdp == Some(has_xdp(link)) && !may_have_partial_checksums(link);
         let nodes: Vec<&str> = self.controller.state().nodes.keys().map(String::as_str).collect();
-        let is_turn = xdp_turn::is_turn_of(&self.settings.node_name, &nodes);
+        let schedule = if leave_xdp == Some(true) { xdp_turn::is_turn_to_release } else { xdp_turn::is_turn_of };
+        let is_turn = schedule(&self.settings.node_name, &nodes);
         let links: Vec<Link> = self.controller.state().links.values().cloned().collect();
         for link in &links {
             let interface = ObjectKind::Interface.named(&link.name);

@@ -16,18 +16,29 @@ const TURN: Duration = Duration::from_secs(15);
 const START_WINDOW: Duration = Duration::from_secs(5);
 /// Maximum number of time slots. In larger clusters, nodes share slots so that all nodes finish within five minutes.
 const MAX_TURNS: usize = 20;
+/// Maximum number of time slots for releasing XDP to Cilium, whose agent cannot start until then. With three slots, a
+/// node waits at most 40 s, and only a third of the nodes (rounded up) can lose link at the same time.
+const MAX_RELEASE_TURNS: usize = 3;
 
 /// Whether `node` may attach or detach XDP now, according to the schedule that staggers XDP changes across nodes.
 /// `nodes` are the sorted names of all nodes.
 pub(crate) fn is_turn_of(node: &str, nodes: &[&str]) -> bool {
-    let rank = nodes.iter().take_while(|other| **other < node).count();
-    has_come(rank, nodes.len(), Timestamp::now().duration_since(Timestamp::UNIX_EPOCH).unsigned_abs())
+    is_turn_now(node, nodes, MAX_TURNS)
 }
 
-/// Whether the node at index `rank` in the sorted node list may start an XDP change at `unix_time`. Unix time is used
-/// because it is the only clock that nodes share.
-fn has_come(rank: usize, nodes: usize, unix_time: Duration) -> bool {
-    let turns = nodes.min(MAX_TURNS);
+/// Whether `node` may detach XDP now because Cilium needs the hook. `nodes` are the sorted names of all nodes.
+pub(crate) fn is_turn_to_release(node: &str, nodes: &[&str]) -> bool {
+    is_turn_now(node, nodes, MAX_RELEASE_TURNS)
+}
+
+fn is_turn_now(node: &str, nodes: &[&str], max_turns: usize) -> bool {
+    let rank = nodes.iter().take_while(|other| **other < node).count();
+    has_come(rank, nodes.len().min(max_turns), Timestamp::now().duration_since(Timestamp::UNIX_EPOCH).unsigned_abs())
+}
+
+/// Whether the node at index `rank` in the sorted node list may start an XDP change at `unix_time`, in a schedule
+/// with `turns` time slots. Unix time is used because it is the only clock that nodes share.
+fn has_come(rank: usize, turns: usize, unix_time: Duration) -> bool {
     let (turn, since) = (unix_time.as_secs() / TURN.as_secs(), unix_time.as_secs() % TURN.as_secs());
     turns <= 1 || turn % turns as u64 == (rank % turns) as u64 && since < START_WINDOW.as_secs()
 }
@@ -52,10 +63,23 @@ mod tests {
     }
 
     #[test]
+    fn nodes_release_xdp_within_40_seconds_but_never_all_together() {
+        for nodes in [2, 3, 4, 7, 200] {
+            let may_release = |rank, second| has_come(rank, MAX_RELEASE_TURNS.min(nodes), Duration::from_secs(second));
+            for start in 1_000_000..1_000_090 {
+                let together = (0..nodes).filter(|rank| may_release(*rank, start)).count();
+                assert!(together <= nodes.div_ceil(3), "{together} of {nodes}");
+                assert!((0..nodes).all(|rank| (start..=start + 40).any(|second| may_release(rank, second))), "{nodes}");
+            }
+        }
+    }
+
+    #[test]
     fn rolling_xdp_reattach_on_100_nodes_completes_within_five_minutes() {
         let mut done = std::collections::BTreeSet::new();
         for second in 1_000_000..1_000_300 {
-            let now: Vec<usize> = (0..100).filter(|rank| has_come(*rank, 100, Duration::from_secs(second))).collect();
+            let now: Vec<usize> =
+                (0..100).filter(|rank| has_come(*rank, MAX_TURNS, Duration::from_secs(second))).collect();
             assert!(now.len() <= 5, "{now:?}");
             done.extend(now);
         }
