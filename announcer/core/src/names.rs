@@ -115,7 +115,7 @@ pub const FORWARDING_ANNOTATION: &str = "announcer.dev/forwarding";
 /// Sets `ipMode` in the Service's status: `VIP` (default) or `Proxy`. With `VIP`, kube-proxy or Cilium handles
 /// in-cluster traffic to the load balancer IP. With `Proxy`, they ignore the IP, and announcer's own rules direct
 /// traffic from nodes and pods to the Service. `Proxy` is not supported for Services in passthrough mode,
-/// such as Cilium Gateways; these use `VIP`.
+/// such as Cilium Gateways, or with Cilium's BPF host routing; these Services use `VIP`.
 pub const IP_MODE_ANNOTATION: &str = "announcer.dev/ip-mode";
 
 /// Set by announcer; do not edit. Shows which nodes announce the Service's IP addresses, or why none does. It repeats

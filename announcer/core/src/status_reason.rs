@@ -47,6 +47,8 @@ reasons! {
     BGPConfigUnused: "The BGP resource is valid but has no effect yet; the message says what is missing.",
     BGPReady: "All BGP sessions on the selected nodes are established.",
     BGPSessionFailing: "A BGP session is down; the message contains the most recent error.",
+    BPFHostRouting: "The Service requests ipMode Proxy, which pods cannot use with Cilium's BPF host routing; it is served \
+         with ipMode VIP.",
     CIDROverlap: "The pool's blocks overlap each other or an older pool.",
     ConflictingRequests: "Two annotations or fields request different IP addresses or pools.",
     DHCPNotSupported: "The Service requests an IPv6 address over DHCP, which is not supported.",

@@ -35,6 +35,9 @@ impl Assignments<'_, '_> {
                     )
                     .at(names::IP_MODE_ANNOTATION, "Proxy"),
                 ),
+                Ok(IpMode::Proxy) if state.cilium.has_bpf_host_routing => {
+                    claim.refusals.push(Refusal::bpf_host_routing().at(names::IP_MODE_ANNOTATION, "Proxy"));
+                }
                 Ok(mode) => claim.ip_mode = mode,
                 Err(refusal) => claim.refusals.push(refusal),
             }

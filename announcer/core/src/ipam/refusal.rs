@@ -144,6 +144,16 @@ impl Refusal {
         Self::new(StatusReason::ForwardingModeOverridden, message)
     }
 
+    /// Reports that `ipMode: Proxy` depends on nftables rules, which Cilium's BPF host routing bypasses.
+    pub(super) fn bpf_host_routing() -> Self {
+        Self::new(
+            StatusReason::BPFHostRouting,
+            "is not supported with Cilium's BPF host routing, because pods would be unable to reach the Service; \
+             falling back to ipMode VIP. Remove the annotation, or set bpf.hostLegacyRouting: true in Cilium"
+                .to_owned(),
+        )
+    }
+
     /// Reports that the DHCP server has not leased an address to the Service yet.
     pub(super) fn awaits_dhcp(problem: Option<&str>) -> Self {
         let asked = "waiting for a DHCP lease";

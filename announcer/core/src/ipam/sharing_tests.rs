@@ -212,6 +212,20 @@ fn ip_mode_annotation_sets_ip_mode_in_service_status() {
 }
 
 #[test]
+fn proxy_mode_falls_back_to_vip_while_cilium_uses_bpf_host_routing() {
+    let mut state = pair();
+    state.services.get_mut(&name("old")).unwrap().annotations.insert(names::IP_MODE_ANNOTATION.into(), "Proxy".into());
+    settle(&mut state);
+    let ip = state.services[&name("old")].ingress[0].ip;
+    for (is_enabled, mode, reason) in [(true, "VIP", "BPFHostRouting"), (false, "Proxy", "Satisfied")] {
+        state.cilium.has_bpf_host_routing = is_enabled;
+        settle(&mut state);
+        assert_eq!(state.services[&name("old")].ingress, [Ingress { ip, ip_mode: Some(mode.to_owned()) }]);
+        assert_eq!(condition(&state, "old").0, reason);
+    }
+}
+
+#[test]
 fn cilium_ingress_without_endpoints_cannot_use_proxy_mode() {
     let mut state = pair();
     let service = state.services.get_mut(&name("old")).unwrap();

@@ -12,6 +12,9 @@ pub struct CiliumSettings {
     /// VIPs.
     #[serde(default)]
     pub announces: bool,
+    /// Whether Cilium uses BPF host routing, with which the packets of pods bypass netfilter on the node.
+    #[serde(default)]
+    pub has_bpf_host_routing: bool,
 }
 
 /// Whether Cilium uses XDP (`bpf-lb-acceleration`; `loadBalancer.acceleration` in its Helm chart). An interface can

@@ -18,6 +18,10 @@ use super::errors;
 const NAME: &str = "cilium-config";
 const ACCELERATION: &str = "bpf-lb-acceleration";
 const BGP_CONTROL_PLANE: &str = "enable-bgp-control-plane";
+const BPF_MASQUERADE: &str = "enable-bpf-masquerade";
+const HOST_LEGACY_ROUTING: &str = "enable-host-legacy-routing";
+/// The settings that enable masquerading for each IP family. Both are true by default.
+const MASQUERADE: [&str; 2] = ["enable-ipv4-masquerade", "enable-ipv6-masquerade"];
 const KUBE_PROXY_REPLACEMENT: &str = "kube-proxy-replacement";
 const L2_ANNOUNCEMENTS: &str = "enable-l2-announcements";
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -58,6 +62,7 @@ pub(super) async fn run(client: Client, sender: mpsc::Sender<StateEvent>) {
                     replaces_kube_proxy: configs.values().any(|config| config.replaces_kube_proxy),
                     speaks_bgp: configs.values().any(|config| config.speaks_bgp),
                     announces: configs.values().any(|config| config.announces),
+                    has_bpf_host_routing: configs.values().any(|config| config.has_bpf_host_routing),
                 }
             }
             Some(Err(error)) => {
@@ -95,14 +100,20 @@ pub(super) async fn run(client: Client, sender: mpsc::Sender<StateEvent>) {
 
 /// Parses Cilium's settings. Cilium attaches XDP programs unless acceleration is unset or `disabled`. Before Cilium
 /// 1.14, kube-proxy replacement was enabled with `strict` instead of `true`.
+///
+/// BPF host routing is the default, but Cilium falls back to legacy routing without kube-proxy replacement or with
+/// iptables masquerading (`InitKubeProxyReplacementOptions` in Cilium 1.19.7).
 fn read(config: &ConfigMap) -> CiliumSettings {
     let setting = |key| config.data.as_ref().and_then(|data| data.get(key)).map_or("", |text| text.trim());
     let uses_xdp = !matches!(setting(ACCELERATION), "" | "disabled");
+    let replaces_kube_proxy = matches!(setting(KUBE_PROXY_REPLACEMENT), "true" | "strict");
+    let uses_iptables = setting(BPF_MASQUERADE) != "true" && MASQUERADE.into_iter().any(|key| setting(key) != "false");
     CiliumSettings {
         xdp: if uses_xdp { CiliumXdp::Used } else { CiliumXdp::Unused },
-        replaces_kube_proxy: matches!(setting(KUBE_PROXY_REPLACEMENT), "true" | "strict"),
+        replaces_kube_proxy,
         speaks_bgp: setting(BGP_CONTROL_PLANE) == "true",
         announces: setting(L2_ANNOUNCEMENTS) == "true",
+        has_bpf_host_routing: replaces_kube_proxy && !uses_iptables && setting(HOST_LEGACY_ROUTING) != "true",
     }
 }
 
@@ -120,6 +131,24 @@ fn status_code(error: &watcher::Error) -> Option<u16> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn detects_bpf_host_routing_unless_cilium_falls_back_to_legacy_routing() {
+        let (replacement, bpf) = ((KUBE_PROXY_REPLACEMENT, "true"), (BPF_MASQUERADE, "true"));
+        let [no_v4, no_v6] = MASQUERADE.map(|key| (key, "false"));
+        for (settings, expected) in [
+            (vec![replacement, bpf], true),
+            (vec![replacement, no_v4, no_v6], true),
+            (vec![replacement, no_v4], false),
+            (vec![replacement], false),
+            (vec![bpf], false),
+            (vec![replacement, bpf, (HOST_LEGACY_ROUTING, "true")], false),
+        ] {
+            let data = settings.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
+            let config = ConfigMap { data: Some(data), ..ConfigMap::default() };
+            assert_eq!(read(&config).has_bpf_host_routing, expected, "{settings:?}");
+        }
+    }
 
     #[test]
     fn detects_cilium_xdp_from_bpf_lb_acceleration_setting() {
