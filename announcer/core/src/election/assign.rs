@@ -63,7 +63,7 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
 
     fn assign(mut self) -> BTreeMap<IpAddr, Assignment<'a>> {
         let is_passed_on = |vip: &&Contest<'_>| vip.holder.is_none() && vip.turns_passed > 0;
-        let open = std::mem::take(&mut self.vips).into_iter().filter(|vip| vip.reprieve.is_none());
+        let open = std::mem::take(&mut self.vips).into_iter().filter(|vip| !vip.has_reprieve);
         let (passed_on, vips): (Vec<_>, Vec<_>) = open.partition(is_passed_on);
         for (vip, holder) in vips.iter().filter_map(|vip| Some((vip.vip, vip.holder?))) {
             self.set_leader(vip, holder, None);

@@ -1,17 +1,12 @@
 //! Combines a VIP's candidates with the placement of its endpoints and the state of its leader.
 
-use std::{collections::BTreeSet, net::IpAddr, rc::Rc, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr, rc::Rc};
 
 use super::{
     ElectionTimers, candidates::Candidates, handover_delay::Affinity, placement::Placement, reachability::Partitions,
+    takeover_delay::Fault,
 };
 use crate::state::{ClusterState, Liveness, Moment, NodeState};
-
-/// How long a leader must be Suspect before it is replaced, if kube-proxy or Cilium forwards the VIP's traffic.
-///
-/// A failover of such a VIP resets all of its connections. Waiting lets them survive a short outage, because TCP
-/// retransmits.
-const PASSTHROUGH_TAKEOVER_DELAY: Duration = Duration::from_secs(3);
 
 /// The inputs to the choice of one VIP's leader.
 pub(super) struct Contest<'a> {
@@ -29,31 +24,13 @@ pub(super) struct Contest<'a> {
     /// The current leader, if it is a candidate and not excluded.
     pub(super) holder: Option<&'a str>,
     pub(super) affinity: Affinity,
-    /// How long the current leader keeps the VIP although it is Suspect. `None` if the leader is not Suspect, or must
-    /// be replaced now.
-    pub(super) reprieve: Option<Reprieve>,
+    /// Whether the current leader keeps the VIP although it is Suspect. Either it hosts all usable endpoints, so that
+    /// no other node could serve the VIP, or the takeover delay of a passthrough VIP is running.
+    pub(super) has_reprieve: bool,
     /// Number of candidates that had their turn to take over the VIP, but did not do so in time.
     pub(super) turns_passed: usize,
     /// Whether this node must not take over the VIP yet, so that other candidates can do so first.
     pub(super) must_wait: bool,
-}
-
-/// How long a Suspect leader keeps its VIP.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Reprieve {
-    /// The leader keeps the VIP until it is Down. It hosts all usable endpoints, so no other node could serve the VIP.
-    UntilDown,
-    /// The leader keeps the VIP until the given time; see [`PASSTHROUGH_TAKEOVER_DELAY`].
-    Until(Moment),
-}
-
-impl Reprieve {
-    pub(super) fn end(self) -> Option<Moment> {
-        match self {
-            Self::UntilDown => None,
-            Self::Until(end) => Some(end),
-        }
-    }
 }
 
 /// Builds the inputs to the choice of each VIP's leader (a [`Contest`]) during one election.
@@ -103,27 +80,30 @@ impl<'a> Contests<'a> {
             pod_nodes,
             holder,
             affinity,
-            reprieve: None,
+            has_reprieve: false,
             turns_passed,
             must_wait: false,
         };
-        if let Some(failed) = self.failed_leader(vip) {
-            contest.reprieve = self.reprieve(failed, placement);
+        let mut fault = None;
+        let failed = self.failed_leader(vip);
+        if let Some(failed) = failed {
+            fault = Fault::silence_of(self.state, failed, self.now);
+            contest.has_reprieve = placement.only_node == Some(failed)
+                && self.state.node_state(failed, self.now) == Some(NodeState::Suspect);
             contest.must_wait = self.reaches_no_endpoint_unlike_others(&contest.candidates, placement);
         } else if let Some(leader) = leader.filter(|leader| contest.partitioned.contains(leader)) {
+            fault = Some(Fault::Partitioned);
             // Reports lag behind the probes, so this node's own probes must confirm that it would do better.
             let answers = |node: &&&str| self.is_own(node) || self.state.datapath_of(node).liveness == Liveness::Alive;
             let reached = placement.active.iter().filter(answers).count();
             contest.must_wait = reached <= self.partitions.count_reached(leader, &placement.active);
-            // A partition is reported after about 2 s. One unused time slot extends that to the takeover delay.
-            if placement.is_passthrough {
-                contest.must_wait |= turns_passed == 0;
-                contest.turns_passed = turns_passed.saturating_sub(1);
-            }
         } else if placement.is_passthrough && leader.is_some_and(|leader| self.has_lost_carrier(leader, vip)) {
-            // The first two time slots add up to the takeover delay.
-            contest.must_wait = turns_passed < 2;
-            contest.turns_passed = turns_passed.saturating_sub(2);
+            fault = Some(Fault::NoCarrier);
+        }
+        timers.delays.observe(vip, term, fault.filter(|_| placement.is_passthrough), self.now);
+        if timers.delays.is_running(vip, self.now) {
+            contest.must_wait = true;
+            contest.has_reprieve |= failed.is_some();
         }
         contest
     }
@@ -145,19 +125,6 @@ impl<'a> Contests<'a> {
         let links = self.state.heartbeats.get(node).map_or(&[][..], |heartbeat| &heartbeat.report.links);
         links.iter().all(|link| !link.up)
             || links.iter().any(|link| !link.up && link.networks().any(|network| network.contains(&vip)))
-    }
-
-    fn reprieve(&self, leader: &str, placement: &Placement<'_>) -> Option<Reprieve> {
-        if self.state.node_state(leader, self.now) != Some(NodeState::Suspect) {
-            return None;
-        }
-        if placement.only_node == Some(leader) {
-            return Some(Reprieve::UntilDown);
-        }
-        // A heartbeat takes much longer to expire than the delay.
-        let is_probed = self.state.datapath_of(leader).liveness == Liveness::Dead;
-        let ends = Moment(self.state.suspected_since(leader)?.0 + PASSTHROUGH_TAKEOVER_DELAY);
-        (placement.is_passthrough && is_probed && self.now < ends).then_some(Reprieve::Until(ends))
     }
 
     /// Whether this node reaches none of the VIP's endpoints, while another candidate may reach one.

@@ -16,7 +16,7 @@
 //! | Situation | Rule | Module |
 //! | --- | --- | --- |
 //! | A Suspect leader has all usable endpoints | It keeps the VIP until it is Down. | `contest` |
-//! | A Suspect leader has a passthrough VIP | It keeps the VIP for 3 s. | `contest` |
+//! | The leader of a passthrough VIP is Suspect, partitioned or without carrier | It keeps the VIP for 3 s. | `takeover_delay` |
 //! | A partition separates a node from endpoints | It is not a candidate if another reaches more of them. | `reachability` |
 //! | The traffic policy is `Local`, or one node has all ready endpoints | A node with a ready endpoint is preferred, and replaces a healthy leader after 30 s. | `placement`, `handover_delay` |
 
@@ -45,6 +45,7 @@ mod preference_tests;
 mod reachability;
 pub(crate) mod rendezvous;
 mod takeover_backoff;
+mod takeover_delay;
 #[cfg(test)]
 mod tests;
 
@@ -57,14 +58,9 @@ use std::{
 
 pub use self::cache::ElectionCache;
 use self::{
-    assign::assign,
-    candidates::CandidateIndex,
-    contest::{Contests, Reprieve},
-    decide::Decisions,
-    handover_delay::HandoverDelays,
-    placement::Placement,
-    reachability::ReachabilityTimers,
-    takeover_backoff::TakeoverBackoff,
+    assign::assign, candidates::CandidateIndex, contest::Contests, decide::Decisions, handover_delay::HandoverDelays,
+    placement::Placement, reachability::ReachabilityTimers, takeover_backoff::TakeoverBackoff,
+    takeover_delay::TakeoverDelays,
 };
 use crate::state::{ClusterState, Moment, NodeState, Reachability};
 
@@ -214,6 +210,7 @@ impl fmt::Display for Reason {
 #[derive(Debug, Clone, Default)]
 pub struct ElectionTimers {
     backoff: TakeoverBackoff,
+    delays: TakeoverDelays,
     handovers: HandoverDelays,
     reachability: ReachabilityTimers,
 }
@@ -240,7 +237,9 @@ pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, time
             }
         }
     }
-    timers.handovers.retain(|vip| state.served_vip_lease(vip).is_some() && !without_candidates.contains_key(&vip));
+    let is_contested = |vip: IpAddr| state.served_vip_lease(vip).is_some() && !without_candidates.contains_key(&vip);
+    timers.handovers.retain(is_contested);
+    timers.delays.retain(is_contested);
     let assignments = assign(&with_candidates, settings.load_percent);
     let mut decisions = Decisions::new(state, now, &index);
     let mut vips = BTreeMap::new();
@@ -250,7 +249,7 @@ pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, time
             (Some(lease), Some(assignment)) => {
                 vips.insert(vip, decisions.with_candidates(contest, *assignment, lease));
             }
-            _ if contest.reprieve.is_some() => {
+            _ if contest.has_reprieve => {
                 vips.insert(vip, decisions.with_suspect_leader(vip));
             }
             _ => {
@@ -273,10 +272,15 @@ pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, time
         .filter(|(_, links)| !links.is_empty())
         .collect();
     let reachability = timers.reachability.update(state, settings.detection_time, now);
-    timers.backoff.update(&vips, state, now);
-    let timer_ends = [timers.backoff.next_end(now), timers.handovers.next_end(now), timers.reachability.next_end(now)];
-    let reprieve_ends = with_candidates.iter().map(|contest| contest.reprieve.and_then(Reprieve::end));
-    let next_check = reprieve_ends.chain(timer_ends).chain([state.next_liveness_deadline(now)]).flatten().min();
+    timers.backoff.update(&vips, &timers.delays, state, now);
+    let timer_ends = [
+        timers.backoff.next_end(now),
+        timers.delays.next_end(now),
+        timers.handovers.next_end(now),
+        timers.reachability.next_end(now),
+        state.next_liveness_deadline(now),
+    ];
+    let next_check = timer_ends.into_iter().flatten().min();
     Election {
         node_states,
         is_allocator,

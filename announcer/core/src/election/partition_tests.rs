@@ -69,6 +69,17 @@ fn vip_forwarded_by_kube_proxy_stays_on_leader_that_briefly_loses_carrier() {
 }
 
 #[test]
+fn passthrough_takeover_delay_continues_when_kind_of_fault_changes() {
+    let mut cluster = Cluster::new(3, &[(Some(0), &[1, 2])]);
+    cluster.edit(|state, _| use_passthrough(state, 0));
+    cluster.without_carrier.insert(0);
+    assert_eq!(cluster.run(2_000), []);
+    cluster.power_off(0);
+    assert_eq!(cluster.run(900), []);
+    assert_eq!(cluster.run(300).len(), 1);
+}
+
+#[test]
 fn vip_forwarded_by_kube_proxy_fails_over_when_heartbeat_lease_expires() {
     let mut state = state(2, &[Some(1)], at(NOW));
     use_passthrough(&mut state, 0);

@@ -22,7 +22,7 @@ use crate::state::{ClusterState, Liveness, Moment, NodeState, Reachability};
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 /// Delay before this node reports a network partition. Throughout the delay, a peer must be unreachable from this node
 /// but reachable from a third node.
-const PARTITION_DELAY: Duration = Duration::from_millis(1_750);
+pub(super) const PARTITION_DELAY: Duration = Duration::from_millis(1_750);
 
 /// Timers that delay listing each unreachable peer in this node's heartbeat report.
 #[derive(Debug, Clone, Default)]

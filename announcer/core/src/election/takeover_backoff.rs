@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
-use super::{Reason, VipDecision};
+use super::{Reason, VipDecision, takeover_delay::TakeoverDelays};
 use crate::state::{ClusterState, Moment};
 
 const FIRST_TURN: Duration = Duration::from_secs(1);
@@ -21,10 +21,17 @@ impl TakeoverBackoff {
         self.0.get(&vip).map_or(0, |since| turns_within(now.since(*since)) as usize)
     }
 
-    pub(super) fn update(&mut self, vips: &BTreeMap<IpAddr, VipDecision>, state: &ClusterState, now: Moment) {
+    pub(super) fn update(
+        &mut self,
+        vips: &BTreeMap<IpAddr, VipDecision>,
+        delays: &TakeoverDelays,
+        state: &ClusterState,
+        now: Moment,
+    ) {
         // No node takes over a VIP with an address conflict. The first candidate withholds it and keeps probing.
         let has_conflict = |vip: &IpAddr| state.vip_leases.get(vip).is_some_and(|lease| lease.conflict.is_some());
         let vips = vips.iter().filter(|(vip, decision)| needs_takeover(decision) && !has_conflict(vip));
+        let vips = vips.filter(|(vip, _)| !delays.is_running(**vip, now));
         self.0 = vips.map(|(vip, _)| (*vip, self.0.get(vip).copied().unwrap_or(now))).collect();
     }
 

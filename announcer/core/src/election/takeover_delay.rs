@@ -1,0 +1,68 @@
+//! Delays the failover of a VIP in passthrough mode, which resets all of the VIP's connections. Waiting lets them
+//! survive a short outage, because TCP retransmits.
+//!
+//! One timer per VIP runs for as long as its leader has any [`Fault`], even if the kind of fault changes.
+
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+
+use super::reachability::PARTITION_DELAY;
+use crate::state::{ClusterState, Liveness, Moment, NodeState};
+
+/// How long a fault of the leader must last before another node takes over a passthrough VIP.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(3);
+
+/// A fault of a leader that may end by itself.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Fault {
+    /// The leader has not answered probes since the given time.
+    Silent(Moment),
+    /// The leader reaches none of the VIP's endpoints. Nodes report this only after [`PARTITION_DELAY`].
+    Partitioned,
+    /// The leader reports that its interface is down.
+    NoCarrier,
+}
+
+impl Fault {
+    /// Returns the fault of `node` if it is Suspect because it does not answer probes. An expired heartbeat does not
+    /// count, because it takes much longer than the delay.
+    pub(super) fn silence_of(state: &ClusterState, node: &str, now: Moment) -> Option<Self> {
+        let is_silent = state.datapath_of(node).liveness == Liveness::Dead
+            && state.node_state(node, now) == Some(NodeState::Suspect);
+        state.suspected_since(node).filter(|_| is_silent).map(Self::Silent)
+    }
+
+    /// Returns when the delay ends, if this node first sees the fault at `now`.
+    fn delay_end(self, now: Moment) -> Moment {
+        Moment(match self {
+            Self::Silent(since) => since.0 + TAKEOVER_DELAY,
+            Self::Partitioned => now.0 + TAKEOVER_DELAY.saturating_sub(PARTITION_DELAY),
+            Self::NoCarrier => now.0 + TAKEOVER_DELAY,
+        })
+    }
+}
+
+/// The passthrough VIPs whose leader has a fault, each with the leader's term and the end of the delay.
+#[derive(Debug, Clone, Default)]
+pub(super) struct TakeoverDelays(BTreeMap<IpAddr, (u64, Moment)>);
+
+impl TakeoverDelays {
+    /// Records the current fault of the node that leads `vip` in `term`. `None` resets the timer.
+    pub(super) fn observe(&mut self, vip: IpAddr, term: u64, fault: Option<Fault>, now: Moment) {
+        let running = self.0.remove(&vip).filter(|(started_in, _)| *started_in == term);
+        self.0.extend(fault.map(|fault| (vip, running.unwrap_or((term, fault.delay_end(now))))));
+    }
+
+    /// Whether no node may take over `vip` yet.
+    pub(super) fn is_running(&self, vip: IpAddr, now: Moment) -> bool {
+        self.0.get(&vip).is_some_and(|(_, end)| now < *end)
+    }
+
+    pub(super) fn retain(&mut self, keep: impl Fn(IpAddr) -> bool) {
+        self.0.retain(|vip, _| keep(*vip));
+    }
+
+    /// Returns the next time at which a delay ends.
+    pub(super) fn next_end(&self, now: Moment) -> Option<Moment> {
+        self.0.values().map(|(_, end)| *end).filter(|end| now < *end).min()
+    }
+}
