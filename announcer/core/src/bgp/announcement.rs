@@ -10,8 +10,11 @@ use super::{
     routes::{chosen, selects},
 };
 use crate::{
+    election::local_endpoints::serving_nodes,
     names,
-    state::{AdvertisedServices, BgpPeerConfig, ClusterState, Family, Liveness, NodeReport, ObjectName, Service},
+    state::{
+        AdvertisedServices, BgpPeerConfig, CiliumXdp, ClusterState, Family, Liveness, NodeReport, ObjectName, Service,
+    },
 };
 
 /// The BGP advertisement state of a VIP.
@@ -52,6 +55,8 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
     if sessions.is_empty() {
         return BgpAnnouncement::Unwanted;
     }
+    let (lease, is_accelerated) = (state.served_vip_lease(vip), state.cilium.xdp == CiliumXdp::Used);
+    let serving = lease.and_then(|lease| serving_nodes(state, vip, lease, is_accelerated));
     let (mut connected, mut advertisers, mut failing) = (BTreeSet::new(), BTreeSet::new(), None);
     for (session, entries) in &sessions {
         let mut up = Vec::new();
@@ -77,7 +82,8 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
                     || is_on_every_node
                     || endpoints().any(|endpoint| endpoint.node.as_deref() == Some(node))
             };
-            advertisers.extend(chosen(up.iter().copied().filter(may), vip, entry));
+            let serves = |node: &&str| serving.as_ref().is_none_or(|nodes| nodes.contains(*node));
+            advertisers.extend(chosen(up.iter().copied().filter(may).filter(serves), vip, entry));
         }
         connected.extend(up);
     }

@@ -4,6 +4,8 @@
 //! changes. A node advertises a VIP when its datapath serves the VIP and a ready endpoint exists on any node.
 
 mod announcement;
+#[cfg(test)]
+mod passthrough_tests;
 mod routes;
 #[cfg(test)]
 mod tests;

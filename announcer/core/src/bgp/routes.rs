@@ -11,7 +11,9 @@ use std::{
 use ipnet::IpNet;
 
 use crate::{
-    election::{eligibility::may_lead, local_endpoints::serving_nodes, rendezvous::vip_rank},
+    election::{
+        eligibility::may_lead, local_endpoints::serving_nodes, rendezvous::vip_rank, takeover_delay::brief_suspicions,
+    },
     forwarding::Forwarding,
     state::{
         AdvertisedServices, BgpAdvertisement, BgpObjects, BgpPeerConfig, ClusterState, Family, Moment, NodeName,
@@ -24,6 +26,9 @@ use crate::{
 pub(super) struct Advertisers<'s> {
     me: &'s str,
     nodes: BTreeSet<&'s str>,
+    /// The selected nodes that have only just become Suspect. For a passthrough VIP, they keep their place among the
+    /// `maxNodes` advertisers, because an additional next hop would reset the connections that the router moves to it.
+    suspects: BTreeSet<&'s str>,
 }
 
 impl<'s> Advertisers<'s> {
@@ -31,7 +36,18 @@ impl<'s> Advertisers<'s> {
         let is_selected = |labels| selectors.iter().any(|selector| selector.matches(labels));
         let selected = state.nodes.iter().filter(|(_, node)| is_selected(&node.labels));
         let able = selected.filter(|(name, _)| may_lead(state, name, now).is_ok());
-        Self { me: &state.node_name, nodes: able.map(|(name, _)| name.as_str()).collect() }
+        let was_able = |node: &&str| {
+            state
+                .nodes
+                .get(*node)
+                .is_some_and(|object| selectors.iter().any(|selector| selector.matches(&object.labels)))
+                && state
+                    .heartbeats
+                    .get(*node)
+                    .is_some_and(|heartbeat| heartbeat.report.ready && !heartbeat.report.leaving)
+        };
+        let suspects = brief_suspicions(state, now).map(|(node, _)| node).filter(was_able).collect();
+        Self { me: &state.node_name, nodes: able.map(|(name, _)| name.as_str()).collect(), suspects }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -50,7 +66,8 @@ impl<'s> Advertisers<'s> {
             report.is_some_and(|report| report.bgp_sessions.get(session) == Some(&None))
         };
         let nodes: BTreeSet<&str> = self.nodes.iter().filter(is_connected).copied().collect();
-        if nodes.is_empty() { self.clone() } else { Self { me: self.me, nodes } }
+        let suspects = self.suspects.iter().filter(is_connected).copied().collect();
+        if nodes.is_empty() { self.clone() } else { Self { me: self.me, nodes, suspects } }
     }
 
     /// Returns whether any of `nodes`, other than this node, is eligible to advertise routes.
@@ -68,7 +85,8 @@ impl<'s> Advertisers<'s> {
         if services.max_nodes.is_none() {
             return may(&&self.me);
         }
-        chosen(self.nodes.iter().filter(may).copied(), address.ip, services).any(|node| node == self.me)
+        let suspects = self.suspects.iter().filter(|_| address.is_passthrough);
+        chosen(self.nodes.iter().chain(suspects).filter(may).copied(), address.ip, services).any(|node| node == self.me)
     }
 }
 
@@ -93,6 +111,8 @@ struct ServedAddress<'s> {
     nodes: BTreeSet<NodeName>,
     /// If set, only these nodes can serve the VIP, because the kernel on other nodes drops its packets.
     only_by: Option<BTreeSet<&'s str>>,
+    /// Whether any Service on the VIP is in passthrough mode.
+    is_passthrough: bool,
     /// The nodes that cannot reach any of the Service's endpoints because of a network partition. A node is listed only
     /// if other nodes can still reach at least one of those endpoints.
     partitioned: BTreeSet<&'s str>,
@@ -138,6 +158,7 @@ impl<'s> ServedAddresses<'s> {
                 labels: service.selectable_labels(name),
                 nodes,
                 only_by,
+                is_passthrough: forwarding.vips.get(&ip).is_some_and(|vip| vip.passthrough),
             })
         });
         let mut served: Vec<_> = served.collect();

@@ -9,13 +9,13 @@ use crate::{
     },
 };
 
-const NOW: Moment = Moment(Duration::from_secs(100));
+pub(super) const NOW: Moment = Moment(Duration::from_secs(100));
 
-fn service(name: &str) -> ObjectName {
+pub(super) fn service(name: &str) -> ObjectName {
     ObjectName { namespace: "shop".to_owned(), name: name.to_owned() }
 }
 
-fn vip(last: u8) -> IpAddr {
+pub(super) fn vip(last: u8) -> IpAddr {
     [10, 9, 0, last].into()
 }
 
@@ -25,7 +25,7 @@ fn labels(text: &str) -> BTreeMap<String, String> {
 
 /// Builds a three-node cluster as seen by node `me`, with `services` Services. Service s1 has VIP 10.9.0.1 and a pod on
 /// n1, s2 has VIP 10.9.0.2 and a pod on n2, and so on.
-fn cluster(me: &str, services: u8) -> (ClusterState, Forwarding) {
+pub(super) fn cluster(me: &str, services: u8) -> (ClusterState, Forwarding) {
     let mut state = ClusterState::new(me);
     for n in 1..=3_u8 {
         let name = format!("n{n}");
@@ -81,7 +81,7 @@ fn advertise(state: &mut ClusterState, services: AdvertisedServices) {
     state.bgp.advertisements.insert("services".to_owned(), advertisement);
 }
 
-fn prefixes((state, forwarding): &(ClusterState, Forwarding)) -> Vec<String> {
+pub(super) fn prefixes((state, forwarding): &(ClusterState, Forwarding)) -> Vec<String> {
     let plan = plan(state, forwarding, false, NOW).unwrap();
     assert_eq!(plan.problems, [""; 0]);
     plan.sessions["home/main/router"].routes.prefixes.keys().map(ToString::to_string).collect()

@@ -1,9 +1,9 @@
 //! Assigns a leader to each VIP. Current leaders keep their VIPs, up to a per-node limit. The other VIPs are assigned
 //! by node preference, then to a node with a pod, then by load and rendezvous hash.
 //!
-//! A VIP is *anchored* if its pods or a partition restrict its choice of leader. Anchored VIPs use up a node's
-//! capacity, but they are never moved to balance the load, and never cause another VIP to be moved. A rollout or a
-//! failover therefore does not affect other VIPs.
+//! A VIP is *anchored* if its pods or a partition restrict its choice of leader, or if it is in passthrough mode,
+//! where a move resets its connections. Anchored VIPs use up a node's capacity, but they are never moved to balance the
+//! load, and never cause another VIP to be moved. A rollout or a failover therefore does not affect other VIPs.
 
 use std::{
     cmp::Reverse,
@@ -68,8 +68,9 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
         for (vip, holder) in vips.iter().filter_map(|vip| Some((vip.vip, vip.holder?))) {
             self.set_leader(vip, holder, None);
         }
-        let (anchored, free): (Vec<_>, Vec<_>) =
-            vips.into_iter().partition(|vip| vip.affinity != Affinity::None || !vip.partitioned.is_empty());
+        let (anchored, free): (Vec<_>, Vec<_>) = vips
+            .into_iter()
+            .partition(|vip| vip.is_passthrough || vip.affinity != Affinity::None || !vip.partitioned.is_empty());
         anchored.iter().for_each(|vip| self.improve_anchored(vip));
         anchored.iter().chain(&free).filter(|vip| vip.holder.is_none()).for_each(|vip| self.assign_to_best(vip));
         self.relieve_overloaded(&free);
@@ -128,7 +129,7 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
     /// Moves a VIP to a node with a higher preference weight, or to a node that hosts one of its pods, if such a move
     /// is due.
     ///
-    /// This method handles the VIPs for which pod placement or a network partition restricts the choice of leader.
+    /// This method handles the anchored VIPs.
     fn improve_anchored(&mut self, vip: &Contest<'a>) {
         let may_move = vip.candidates.fail_back || vip.affinity == Affinity::Move;
         let Some(holder) = vip.holder.filter(|_| may_move) else { return };

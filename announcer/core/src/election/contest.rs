@@ -24,6 +24,8 @@ pub(super) struct Contest<'a> {
     /// The current leader, if it is a candidate and not excluded.
     pub(super) holder: Option<&'a str>,
     pub(super) affinity: Affinity,
+    /// See [`Placement::is_passthrough`].
+    pub(super) is_passthrough: bool,
     /// Whether the current leader keeps the VIP although it is Suspect. Either it hosts all usable endpoints, so that
     /// no other node could serve the VIP, or the takeover delay of a passthrough VIP is running.
     pub(super) has_reprieve: bool,
@@ -80,6 +82,7 @@ impl<'a> Contests<'a> {
             pod_nodes,
             holder,
             affinity,
+            is_passthrough: placement.is_passthrough,
             has_reprieve: false,
             turns_passed,
             must_wait: false,

@@ -37,6 +37,8 @@ pub mod keyless_takeover;
 pub(crate) mod local_endpoints;
 #[cfg(test)]
 mod partition_tests;
+#[cfg(test)]
+mod passthrough_tests;
 mod placement;
 #[cfg(test)]
 mod placement_tests;
@@ -45,7 +47,7 @@ mod preference_tests;
 mod reachability;
 pub(crate) mod rendezvous;
 mod takeover_backoff;
-mod takeover_delay;
+pub(crate) mod takeover_delay;
 #[cfg(test)]
 mod tests;
 
@@ -280,7 +282,9 @@ pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, time
         timers.reachability.next_end(now),
         state.next_liveness_deadline(now),
     ];
-    let next_check = timer_ends.into_iter().flatten().min();
+    // BGP routes are planned after each election, and change when a suspicion is no longer brief.
+    let suspicion_ends = takeover_delay::brief_suspicions(state, now).map(|(_, end)| end);
+    let next_check = timer_ends.into_iter().flatten().chain(suspicion_ends).min();
     Election {
         node_states,
         is_allocator,

@@ -41,6 +41,14 @@ impl Fault {
     }
 }
 
+/// Returns the nodes that have been Suspect for less than the takeover delay, each with the end of that delay.
+pub(crate) fn brief_suspicions(state: &ClusterState, now: Moment) -> impl Iterator<Item = (&str, Moment)> {
+    state.dead_since.keys().filter_map(move |node| {
+        let end = Fault::silence_of(state, node, now)?.delay_end(now);
+        (now < end).then_some((node.as_str(), end))
+    })
+}
+
 /// The passthrough VIPs whose leader has a fault, each with the leader's term and the end of the delay.
 #[derive(Debug, Clone, Default)]
 pub(super) struct TakeoverDelays(BTreeMap<IpAddr, (u64, Moment)>);

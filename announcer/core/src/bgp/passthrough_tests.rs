@@ -1,0 +1,85 @@
+//! Tests of the routes to VIPs in passthrough mode.
+
+use std::time::Duration;
+
+use super::{
+    BgpAnnouncement, announcement,
+    tests::{NOW, cluster, prefixes, service, vip},
+};
+use crate::{
+    forwarding::{Forwarding, Vip},
+    names,
+    state::{ClusterState, DatapathHealth, Endpoint, Liveness, Moment, Protocol, TrafficPolicy, VipLease},
+};
+
+const NODES: [&str; 3] = ["n1", "n2", "n3"];
+
+/// Builds a cluster as seen by `me`, with established sessions and one passthrough Service whose pod is on n1.
+fn passthrough_cluster(me: &str) -> (ClusterState, Forwarding) {
+    let (mut state, mut forwarding) = cluster(me, 1);
+    let annotations = &mut state.services.get_mut(&service("s1")).unwrap().annotations;
+    annotations.insert(names::FORWARDING_ANNOTATION.to_owned(), "passthrough".to_owned());
+    let endpoint = Endpoint {
+        port_name: String::new(),
+        protocol: Protocol::Tcp,
+        ip: [10, 1, 0, 1].into(),
+        port: 80,
+        node: Some("n1".to_owned()),
+        pod: None,
+        ready: true,
+        serving: true,
+        terminating: false,
+    };
+    state.endpoints.insert(service("s1"), vec![endpoint]);
+    state.vip_leases.insert(vip(1), VipLease { services: [service("s1")].into(), ..VipLease::default() });
+    for heartbeat in state.heartbeats.values_mut() {
+        heartbeat.report.bgp_sessions.insert("home/main/router".to_owned(), None);
+    }
+    forwarding.vips.insert(vip(1), Vip { passthrough: true, ..Vip::default() });
+    (state, forwarding)
+}
+
+/// Returns the nodes among `nodes` that advertise the VIP after `change`.
+fn advertisers(nodes: &[&'static str], change: impl Fn(&mut ClusterState)) -> Vec<&'static str> {
+    let advertises = |node: &&str| {
+        let mut cluster = passthrough_cluster(node);
+        change(&mut cluster.0);
+        !prefixes(&cluster).is_empty()
+    };
+    nodes.iter().copied().filter(advertises).collect()
+}
+
+/// Checks that exactly the nodes in `expected` advertise the VIP after `change`, and that the status names them.
+fn assert_advertised_by(expected: &[&str], change: impl Fn(&mut ClusterState)) {
+    assert_eq!(advertisers(&NODES, &change), expected);
+    let (mut state, _) = passthrough_cluster("n1");
+    change(&mut state);
+    let shown = announcement(&state, vip(1), &[service("s1")].into());
+    assert_eq!(shown, BgpAnnouncement::By(expected.iter().map(ToString::to_string).collect()));
+}
+
+#[test]
+fn passthrough_vip_with_local_policy_is_advertised_only_by_nodes_with_endpoints() {
+    assert_advertised_by(&NODES, |_| {});
+    assert_advertised_by(&["n1"], |state| {
+        state.services.get_mut(&service("s1")).unwrap().traffic_policy = TrafficPolicy::Local;
+    });
+}
+
+#[test]
+fn brief_suspicion_adds_no_next_hop_for_passthrough_vip() {
+    let limit = |state: &mut ClusterState| {
+        state.bgp.advertisements.get_mut("services").unwrap().services[0].max_nodes = Some(1);
+    };
+    let first = advertisers(&NODES, limit)[0];
+    let others: Vec<&str> = NODES.into_iter().filter(|node| *node != first).collect();
+    for (millis, replacements) in [(2_900, 0), (3_000, 1)] {
+        let replacing = advertisers(&others, |state| {
+            limit(state);
+            let dead = DatapathHealth { liveness: Liveness::Dead, ..DatapathHealth::default() };
+            state.datapaths.insert(first.to_owned(), dead);
+            state.dead_since.insert(first.to_owned(), Moment(NOW.0.saturating_sub(Duration::from_millis(millis))));
+        });
+        assert_eq!(replacing.len(), replacements, "after {millis} ms");
+    }
+}

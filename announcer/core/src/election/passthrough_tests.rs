@@ -1,0 +1,44 @@
+//! Election tests for VIPs in passthrough mode.
+
+use super::{
+    Reason,
+    cluster_fixture::Cluster,
+    fixtures::{at, endpoint, node, service, set_endpoints, state, vip},
+    tests::{NOW, kill, takers},
+};
+use crate::state::{ClusterState, Endpoint, ForwardingMode, ForwardingSettings, TrafficPolicy};
+
+fn pass_all_through(state: &mut ClusterState) {
+    state.own_forwarding = Some(ForwardingSettings { mode: ForwardingMode::Passthrough, is_enforced: false });
+}
+
+/// Returns the nodes that take over the first VIP.
+fn takers_of_first(state: &ClusterState) -> Vec<String> {
+    takers(state, state.nodes.len()).remove(&vip(0)).unwrap_or_default()
+}
+
+#[test]
+fn passthrough_vips_are_not_moved_for_balance() {
+    let overloaded = || Cluster::new(3, &[(Some(0), &[1, 2][..]); 6]);
+    assert!(overloaded().run(1_000).iter().any(|takeover| takeover.reason == Reason::HolderOverloaded));
+    let mut cluster = overloaded();
+    cluster.edit(|state, _| pass_all_through(state));
+    assert_eq!(cluster.run(1_000), []);
+}
+
+#[test]
+fn passthrough_vip_with_local_policy_is_announced_only_by_node_with_serving_endpoint() {
+    let mut state = state(3, &[None], at(NOW));
+    pass_all_through(&mut state);
+    state.services.get_mut(&service(0)).unwrap().traffic_policy = TrafficPolicy::Local;
+    let draining = Endpoint { serving: true, terminating: true, ..endpoint(Some(2), false) };
+    for (endpoints, expected) in [
+        (vec![endpoint(Some(1), true), endpoint(Some(2), false)], vec![node(1)]),
+        (vec![endpoint(Some(1), false), draining], vec![node(2)]),
+        (vec![endpoint(Some(1), false)], vec![]),
+        (vec![], vec![]),
+    ] {
+        set_endpoints(&mut state, 0, endpoints, at(NOW));
+        assert_eq!(takers_of_first(&state), expected);
+    }
+}
