@@ -19,11 +19,13 @@ use tokio::{
 };
 use tracing::{debug, info};
 
+use crate::proxy_health::KUBE_PROXY_PORT;
+
 /// Interval for rechecking whether kube-proxy is running and for retrying ports that are in use.
 const RETRY_DELAY: Duration = if cfg!(test) { Duration::from_millis(100) } else { Duration::from_secs(5) };
 /// Default address of kube-proxy's health endpoint. If it accepts connections, kube-proxy is running and serves each
 /// `healthCheckNodePort` itself.
-const KUBE_PROXY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 10_256);
+const KUBE_PROXY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), KUBE_PROXY_PORT);
 /// Connect timeout. A loopback connection takes less than a millisecond.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const BACKLOG: i32 = 64;

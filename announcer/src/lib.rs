@@ -14,5 +14,6 @@ pub mod migrate;
 pub mod nat;
 pub mod observe;
 pub mod peers;
+mod proxy_health;
 #[cfg(test)]
 mod reference;

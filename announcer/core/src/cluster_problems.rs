@@ -4,10 +4,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     bgp::{BgpAnnouncement, announcement},
+    election::local_endpoints::is_passthrough_vip,
     forwarding::tunnels,
     names,
     problem::{Object, ObjectKind, Problem, ProblemKind, Severity, truncate},
-    state::{ClusterState, Condition, Endpoint, Moment},
+    state::{CiliumXdp, ClusterState, Condition, Endpoint, Moment, ProxyState},
 };
 
 /// Maximum number of problems listed per combination of severity and object kind.
@@ -64,6 +65,10 @@ pub fn cluster_problems(state: &ClusterState, now: Moment) -> Vec<Problem> {
         } else if !heartbeat.report.ready && !heartbeat.report.leaving {
             let message = format!("datapath is not ready; run `kubectl announcer status --node {node}` for details");
             add(ProblemKind::NodeNotReady, object, message);
+        } else if heartbeat.report.proxy != ProxyState::Ready && has_passthrough_vip(state) {
+            let message = "kube-proxy or Cilium is not ready, so the node takes over no VIP in passthrough mode while \
+                           another node can; check that proxy's pod on the node";
+            add(ProblemKind::ProxyNotReady, object, message.to_owned());
         }
     }
     for (name, service) in &state.services {
@@ -107,6 +112,11 @@ pub fn cluster_problems(state: &ClusterState, now: Moment) -> Vec<Problem> {
     }
     problems.sort();
     problems
+}
+
+fn has_passthrough_vip(state: &ClusterState) -> bool {
+    let is_accelerated = state.cilium.xdp == CiliumXdp::Used;
+    state.served_vip_leases().any(|(vip, lease)| is_passthrough_vip(state, *vip, lease, is_accelerated))
 }
 
 /// Whether `condition` is one of the conditions that announcer sets on a Service, and indicates a failure.
@@ -217,6 +227,21 @@ mod tests {
         assert_eq!(problems(Liveness::Alive, false, false), []);
         assert_eq!(problems(Liveness::Unknown, false, false), [], "agents without a key do not communicate");
         assert_eq!(problems(Liveness::Dead, false, true), [], "the agent shut down gracefully");
+    }
+
+    #[test]
+    fn unready_proxy_is_reported_only_if_passthrough_vip_exists() {
+        let mut state = two_nodes();
+        state.heartbeats.get_mut("n2").unwrap().report.proxy = ProxyState::Starting;
+        let name = ObjectName { namespace: "shop".to_owned(), name: "web".to_owned() };
+        let lease = crate::state::VipLease { services: [name.clone()].into(), ..Default::default() };
+        state.vip_leases.insert([192, 0, 2, 1].into(), lease);
+        for (mode, kinds) in [("dsr", vec![]), ("passthrough", vec![ProblemKind::ProxyNotReady])] {
+            let annotations = [(names::FORWARDING_ANNOTATION.to_owned(), mode.to_owned())].into();
+            state.services.insert(name.clone(), Service { annotations, ..Service::default() });
+            let found = cluster_problems(&state, Moment::default());
+            assert_eq!(found.iter().map(|problem| problem.kind).collect::<Vec<_>>(), kinds);
+        }
     }
 
     #[test]

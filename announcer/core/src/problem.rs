@@ -95,6 +95,8 @@ pub enum ProblemKind {
     BgpFamilyMissing,
     /// BFD is enabled, but no router sends BFD packets.
     BfdUnused,
+    /// kube-proxy or Cilium is not ready on a node, which therefore takes over no VIP in passthrough mode.
+    ProxyNotReady,
     /// A third-party XDP program is attached to an interface.
     ForeignXdpProgram,
     /// The agent cannot listen on one of its ports.

@@ -56,6 +56,7 @@ pub(super) async fn run(
             Some(query) = queries.recv() => agent.answer(query),
             () = bpf_events.readable() => agent.read_bpf_events(),
             () = agent.peers.changed() => agent.on_peer_tables(),
+            () = agent.proxy_monitor.changed() => agent.controller.reconcile_now(agent.clock.now()),
             () = tokio::time::sleep_until(wakeup) => {}
         }
         agent.tick();

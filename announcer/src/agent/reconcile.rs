@@ -53,7 +53,9 @@ impl Agent {
         let is_after_cilium = |link: &String| self.datapath.attachment(link).is_some_and(Attached::is_after_cilium);
         let cilium_first = self.controller.state().links.keys().any(is_after_cilium);
         self.read_bpf_events();
-        self.controller.reconcile(&Facts { cilium_first, probing: self.announcer.probing() }, &self.datapath, now);
+        self.proxy_monitor.set_cilium_port(self.controller.state().cilium.health_port);
+        let facts = Facts { cilium_first, probing: self.announcer.probing(), proxies: self.proxy_monitor.probes() };
+        self.controller.reconcile(&facts, &self.datapath, now);
         self.problems
             .set(ProblemKind::ForwardingRefused, self.controller.forwarding().refused.iter().map(ToString::to_string));
     }

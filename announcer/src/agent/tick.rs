@@ -33,6 +33,7 @@ use crate::{
     nat::NatRules,
     observe::{Observer, health::Health, metrics::Metrics},
     peers,
+    proxy_health::ProxyMonitor,
 };
 
 /// The running agent: the controller, which makes the decisions, and the components that carry them out.
@@ -58,6 +59,7 @@ pub(super) struct Agent {
     pub(super) holder_writer: HolderWriter,
     pub(super) allocator: Allocator,
     pub(super) health_checks: HealthChecks,
+    pub(super) proxy_monitor: ProxyMonitor,
     pub(super) heartbeat: HeartbeatTask,
     pub(super) health: Arc<Health>,
     pub(super) metrics: Arc<Metrics>,
@@ -107,6 +109,7 @@ impl Agent {
             holder_writer: HolderWriter::new(api.client.clone(), &settings.namespace),
             allocator: Allocator::start(api.client.clone(), settings.namespace.clone(), settings.node_name.clone()),
             health_checks: HealthChecks::start(),
+            proxy_monitor: ProxyMonitor::start(),
             heartbeat: HeartbeatTask { api: api.client.clone(), sender: None, times_lost: 0 },
             health: Arc::clone(&observer.health),
             metrics: Arc::clone(&observer.metrics),

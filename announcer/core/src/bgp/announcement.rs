@@ -7,10 +7,10 @@ use std::{
 
 use super::{
     HOST_LINK,
-    routes::{chosen, selects},
+    routes::{chosen, prefer_started, selects, starting_nodes},
 };
 use crate::{
-    election::local_endpoints::serving_nodes,
+    election::local_endpoints::{is_passthrough_vip, serving_nodes},
     names,
     state::{
         AdvertisedServices, BgpPeerConfig, CiliumXdp, ClusterState, Family, Liveness, NodeReport, ObjectName, Service,
@@ -57,6 +57,8 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
     }
     let (lease, is_accelerated) = (state.served_vip_lease(vip), state.cilium.xdp == CiliumXdp::Used);
     let serving = lease.and_then(|lease| serving_nodes(state, vip, lease, is_accelerated));
+    let is_passthrough = lease.is_some_and(|lease| is_passthrough_vip(state, vip, lease, is_accelerated));
+    let starting = if is_passthrough { starting_nodes(state) } else { BTreeSet::new() };
     let (mut connected, mut advertisers, mut failing) = (BTreeSet::new(), BTreeSet::new(), None);
     for (session, entries) in &sessions {
         let mut up = Vec::new();
@@ -83,7 +85,8 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
                     || endpoints().any(|endpoint| endpoint.node.as_deref() == Some(node))
             };
             let serves = |node: &&str| serving.as_ref().is_none_or(|nodes| nodes.contains(*node));
-            advertisers.extend(chosen(up.iter().copied().filter(may).filter(serves), vip, entry));
+            let able = up.iter().copied().filter(may).filter(serves).collect();
+            advertisers.extend(chosen(prefer_started(able, |node| starting.contains(node)).into_iter(), vip, entry));
         }
         connected.extend(up);
     }

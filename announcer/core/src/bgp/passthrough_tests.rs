@@ -9,7 +9,7 @@ use super::{
 use crate::{
     forwarding::{Forwarding, Vip},
     names,
-    state::{ClusterState, DatapathHealth, Endpoint, Liveness, Moment, Protocol, TrafficPolicy, VipLease},
+    state::{ClusterState, DatapathHealth, Endpoint, Liveness, Moment, Protocol, ProxyState, TrafficPolicy, VipLease},
 };
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -81,5 +81,17 @@ fn brief_suspicion_adds_no_next_hop_for_passthrough_vip() {
             state.dead_since.insert(first.to_owned(), Moment(NOW.0.saturating_sub(Duration::from_millis(millis))));
         });
         assert_eq!(replacing.len(), replacements, "after {millis} ms");
+    }
+}
+
+#[test]
+fn passthrough_vip_is_advertised_once_proxy_is_ready_and_during_its_restart() {
+    use ProxyState::{Ready, Restarting, Starting};
+    for (proxies, expected) in [([Ready, Restarting, Starting], &NODES[..2]), ([Starting; 3], &NODES[..])] {
+        assert_advertised_by(expected, |state| {
+            for (heartbeat, proxy) in state.heartbeats.values_mut().zip(proxies) {
+                heartbeat.report.proxy = proxy;
+            }
+        });
     }
 }

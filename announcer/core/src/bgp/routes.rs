@@ -17,7 +17,7 @@ use crate::{
     forwarding::Forwarding,
     state::{
         AdvertisedServices, BgpAdvertisement, BgpObjects, BgpPeerConfig, ClusterState, Family, Moment, NodeName,
-        ObjectName, Reachability, RouteAttributes, Selector, Service,
+        ObjectName, ProxyState, Reachability, RouteAttributes, Selector, Service,
     },
 };
 
@@ -29,6 +29,8 @@ pub(super) struct Advertisers<'s> {
     /// The selected nodes that have only just become Suspect. For a passthrough VIP, they keep their place among the
     /// `maxNodes` advertisers, because an additional next hop would reset the connections that the router moves to it.
     suspects: BTreeSet<&'s str>,
+    /// The nodes whose service proxy has not been ready since they booted.
+    starting: BTreeSet<&'s str>,
 }
 
 impl<'s> Advertisers<'s> {
@@ -47,7 +49,12 @@ impl<'s> Advertisers<'s> {
                     .is_some_and(|heartbeat| heartbeat.report.ready && !heartbeat.report.leaving)
         };
         let suspects = brief_suspicions(state, now).map(|(node, _)| node).filter(was_able).collect();
-        Self { me: &state.node_name, nodes: able.map(|(name, _)| name.as_str()).collect(), suspects }
+        Self {
+            me: &state.node_name,
+            nodes: able.map(|(name, _)| name.as_str()).collect(),
+            suspects,
+            starting: starting_nodes(state),
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -67,7 +74,11 @@ impl<'s> Advertisers<'s> {
         };
         let nodes: BTreeSet<&str> = self.nodes.iter().filter(is_connected).copied().collect();
         let suspects = self.suspects.iter().filter(is_connected).copied().collect();
-        if nodes.is_empty() { self.clone() } else { Self { me: self.me, nodes, suspects } }
+        if nodes.is_empty() {
+            self.clone()
+        } else {
+            Self { me: self.me, nodes, suspects, starting: self.starting.clone() }
+        }
     }
 
     /// Returns whether any of `nodes`, other than this node, is eligible to advertise routes.
@@ -82,12 +93,27 @@ impl<'s> Advertisers<'s> {
                 && !address.partitioned.contains(**node)
                 && address.only_by.as_ref().is_none_or(|nodes| nodes.contains(**node))
         };
-        if services.max_nodes.is_none() {
+        let is_starting = |node: &str| address.is_passthrough && self.starting.contains(node);
+        if services.max_nodes.is_none() && !is_starting(self.me) {
             return may(&&self.me);
         }
         let suspects = self.suspects.iter().filter(|_| address.is_passthrough);
-        chosen(self.nodes.iter().chain(suspects).filter(may).copied(), address.ip, services).any(|node| node == self.me)
+        let nodes = prefer_started(self.nodes.iter().chain(suspects).filter(may).copied().collect(), is_starting);
+        chosen(nodes.into_iter(), address.ip, services).any(|node| node == self.me)
     }
+}
+
+/// Returns the nodes whose service proxy is [`ProxyState::Starting`].
+pub(super) fn starting_nodes(state: &ClusterState) -> BTreeSet<&str> {
+    state.heartbeats.keys().map(String::as_str).filter(|node| state.proxy_of(node) == ProxyState::Starting).collect()
+}
+
+/// Removes the nodes whose service proxy is still starting, unless no node would remain.
+pub(super) fn prefer_started(mut nodes: Vec<&str>, is_starting: impl Fn(&str) -> bool) -> Vec<&str> {
+    if !nodes.iter().all(|node| is_starting(node)) {
+        nodes.retain(|node| !is_starting(node));
+    }
+    nodes
 }
 
 /// Selects up to `maxNodes` nodes to advertise `ip`. Rendezvous hashing spreads the VIPs over the nodes.

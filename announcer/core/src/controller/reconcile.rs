@@ -7,7 +7,7 @@ use super::{Action, Controller, Maps};
 use crate::{
     election::ElectionSettings,
     forwarding::{DatapathOptions, tunnels},
-    state::Moment,
+    state::{Moment, ProxyProbes},
 };
 
 /// The inputs of a reconcile that the agent observes on its own node, outside the cluster state.
@@ -17,6 +17,7 @@ pub struct Facts {
     pub cilium_first: bool,
     /// The VIPs with a duplicate address detection probe in flight.
     pub probing: BTreeSet<IpAddr>,
+    pub proxies: ProxyProbes,
 }
 
 impl Controller {
@@ -27,6 +28,7 @@ impl Controller {
     /// duplicate address detection probes.
     pub fn reconcile(&mut self, facts: &Facts, maps: &impl Maps, now: Moment) {
         self.cilium_first = facts.cilium_first;
+        self.state.observe_proxies(facts.proxies, !maps.has_expired());
         let settings = self.election_settings();
         self.election_cache.update(&mut self.elected, &self.state, now, &settings);
         self.withhold_contested_vips(&facts.probing, maps, now);

@@ -29,6 +29,7 @@ impl Controller {
             classless: self.settings.classless,
             classes: self.settings.classes.clone(),
             forwarding: self.settings.forwarding,
+            proxy: self.state.proxy_of(&self.state.node_name),
             hypervisor_firewall: tunnels::own(&self.state),
             tunnels: self.forwarding.uses_tunnels,
             reachability: self.election.reachability.clone(),

@@ -15,9 +15,11 @@ use super::{
     ElectionSettings, Reason,
     eligibility::{Ineligible, is_last_resort, may_lead},
     exposure::exposed_nodes,
-    local_endpoints::serving_nodes,
+    local_endpoints::{is_passthrough_vip, serving_nodes},
 };
-use crate::state::{ClusterState, Link, LinkReport, Moment, NodeReport, Policy, VipLease, link_pattern::LinkPattern};
+use crate::state::{
+    ClusterState, Link, LinkReport, Moment, NodeReport, Policy, ProxyState, VipLease, link_pattern::LinkPattern,
+};
 
 /// The nodes that are eligible to be a VIP's leader.
 #[derive(Debug, Default)]
@@ -30,9 +32,20 @@ pub(super) struct Candidates<'a> {
 }
 
 impl<'a> Candidates<'a> {
-    /// Returns the candidates that can take over a VIP: those whose agent is running.
+    /// Returns the candidates that can take over a VIP: those whose agent is running, and whose service proxy
+    /// is ready if the VIP needs it.
     pub(super) fn takers(&self) -> impl Iterator<Item = &'a str> {
-        self.nodes.iter().filter(|(_, candidate)| !candidate.is_agent_absent).map(|(node, _)| *node)
+        let best = self.best_proxy();
+        self.nodes
+            .iter()
+            .filter(move |(_, candidate)| !candidate.is_agent_absent && candidate.proxy <= best)
+            .map(|(node, _)| *node)
+    }
+
+    /// Returns the best state of a service proxy among the candidates whose agent is running.
+    fn best_proxy(&self) -> ProxyState {
+        let present = self.nodes.values().filter(|candidate| !candidate.is_agent_absent);
+        present.map(|candidate| candidate.proxy).min().unwrap_or(ProxyState::Starting)
     }
 }
 
@@ -46,6 +59,8 @@ pub(super) struct Candidate<'a> {
     pub(super) is_agent_absent: bool,
     /// Whether the node is a candidate only if no other node is available.
     is_last_resort: bool,
+    /// The state of the node's service proxy. Always `Ready` if the VIP is not in passthrough mode.
+    proxy: ProxyState,
 }
 
 /// The inputs that determine a VIP's candidates.
@@ -57,6 +72,8 @@ struct CacheKey<'a> {
     networks: Vec<usize>,
     /// The nodes that can serve the VIP, or `None` for all. See [`serving_nodes`].
     serving: Option<BTreeSet<&'a str>>,
+    /// Whether the VIP is in passthrough mode while some node's service proxy is not ready.
+    depends_on_proxies: bool,
 }
 
 /// Finds the candidates of each VIP, caching shared results for the duration of one election.
@@ -69,6 +86,7 @@ pub(super) struct CandidateIndex<'a> {
     networks: Vec<IpNet>,
     /// Whether Cilium's XDP program runs before announcer. See [`ElectionSettings::cilium_first`].
     cilium_first: bool,
+    are_all_proxies_ready: bool,
     cache: HashMap<CacheKey<'a>, Rc<Candidates<'a>>>,
     /// The ID of each group of VIPs within which load is balanced. The key lists the group's nodes, each with its name,
     /// its preference weight and whether it is currently eligible.
@@ -162,6 +180,7 @@ impl<'a> CandidateIndex<'a> {
             policies,
             networks: networks.into_iter().collect(),
             cilium_first: settings.cilium_first,
+            are_all_proxies_ready: state.heartbeats.keys().all(|node| state.proxy_of(node) == ProxyState::Ready),
             cache: HashMap::new(),
             load_groups: HashMap::new(),
         }
@@ -176,6 +195,8 @@ impl<'a> CandidateIndex<'a> {
             policies: self.policies_of(vip, lease)?,
             networks: self.networks_of(vip),
             serving: serving_nodes(self.state, vip, lease, self.cilium_first),
+            depends_on_proxies: !self.are_all_proxies_ready
+                && is_passthrough_vip(self.state, vip, lease, self.cilium_first),
         };
         if let Some(cached) = self.cache.get(&key) {
             return Ok(Rc::clone(cached));
@@ -219,9 +240,13 @@ impl<'a> CandidateIndex<'a> {
                     preference,
                     is_agent_absent: !self.state.is_agent_present(node),
                     is_last_resort: !is_chosen && is_last_resort(object),
+                    proxy: if key.depends_on_proxies { self.state.proxy_of(node) } else { ProxyState::Ready },
                 };
                 candidates.nodes.insert(node, candidate);
             }
+        }
+        if candidates.best_proxy() != ProxyState::Starting {
+            candidates.nodes.retain(|_, candidate| candidate.proxy != ProxyState::Starting);
         }
         if candidates.nodes.values().any(|candidate| !candidate.is_last_resort && !candidate.is_agent_absent) {
             candidates.nodes.retain(|_, candidate| !candidate.is_last_resort);

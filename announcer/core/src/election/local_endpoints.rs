@@ -88,3 +88,9 @@ pub(crate) fn uses_passthrough(
         || !endpoints.is_empty() && (cilium_first || has_sctp)
         || by_port.values().any(|endpoints| service.is_beyond_datapath(endpoints, runs_announcer))
 }
+
+/// Whether any Service that uses `vip` is in passthrough mode. See [`uses_passthrough`].
+pub(crate) fn is_passthrough_vip(state: &ClusterState, vip: IpAddr, lease: &VipLease, cilium_first: bool) -> bool {
+    endpoints_by_age(state, vip, lease)
+        .any(|(service, endpoints)| uses_passthrough(state, service, &endpoints, cilium_first))
+}

@@ -17,6 +17,7 @@
 //! | --- | --- | --- |
 //! | A Suspect leader has all usable endpoints | It keeps the VIP until it is Down. | `contest` |
 //! | The leader of a passthrough VIP is Suspect, partitioned or without carrier | It keeps the VIP for 3 s. | `takeover_delay` |
+//! | A node's service proxy is not ready | It takes over no passthrough VIP if another node can. | `candidates` |
 //! | A partition separates a node from endpoints | It is not a candidate if another reaches more of them. | `reachability` |
 //! | The traffic policy is `Local`, or one node has all ready endpoints | A node with a ready endpoint is preferred, and replaces a healthy leader after 30 s. | `placement`, `handover_delay` |
 

@@ -6,7 +6,7 @@ use super::{
     fixtures::{at, endpoint, node, service, set_endpoints, state, vip},
     tests::{NOW, kill, takers},
 };
-use crate::state::{ClusterState, Endpoint, ForwardingMode, ForwardingSettings, TrafficPolicy};
+use crate::state::{ClusterState, Endpoint, ForwardingMode, ForwardingSettings, ProxyState, TrafficPolicy};
 
 fn pass_all_through(state: &mut ClusterState) {
     state.own_forwarding = Some(ForwardingSettings { mode: ForwardingMode::Passthrough, is_enforced: false });
@@ -40,5 +40,41 @@ fn passthrough_vip_with_local_policy_is_announced_only_by_node_with_serving_endp
     ] {
         set_endpoints(&mut state, 0, endpoints, at(NOW));
         assert_eq!(takers_of_first(&state), expected);
+    }
+}
+
+fn set_proxies(state: &mut ClusterState, proxies: [ProxyState; 3]) {
+    for (n, proxy) in proxies.into_iter().enumerate() {
+        state.heartbeats.get_mut(&node(n)).unwrap().report.proxy = proxy;
+    }
+}
+
+#[test]
+fn passthrough_vip_fails_over_to_node_with_best_proxy_state() {
+    use ProxyState::{Ready, Restarting, Starting};
+    let mut state = state(3, &[Some(0)], at(NOW));
+    kill(&mut state, 0);
+    let by_hash = takers_of_first(&state);
+    for (better, worse) in [(Ready, Starting), (Ready, Restarting), (Restarting, Starting)] {
+        for (proxies, expected) in [([Ready, better, worse], 1), ([Ready, worse, better], 2)] {
+            let mut state = state.clone();
+            set_proxies(&mut state, proxies);
+            assert_eq!(takers_of_first(&state), by_hash, "a dsr VIP does not need the proxy");
+            pass_all_through(&mut state);
+            assert_eq!(takers_of_first(&state), [node(expected)], "{proxies:?}");
+        }
+    }
+    pass_all_through(&mut state);
+    set_proxies(&mut state, [Starting; 3]);
+    assert_eq!(takers_of_first(&state), by_hash, "a node without a ready proxy is better than none");
+}
+
+#[test]
+fn leader_keeps_passthrough_vip_during_proxy_restart_but_not_after_reboot() {
+    let mut state = state(3, &[Some(0)], at(NOW));
+    pass_all_through(&mut state);
+    for (proxy, takeovers) in [(ProxyState::Restarting, 0), (ProxyState::Starting, 1)] {
+        set_proxies(&mut state, [proxy, ProxyState::Ready, ProxyState::Ready]);
+        assert_eq!(takers_of_first(&state).len(), takeovers, "{proxy:?}");
     }
 }

@@ -29,6 +29,7 @@ mod pools;
 pub mod prefixes;
 mod revisions;
 pub mod routers;
+mod service_proxy;
 mod services;
 mod sharing;
 pub mod snapshot;
@@ -60,6 +61,7 @@ pub use self::{
     pools::{Block, DhcpServer, Operator, Policy, Pool, PoolCounts, Preferred, Requirement, Selector, SuffixBlock},
     prefixes::AdvertisedPrefix,
     revisions::Revisions,
+    service_proxy::{ProxyHealth, ProxyProbes, ProxyState},
     services::{
         Classless, Condition, Endpoint, Family, FamilyPolicy, Ingress, Protocol, Service, ServicePort, TrafficPolicy,
     },
@@ -118,6 +120,8 @@ pub struct ClusterState {
     pub allocator_renewed: Moment,
     /// This node's current report.
     pub own_report: Option<NodeReport>,
+    /// The state of this node's service proxy, or `None` before the first reconcile. Read it with [`Self::proxy_of`].
+    pub own_proxy: Option<ProxyState>,
     /// The state of the peer agents, learned directly from them rather than through the API server.
     pub peering: Peering,
     /// The health of the other nodes' datapaths, according to this node's probes.

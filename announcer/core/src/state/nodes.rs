@@ -8,7 +8,7 @@ use std::{
 
 use ipnet::IpNet;
 
-use super::{AdvertisedPrefix, Classless, DhcpLease, Family, ForwardingSettings, Mac, Moment, ObjectName};
+use super::{AdvertisedPrefix, Classless, DhcpLease, Family, ForwardingSettings, Mac, Moment, ObjectName, ProxyState};
 use crate::problem::{Object, Problem, ProblemKind};
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
@@ -165,6 +165,8 @@ pub struct NodeReport {
     pub cilium_objects: bool,
     /// The agent's default forwarding mode, and whether it is enforced.
     pub forwarding: ForwardingSettings,
+    /// Whether kube-proxy or Cilium on the node is ready for the traffic of passthrough VIPs.
+    pub proxy: ProxyState,
     /// The node's most important problems, errors first.
     ///
     /// In JSON, this field does not use the key `problems`. Older agents expect strings under that key, and would

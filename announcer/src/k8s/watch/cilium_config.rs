@@ -17,6 +17,7 @@ use super::errors;
 /// Name of Cilium's ConfigMap, which may be in any namespace.
 const NAME: &str = "cilium-config";
 const ACCELERATION: &str = "bpf-lb-acceleration";
+const AGENT_HEALTH_PORT: &str = "agent-health-port";
 const BGP_CONTROL_PLANE: &str = "enable-bgp-control-plane";
 const BPF_MASQUERADE: &str = "enable-bpf-masquerade";
 const HOST_LEGACY_ROUTING: &str = "enable-host-legacy-routing";
@@ -63,6 +64,7 @@ pub(super) async fn run(client: Client, sender: mpsc::Sender<StateEvent>) {
                     speaks_bgp: configs.values().any(|config| config.speaks_bgp),
                     announces: configs.values().any(|config| config.announces),
                     has_bpf_host_routing: configs.values().any(|config| config.has_bpf_host_routing),
+                    health_port: configs.values().find_map(|config| config.health_port),
                 }
             }
             Some(Err(error)) => {
@@ -114,6 +116,7 @@ fn read(config: &ConfigMap) -> CiliumSettings {
         speaks_bgp: setting(BGP_CONTROL_PLANE) == "true",
         announces: setting(L2_ANNOUNCEMENTS) == "true",
         has_bpf_host_routing: replaces_kube_proxy && !uses_iptables && setting(HOST_LEGACY_ROUTING) != "true",
+        health_port: setting(AGENT_HEALTH_PORT).parse().ok(),
     }
 }
 
