@@ -26,6 +26,7 @@ impl Controller {
             leaving,
             links,
             gateways,
+            former_addresses: self.state.former_addresses(unix_time),
             classless: self.settings.classless,
             classes: self.settings.classes.clone(),
             forwarding: self.settings.forwarding,

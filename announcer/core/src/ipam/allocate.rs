@@ -246,8 +246,8 @@ impl Assignments<'_, '_> {
     fn find_freed(&self, pools: &[usize], index: usize, family: Family) -> Option<(IpAddr, Option<i64>)> {
         let is_free = |ip: &IpAddr| {
             let is_open = pools.iter().any(|i| self.pools.list[*i].can_assign(*ip));
-            let is_free =
-                !self.is_taken(*ip) && self.reserved.holder(*ip).is_none() && self.pools.dhcp.of(*ip).is_none();
+            let is_reserved = self.reserved.holder(*ip).is_some() || self.reserved.is_recent(*ip);
+            let is_free = !self.is_taken(*ip) && !is_reserved && self.pools.dhcp.of(*ip).is_none();
             Family::of(*ip) == family && is_open && is_free
         };
         let until = |ip| self.freed.kept_until(ip, self.claims[index].named.0, self.pools);

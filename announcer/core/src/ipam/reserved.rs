@@ -1,21 +1,21 @@
 //! Addresses that are never assigned to a Service.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{HashMap, HashSet},
     net::IpAddr,
 };
 
 use ipnet::IpNet;
 
-use crate::state::{ClusterState, Moment};
+use crate::state::{BgpPeerAddress, ClusterState};
 
-/// Addresses of nodes, gateways, routers and the API server.
+/// Addresses of nodes, gateways, BGP peers and the API server.
 #[derive(Debug)]
 pub(super) struct ReservedAddresses<'s> {
     holders: HashMap<IpAddr, Holder>,
     /// Addresses that were recently configured on a node. Such an address may be a floating IP that moves between
     /// nodes, such as a control plane VIP.
-    recent: &'s BTreeMap<IpAddr, Moment>,
+    recent: HashSet<&'s IpAddr>,
 }
 
 #[derive(Debug)]
@@ -70,6 +70,14 @@ impl<'s> ReservedAddresses<'s> {
         }
         state.api_endpoints.iter().for_each(|ip| add(*ip, &|| "an address of the API server".to_owned(), true));
         state.gateways.iter().for_each(|ip| add(*ip, &|| "a default gateway".to_owned(), true));
+        // Auto-discovered peers are default gateways or have link-local addresses.
+        for (name, cluster) in &state.bgp.clusters {
+            for peer in &cluster.peers {
+                if let BgpPeerAddress::Ip { ip, .. } = peer.address {
+                    add(ip, &|| format!("the address of BGP peer {name}/{}", peer.name), true);
+                }
+            }
+        }
         state
             .own_addresses
             .iter()
@@ -80,7 +88,8 @@ impl<'s> ReservedAddresses<'s> {
                 holder.is_on_link = true;
             }
         }
-        Self { holders, recent: &state.recent_node_addresses }
+        let recent = state.heartbeats.values().flat_map(|heartbeat| heartbeat.report.former_addresses.keys());
+        Self { holders, recent: recent.collect() }
     }
 
     /// Returns a description of `ip`, such as "a default gateway", if it is reserved and must not be newly assigned.
@@ -97,7 +106,7 @@ impl<'s> ReservedAddresses<'s> {
     /// Whether `ip` was recently configured on a node. Such an address is assigned only to a Service that explicitly
     /// requests it.
     pub(super) fn is_recent(&self, ip: IpAddr) -> bool {
-        self.recent.contains_key(&ip)
+        self.recent.contains(&ip)
     }
 
     /// Returns a description of `ip` if the address is reserved and must be released even by a Service that already has
@@ -111,5 +120,41 @@ impl<'s> ReservedAddresses<'s> {
 
     pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.holders.keys().copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{
+        ipam::fixtures::{asking, condition, ip, name, pool, service, settle, shown, state},
+        state::{BgpClusterConfig, BgpPeer, BgpPeerAddress, VipLease},
+    };
+
+    #[test]
+    fn bgp_peer_address_is_revoked_and_never_assigned() {
+        let mut state = state([("lan", pool(&["10.0.0.1-10.0.0.2"]))]);
+        state.services.insert(name("web"), service());
+        settle(&mut state);
+        assert_eq!(shown(&state, "web"), ["10.0.0.1"]);
+        let address = BgpPeerAddress::Ip { ip: ip("10.0.0.1"), link: None };
+        let peer = BgpPeer { name: "main/router".into(), local_asn: 64_513, asn: None, address, config: None };
+        state.bgp.clusters.insert("home".into(), BgpClusterConfig { peers: vec![peer], ..BgpClusterConfig::default() });
+        state.services.insert(name("asks"), asking("10.0.0.1"));
+        settle(&mut state);
+        assert_eq!(shown(&state, "web"), ["10.0.0.2"]);
+        assert_eq!(condition(&state, "asks").0, "ForbiddenAddress");
+    }
+
+    #[test]
+    fn former_node_address_is_not_reused_as_released_address() {
+        let mut state = state([("lan", pool(&["10.0.0.1/32"]))]);
+        state.freed_addresses.insert(ip("10.0.0.1"), VipLease { released_at: Some(-86_400), ..VipLease::default() });
+        state.heartbeats.entry("n2".into()).or_default().report.former_addresses.insert(ip("10.0.0.1"), 600);
+        state.services.insert(name("web"), service());
+        settle(&mut state);
+        assert!(shown(&state, "web").is_empty());
+        state.heartbeats.remove("n2");
+        settle(&mut state);
+        assert_eq!(shown(&state, "web"), ["10.0.0.1"]);
     }
 }

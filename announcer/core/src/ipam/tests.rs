@@ -11,8 +11,8 @@ use super::{
 use crate::{
     names,
     state::{
-        Condition, Family, FamilyPolicy, Heartbeat, LinkReport, Mac, Moment, Node, NodeReport, Policy, Pool, Protocol,
-        Service, ServicePort,
+        Condition, Family, FamilyPolicy, Heartbeat, LinkReport, Mac, Node, NodeReport, Policy, Pool, Protocol, Service,
+        ServicePort,
     },
 };
 
@@ -247,9 +247,9 @@ fn allocator_skips_network_broadcast_and_recently_used_node_addresses() {
         up: true,
         prefixes: Vec::new(),
     };
-    let report = NodeReport { links: vec![link], ..NodeReport::default() };
+    let former_addresses = [(ip("10.0.0.2"), 600)].into();
+    let report = NodeReport { links: vec![link], former_addresses, ..NodeReport::default() };
     state.heartbeats.insert("n2".into(), Heartbeat { report, ..Heartbeat::default() });
-    state.recent_node_addresses.insert(ip("10.0.0.2"), Moment::default());
     for text in ["a", "b", "c", "d", "e"] {
         state.services.insert(name(text), service());
     }

@@ -3,9 +3,7 @@
 //! A deleted heartbeat Lease does not show that the node has left: an operator may have deleted it, and a running agent
 //! re-creates it. The heartbeat therefore stays in the state until there is other evidence.
 
-use std::{collections::BTreeSet, net::IpAddr, time::Duration};
-
-use ipnet::IpNet;
+use std::{collections::BTreeSet, time::Duration};
 
 use super::{
     ChangeSet, ClusterState, Heartbeat, Liveness, Mac, Moment, NodeReport,
@@ -14,9 +12,6 @@ use super::{
     liveness::{HEARTBEAT_TIMEOUT, VIEW_GRACE},
 };
 
-/// How long an address that was removed from a node stays reserved, since a floating control plane IP may reappear on
-/// another node.
-const ROAMING: Duration = Duration::from_secs(600);
 /// Minimum time for which a node is remembered after its heartbeat Lease was deleted and its datapath stopped answering
 /// probes.
 ///
@@ -41,6 +36,9 @@ impl ClusterState {
     ) -> ChangeSet {
         let state_before = self.node_state(node, now);
         let had_recent_heartbeat = self.has_recent_heartbeat(node, now);
+        if node == self.node_name && delivery == Delivery::List {
+            self.inherit_former_addresses(&report);
+        }
         let report = self.newest_report(node, report);
         let renewed = (delivery == Delivery::Watch).then_some(now);
         let Some(heartbeat) = self.heartbeats.get_mut(node) else {
@@ -61,11 +59,7 @@ impl ClusterState {
         let was_deleted = heartbeat.deleted_at.take().is_some();
         let mut change = ChangeSet { heartbeats: was_deleted || heartbeat.report != report, ..ChangeSet::default() };
         heartbeat.resource_version = resource_version;
-        let old = std::mem::replace(&mut heartbeat.report, report);
-        if change.heartbeats {
-            let gone = &addresses(&old) - &addresses(&heartbeat.report);
-            self.recent_node_addresses.extend(gone.into_iter().map(|ip| (ip, now)));
-        }
+        heartbeat.report = report;
         if heartbeat.renew_time == renew_time {
             return change;
         }
@@ -91,11 +85,10 @@ impl ClusterState {
     /// heartbeat timeouts of all nodes, and removes expired state.
     fn on_own_heartbeat(&mut self, now: Moment) -> ChangeSet {
         self.resume_view(now);
-        let count = self.recent_node_addresses.len();
-        self.recent_node_addresses.retain(|_, seen| now.since(*seen) < ROAMING);
         self.prune_unrecorded_leaders(now);
-        // Rerun the election, to check whether unreachable nodes still renew their Leases.
-        let heartbeats = self.recent_node_addresses.len() != count || !self.alive_but_unreachable.is_empty();
+        // Reconcile again, to expire former addresses and to check whether unreachable nodes still renew their Leases.
+        let has_former_addresses = self.own_report.as_ref().is_some_and(|own| !own.former_addresses.is_empty());
+        let heartbeats = has_former_addresses || !self.alive_but_unreachable.is_empty();
         let datapaths = &self.datapaths;
         self.alive_but_unreachable
             .retain(|node| datapaths.get(node).is_some_and(|datapath| datapath.liveness == Liveness::Dead));
@@ -144,10 +137,6 @@ impl ClusterState {
         // On an uninstall, the agent reports that it is leaving, and then `announcer cleanup` deletes the Lease.
         heartbeat.report.leaving || self.judgement_time(now).since(last_evidence) >= DELETED_HEARTBEAT_KEPT_FOR
     }
-}
-
-fn addresses(report: &NodeReport) -> BTreeSet<IpAddr> {
-    report.links.iter().flat_map(|link| &link.addresses).map(IpNet::addr).collect()
 }
 
 fn macs(report: &NodeReport) -> BTreeSet<Mac> {

@@ -15,6 +15,7 @@ pub mod event;
 #[cfg(test)]
 mod fixtures;
 pub mod foreign;
+mod former_addresses;
 mod forwarding_mode;
 mod heartbeats;
 mod leadership;
@@ -151,8 +152,6 @@ pub struct ClusterState {
     pub links: BTreeMap<String, Link>,
     /// All addresses on this node's interfaces. None of them can be a VIP.
     pub own_addresses: BTreeSet<IpAddr>,
-    /// Addresses recently removed from nodes, and when each was last seen.
-    pub recent_node_addresses: BTreeMap<IpAddr, Moment>,
     /// The routable addresses of each interface, by interface name. See [`event::LinkTable::link_addresses`].
     pub link_addresses: BTreeMap<String, Vec<IpAddr>>,
     /// The Ethernet interfaces that announcer does not use. See [`event::LinkTable::other_links`].

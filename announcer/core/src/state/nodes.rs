@@ -157,6 +157,9 @@ pub struct NodeReport {
     pub links: Vec<LinkReport>,
     /// Next hops of the node's default routes.
     pub gateways: Vec<IpAddr>,
+    /// Addresses that were recently removed from `links`, and may be floating IPs on their way to another node. Each
+    /// maps to the time at which the node stops reporting it, in Unix seconds of the node's own clock.
+    pub former_addresses: BTreeMap<IpAddr, i64>,
     /// Whether this agent assigns IPs to Services without a `loadBalancerClass` when it is the IP allocator.
     pub classless: Classless,
     /// The `loadBalancerClass` values of the Services to which this agent assigns IPs when it is the IP allocator.
