@@ -34,6 +34,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "ipv6_vip_has_one_leader_and_preserves_source_ip", carried),
         Case::new(Suite::Lab, "big_tcp_transfers_60_mb_each_way_over_ipv6", big_tcp),
         Case::new(Suite::Lab, "new_leader_sends_unsolicited_neighbour_advertisements", advertised),
+        Case::new(Suite::Lab, "mld_query_restores_lost_multicast_table_of_switch", queried),
         Case::new(Suite::Lab, "ipv6_vip_resolves_with_mld_snooping_after_agent_dies", snooped),
         Case::new(Suite::Lab, "solicited_node_multicast_membership_outlives_agent_until_vip_is_deleted", listened_to),
     ]
@@ -165,6 +166,29 @@ fn advertised(scope: &mut Scope) -> anyhow::Result<()> {
         ensure!(one.hop_limit == 255 && one.overrides && !one.solicited, "{one:?}");
     }
     dual.cluster.api().delete(Kind::Service, Some(NAMESPACE), "heard")
+}
+
+fn queried(scope: &mut Scope) -> anyhow::Result<()> {
+    let dual = DualStack::of(scope)?;
+    let lan = &dual.cluster.lab.lan;
+    let [.., a, b] = dual.v6.octets();
+    let group = format!("ff02::1:ff00:{:x}", u16::from_be_bytes([a, b]));
+    let ports = || -> anyhow::Result<Vec<String>> {
+        let table = lan.text("bridge mdb show dev br0")?;
+        // Each line reads `dev br0 port PORT grp GROUP temp`.
+        let members = table.lines().filter(|line| line.contains(&format!(" {group} ")));
+        Ok(members.filter_map(|line| line.split_whitespace().nth(3)).map(str::to_owned).collect())
+    };
+    wait_for("all nodes have reported the group", WAIT_TIMEOUT, || Ok(ports()?.len() == 3))?;
+    // The unsolicited reports for a new VIP end after 4 s. The next one follows at least 50 s later.
+    std::thread::sleep(Duration::from_secs(5));
+    for port in ports()? {
+        lan.text(&format!("bridge mdb del dev br0 port {port} grp {group}"))?;
+    }
+    lan.text("ip link set br0 type bridge mcast_querier 1")?;
+    let restored = wait_for("all nodes have answered the query", Duration::from_secs(5), || Ok(ports()?.len() == 3));
+    lan.text("ip link set br0 type bridge mcast_querier 0")?;
+    restored
 }
 
 fn snooped(scope: &mut Scope) -> anyhow::Result<()> {

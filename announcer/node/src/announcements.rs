@@ -27,6 +27,8 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum jitter subtracted from the refresh interval, to spread out the announcements of VIPs that failed over
 /// together.
 const MAX_JITTER: Duration = Duration::from_secs(10);
+/// Minimum interval between an announcement and the answer to a query. It limits the response to a flood of queries.
+const MIN_ANSWER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A VIP and an interface on which it is announced.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -58,6 +60,8 @@ struct Entry {
     /// When the initial burst of announcements started. This is when this node became the VIP's leader, unless the
     /// burst has been restarted since.
     since: Duration,
+    /// When the VIP was last announced.
+    last: Duration,
     next: Duration,
 }
 
@@ -77,7 +81,7 @@ impl Schedule {
         self.entries.retain(|vip_on_link, _| devices.contains_key(vip_on_link));
         for (vip_on_link, device) in devices {
             if self.entries.get(&vip_on_link).is_none_or(|entry| entry.device != device) {
-                self.entries.insert(vip_on_link, Entry { device, since: now, next: now });
+                self.entries.insert(vip_on_link, Entry { device, since: now, last: now, next: now });
             }
         }
     }
@@ -105,6 +109,13 @@ impl Schedule {
         }
     }
 
+    /// Announces all VIPs on the interface with the index `link` within a second, in response to a query.
+    pub fn answer_query(&mut self, link: u32, now: Duration) {
+        for entry in self.entries.values_mut().filter(|entry| entry.device.index == link) {
+            entry.next = entry.next.min(now.max(entry.last + MIN_ANSWER_INTERVAL));
+        }
+    }
+
     /// Returns the announcements due at `now`. Missed announcements of the same VIP are coalesced into one.
     pub fn due(&mut self, now: Duration) -> Vec<Due> {
         let mut due = Vec::new();
@@ -113,6 +124,7 @@ impl Schedule {
             let is_repeated = self.repeated.contains(&vip_on_link.vip);
             let is_refresh = age >= REFRESH_INTERVAL / 2 && !is_repeated;
             due.push(Due { vip_on_link: vip_on_link.clone(), device: entry.device, is_refresh });
+            entry.last = now;
             entry.next = match INITIAL_ANNOUNCEMENTS.iter().find(|after| **after > age) {
                 Some(after) => entry.since + *after,
                 None if is_repeated => now + REPEAT_INTERVAL,
@@ -211,6 +223,20 @@ mod tests {
         assert_eq!(times(&mut schedule, Duration::from_secs(20)), [13_000, 16_000, 19_000]);
         schedule.set_repeated(BTreeSet::new(), Duration::from_secs(20));
         assert_eq!(times(&mut schedule, Duration::from_secs(60)), [22_000]);
+    }
+
+    #[test]
+    fn query_is_answered_on_its_interface_at_most_once_per_second() {
+        let mut schedule = Schedule::default();
+        schedule.set(on_eth0(&[1], 1), Duration::ZERO);
+        times(&mut schedule, Duration::from_secs(5));
+        let mut query = |link, millis| {
+            schedule.answer_query(link, Duration::from_millis(millis));
+            times(&mut schedule, Duration::from_secs(20))
+        };
+        assert!(query(3, 9_000).is_empty());
+        assert_eq!(query(2, 10_000), [10_000]);
+        assert_eq!(query(2, 10_100), [11_000]);
     }
 
     proptest! {

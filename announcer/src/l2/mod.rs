@@ -3,13 +3,15 @@
 //! - For VIPs whose leader is this node, it sends gratuitous ARP (both RFC 5227 section 2.3 and RFC 5944 section 4.6)
 //!   and unsolicited Neighbor Advertisements (RFC 4861 section 7.2.6).
 //! - For IPv6 VIPs for which this node is a candidate, it joins the solicited-node multicast group in advance, so that
-//!   a failover does not wait for the NIC filter or MLD snooping.
+//!   a failover does not wait for the NIC filter or MLD snooping. It reports the group periodically, and in
+//!   response to an MLD General Query.
 //! - Before a VIP is first announced, it sends probes to detect address conflicts. The datapath reports the replies.
 
 mod address_probe;
 pub mod client_probe;
 mod frame;
 mod icmpv6;
+mod mld_queries;
 mod multicast;
 pub(crate) mod packet_socket;
 mod socket;
@@ -81,6 +83,7 @@ enum Command {
     AnnounceOnce(BTreeSet<VipOnLink>),
     SetRepeated(BTreeSet<IpAddr>),
     Probe(Vec<AddressProbe>),
+    MldQuery { link: u32 },
 }
 
 /// Removes the multicast memberships of all VIPs from this node's interfaces. Returns the number removed.
@@ -104,6 +107,15 @@ impl Announcer {
             .name("announce".to_owned())
             .spawn(move || run(&receiver, &thread_shared, &mut Sockets::default()))?;
         Ok(Self { commands, repeated: BTreeSet::new(), shared })
+    }
+
+    /// Starts answering MLD General Queries in the caller's network namespace. From then on, the announcement thread
+    /// runs until the process exits.
+    ///
+    /// # Errors
+    /// Fails if the kernel has no IPv6 support, or if the raw socket or its thread cannot be created.
+    pub fn answer_mld_queries(&self) -> io::Result<()> {
+        mld_queries::listen(self.commands.clone())
     }
 
     /// Sets the VIPs to announce and the multicast groups to join, replacing the previous ones.
@@ -212,6 +224,7 @@ fn run(commands: &mpsc::Receiver<Command>, shared: &Shared, io: &mut impl Packet
             Ok(Command::SetRepeated(vips)) => announcements.set_repeated(vips, start.elapsed()),
             Ok(Command::AnnounceOnce(vips_on_links)) => announcements.announce_once(&vips_on_links, start.elapsed()),
             Ok(Command::Probe(new)) => new.into_iter().for_each(|probe| probes.begin(probe, start.elapsed())),
+            Ok(Command::MldQuery { link }) => mld_reports.answer_query(link, start.elapsed()),
             Err(mpsc::RecvTimeoutError::Timeout) => {}
             Err(mpsc::RecvTimeoutError::Disconnected) => return,
         }
