@@ -7,7 +7,7 @@ use std::{
 
 use super::{
     HOST_LINK,
-    routes::{chosen, prefer_started, selects, starting_nodes},
+    routes::{LastResorts, chosen, prefer_started, selects, starting_nodes},
 };
 use crate::{
     election::local_endpoints::{is_passthrough_vip, serving_nodes},
@@ -41,17 +41,17 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
         if state.cilium.speaks_bgp && names::cilium_name(object).is_some() {
             continue;
         }
-        let default = BgpPeerConfig::default();
+        let (default, selector) = (BgpPeerConfig::default(), &cluster.node_selector);
         if cluster.addresses_on_link {
-            sessions.insert(format!("{object}/{HOST_LINK}"), entries(state, &default, vip, &services));
+            sessions.insert(format!("{object}/{HOST_LINK}"), (selector, entries(state, &default, vip, &services)));
         }
         for peer in &cluster.peers {
             let entries =
                 state.bgp_peer_config(object, peer, &default).map(|config| entries(state, config, vip, &services));
-            sessions.insert(format!("{object}/{}", peer.name), entries.unwrap_or_default());
+            sessions.insert(format!("{object}/{}", peer.name), (selector, entries.unwrap_or_default()));
         }
     }
-    sessions.retain(|_, entries| !entries.is_empty());
+    sessions.retain(|_, (_, entries)| !entries.is_empty());
     if sessions.is_empty() {
         return BgpAnnouncement::Unwanted;
     }
@@ -60,7 +60,8 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
     let is_passthrough = lease.is_some_and(|lease| is_passthrough_vip(state, vip, lease, is_accelerated));
     let starting = if is_passthrough { starting_nodes(state) } else { BTreeSet::new() };
     let (mut connected, mut advertisers, mut failing) = (BTreeSet::new(), BTreeSet::new(), None);
-    for (session, entries) in &sessions {
+    for (session, (selector, entries)) in &sessions {
+        let last_resorts = LastResorts::new(state, &[*selector]);
         let mut up = Vec::new();
         for (node, report) in reports(state) {
             match report.bgp_sessions.get(session) {
@@ -86,7 +87,8 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
             };
             let serves = |node: &&str| serving.as_ref().is_none_or(|nodes| nodes.contains(*node));
             let able = up.iter().copied().filter(may).filter(serves).collect();
-            advertisers.extend(chosen(prefer_started(able, |node| starting.contains(node)).into_iter(), vip, entry));
+            let able = prefer_started(able, |node| starting.contains(node));
+            advertisers.extend(chosen(last_resorts.remove_unneeded(able, |_| false).into_iter(), vip, entry));
         }
         connected.extend(up);
     }

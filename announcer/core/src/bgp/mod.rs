@@ -8,6 +8,8 @@ mod announcement;
 mod passthrough_tests;
 mod routes;
 #[cfg(test)]
+mod selection_tests;
+#[cfg(test)]
 mod tests;
 
 use std::{

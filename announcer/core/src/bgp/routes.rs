@@ -12,7 +12,10 @@ use ipnet::IpNet;
 
 use crate::{
     election::{
-        eligibility::may_lead, local_endpoints::serving_nodes, rendezvous::vip_rank, takeover_delay::brief_suspicions,
+        eligibility::{is_last_resort, may_lead, needs_last_resort},
+        local_endpoints::serving_nodes,
+        rendezvous::vip_rank,
+        takeover_delay::brief_suspicions,
     },
     forwarding::Forwarding,
     state::{
@@ -31,6 +34,7 @@ pub(super) struct Advertisers<'s> {
     suspects: BTreeSet<&'s str>,
     /// The nodes whose service proxy has not been ready since they booted.
     starting: BTreeSet<&'s str>,
+    last_resorts: LastResorts<'s>,
 }
 
 impl<'s> Advertisers<'s> {
@@ -54,6 +58,7 @@ impl<'s> Advertisers<'s> {
             nodes: able.map(|(name, _)| name.as_str()).collect(),
             suspects,
             starting: starting_nodes(state),
+            last_resorts: LastResorts::new(state, selectors),
         }
     }
 
@@ -77,7 +82,13 @@ impl<'s> Advertisers<'s> {
         if nodes.is_empty() {
             self.clone()
         } else {
-            Self { me: self.me, nodes, suspects, starting: self.starting.clone() }
+            Self {
+                me: self.me,
+                nodes,
+                suspects,
+                starting: self.starting.clone(),
+                last_resorts: self.last_resorts.clone(),
+            }
         }
     }
 
@@ -94,12 +105,50 @@ impl<'s> Advertisers<'s> {
                 && address.only_by.as_ref().is_none_or(|nodes| nodes.contains(**node))
         };
         let is_starting = |node: &str| address.is_passthrough && self.starting.contains(node);
-        if services.max_nodes.is_none() && !is_starting(self.me) {
-            return may(&&self.me);
-        }
+        let keeps_place = |node: &str| address.is_passthrough && self.suspects.contains(node);
         let suspects = self.suspects.iter().filter(|_| address.is_passthrough);
-        let nodes = prefer_started(self.nodes.iter().chain(suspects).filter(may).copied().collect(), is_starting);
+        let able = self.nodes.iter().chain(suspects).filter(may).copied();
+        if services.max_nodes.is_none() && !is_starting(self.me) {
+            let started = able.filter(|node| !is_starting(node));
+            return may(&&self.me)
+                && (!self.last_resorts.nodes.contains(self.me) || self.last_resorts.are_needed(started, keeps_place));
+        }
+        let nodes = self.last_resorts.remove_unneeded(prefer_started(able.collect(), is_starting), keeps_place);
         chosen(nodes.into_iter(), address.ip, services).any(|node| node == self.me)
+    }
+}
+
+/// The nodes that advertise a VIP only if no other node can. See [`is_last_resort`].
+#[derive(Clone)]
+pub(super) struct LastResorts<'s> {
+    state: &'s ClusterState,
+    nodes: BTreeSet<&'s str>,
+}
+
+impl<'s> LastResorts<'s> {
+    /// Finds the last-resort nodes of the BGPClusterConfigs that have these node selectors.
+    pub(super) fn new(state: &'s ClusterState, selectors: &[&Selector]) -> Self {
+        let nodes = state.nodes.iter().filter(|(_, node)| is_last_resort(node, selectors.iter().copied()));
+        Self { state, nodes: nodes.map(|(name, _)| name.as_str()).collect() }
+    }
+
+    /// Whether a VIP that the nodes in `able` can serve needs the last-resort nodes. A node for which `keeps_place` is
+    /// true is not replaced yet, even if its agent does not respond.
+    fn are_needed<'n>(&self, able: impl Iterator<Item = &'n str> + Clone, keeps_place: impl Fn(&str) -> bool) -> bool {
+        let mut others = able.filter(|node| !self.nodes.contains(*node));
+        needs_last_resort(self.state, others.clone()) && !others.any(keeps_place)
+    }
+
+    /// Removes the last-resort nodes from `able`, unless they [are needed](Self::are_needed).
+    pub(super) fn remove_unneeded<'n>(
+        &self,
+        mut able: Vec<&'n str>,
+        keeps_place: impl Fn(&str) -> bool,
+    ) -> Vec<&'n str> {
+        if !self.are_needed(able.iter().copied(), keeps_place) {
+            able.retain(|node| !self.nodes.contains(*node));
+        }
+        able
     }
 }
 

@@ -19,7 +19,7 @@ pub(super) fn vip(last: u8) -> IpAddr {
     [10, 9, 0, last].into()
 }
 
-fn labels(text: &str) -> BTreeMap<String, String> {
+pub(super) fn labels(text: &str) -> BTreeMap<String, String> {
     [("app".to_owned(), text.to_owned())].into()
 }
 

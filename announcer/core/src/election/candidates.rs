@@ -13,7 +13,7 @@ use ipnet::IpNet;
 
 use super::{
     ElectionSettings, Reason,
-    eligibility::{Ineligible, is_last_resort, may_lead},
+    eligibility::{Ineligible, is_last_resort, may_lead, needs_last_resort},
     exposure::exposed_nodes,
     local_endpoints::{is_passthrough_vip, serving_nodes},
 };
@@ -234,12 +234,12 @@ impl<'a> CandidateIndex<'a> {
                 .collect();
             preferences.push((node.as_str(), preference));
             if !links.is_empty() {
-                let is_chosen = selecting.iter().any(|compiled| !compiled.policy.node_selector.is_empty());
+                let selectors = selecting.iter().map(|compiled| &compiled.policy.node_selector);
                 let candidate = Candidate {
                     links,
                     preference,
                     is_agent_absent: !self.state.is_agent_present(node),
-                    is_last_resort: !is_chosen && is_last_resort(object),
+                    is_last_resort: is_last_resort(object, selectors),
                     proxy: if key.depends_on_proxies { self.state.proxy_of(node) } else { ProxyState::Ready },
                 };
                 candidates.nodes.insert(node, candidate);
@@ -248,7 +248,8 @@ impl<'a> CandidateIndex<'a> {
         if candidates.best_proxy() != ProxyState::Starting {
             candidates.nodes.retain(|_, candidate| candidate.proxy != ProxyState::Starting);
         }
-        if candidates.nodes.values().any(|candidate| !candidate.is_last_resort && !candidate.is_agent_absent) {
+        let others = candidates.nodes.iter().filter(|(_, candidate)| !candidate.is_last_resort);
+        if !needs_last_resort(self.state, others.map(|(node, _)| *node)) {
             candidates.nodes.retain(|_, candidate| !candidate.is_last_resort);
         }
         let group_nodes = preferences

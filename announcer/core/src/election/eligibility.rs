@@ -1,16 +1,16 @@
-//! Node eligibility for VIP leadership, including last-resort nodes.
+//! Which nodes may attract traffic for a VIP, as its leader or as a BGP next hop, and which only as a last resort.
 
 use std::fmt;
 
 use crate::state::{
-    ClusterState, LinkReport, Moment, Node, NodeReport, Policy, link_pattern::LinkPattern,
+    ClusterState, LinkReport, Moment, Node, NodeReport, Policy, Selector, link_pattern::LinkPattern,
     node_state::OUT_OF_SERVICE_TAINT,
 };
 
 /// The label that excludes a node from load balancing (KEP-1143).
 ///
-/// A node with this label can still be a leader as a last resort. kubeadm and Talos set the label on all control plane
-/// nodes, and a cluster may have no other nodes.
+/// A node with this label is still used as a last resort. kubeadm and Talos set the label on all control plane nodes,
+/// and a cluster may have no other nodes.
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// Taints that the node controller sets when a kubelet stops reporting. Ignored, because announcer monitors datapaths
 /// directly.
@@ -100,13 +100,21 @@ pub fn unusable(node: &Node) -> Option<Ineligible> {
     node.taints.iter().any(|(key, _)| key == OUT_OF_SERVICE_TAINT).then_some(Ineligible::OutOfService)
 }
 
-/// Whether the node may be a leader only if no other node is available, because it has the
-/// `exclude-from-external-load-balancers` label or a `NoExecute` taint.
+/// Whether the node may announce or advertise a VIP only if [no other node is available](needs_last_resort), because it
+/// has the `exclude-from-external-load-balancers` label or a `NoExecute` taint.
 ///
-/// A policy that selects the node explicitly overrides this.
+/// `selectors` are the node selectors of the applicable L2AnnouncementPolicies or BGPClusterConfigs. One that selects
+/// the node explicitly overrides the label and the taints.
 #[must_use]
-pub(super) fn is_last_resort(node: &Node) -> bool {
+pub(crate) fn is_last_resort<'s>(node: &Node, mut selectors: impl Iterator<Item = &'s Selector>) -> bool {
     // The label's value is ignored, even if it is "false".
-    node.labels.contains_key(EXCLUDE_LABEL)
-        || node.taints.iter().any(|(key, effect)| effect == "NoExecute" && !IGNORED_TAINTS.contains(&key.as_str()))
+    let is_excluded = node.labels.contains_key(EXCLUDE_LABEL)
+        || node.taints.iter().any(|(key, effect)| effect == "NoExecute" && !IGNORED_TAINTS.contains(&key.as_str()));
+    is_excluded && !selectors.any(|selector| !selector.is_empty() && selector.matches(&node.labels))
+}
+
+/// Whether a VIP needs its [last-resort](is_last_resort) nodes. `others` are the other nodes that can serve the VIP.
+#[must_use]
+pub(crate) fn needs_last_resort<'n>(state: &ClusterState, mut others: impl Iterator<Item = &'n str>) -> bool {
+    !others.any(|node| state.is_agent_present(node))
 }

@@ -1,0 +1,81 @@
+//! Tests of which nodes advertise which VIPs.
+
+use super::{
+    tests::{cluster, labels, prefixes, service, vip},
+    *,
+};
+use crate::state::{AdvertisedServices, DatapathHealth, Liveness, Selector};
+
+const NODES: [&str; 3] = ["n1", "n2", "n3"];
+
+fn entry(state: &mut ClusterState) -> &mut AdvertisedServices {
+    &mut state.bgp.advertisements.get_mut("services").unwrap().services[0]
+}
+
+fn exclude(state: &mut ClusterState, nodes: &[&str]) {
+    for node in nodes {
+        let labels = &mut state.nodes.get_mut(*node).unwrap().labels;
+        labels.insert("node.kubernetes.io/exclude-from-external-load-balancers".to_owned(), String::new());
+    }
+}
+
+fn establish(state: &mut ClusterState, nodes: &[&str]) {
+    for node in nodes {
+        state.heartbeats.get_mut(*node).unwrap().report.bgp_sessions.insert("home/main/router".to_owned(), None);
+    }
+}
+
+/// Returns the nodes that advertise a Service with a pod on n1, after `change` was applied to each node's state.
+fn advertisers(change: impl Fn(&mut ClusterState)) -> Vec<&'static str> {
+    let advertises = |node: &&str| {
+        let mut cluster = cluster(node, 1);
+        change(&mut cluster.0);
+        !prefixes(&cluster).is_empty()
+    };
+    NODES.into_iter().filter(advertises).collect()
+}
+
+#[test]
+fn excluded_node_does_not_advertise_while_another_node_can() {
+    assert_eq!(advertisers(|state| exclude(state, &["n1"])), ["n2", "n3"]);
+    for excluded in [["n1", "n2"], ["n1", "n3"], ["n2", "n3"]] {
+        let nodes = advertisers(|state| {
+            exclude(state, &excluded);
+            entry(state).max_nodes = Some(1);
+        });
+        assert!(nodes.len() == 1 && !excluded.contains(&nodes[0]), "{nodes:?}");
+    }
+    let (mut state, _) = cluster("n1", 1);
+    exclude(&mut state, &["n1", "n2"]);
+    establish(&mut state, &NODES);
+    assert_eq!(announcement(&state, vip(1), &[service("s1")].into()), BgpAnnouncement::By(["n3".to_owned()].into()));
+}
+
+#[test]
+fn excluded_node_advertises_as_last_resort() {
+    assert_eq!(advertisers(|state| exclude(state, &NODES)), NODES);
+    let n1_advertises = |change: fn(&mut ClusterState)| {
+        let mut cluster = cluster("n1", 1);
+        exclude(&mut cluster.0, &["n1", "n2"]);
+        change(&mut cluster.0);
+        !prefixes(&cluster).is_empty()
+    };
+    assert!(!n1_advertises(|_| {}));
+    assert!(n1_advertises(|state| establish(state, &["n1"])), "n3 has no session");
+    assert!(n1_advertises(|state| entry(state).only_with_endpoints = true), "n3 has no endpoint");
+    assert!(n1_advertises(|state| {
+        let dead = DatapathHealth { liveness: Liveness::Dead, ..DatapathHealth::default() };
+        state.datapaths.insert("n3".to_owned(), dead);
+    }));
+}
+
+#[test]
+fn node_selector_of_bgp_cluster_config_overrides_exclusion() {
+    let nodes = advertisers(|state| {
+        state.nodes.values_mut().for_each(|node| node.labels = labels("edge"));
+        exclude(state, &["n1"]);
+        let selector = Selector { match_labels: labels("edge"), ..Selector::default() };
+        state.bgp.clusters.get_mut("home").unwrap().node_selector = selector;
+    });
+    assert_eq!(nodes, NODES);
+}
