@@ -102,6 +102,67 @@ spec:
                           nullable: true
                           type: integer
                       type: object
+                    poolSelector:
+                      description: Selects LoadBalancerIPPools by label, in addition to those in `pools`.
+                      nullable: true
+                      properties:
+                        matchExpressions:
+                          description: Rules that an object's labels must satisfy.
+                          items:
+                            description: A selector requirement that relates a label key to a set of values.
+                            properties:
+                              key:
+                                description: The label's key.
+                                maxLength: 317
+                                minLength: 1
+                                type: string
+                              operator:
+                                description: >-
+                                  How the label is compared with `values`. NotIn and DoesNotExist also match
+                                  objects without the label.
+                                enum:
+                                - In
+                                - NotIn
+                                - Exists
+                                - DoesNotExist
+                                type: string
+                              values:
+                                description: The values that the label may have (In) or must not have (NotIn).
+                                items:
+                                  maxLength: 63
+                                  type: string
+                                maxItems: 64
+                                type: array
+                            required:
+                            - key
+                            - operator
+                            type: object
+                            x-kubernetes-validations:
+                            - message: values must not be empty when operator is In or NotIn
+                              rule: "!(self.operator in ['In', 'NotIn']) || (has(self.values) && size(self.values) > 0)"
+                            - message: values must be empty when operator is Exists or DoesNotExist
+                              rule: "!(self.operator in ['Exists', 'DoesNotExist']) || !has(self.values) || size(self.values) == 0"
+                          maxItems: 64
+                          type: array
+                        matchLabels:
+                          additionalProperties:
+                            maxLength: 63
+                            pattern: ^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$
+                            type: string
+                          description: Labels that an object must have, with exactly these values.
+                          maxProperties: 64
+                          type: object
+                      type: object
+                    pools:
+                      description: |-
+                        Names of the LoadBalancerIPPools whose IPs are advertised. If both `pools` and `poolSelector` are omitted, the
+                        IPs of all pools are advertised.
+                      items:
+                        maxLength: 263
+                        minLength: 1
+                        type: string
+                      maxItems: 256
+                      type: array
                     selector:
                       description: |-
                         Selects the Services to advertise. If omitted or empty, all Services are selected. In addition to a Service's

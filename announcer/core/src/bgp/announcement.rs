@@ -140,6 +140,6 @@ fn entries<'s>(
         .flat_map(|object| &object.services)
         .flat_map(|entry| services.iter().map(move |named| (entry, named)));
     let selected =
-        pairs.filter(|(entry, (name, service))| selects(entry, vip, service, &service.selectable_labels(name)));
+        pairs.filter(|(entry, (name, service))| selects(state, entry, vip, service, &service.selectable_labels(name)));
     selected.map(|(entry, (name, _))| (entry, *name)).collect()
 }

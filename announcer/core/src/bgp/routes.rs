@@ -27,6 +27,7 @@ use crate::{
 /// The nodes that are eligible to advertise routes: those that match a set of node selectors and can serve traffic.
 #[derive(Clone)]
 pub(super) struct Advertisers<'s> {
+    state: &'s ClusterState,
     me: &'s str,
     nodes: BTreeSet<&'s str>,
     /// The selected nodes that have only just become Suspect. For a passthrough VIP, they keep their place among the
@@ -54,6 +55,7 @@ impl<'s> Advertisers<'s> {
         };
         let suspects = brief_suspicions(state, now).map(|(node, _)| node).filter(was_able).collect();
         Self {
+            state,
             me: &state.node_name,
             nodes: able.map(|(name, _)| name.as_str()).collect(),
             suspects,
@@ -83,6 +85,7 @@ impl<'s> Advertisers<'s> {
             self.clone()
         } else {
             Self {
+                state: self.state,
                 me: self.me,
                 nodes,
                 suspects,
@@ -299,7 +302,7 @@ impl<'s> ServedAddresses<'s> {
             let all = advertisement.services.iter().flat_map(|entry| self.0.iter().map(move |ip| (entry, ip)));
             all.filter(move |(entry, address)| {
                 families[usize::from(address.ip.is_ipv6())]
-                    && selects(entry, address.ip, address.service, &address.labels)
+                    && selects(advertisers.state, entry, address.ip, address.service, &address.labels)
                     && advertisers.include_me(address, entry)
             })
         })
@@ -308,13 +311,16 @@ impl<'s> ServedAddresses<'s> {
 
 /// Whether a BGPServiceAdvertisement entry selects the address `ip` of a Service that has these labels.
 pub(super) fn selects(
+    state: &ClusterState,
     entry: &AdvertisedServices,
     ip: IpAddr,
     service: &Service,
     labels: &BTreeMap<String, String>,
 ) -> bool {
     let is_wanted = if service.external_ips.contains(&ip) { entry.external_ips } else { entry.load_balancer_ips };
-    is_wanted && entry.selector.as_ref().is_some_and(|selector| selector.matches(labels))
+    is_wanted
+        && entry.selector.as_ref().is_some_and(|selector| selector.matches(labels))
+        && entry.pools.contains(state, ip)
 }
 
 /// Returns the host prefix for `ip`, or its aggregate if aggregation is configured.

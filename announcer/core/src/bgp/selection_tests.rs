@@ -4,7 +4,7 @@ use super::{
     tests::{cluster, labels, prefixes, service, vip},
     *,
 };
-use crate::state::{AdvertisedServices, DatapathHealth, Liveness, Selector};
+use crate::state::{AdvertisedServices, Block, DatapathHealth, Liveness, Pool, Selector};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
@@ -78,4 +78,14 @@ fn node_selector_of_bgp_cluster_config_overrides_exclusion() {
         state.bgp.clusters.get_mut("home").unwrap().node_selector = selector;
     });
     assert_eq!(nodes, NODES);
+}
+
+#[test]
+fn advertisement_with_pool_selects_only_ips_of_that_pool() {
+    let mut cluster = cluster("n1", 2);
+    let blocks = vec![Block { first: vip(2), last: vip(9), cidr: None }];
+    cluster.0.pools.insert("routed".to_owned(), Pool { blocks, ..Pool::default() });
+    entry(&mut cluster.0).pools.names.insert("routed".to_owned());
+    assert_eq!(prefixes(&cluster), ["10.9.0.2/32"]);
+    assert_eq!(announcement(&cluster.0, vip(1), &[service("s1")].into()), BgpAnnouncement::Unwanted);
 }

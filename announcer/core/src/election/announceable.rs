@@ -110,8 +110,8 @@ impl<'a> AnnounceableCheck<'a> {
                      nothing; set loadBalancerIPs to true"
                 ),
                 None => format!(
-                    "{vip} is not announced: no L2AnnouncementPolicy selects this Service; change a policy's \
-                     serviceSelector to match the Service's labels"
+                    "{vip} is not announced: no L2AnnouncementPolicy selects this Service and its pool; check the \
+                     policies' serviceSelector, pools and poolSelector"
                 ),
             }),
             // The Service has just been deleted.

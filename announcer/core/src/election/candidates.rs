@@ -359,7 +359,7 @@ impl<'a> CandidateIndex<'a> {
             services.iter().any(|(labels, is_external_ip, is_load_balancer_ip)| {
                 (policy.external_ips && *is_external_ip || policy.load_balancer_ips && *is_load_balancer_ip)
                     && policy.service_selector.matches(labels)
-            })
+            }) && policy.pools.contains(self.state, vip)
         };
         let selecting: Vec<usize> =
             (0..self.policies.len()).filter(|index| selects(self.policies[*index].policy)).collect();

@@ -215,6 +215,16 @@ fn vip_is_announced_only_if_policy_matches_service_node_and_interface() {
 }
 
 #[test]
+fn policy_with_pool_announces_only_ips_of_that_pool() {
+    use crate::state::{Block, Pool};
+    let mut state = state(1, &[None, None], at(NOW));
+    let blocks = vec![Block { first: vip(1), last: vip(1), cidr: None }];
+    state.pools.insert("lan".to_owned(), Pool { blocks, ..Pool::default() });
+    state.policies.get_mut("all").unwrap().pools.names.insert("lan".to_owned());
+    assert_eq!((decision(&state, 0).reason, decision(&state, 1).take_over), (Reason::NoPolicy, true));
+}
+
+#[test]
 fn external_ip_is_announced_only_if_policy_enables_it() {
     let mut state = state(1, &[None], at(NOW));
     state.services.get_mut(&service(0)).unwrap().external_ips = vec![vip(0)];

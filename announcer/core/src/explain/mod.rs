@@ -384,7 +384,7 @@ impl<'a> Chain<'a> {
                 let text = cause!(
                     BgpNotSelected,
                     "{vip} is outside the node subnets ({}) and is not advertised over BGP. \
-                     Unless your router has a static route for it, select the Service in a \
+                     Unless your router has a static route for it, select the Service and its pool in a \
                      BGPServiceAdvertisement, and check that the BGPPeerConfig exists and lists {} in `families`.",
                     join(&networks),
                     Family::of(vip)

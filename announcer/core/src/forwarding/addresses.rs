@@ -39,6 +39,7 @@ pub(super) fn may_serve_at(state: &ClusterState, name: &ObjectName, service: &Se
             && state.policies.values().any(|policy| {
                 policy.external_ips
                     && policy.errors.is_empty()
+                    && policy.pools.contains(state, vip)
                     && policy.service_selector.matches(&service.selectable_labels(name))
             })
 }

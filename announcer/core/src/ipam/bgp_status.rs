@@ -138,7 +138,8 @@ fn of_advertisement(state: &ClusterState, object: &BgpAdvertisement) -> Verdict 
         state.services.iter().filter(|(_, service)| service.load_balancer || !service.external_ips.is_empty()).any(
             |(name, service)| {
                 let labels = service.selectable_labels(name);
-                object.services.iter().flat_map(|entry| &entry.selector).any(|selector| selector.matches(&labels))
+                let entries = object.services.iter().filter(|entry| entry.pools.contains_ip_of(state, service));
+                entries.flat_map(|entry| &entry.selector).any(|selector| selector.matches(&labels))
             },
         )
     };
@@ -146,7 +147,8 @@ fn of_advertisement(state: &ClusterState, object: &BgpAdvertisement) -> Verdict 
         "this advertisement is not used by any BGP peer; check that a BGPClusterConfig exists and is ready, and \
          that `families` in the peer's BGPPeerConfig selects this advertisement"
     } else if !is_selected() {
-        "the selector matches no Service; correct the selector, or label the Services to advertise"
+        "no Service matches the selector and has an IP from the selected pools; correct selector, pools or \
+         poolSelector, or label the Services to advertise"
     } else {
         return (true, StatusReason::BGPConfigReady, "the selected Services are advertised to BGP peers".to_owned());
     };

@@ -44,13 +44,13 @@ pub(super) fn assign<'w>(
     for named in state.services.iter().filter(|(_, service)| !service.external_ips.is_empty() && !service.deleting) {
         let (name, service) = named;
         let labels = service.selectable_labels(name);
-        if !policies.iter().any(|policy| policy.service_selector.matches(&labels)) {
-            continue;
-        }
+        let is_selected = |ip: &IpAddr| {
+            policies.iter().any(|policy| policy.service_selector.matches(&labels) && policy.pools.contains(state, *ip))
+        };
         let claim = assignments.claim_of(name);
         let is_status_ours = claim.is_some() || cleared.contains(name);
         let is_external = |ip: &IpAddr| is_status_ours || is_only_external(named, *ip);
-        for ip in service.external_ips.iter().copied().filter(is_external) {
+        for ip in service.external_ips.iter().copied().filter(is_selected).filter(is_external) {
             let has = state.vip_leases.get(&ip).is_some_and(|lease| lease.services.contains(name));
             if assignments.allows_external(ip, &labels, has)
                 && !claim.is_some_and(|claim| claim.request.addresses.contains(&ip))

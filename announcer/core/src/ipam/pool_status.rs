@@ -177,6 +177,7 @@ fn policy_step<'w>(
         (true, StatusReason::PolicyReady, "the policy announces the selected Services".to_owned())
     };
     let services = state.services.iter().filter(|(_, service)| service.load_balancer);
+    let services = services.filter(|(_, service)| policy.pools.contains_ip_of(state, service));
     let services = services.filter(|(name, service)| {
         policy.service_selector.is_empty()
             || policy.service_selector.matches(labels.entry(name).or_insert_with(|| service.selectable_labels(name)))

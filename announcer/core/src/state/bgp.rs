@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
 };
 
-use super::{ClusterState, Condition, Family, Kind, Selector};
+use super::{ClusterState, Condition, Family, Kind, PoolSelection, Selector};
 
 /// All BGP objects, by name. The names of Cilium's objects have the prefix
 /// [`CILIUM_PREFIX`](crate::names::CILIUM_PREFIX).
@@ -161,6 +161,7 @@ pub struct BgpAdvertisement {
 pub struct AdvertisedServices {
     /// The Service selector. `None` selects nothing.
     pub selector: Option<Selector>,
+    pub pools: PoolSelection,
     pub load_balancer_ips: bool,
     pub external_ips: bool,
     /// The aggregation prefix length for each address family.

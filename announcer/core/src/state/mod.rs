@@ -26,6 +26,7 @@ pub mod node_state;
 mod nodes;
 pub mod overwrites;
 mod peers;
+mod pool_selection;
 mod pools;
 pub mod prefixes;
 mod revisions;
@@ -59,6 +60,7 @@ pub use self::{
         AllocatorLease, ConflictingHost, DatapathHealth, Heartbeat, HypervisorFirewall, LinkReport, Liveness, Node,
         NodeAnnouncement, NodeReport, Peer, Peering, Reachability, UnrecordedLeader, VipLease,
     },
+    pool_selection::PoolSelection,
     pools::{Block, DhcpServer, Operator, Policy, Pool, PoolCounts, Preferred, Requirement, Selector, SuffixBlock},
     prefixes::AdvertisedPrefix,
     revisions::Revisions,

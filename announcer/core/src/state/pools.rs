@@ -7,7 +7,7 @@ use std::{
 
 use ipnet::IpNet;
 
-use super::Condition;
+use super::{Condition, PoolSelection};
 
 /// An IP pool with parsed address blocks. Invalid blocks that pass the CRD's schema validation are reported in
 /// `errors`.
@@ -16,6 +16,7 @@ pub struct Pool {
     pub uid: String,
     pub generation: i64,
     pub created: i64,
+    pub labels: BTreeMap<String, String>,
     pub blocks: Vec<Block>,
     /// IPv6 interface identifiers (the low 64 bits), combined with the prefix that the LAN's router advertises.
     #[serde(default)]
@@ -137,6 +138,7 @@ pub struct Policy {
     pub uid: String,
     pub generation: i64,
     pub service_selector: Selector,
+    pub pools: PoolSelection,
     pub node_selector: Selector,
     pub preferred: Vec<Preferred>,
     /// Whether a VIP fails back to its most preferred node as soon as that node is eligible, even if the current leader

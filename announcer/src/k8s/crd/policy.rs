@@ -7,7 +7,7 @@ use kube::{CustomResource, KubeSchema, ResourceExt};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::LabelSelector;
+use super::{LabelSelector, selector::pool_selection};
 
 /// Specifies which Services are announced with ARP and NDP, by which nodes, and on which interfaces. If several
 /// policies select a Service, any node selected by one of them can announce it.
@@ -36,6 +36,14 @@ pub struct L2AnnouncementPolicySpec {
     /// labels, the selector can match `io.kubernetes.service.namespace` and `io.kubernetes.service.name`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_selector: Option<LabelSelector>,
+    /// Names of the LoadBalancerIPPools whose IPs are announced. If both `pools` and `poolSelector` are omitted, the
+    /// IPs of all pools are announced.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 256), inner(length(min = 1, max = 263)))]
+    pub pools: Vec<String>,
+    /// Selects LoadBalancerIPPools by label, in addition to those in `pools`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool_selector: Option<LabelSelector>,
     /// Selects the nodes that can announce the Services. If omitted or empty, all nodes are selected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_selector: Option<LabelSelector>,
@@ -126,6 +134,7 @@ impl From<&L2AnnouncementPolicy> for state::Policy {
             uid: policy.uid().unwrap_or_default(),
             generation: policy.metadata.generation.unwrap_or_default(),
             service_selector,
+            pools: pool_selection(&spec.pools, spec.pool_selector.as_ref(), "spec", &mut errors),
             node_selector,
             preferred,
             fail_back: spec.failback == Failback::Auto,
@@ -181,6 +190,14 @@ mod tests {
         assert_eq!(policy.preferred[0].selector.match_labels["role"], "edge");
         assert_eq!(policy.errors, ["spec.preferredNodes[1].weight: 101 is not between 1 and 100"]);
         assert!(self::policy("failback: Auto").fail_back);
+    }
+
+    #[test]
+    fn parses_pool_names_and_pool_selector() {
+        assert_eq!(policy("{}").pools, state::PoolSelection::default());
+        let pools = policy("{pools: [lan], poolSelector: {matchLabels: {zone: dmz}}}").pools;
+        assert!(pools.names.contains("lan"));
+        assert_eq!(pools.selector.unwrap().match_labels["zone"], "dmz");
     }
 
     #[test]

@@ -324,6 +324,7 @@ impl From<&LoadBalancerIPPool> for state::Pool {
             uid: pool.uid().unwrap_or_default(),
             generation: pool.metadata.generation.unwrap_or_default(),
             created: pool.creation_timestamp().map_or(0, |time| time.0.as_second()),
+            labels: pool.labels().clone(),
             blocks,
             suffixes,
             dhcp: spec.dhcp.as_ref().map(|server| state::DhcpServer { interface: server.interface.clone() }),

@@ -85,3 +85,15 @@ impl LabelSelector {
         state::Selector { match_labels: selector.match_labels.clone(), expressions }
     }
 }
+
+/// Converts the fields `pools` and `poolSelector`. `parent` is the path of the object that contains them.
+pub(super) fn pool_selection(
+    names: &[String],
+    selector: Option<&LabelSelector>,
+    parent: &str,
+    errors: &mut Vec<String>,
+) -> state::PoolSelection {
+    let field = format!("{parent}.poolSelector");
+    let selector = selector.map(|selector| LabelSelector::to_state(Some(selector), &field, errors));
+    state::PoolSelection { names: names.iter().cloned().collect(), selector }
+}

@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{BGPConfigStatus, Owner};
-use crate::k8s::crd::LabelSelector;
+use crate::k8s::crd::{LabelSelector, selector::pool_selection};
 
 /// Specifies which Service IPs are advertised to BGP peers. A BGPPeerConfig selects this resource by its labels.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, CustomResource, KubeSchema)]
@@ -50,6 +50,14 @@ pub struct Advertisement {
     /// labels, the selector can match `io.kubernetes.service.namespace` and `io.kubernetes.service.name`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<LabelSelector>,
+    /// Names of the LoadBalancerIPPools whose IPs are advertised. If both `pools` and `poolSelector` are omitted, the
+    /// IPs of all pools are advertised.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 256), inner(length(min = 1, max = 263)))]
+    pub pools: Vec<String>,
+    /// Selects LoadBalancerIPPools by label, in addition to those in `pools`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool_selector: Option<LabelSelector>,
     /// BGP path attributes to attach to the routes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attributes: Option<Attributes>,
@@ -187,6 +195,7 @@ impl Advertisement {
         };
         AdvertisedServices {
             selector: owner.selector(self.selector.as_ref(), &format!("{field}.selector"), errors),
+            pools: pool_selection(&self.pools, self.pool_selector.as_ref(), field, errors),
             load_balancer_ips: self.service.is_none() || has(ServiceAddress::LoadBalancerIP),
             external_ips: has(ServiceAddress::ExternalIP),
             aggregation: lengths.unwrap_or_default(),
