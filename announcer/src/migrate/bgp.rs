@@ -6,7 +6,9 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
 use super::{
-    Note, Provider, Step, name_of, of_kind,
+    Note, Provider, Step,
+    metallb::pool_selection,
+    name_of, of_kind,
     selectors::{list, union},
 };
 use crate::k8s::crd::bgp::{BGPClusterConfigSpec, BGPPeerConfigSpec, BGPServiceAdvertisementSpec, ServiceAddress};
@@ -179,7 +181,7 @@ pub(super) fn of_metallb(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value>
         let labels = peers.iter().filter(|_| have_peers).filter(is_for);
         let labels: serde_json::Map<String, Value> =
             labels.map(|peer| (format!("{PEER_LABEL}/{}", name_of(peer)), "yes".into())).collect();
-        converted.extend(metallb_advertisement(advertisement, notes).map(|mut object| {
+        converted.extend(metallb_advertisement(advertisement, objects, notes).map(|mut object| {
             if !labels.is_empty() {
                 object["metadata"]["labels"] = labels.into();
             }
@@ -246,17 +248,14 @@ fn metallb_peer(peer: &Value, have_peers: bool, notes: &mut Vec<Note>) -> Vec<Va
     cluster.into_iter().chain(config).collect()
 }
 
-fn metallb_advertisement(advertisement: &Value, notes: &mut Vec<Note>) -> Option<Value> {
+fn metallb_advertisement(advertisement: &Value, objects: &[Value], notes: &mut Vec<Note>) -> Option<Value> {
     let spec = &advertisement["spec"];
-    let restricted = ["ipAddressPools", "ipAddressPoolSelectors", "nodeSelectors"];
-    for field in restricted.into_iter().filter(|field| spec[*field].as_array().is_some_and(|all| !all.is_empty())) {
-        let text = format!(
-            "{field} is not supported: the IPs of all pools are advertised from every node that has a BGP \
-             session. Use the advertisement's selector to restrict Services, and the BGPClusterConfig's \
-             nodeSelector to restrict nodes"
-        );
+    if spec["nodeSelectors"].as_array().is_some_and(|all| !all.is_empty()) {
+        let text = "nodeSelectors is not supported: the IPs are advertised from every node that has a BGP session. Use \
+             the BGPClusterConfig's nodeSelector to restrict nodes";
         notes.push(Note::on(advertisement, text));
     }
+    let (pools, pool_selector) = pool_selection::convert(advertisement, objects, notes);
     let all = spec["communities"].as_array().map(Vec::as_slice).unwrap_or_default();
     let all: Vec<&str> = all.iter().filter_map(Value::as_str).collect();
     let is_number = |text: &&&str| text.chars().all(|c| c.is_ascii_digit() || c == ':');
@@ -277,7 +276,10 @@ fn metallb_advertisement(advertisement: &Value, notes: &mut Vec<Note>) -> Option
     let service = lengths.iter().any(Option::is_some).then(|| {
         json!({"addresses": ["LoadBalancerIP"], "aggregationLengthIPv4": lengths[0], "aggregationLengthIPv6": lengths[1]})
     });
-    let entry = json!({"advertisementType": "Service", "service": service, "attributes": attributes});
+    let entry = json!({
+        "advertisementType": "Service", "service": service, "attributes": attributes,
+        "pools": pools, "poolSelector": pool_selector,
+    });
     // Both serviceSelectors and advertisement entries are ORed, so each selector becomes one entry.
     let selecting = |selector| {
         let mut entry = entry.clone();

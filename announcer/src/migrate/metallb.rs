@@ -1,5 +1,7 @@
 //! Converts MetalLB's pools and L2 advertisements.
 
+pub(super) mod pool_selection;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use announcer_core::names;
@@ -40,10 +42,12 @@ pub(super) fn convert(objects: &[Value]) -> Migration {
     let priorities = priorities(&pools);
     for (object, priority) in pools.iter().zip(priorities) {
         let spec = LoadBalancerIPPoolSpec { priority, ..pool(object, objects, &mut migration.notes) };
-        migration.pools.push(LoadBalancerIPPool::new(name_of(object), spec));
+        let mut converted = LoadBalancerIPPool::new(name_of(object), spec);
+        converted.metadata.labels = pool_selection::selected_labels(object, objects);
+        migration.pools.push(converted);
     }
     for object in of_kind(objects, "L2Advertisement") {
-        let policies = policies(object, &pools, &migration.pools, &mut migration.notes);
+        let policies = policies(object, objects, &mut migration.notes);
         for (i, spec) in policies.into_iter().enumerate() {
             let name = if i == 0 { name_of(object).to_owned() } else { format!("{}-{}", name_of(object), i + 1) };
             migration.policies.push(L2AnnouncementPolicy::new(&name, spec));
@@ -150,12 +154,7 @@ fn priorities(pools: &[&Value]) -> Vec<i32> {
 ///
 /// An L2Advertisement has lists of selectors, of which any one can match. Each combination of selectors becomes a
 /// separate policy, which is equivalent because policies are additive.
-fn policies(
-    object: &Value,
-    pools: &[&Value],
-    converted: &[LoadBalancerIPPool],
-    notes: &mut Vec<Note>,
-) -> Vec<L2AnnouncementPolicySpec> {
+fn policies(object: &Value, objects: &[Value], notes: &mut Vec<Note>) -> Vec<L2AnnouncementPolicySpec> {
     let spec = &object["spec"];
     let strings = |field: &str| {
         let values = spec[field].as_array().map(Vec::as_slice).unwrap_or_default();
@@ -171,34 +170,13 @@ fn policies(
     let or_all =
         |selectors: Vec<LabelSelector>| if selectors.is_empty() { vec![LabelSelector::default()] } else { selectors };
     let nodes = or_all(list(&spec["nodeSelectors"]));
-    let mut services = list(&spec["serviceSelectors"]);
-
-    let is_special = !interfaces.is_empty() || !preferred_nodes.is_empty() || nodes != [LabelSelector::default()];
-    let selected = advertised(object, pools);
-    if selected.len() < pools.len() && is_special {
-        let of_pool = |name: &&str| {
-            let pool = converted.iter().find(|pool| pool.metadata.name.as_deref() == Some(*name));
-            pool.and_then(|pool| pool.spec.service_selector.clone())
-        };
-        let selectors: Option<Vec<LabelSelector>> = selected.iter().map(of_pool).collect();
-        match selectors.filter(|selectors| services.is_empty() && !selectors.is_empty()) {
-            Some(selectors) => services = selectors,
-            None => notes.push(Note::on(
-                object,
-                format!(
-                    "this advertisement is restricted to pool {}, but an L2AnnouncementPolicy selects Services, \
-                     not pools, so the converted policy applies to all pools. Each IP is announced on the \
-                     interfaces whose subnet contains it. To restrict Services to certain nodes, match the \
-                     Services' labels in the policy's serviceSelector",
-                    selected.join(", ")
-                ),
-            )),
-        }
-    }
-    let services = or_all(services);
+    let services = or_all(list(&spec["serviceSelectors"]));
+    let (pools, pool_selector) = pool_selection::convert(object, objects, notes);
     let pairs = services.iter().flat_map(|service| nodes.iter().map(move |node| (service, node)));
     let policy = |(service, node): (&LabelSelector, &LabelSelector)| L2AnnouncementPolicySpec {
         service_selector: unless_all(service.clone()),
+        pools: pools.clone(),
+        pool_selector: pool_selector.clone(),
         node_selector: unless_all(node.clone()),
         preferred_nodes: preferred_nodes.clone(),
         interfaces: interfaces.clone(),
@@ -208,33 +186,11 @@ fn policies(
     pairs.map(policy).collect()
 }
 
-/// Returns the names of the MetalLB pools that an L2Advertisement selects.
-fn advertised<'a>(advertisement: &Value, pools: &[&'a Value]) -> Vec<&'a str> {
-    let spec = &advertisement["spec"];
-    let named = spec["ipAddressPools"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let selectors: Vec<_> = list(&spec["ipAddressPoolSelectors"]).iter().map(matcher).collect();
-    let all = named.is_empty() && selectors.is_empty();
-    let is_selected = |pool: &&&Value| {
-        let labels = serde_json::from_value(pool["metadata"]["labels"].clone()).unwrap_or_default();
-        all || named.iter().any(|name| name == name_of(pool)) || selectors.iter().any(|one| one.matches(&labels))
-    };
-    pools.iter().filter(is_selected).map(|pool| name_of(pool)).collect()
-}
-
 fn unsupported(objects: &[Value], pools: &[&Value]) -> Vec<Note> {
-    let mut notes = Vec::new();
-    let l2: Vec<&Value> = of_kind(objects, "L2Advertisement").collect();
-    let on_lan: BTreeSet<&str> = l2.iter().flat_map(|object| advertised(object, pools)).collect();
-    for pool in pools.iter().filter(|pool| !l2.is_empty() && pool["kind"] == POOL && !on_lan.contains(name_of(pool))) {
-        notes.push(Note::on(
-            pool,
-            "MetalLB does not announce this pool over L2, but announcer will announce its IPs for any Service \
-             that a policy selects. IPs outside the node subnets are reachable only if your router has a route for \
-             them",
-        ));
-    }
+    let mut notes = pool_selection::unselected_legacy_pools(objects);
+    let has_l2 = of_kind(objects, "L2Advertisement").next().is_some();
     let has_bgp = of_kind(objects, bgp::METALLB[0]).next().is_some();
-    if l2.is_empty() && !pools.is_empty() && !has_bgp {
+    if !has_l2 && !pools.is_empty() && !has_bgp {
         let text = "none found, so no L2AnnouncementPolicy was generated and no IPs would be announced; create a policy \
              with `spec.loadBalancerIPs: true`";
         notes.push(Note::new("L2Advertisement", text));

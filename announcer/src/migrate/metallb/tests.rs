@@ -22,8 +22,8 @@ spec: {ipAddressPools: [first], interfaces: [eth0.10], nodeSelectors: [{matchLab
     ));
     insta::assert_snapshot!(specs(&migration), @r#"
     pool first {"avoidBuggyIPs":true,"blocks":[{"cidr":"10.0.10.0/28"},{"start":"10.0.20.5","stop":"10.0.20.9"},{"cidr":"fd00::/120"}]}
-    policy lan {"interfaces":["eth0\\.10"],"loadBalancerIPs":true,"nodeSelector":{"matchLabels":{"role":"edge"}}}
-    policy lan-2 {"interfaces":["eth0\\.10"],"loadBalancerIPs":true,"nodeSelector":{"matchLabels":{"role":"gw"}}}
+    policy lan {"interfaces":["eth0\\.10"],"loadBalancerIPs":true,"nodeSelector":{"matchLabels":{"role":"edge"}},"pools":["first"]}
+    policy lan-2 {"interfaces":["eth0\\.10"],"loadBalancerIPs":true,"nodeSelector":{"matchLabels":{"role":"gw"}},"pools":["first"]}
     "#);
     assert_eq!(migration.notes, []);
 }
@@ -72,14 +72,15 @@ spec: {addresses: [10.0.4.0/24], serviceAllocation: {namespaceSelectors: [{match
 }
 
 #[test]
-fn advertisement_pool_restriction_is_converted_to_selector_or_reported() {
-    let pools = "
+fn advertisements_keep_their_pool_names_and_selectors() {
+    let migration = convert(&objects(
+        "
 kind: IPAddressPool
-metadata: {name: pinned}
-spec: {addresses: [10.0.1.0/24], serviceAllocation: {namespaces: [lab]}}
+metadata: {name: pinned, labels: {tier: front}}
+spec: {addresses: [10.0.1.0/24]}
 ---
 kind: IPAddressPool
-metadata: {name: general, labels: {zone: a}}
+metadata: {name: general, labels: {zone: a, app.kubernetes.io/instance: metallb}}
 spec: {addresses: [10.0.2.0/24]}
 ---
 kind: L2Advertisement
@@ -88,30 +89,36 @@ spec: {ipAddressPools: [pinned], interfaces: [eth1]}
 ---
 kind: L2Advertisement
 metadata: {name: two}
-spec: {ipAddressPoolSelectors: [{matchLabels: {zone: a}}], nodeSelectors: [{matchLabels: {role: edge}}]}
-";
-    let migration = convert(&objects(pools));
+spec: {ipAddressPoolSelectors: [{matchLabels: {zone: a}}, {matchLabels: {tier: front}}]}
+---
+kind: BGPAdvertisement
+metadata: {name: routed}
+spec: {ipAddressPools: [pinned], ipAddressPoolSelectors: [{matchLabels: {zone: a}}]}
+",
+    ));
     insta::assert_snapshot!(specs(&migration), @r#"
-    pool pinned {"blocks":[{"cidr":"10.0.1.0/24"}],"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"In","values":["lab"]}]}}
-    pool general {"blocks":[{"cidr":"10.0.2.0/24"}],"priority":200}
-    policy one {"interfaces":["eth1"],"loadBalancerIPs":true,"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"In","values":["lab"]}]}}
-    policy two {"loadBalancerIPs":true,"nodeSelector":{"matchLabels":{"role":"edge"}}}
+    pool pinned {"blocks":[{"cidr":"10.0.1.0/24"}]}
+    pool general {"blocks":[{"cidr":"10.0.2.0/24"}]}
+    policy one {"interfaces":["eth1"],"loadBalancerIPs":true,"pools":["pinned"]}
+    policy two {"loadBalancerIPs":true,"poolSelector":{"matchLabels":{"zone":"a"}},"pools":["pinned"]}
+    policy routed {"advertisements":[{"advertisementType":"Service","poolSelector":{"matchLabels":{"zone":"a"}},"pools":["pinned"]}]}
     "#);
-    assert_eq!(migration.notes.len(), 1, "{:?}", migration.notes);
-    assert!(migration.notes[0].about == "L2Advertisement two" && migration.notes[0].text.contains("pool general"));
+    assert_eq!(migration.pools[1].metadata.labels, Some([("zone".to_owned(), "a".to_owned())].into()));
+    let about: Vec<&str> = migration.notes.iter().map(|note| note.about.as_str()).collect();
+    assert_eq!(about, ["L2Advertisement two"]);
 }
 
 #[test]
-fn legacy_configmap_and_non_l2_pools_produce_migration_notes() {
+fn legacy_configmap_and_unselected_legacy_pool_produce_migration_notes() {
     let migration = convert(&objects(
         "
 kind: ConfigMap
 metadata: {namespace: metallb-system, name: config}
 data: {config: 'address-pools: [{name: default, protocol: layer2}]'}
 ---
-kind: IPAddressPool
-metadata: {name: routed}
-spec: {addresses: [172.16.0.0/24]}
+kind: AddressPool
+metadata: {name: old}
+spec: {addresses: [172.16.0.0/24], protocol: layer2}
 ---
 kind: IPAddressPool
 metadata: {name: lan}
@@ -125,7 +132,7 @@ spec: {ipAddressPools: [lan]}
     let notes: Vec<String> = migration.notes.iter().map(|note| format!("{}: {}", note.about, note.text)).collect();
     let says = |part: &str| notes.iter().any(|note| note.contains(part));
     assert!(says("ConfigMap metallb-system/config") && says("configmaptocrs"), "{notes:?}");
-    assert!(says("IPAddressPool routed:"), "{notes:?}");
+    assert!(says("AddressPool old:"), "{notes:?}");
 }
 
 #[test]
