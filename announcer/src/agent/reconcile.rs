@@ -4,6 +4,7 @@
 use std::{net::SocketAddr, time::Instant};
 
 use announcer_core::{
+    bgp::AggregateFilter,
     controller::Facts,
     election::Reason,
     forwarding::{node_services::node_services, reply_links::reply_links},
@@ -141,6 +142,7 @@ impl Agent {
         ServedHere {
             endpoints: local.collect(),
             uplinks: self.controller.state().links.values().map(|link| link.index).collect(),
+            aggregates: AggregateFilter::of(self.controller.state()),
             services: node_services(self.controller.state(), self.controller.forwarding()),
         }
     }

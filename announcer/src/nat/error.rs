@@ -15,6 +15,11 @@ pub enum Error {
     )]
     Services { source: io::Error },
     #[error(
+        "cannot update the nftables rules for BGP aggregate routes: {source}. Packets to unused IPs may loop between \
+         this node and the router. Check that the kernel supports nf_tables, or disable aggregation"
+    )]
+    Aggregates { source: io::Error },
+    #[error(
         "cannot delete stale conntrack entries: {source}. UDP clients on this node or on a VPN routed through it \
          may keep sending to a removed pod. Check that the kernel supports nf_conntrack_netlink"
     )]

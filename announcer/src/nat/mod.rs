@@ -1,5 +1,6 @@
 //! Kernel NAT rules. They exempt replies to a VIP's clients from masquerading by other software, such as the CNI, and
-//! translate VIPs for packets that bypass the datapath (`services`).
+//! translate VIPs for packets that bypass the datapath (`services`). The same thread maintains the filter for BGP
+//! aggregate routes (`aggregates`).
 //!
 //! The kernel decides whether to masquerade a flow at its first packet. For a VIP that is the client's packet, which is
 //! not masqueraded. But conntrack expires an idle UDP flow after 30 to 120 s. The pod's next packet then starts a new
@@ -10,6 +11,7 @@
 //! No rule reads or writes the packet mark, which other software overwrites or compares as a whole. A NAT chain enables
 //! conntrack for the whole node, so announcer's chain exists only while another one does.
 
+mod aggregates;
 mod conntrack;
 mod error;
 mod expression;
@@ -30,6 +32,7 @@ use std::{
 
 use self::reconcile::Reconciler;
 use announcer_core::{
+    bgp::AggregateFilter,
     forwarding::{Frontend, node_services::NodeService},
     state::Protocol,
 };
@@ -37,7 +40,7 @@ use announcer_core::{
 pub use self::error::Error;
 
 /// Names of announcer's nftables tables, all of family inet.
-pub const TABLES: [&str; 2] = [rules::TABLE, services::TABLE];
+pub const TABLES: [&str; 3] = [rules::TABLE, services::TABLE, aggregates::TABLE];
 
 /// Removes one of [`TABLES`]. Returns whether it existed; false on a kernel without nf_tables.
 ///
@@ -56,6 +59,8 @@ pub struct ServedHere {
     pub uplinks: BTreeSet<u32>,
     /// VIPs to translate for locally generated and routed packets.
     pub services: BTreeMap<Frontend, NodeService>,
+    /// The filter for aggregate routes. `None` leaves the installed filter unchanged.
+    pub aggregates: Option<AggregateFilter>,
 }
 
 /// Handle to the thread that maintains the nftables tables. The tables stay in place after the thread exits.

@@ -5,7 +5,9 @@ use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
 use announcer_core::state::Protocol;
 use tracing::info;
 
-use super::{Error, ServedHere, conntrack::UdpFlows, nftables, rules, services, sets::Elements};
+use super::{
+    Error, ServedHere, aggregates::AggregatesTable, conntrack::UdpFlows, nftables, rules, services, sets::Elements,
+};
 
 /// Interval between checks for whether announcer's nftables chain was flushed and must be restored. If nothing has
 /// changed, a check reads only the ruleset generation ID.
@@ -30,6 +32,7 @@ pub(super) struct Reconciler {
     checked_endpoints: BTreeSet<(SocketAddr, Protocol)>,
     services: ServicesTable,
     udp_flows: UdpFlows,
+    aggregates: AggregatesTable,
 }
 
 /// The last known state of the nftables table that translates VIPs for packets that bypass the datapath.
@@ -57,6 +60,8 @@ impl Reconciler {
         }
         // This must follow the update of the table, whose old rules would bind a flow to the same pod again.
         errors.extend(self.udp_flows.delete_stale().err().map(|source| Error::Conntrack { source }));
+        let aggregates = self.aggregates.reconcile(served.aggregates.as_ref());
+        errors.extend(aggregates.err().map(|source| Error::Aggregates { source }));
         errors.extend(self.reconcile_chain(&served.endpoints).err());
         errors
     }

@@ -1,5 +1,6 @@
 //! BGP lab cases: VIPs outside the nodes' subnets, advertised to real routing daemons.
 
+mod aggregates;
 mod attributes;
 mod bfd;
 mod host_daemon;
@@ -56,6 +57,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "host_routing_daemon_redistributes_vips_into_bgp_and_ospf", host_daemon::own_daemon)
             .long(),
         Case::new(Suite::Lab, "only_selected_nodes_advertise_vip_over_bgp", which_nodes::chosen),
+        Case::new(Suite::Lab, "packets_to_unused_ips_of_aggregate_route_do_not_loop", aggregates::unused_ips).long(),
         Case::new(Suite::Lab, "failed_bgp_session_reports_its_cause", mistakes::refused).long(),
         Case::new(Suite::Lab, "bgp_crd_validation_names_each_invalid_field", mistakes::bad_fields),
         Case::new(Suite::Lab, "bgp_peer_without_ipv6_family_or_bfd_is_reported", mistakes::half_configured).long(),

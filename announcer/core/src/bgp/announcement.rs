@@ -128,7 +128,7 @@ pub(crate) fn reports(state: &ClusterState) -> impl Iterator<Item = (&String, &N
 
 /// Returns the BGPServiceAdvertisement entries that apply to `vip` and to a peer with the configuration `config`. Each
 /// entry is paired with the Service that it selects.
-fn entries<'s>(
+pub(super) fn entries<'s>(
     state: &'s ClusterState,
     config: &BgpPeerConfig,
     vip: IpAddr,

@@ -3,6 +3,7 @@
 //! All nodes forward identically, so a router may use any of them as an ECMP next hop, and connections survive route
 //! changes. A node advertises a VIP when its datapath serves the VIP and a ready endpoint exists on any node.
 
+mod aggregates;
 mod announcement;
 #[cfg(test)]
 mod passthrough_tests;
@@ -19,6 +20,7 @@ use std::{
 
 use ipnet::IpNet;
 
+pub use self::aggregates::AggregateFilter;
 pub(crate) use self::announcement::reports;
 pub use self::announcement::{BgpAnnouncement, announcement, missing_family};
 use self::routes::{Advertisers, ServedAddresses};

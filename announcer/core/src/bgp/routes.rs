@@ -324,7 +324,7 @@ pub(super) fn selects(
 }
 
 /// Returns the host prefix for `ip`, or its aggregate if aggregation is configured.
-fn prefix(ip: IpAddr, services: &AdvertisedServices) -> IpNet {
+pub(super) fn prefix(ip: IpAddr, services: &AdvertisedServices) -> IpNet {
     let length = services.aggregation.get(&Family::of(ip));
     length.and_then(|length| IpNet::new(ip, *length).ok()).map_or_else(|| IpNet::from(ip), |net| net.trunc())
 }

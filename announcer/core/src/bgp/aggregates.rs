@@ -1,0 +1,129 @@
+//! Decides which packets a node drops because an aggregate route attracted them to an IP that it does not serve.
+//!
+//! The kernel would route such a packet back to the router, which returns it until its TTL expires. RFC 4632 section
+//! 5.1 therefore requires the originator of an aggregate to discard it. A blackhole route would also cut the node and
+//! its pods off from hosts inside the aggregate that the router reaches through a more specific route, so only transit
+//! traffic is dropped.
+
+use std::collections::BTreeSet;
+
+use ipnet::IpNet;
+
+use super::{announcement::entries, routes::prefix};
+use crate::{
+    names,
+    state::{BgpPeerConfig, ClusterState},
+};
+
+/// The packets to drop: those for `aggregates` that the kernel forwards from one of `inbound` to one of `outbound`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AggregateFilter {
+    /// The aggregate routes that this node may advertise. If there are none, the other fields are empty too.
+    pub aggregates: Vec<IpNet>,
+    /// The connected subnets and pod CIDRs that overlap `aggregates`. The node reaches them without the router, so
+    /// their packets are forwarded.
+    pub exempt: Vec<IpNet>,
+    /// Indexes of the interfaces that announcer serves.
+    pub inbound: BTreeSet<u32>,
+    /// Indexes of the interfaces that announcer serves or that have a default route.
+    pub outbound: BTreeSet<u32>,
+}
+
+impl AggregateFilter {
+    /// Computes this node's filter. Returns `None` until the initial sync has completed; the caller must then keep the
+    /// previous filter, because peers retain the routes during a restart.
+    ///
+    /// The filter does not depend on whether the node currently advertises an aggregate, so it is in place before the
+    /// route is advertised and after it is withdrawn.
+    #[must_use]
+    pub fn of(state: &ClusterState) -> Option<Self> {
+        if !state.knows_bgp() || !state.is_complete() {
+            return None;
+        }
+        let aggregates = IpNet::aggregate(&aggregates(state));
+        if aggregates.is_empty() {
+            return Some(Self::default());
+        }
+        let with_default_route = state.other_links.values().filter(|link| !link.gateways.is_empty());
+        let outbound = state.links.values().chain(with_default_route);
+        let subnets = outbound.clone().flat_map(|link| &link.addresses);
+        let direct = subnets.chain(state.nodes.values().flat_map(|node| &node.pod_cidrs)).map(IpNet::trunc);
+        let overlaps = |net: &IpNet| aggregates.iter().any(|other| other.contains(net) || net.contains(other));
+        let exempt = IpNet::aggregate(&direct.filter(overlaps).collect());
+        Some(Self {
+            aggregates,
+            exempt,
+            inbound: state.links.values().map(|link| link.index).collect(),
+            outbound: outbound.map(|link| link.index).collect(),
+        })
+    }
+}
+
+/// Returns the aggregate routes of all VIPs that an advertisement selects for one of this node's peers.
+fn aggregates(state: &ClusterState) -> Vec<IpNet> {
+    let mut all_entries = state.bgp.advertisements.values().flat_map(|object| &object.services);
+    let is_aggregating = all_entries.any(|entry| !entry.aggregation.is_empty());
+    let Some(node) = state.nodes.get(&state.node_name).filter(|_| is_aggregating) else { return Vec::new() };
+    let default = BgpPeerConfig::default();
+    let clusters = state.bgp.clusters.iter().filter(|(name, cluster)| {
+        cluster.node_selector.matches(&node.labels) && !(state.cilium.speaks_bgp && names::cilium_name(name).is_some())
+    });
+    let peers = clusters.flat_map(|(name, cluster)| cluster.peers.iter().map(move |peer| (name, peer)));
+    let configs: Vec<_> = peers.filter_map(|(name, peer)| state.bgp_peer_config(name, peer, &default).ok()).collect();
+    let mut aggregates = BTreeSet::new();
+    for (vip, lease) in state.served_vip_leases() {
+        let services: Vec<_> = lease.services.iter().filter_map(|name| state.services.get_key_value(name)).collect();
+        let selecting = configs.iter().flat_map(|config| entries(state, config, *vip, &services));
+        let prefixes = selecting.map(|(entry, _)| prefix(*vip, entry));
+        aggregates.extend(prefixes.filter(|net| net.prefix_len() < net.max_prefix_len()));
+    }
+    aggregates.into_iter().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        bgp::tests::{cluster, labels, service, vip},
+        state::{Family, Kind, Link, VipLease},
+    };
+
+    /// Returns the state of n1 with the VIP 10.9.0.1, which is aggregated to `length` bits if that is set.
+    fn state(length: Option<u8>) -> ClusterState {
+        let (mut state, _) = cluster("n1", 1);
+        state.inputs.listed_kinds.extend(Kind::ALL);
+        state.vip_leases.insert(vip(1), VipLease { services: [service("s1")].into(), ..VipLease::default() });
+        let entry = &mut state.bgp.advertisements.get_mut("services").unwrap().services[0];
+        entry.aggregation.extend(length.map(|length| (Family::V4, length)));
+        state
+    }
+
+    fn net(text: &str) -> IpNet {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn filter_exists_only_on_nodes_that_may_advertise_aggregate() {
+        assert_eq!(AggregateFilter::of(&state(None)), Some(AggregateFilter::default()));
+        let mut state = state(Some(24));
+        state.heartbeats.get_mut("n1").unwrap().report.ready = false;
+        assert_eq!(AggregateFilter::of(&state).unwrap().aggregates, [net("10.9.0.0/24")]);
+        state.bgp.clusters.get_mut("home").unwrap().node_selector.match_labels = labels("edge");
+        assert_eq!(AggregateFilter::of(&state), Some(AggregateFilter::default()));
+        state.inputs.listed_kinds.remove(&Kind::BgpAdvertisements);
+        assert_eq!(AggregateFilter::of(&state), None);
+    }
+
+    #[test]
+    fn connected_subnets_and_pod_cidrs_inside_aggregate_are_exempt() {
+        let mut state = state(Some(8));
+        state.nodes.get_mut("n2").unwrap().pod_cidrs = vec![net("10.244.2.0/24")];
+        let gateways = vec![(Family::V4, [10, 1, 0, 254].into())];
+        let management = Link { index: 3, addresses: vec![net("10.1.0.1/24")], gateways, ..Link::default() };
+        let storage = Link { index: 4, addresses: vec![net("10.2.0.1/24")], ..Link::default() };
+        state.other_links = [("eth1".to_owned(), management), ("eth2".to_owned(), storage)].into();
+        let filter = AggregateFilter::of(&state).unwrap();
+        assert_eq!(filter.exempt, [net("10.1.0.0/24"), net("10.244.2.0/24")]);
+        assert_eq!((filter.inbound, filter.outbound), ([2].into(), [2, 3].into()));
+    }
+}

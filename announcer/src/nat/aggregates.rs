@@ -1,0 +1,122 @@
+//! Maintains the nftables table that drops transit packets for unused IPs of an aggregate route. See
+//! [`AggregateFilter`].
+//!
+//! ```text
+//! table inet announcer-aggregates {
+//!     chain forward { type filter hook forward priority filter; iif INBOUND jump received; }
+//!     chain received { oif OUTBOUND jump returning; }
+//!     chain returning {
+//!         ct status dnat return
+//!         ct status snat return
+//!         ip daddr EXEMPT return
+//!         ip daddr AGGREGATE drop
+//!     }
+//! }
+//! ```
+//!
+//! A translated packet was not attracted by its present destination. For example, kube-proxy may forward a NodePort to
+//! an endpoint inside the aggregate, or return a reply to a client there.
+
+use std::io;
+
+use announcer_core::bgp::AggregateFilter;
+use ipnet::IpNet;
+use netlink_packet_netfilter::{
+    NetfilterMessage,
+    nftables::{
+        ChainAttribute, ChainMessage, Expressions, Hook, InetHookNumber, MetaKey, NfTablesMessage, RuleAttribute,
+        RuleMessage, Verdict,
+    },
+};
+use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST};
+
+use super::{
+    expression::{
+        Header, IPS_DST_NAT, IPS_SRC_NAT, NFT_CT_STATUS, bits, equals, load, load_ct, load_meta, register, verdict,
+    },
+    netlink::Request,
+    nftables,
+    rules::{batch, inet, new_table},
+    sets::{Family, octets},
+};
+
+/// Name of the nftables table (family inet) that drops packets for unused IPs of an aggregate route.
+pub(super) const TABLE: &str = "announcer-aggregates";
+const FORWARD: &str = "forward";
+const RECEIVED: &str = "received";
+const RETURNING: &str = "returning";
+
+/// The verdict `NF_DROP`, from <linux/netfilter.h>.
+const DROP: Verdict = Verdict::Other(0);
+
+/// The filter that the table in the kernel implements.
+#[derive(Debug, Default)]
+pub(super) struct AggregatesTable {
+    /// `None` if unknown. A table from a previous agent process may exist.
+    installed: Option<AggregateFilter>,
+}
+
+impl AggregatesTable {
+    /// Installs, replaces or removes the table, and restores it if another process has deleted it. Does nothing if
+    /// `wanted` is `None`.
+    pub(super) fn reconcile(&mut self, wanted: Option<&AggregateFilter>) -> io::Result<()> {
+        let Some(wanted) = wanted else { return Ok(()) };
+        let is_needed = !wanted.aggregates.is_empty();
+        if self.installed.as_ref() == Some(wanted) && (!is_needed || nftables::exists(TABLE)?) {
+            return Ok(());
+        }
+        if is_needed {
+            nftables::transact(install(wanted))?;
+        } else {
+            nftables::remove(TABLE)?;
+        }
+        self.installed = Some(wanted.clone());
+        Ok(())
+    }
+}
+
+/// Builds a transaction that atomically replaces the table.
+fn install(filter: &AggregateFilter) -> Vec<Request<NetfilterMessage>> {
+    let first = register(0);
+    let on_link = |key, index: &u32| vec![load_meta(key, first), equals(first, &index.to_ne_bytes())];
+    let has_status = |flag: u32| {
+        vec![load_ct(NFT_CT_STATUS, first), bits(first, &flag.to_ne_bytes()), equals(first, &flag.to_ne_bytes())]
+    };
+    let (jump, pass) = (|to: &str| verdict(Verdict::Jump, Some(to)), || verdict(Verdict::Return, None));
+    let hook = ChainAttribute::Hook(vec![Hook::Number(InetHookNumber::Forward.into()), Hook::Priority(0)]);
+    let mut requests = new_table(TABLE);
+    requests.push(chain(FORWARD, vec![hook, ChainAttribute::Type("filter".to_owned())]));
+    requests.extend([RECEIVED, RETURNING].map(|name| chain(name, Vec::new())));
+    requests.extend(filter.inbound.iter().map(|index| rule(FORWARD, on_link(MetaKey::Iif, index), jump(RECEIVED))));
+    requests.extend(filter.outbound.iter().map(|index| rule(RECEIVED, on_link(MetaKey::Oif, index), jump(RETURNING))));
+    requests.extend([IPS_DST_NAT, IPS_SRC_NAT].map(|flag| rule(RETURNING, has_status(flag), pass())));
+    requests.extend(filter.exempt.iter().map(|net| rule(RETURNING, addressed_to(net), pass())));
+    requests.extend(filter.aggregates.iter().map(|net| rule(RETURNING, addressed_to(net), verdict(DROP, None))));
+    batch(requests)
+}
+
+/// Builds the expressions that match packets whose destination is in `net`.
+fn addressed_to(net: &IpNet) -> Vec<Expressions> {
+    let (family, first) = (Family::of(net.addr()), register(0));
+    vec![
+        load_meta(MetaKey::Nfproto, first),
+        equals(first, &[family.number.into()]),
+        load(Header::Network, family.destination, family.length, first),
+        bits(first, &octets(net.netmask())),
+        equals(first, &octets(net.network())),
+    ]
+}
+
+fn chain(name: &str, mut attributes: Vec<ChainAttribute>) -> Request<NetfilterMessage> {
+    attributes.extend([ChainAttribute::Table(TABLE.to_owned()), ChainAttribute::Name(name.to_owned())]);
+    (NLM_F_REQUEST | NLM_F_CREATE, inet(NfTablesMessage::NewChain(ChainMessage { attributes })))
+}
+
+fn rule(chain: &str, conditions: Vec<Expressions>, action: Expressions) -> Request<NetfilterMessage> {
+    let attributes = vec![
+        RuleAttribute::Table(TABLE.to_owned()),
+        RuleAttribute::Chain(chain.to_owned()),
+        RuleAttribute::Expressions(conditions.into_iter().chain([action]).map(Into::into).collect()),
+    ];
+    (NLM_F_REQUEST | NLM_F_CREATE | NLM_F_APPEND, inet(NfTablesMessage::NewRule(RuleMessage { attributes })))
+}
