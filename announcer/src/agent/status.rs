@@ -13,7 +13,7 @@ use announcer_core::{
     forwarding::{Backend, Frontend, tunnels},
     names,
     problem::{ObjectKind, Problem, ProblemKind, Severity},
-    state::{ConflictingHost, HypervisorFirewall, Link, Liveness, ObjectName, Service},
+    state::{ConflictingHost, ForwardingMode, HypervisorFirewall, Link, Liveness, ObjectName, Service},
 };
 use announcer_ebpf::abi;
 
@@ -113,6 +113,8 @@ impl Agent {
             vips: self.controller.election().vips.len(),
             vips_led: self.controller.led_vips(&self.datapath).len(),
             services: self.served_services().count(),
+            forwarding: state.forwarding_settings(),
+            passthrough_services: self.service_modes.in_passthrough().count(),
             endpoints: self.endpoint_count(),
             maps: self.counters().map(|counters| self.maps(&counters)).unwrap_or_default(),
             bgp: self.bgp_status(),
@@ -138,8 +140,10 @@ impl Agent {
                 _ if decision.leader.is_none() && !routed_by.is_empty() => "advertised over BGP only".to_owned(),
                 _ => decision.reason.to_string(),
             };
+            let is_passthrough = self.controller.forwarding().vips.get(ip).is_some_and(|vip| vip.passthrough);
             VipStatus {
                 address: *ip,
+                mode: if is_passthrough { ForwardingMode::Passthrough } else { ForwardingMode::Dsr },
                 // A new VIP is shown without a leader until the datapath answers for it.
                 leader: decision
                     .leader

@@ -61,6 +61,12 @@ pub(super) fn status(status: &Status) -> String {
         count(status.endpoints, "endpoint", "endpoints"),
         status.allocator.as_deref().unwrap_or("none")
     );
+    out += &format!(
+        "Forwarding mode: {} ({}); {} in passthrough mode\n",
+        status.forwarding.mode,
+        if status.forwarding.is_enforced { "enforced" } else { "default" },
+        count(status.passthrough_services, "Service", "Services")
+    );
     if !status.complete {
         out += &format!(
             "{} is waiting for the API server; forwarding continues with the last known configuration.\n",
@@ -173,12 +179,13 @@ pub(super) fn vips(vips: &[VipStatus]) -> String {
         return "No VIPs: no Service managed by announcer has an IP address.\n".to_owned();
     }
     let mut notes = String::new();
-    let mut rows = table(&["VIP", "LEADER", "TERM", "LOCAL INTERFACES", "SERVICES", "REASON"]);
+    let mut rows = table(&["VIP", "LEADER", "TERM", "MODE", "LOCAL INTERFACES", "SERVICES", "REASON"]);
     for vip in vips {
         rows.add_row([
             vip.address.to_string(),
             vip.leader.clone().unwrap_or_else(|| "none".to_owned()),
             vip.term.to_string(),
+            vip.mode.to_string(),
             list(&vip.announced_on),
             list(&vip.services),
             vip.reason.clone(),

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use announcer_core::{
     problem::Problem,
-    state::{AttachMode, ConflictingHost, Liveness, Mac, NodeState},
+    state::{AttachMode, ConflictingHost, ForwardingMode, ForwardingSettings, Liveness, Mac, NodeState},
 };
 use serde::{Deserialize, Serialize};
 
@@ -54,6 +54,12 @@ pub struct Status {
     /// Number of VIPs for which this node is the leader.
     pub vips_led: usize,
     pub services: usize,
+    /// The default forwarding mode, and whether it is enforced.
+    #[serde(default)]
+    pub forwarding: ForwardingSettings,
+    /// Number of Services that are in passthrough mode.
+    #[serde(default)]
+    pub passthrough_services: usize,
     pub endpoints: usize,
     pub maps: Vec<MapStatus>,
     /// This node's BGP sessions.
@@ -134,6 +140,9 @@ pub struct MapStatus {
 #[serde(rename_all = "camelCase")]
 pub struct VipStatus {
     pub address: IpAddr,
+    /// `passthrough` if any port on the VIP is in that mode.
+    #[serde(default)]
+    pub mode: ForwardingMode,
     /// The node that announces the VIP, or `None` if no node does. `reason` explains why.
     pub leader: Option<String>,
     pub term: u64,

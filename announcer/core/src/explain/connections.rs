@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{Finding, Message, Path, Step, Verdict, join};
+use super::{Finding, Message, Path, Step, Verdict, forwarding_mode, join};
 use crate::problem::{ObjectKind, ProblemKind};
 use crate::state::{ClusterState, Endpoint, LinkReport, Protocol, Service};
 
@@ -301,7 +301,8 @@ fn lost(
         return cause!(
             BlockedByPolicy,
             "Requests reach {node}, but the pods of {service} do not reply: {who} {client}. The client's source \
-             IP is preserved, so the rules must allow that IP as well as node and pod IPs."
+             IP is preserved, so the rules must allow that IP as well as node and pod IPs. {}",
+            forwarding_mode::unsupported_by_dsr(state)
         );
     }
     if !links.iter().any(|link| link.networks().any(|net| net.contains(vip))) {
@@ -336,6 +337,9 @@ fn failed(observed: &Observation) -> Option<Progress> {
 /// Evaluates the connections of the `--from` client, after the test connections have succeeded.
 #[must_use]
 pub fn of_client(state: &ClusterState, path: &Path, client: IpAddr, observed: &ObservationsByNode) -> Finding {
+    if let Some(finding) = forwarding_mode::untracked_client(state, path, client) {
+        return finding;
+    }
     let Path { vip, leader, service, .. } = path;
     if let Some((node, observed, progress)) =
         observed.iter().find_map(|(node, observed)| Some((node, observed, failed(observed)?)))

@@ -20,6 +20,8 @@ pub enum Step {
     Port,
     /// Checks that the Service allows traffic from the client.
     Client,
+    /// Informational: names the Service's forwarding mode.
+    Forwarding,
     /// Checks that the Service has ready endpoints.
     Endpoints,
     /// Checks that hypervisor firewalls do not block traffic between nodes.
@@ -44,6 +46,7 @@ impl fmt::Display for Step {
             Self::Announcement => "announcement",
             Self::Port => "port",
             Self::Client => "client",
+            Self::Forwarding => "forwarding",
             Self::Endpoints => "endpoints",
             Self::Firewalls => "firewalls",
             Self::Mtu => "MTU",

@@ -11,6 +11,7 @@ pub mod connections;
 pub mod datapath;
 mod endpoints;
 mod finding;
+mod forwarding_mode;
 pub mod lan;
 mod target;
 #[cfg(test)]
@@ -199,6 +200,7 @@ impl<'a> Chain<'a> {
             paths.extend(ports.iter().map(path));
         }
         self.admits(name, service, &addresses)?;
+        self.passed(Step::Forwarding, forwarding_mode::describe(self.state, (name, service)));
         match endpoints::judge(self.state, (name, service), &ports, &addresses) {
             Ok(text) => self.passed(Step::Endpoints, text),
             Err(text) => return self.broken(Step::Endpoints, text),

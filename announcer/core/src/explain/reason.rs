@@ -70,6 +70,12 @@ pub enum Reason {
     InClusterClient,
     /// The Service has no IP of the client's family.
     ClientFamilyMismatch,
+    /// The Service is in dsr mode.
+    DsrMode,
+    /// The Service, or one of its ports, is in passthrough mode.
+    PassthroughMode,
+    /// The client's connections cannot be listed, because the Service is in passthrough mode.
+    ClientNotTracked,
     /// The client has established connections.
     ClientConnected,
     /// No node has seen a connection from the client.
@@ -152,7 +158,7 @@ pub enum Reason {
     RequestDropped,
     /// Reverse path filtering drops the requests.
     StrictRpFilter,
-    /// A network policy or host firewall drops the requests.
+    /// A network policy or host firewall drops the requests, or the pods reply through another interface.
     BlockedByPolicy,
     /// The backend node routes replies through a different interface than the one on which the requests arrive.
     AsymmetricRoute,

@@ -1,6 +1,6 @@
 use announcer_core::{
     problem::{ObjectKind, Problem, ProblemKind},
-    state::ConflictingHost,
+    state::{ConflictingHost, ForwardingMode, ForwardingSettings},
 };
 
 use super::*;
@@ -57,6 +57,8 @@ fn known() -> Status {
         vips: 2,
         vips_led: 1,
         services: 2,
+        forwarding: ForwardingSettings::default(),
+        passthrough_services: 1,
         endpoints: 6,
         maps: vec![MapStatus { name: "FLOWS".to_owned(), used: 3, capacity: 262_144 }],
         bgp: vec![
@@ -74,6 +76,7 @@ fn known() -> Status {
 fn cluster_status_shows_problems_and_nodes() {
     insta::assert_snapshot!(status(&known()), @r"
     1 node, 2 addresses, 2 Services with 6 endpoints. Allocator: n1
+    Forwarding mode: dsr (default); 1 Service in passthrough mode
 
     SEVERITY  OBJECT            MESSAGE
     error     Service shop/web  no pool selects this Service
@@ -115,6 +118,7 @@ fn vips_table_shows_leaders_and_conflicts() {
         address: "192.0.2.100".parse().unwrap(),
         leader: Some("n1".to_owned()),
         term: 3,
+        mode: ForwardingMode::Dsr,
         reason: "leads".to_owned(),
         announced_on: vec!["eth0".to_owned()],
         conflict: None,
@@ -125,6 +129,7 @@ fn vips_table_shows_leaders_and_conflicts() {
         ConflictingHost { mac: "02:00:00:00:00:09".parse().unwrap(), node: "n1".to_owned(), link: "eth0".to_owned() };
     let leaderless = VipStatus {
         leader: None,
+        mode: ForwardingMode::Passthrough,
         reason: "no_node".to_owned(),
         announced_on: vec![],
         conflict: Some(host),
@@ -134,9 +139,9 @@ fn vips_table_shows_leaders_and_conflicts() {
     };
     let conflict = describe_conflict(vip.address, leaderless.conflict.as_ref().unwrap(), false);
     insta::assert_snapshot!(vips(&[vip, leaderless]).replace(&conflict, "[conflict]"), @r"
-    VIP          LEADER  TERM  LOCAL INTERFACES  SERVICES                  REASON
-    192.0.2.100  n1      3     eth0              default/web, default/dns  leads
-    192.0.2.100  none    3     -                 -                         no_node
+    VIP          LEADER  TERM  MODE         LOCAL INTERFACES  SERVICES                  REASON
+    192.0.2.100  n1      3     dsr          eth0              default/web, default/dns  leads
+    192.0.2.100  none    3     passthrough  -                 -                         no_node
 
     192.0.2.100 is advertised over BGP by n1, n2.
     [conflict]

@@ -79,7 +79,10 @@ fn explain_derives_failure_reason_from_test_connection_state() {
     for (finding, expected) in [
         (judged(&state, [yes, refused, yes], Observation::default()), "ConnectionRefused n2"),
         (judged(&state, [yes, no, no], Observation::default()), "RequestDropped n3 192.0.2.200 n2"),
-        (judged(&state, [yes, no, no], observed(Progress::Delivered)), "BlockedByPolicy NetworkPolicy"),
+        (
+            judged(&state, [yes, no, no], observed(Progress::Delivered)),
+            "BlockedByPolicy NetworkPolicy announcer.dev/forwarding",
+        ),
         (judged(&state, [yes, yes, no], observed(Progress::Delivered)), "PodUnresponsive 10.244.2.6 shop/web n2"),
         (judged(&state, [yes, no, no], observed(Progress::Answered)), "ReplyDropped n2 192.0.2.200"),
         (judged(&state, [yes, no, no], by_storage(Progress::Answered)), "AsymmetricRoute n2 192.0.2.3 storage"),
@@ -177,5 +180,20 @@ fn explain_derives_failure_reason_from_client_connection_states() {
         (judged("192.0.2.77", &[("n2", Progress::Answered, 1)]), Verdict::Failed, "ReplyDropped n2 192.0.2.200"),
     ] {
         assert!(finding.verdict == verdict && finding.is(expected), "{expected:?}: {finding:?}");
+    }
+}
+
+#[test]
+fn explain_names_forwarding_mode_and_expects_no_tracked_connections_in_passthrough_mode() {
+    let mut state = working();
+    for (mode, described, client) in [
+        ("dsr", "DsrMode announcer.dev/forwarding", "NoClientTraffic"),
+        ("passthrough", "PassthroughMode shop/web", "ClientNotTracked n1"),
+    ] {
+        let annotations = &mut state.services.get_mut(&web()).unwrap().annotations;
+        annotations.insert(crate::names::FORWARDING_ANNOTATION.to_owned(), mode.to_owned());
+        let findings = run_explain(&state, &query()).findings;
+        assert!(findings.iter().any(|finding| finding.is(described)), "{findings:#?}");
+        assert!(of_client(&state, &path(&state), ip("192.0.2.77"), &ObservationsByNode::new()).is(client));
     }
 }
