@@ -1,5 +1,6 @@
 //! Coexistence with kube-proxy (iptables and nftables modes) and a masquerading CNI.
 
+mod passthrough;
 mod reply_rule;
 
 use std::{
@@ -69,6 +70,10 @@ pub(super) fn cases() -> Vec<Case> {
         )
         .long(),
     );
+    let name = "passthrough_mode_applies_node_firewall_and_reaches_pod_with_second_interface";
+    cases.push(case(name.to_owned(), Rules::Nftables, passthrough::node_firewall_and_second_interface));
+    let name = "passthrough_vip_stays_on_leader_whose_proxy_is_reported_unhealthy";
+    cases.push(case(name.to_owned(), Rules::Nftables, passthrough::proxy_restart));
     let name = "replies_from_bridged_pod_use_vip_after_conntrack_expiry";
     cases.push(case(name.to_owned(), Rules::Nftables, behind_a_bridge));
     let name = "masquerade_exemption_survives_agent_exit_until_cleanup";
