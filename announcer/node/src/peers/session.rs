@@ -24,8 +24,14 @@ use super::{
 /// Minimum time for which a handshake challenge stays valid. This prevents a replayed datagram from causing the
 /// challenge to be replaced before the response arrives.
 const CHALLENGE_LIFETIME: Duration = Duration::from_millis(200);
-/// Initial and maximum interval between handshake attempts (hello messages) to an unresponsive node.
-const HELLO_PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
+/// Initial interval between handshake attempts (hello messages) to an unresponsive node. It doubles each time.
+const FIRST_HELLO_PAUSE: Duration = Duration::from_millis(250);
+/// Maximum interval between handshake attempts. A node that returns from an outage is no witness of a network partition
+/// until its sessions are back, so the interval is short.
+const MAX_HELLO_PAUSE: Duration = Duration::from_secs(1);
+/// Maximum interval between handshake attempts for each peer, if that is longer in total. This limits a node that
+/// reaches no peer to 25 attempts per second in a large cluster.
+const MAX_HELLO_PAUSE_PER_PEER: Duration = Duration::from_millis(40);
 /// Minimum delay before the next hello to a node that has just completed the handshake.
 const PROOF_PAUSE: Duration = Duration::from_secs(1);
 /// Keepalive interval for the UDP tunnels between nodes.
@@ -143,7 +149,7 @@ impl Sessions {
             if peer.addresses != *addresses {
                 peer.addresses.clone_from(addresses);
                 peer.hello_at = now;
-                peer.hello_pause = HELLO_PAUSE.0;
+                peer.hello_pause = FIRST_HELLO_PAUSE;
                 self.next_hello = Some(now);
                 self.next_path_use = self.next_path_use.map(|_| now);
             }
@@ -197,11 +203,12 @@ impl Sessions {
             .filter(|(node, peer)| peer.hello_at <= now && !peer.addresses.is_empty() && !is_responsive(node))
             .map(|(node, _)| node.clone())
             .collect();
+        let max_pause = MAX_HELLO_PAUSE.max(MAX_HELLO_PAUSE_PER_PEER * self.peers.len() as u32);
         for node in due {
             let spread = self.random.random_range(0.75..1.25);
             let Some(peer) = self.peers.get_mut(&node) else { continue };
-            peer.hello_at = Moment(now.0 + peer.hello_pause.max(HELLO_PAUSE.0).mul_f64(spread));
-            peer.hello_pause = (peer.hello_pause * 2).clamp(HELLO_PAUSE.0, HELLO_PAUSE.1);
+            peer.hello_at = Moment(now.0 + peer.hello_pause.max(FIRST_HELLO_PAUSE).mul_f64(spread));
+            peer.hello_pause = (peer.hello_pause * 2).clamp(FIRST_HELLO_PAUSE, max_pause);
             let challenge = peer.challenge(&mut self.random, now);
             let port = self.port;
             let addresses: Vec<SocketAddr> = peer.addresses.iter().map(|ip| SocketAddr::new(*ip, port)).collect();
@@ -222,8 +229,8 @@ impl Sessions {
     /// Resumes sending hellos to a peer whose agent has become unresponsive.
     pub fn on_peer_silent(&mut self, node: &str, now: Moment) {
         if let Some(peer) = self.peers.get_mut(node) {
-            peer.hello_at = Moment(now.0 + HELLO_PAUSE.0);
-            peer.hello_pause = HELLO_PAUSE.0;
+            peer.hello_at = Moment(now.0 + FIRST_HELLO_PAUSE);
+            peer.hello_pause = FIRST_HELLO_PAUSE;
             self.next_hello = Some(self.next_hello.map_or(peer.hello_at, |at| at.min(peer.hello_at)));
         }
     }

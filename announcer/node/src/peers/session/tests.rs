@@ -130,14 +130,14 @@ fn datagrams_signed_with_another_key_are_not_answered() {
 }
 
 #[test]
-fn handshake_retries_to_unresponsive_node_back_off() {
+fn handshake_retries_to_unresponsive_node_back_off_to_one_per_second() {
     let mut one = agent(1, 0, "key1");
     let mut hellos = 0;
-    for second in 0..100 {
-        one.send_hello(ms(second * 1_000), |_| false);
+    for step in 0..10_000 {
+        one.send_hello(ms(step * 10), |_| false);
         hellos += one.take_outgoing().len();
     }
-    assert!((12..24).contains(&hellos), "{hellos}");
+    assert!((90..115).contains(&hellos), "{hellos}");
     one.send_hello(ms(200_000), |_| true);
     assert!(one.take_outgoing().is_empty());
 }
