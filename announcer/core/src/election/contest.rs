@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr, rc::Rc};
 
 use super::{
     ElectionTimers, candidates::Candidates, handover_delay::Affinity, placement::Placement, reachability::Partitions,
-    takeover_delay::Fault,
+    takeover_backoff::FIRST_TURN, takeover_delay::Fault,
 };
 use crate::state::{ClusterState, Liveness, Moment, NodeState};
 
@@ -93,7 +93,8 @@ impl<'a> Contests<'a> {
             fault = Fault::silence_of(self.state, failed, self.now);
             contest.has_reprieve = placement.only_node == Some(failed)
                 && self.state.node_state(failed, self.now) == Some(NodeState::Suspect);
-            contest.must_wait = self.reaches_no_endpoint_unlike_others(&contest.candidates, placement);
+            contest.must_wait = self.reaches_no_endpoint_unlike_others(&contest.candidates, placement)
+                || self.has_just_claimed_despite_silence(failed, vip);
         } else if let Some(leader) = leader.filter(|leader| contest.partitioned.contains(leader)) {
             fault = Some(Fault::Partitioned);
             // Reports lag behind the probes, so this node's own probes must confirm that it would do better.
@@ -118,6 +119,17 @@ impl<'a> Contests<'a> {
     /// Returns the VIP's leader if there is no sign that it is alive.
     fn failed_leader(&self, vip: IpAddr) -> Option<&'a str> {
         self.state.leader(vip).0.filter(|leader| !self.state.may_be_alive(leader, self.now))
+    }
+
+    /// Whether `leader` has just claimed `vip` although it was already Suspect, and a firewall may be the reason for its
+    /// silence. Nodes whose probes are filtered suspect each other, and would otherwise take the VIP back and forth as
+    /// fast as their claims arrive.
+    fn has_just_claimed_despite_silence(&self, leader: &str, vip: IpAddr) -> bool {
+        let claim = self.state.unrecorded_leaders.get(&vip).filter(|claim| claim.node == leader);
+        self.state.datapath_of(leader).may_be_filtered
+            && claim.zip(self.state.suspected_since(leader)).is_some_and(|(claim, suspected_since)| {
+                claim.announced_at >= suspected_since && self.now.since(claim.announced_at) < FIRST_TURN
+            })
     }
 
     /// Whether `node` reports that all of its interfaces are down, or that an interface in the subnet of `vip` is down.

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 use super::{Reason, VipDecision, takeover_delay::TakeoverDelays};
 use crate::state::{ClusterState, Moment};
 
-const FIRST_TURN: Duration = Duration::from_secs(1);
+pub(super) const FIRST_TURN: Duration = Duration::from_secs(1);
 
 /// The VIPs that are waiting for a takeover, each with the time at which the wait began.
 #[derive(Debug, Clone, Default)]

@@ -85,8 +85,8 @@ impl Binding {
 impl World {
     /// Returns the number of nodes that were unhealthy or had no agent within the last `time`.
     ///
-    /// If there was random frame loss in that period, all nodes are counted, because the node that lost frames suspects
-    /// all other nodes of having failed.
+    /// If frames were lost at random or probes were filtered in that period, all nodes are counted, because an affected
+    /// node suspects all other nodes of having failed.
     pub(super) fn recently_unhealthy(&self, time: Duration) -> usize {
         if self.observations.lossy_at.is_some_and(|at| self.now - at <= time) {
             return self.nodes.len();

@@ -169,7 +169,7 @@ impl World {
 
     /// Records each node's current health and agent state for the invariant checks.
     pub(crate) fn observe(&mut self) {
-        if self.faults.any(|fault| matches!(fault, Fault::Loss(..))) {
+        if self.faults.any(|fault| matches!(fault, Fault::Loss(..) | Fault::FilterEtherType)) {
             self.observations.lossy_at = Some(self.now);
         }
         self.observe_splits();
