@@ -48,7 +48,9 @@ pub(super) fn cases() -> Vec<Case> {
         ("client_can_reach_vip_and_node_port_from_same_source_port", node_port),
     ];
     let case = |name: String, rules, show: Show| {
-        Case::new(Suite::Lab, name, move |scope| show(KubeProxyCluster::of(scope, rules)?)).group("kube-proxy")
+        Case::new(Suite::Lab, name, move |scope| show(KubeProxyCluster::of(scope, rules)?))
+            .group("kube-proxy")
+            .limit(120)
     };
     let mut cases = Vec::new();
     for rules in [Rules::Iptables, Rules::Nftables] {
