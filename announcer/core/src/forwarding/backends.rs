@@ -27,6 +27,7 @@ pub(super) struct NodeRoles {
     /// Whether Cilium's XDP program runs before announcer. See [`super::DatapathOptions::cilium_first`].
     cilium_first: bool,
     forwarding: ForwardingSettings,
+    cilium_proxy_name: Option<String>,
 }
 
 impl NodeRoles {
@@ -38,6 +39,7 @@ impl NodeRoles {
             pod_ranges,
             cilium_first,
             forwarding: state.forwarding_settings(),
+            cilium_proxy_name: state.cilium.proxy_name.clone(),
         }
     }
 
@@ -49,7 +51,7 @@ impl NodeRoles {
     /// Returns why kube-proxy or Cilium must forward a Service port with these endpoints, or `None` if the datapath
     /// serves it.
     fn passthrough(&self, service: &Service, endpoints: &[&Endpoint]) -> Option<Passthrough> {
-        if let Some(reason) = self.forwarding.passthrough(service) {
+        if let Some(reason) = self.forwarding.passthrough(service, self.cilium_proxy_name.as_deref()) {
             Some(reason)
         } else if self.cilium_first {
             Some(Passthrough::CiliumFirst)
@@ -116,7 +118,9 @@ fn backends(
         let endpoints = by_port.get(&(port.name.as_str(), port.protocol)).map(Vec::as_slice).unwrap_or_default();
         let (weights, local) = count_endpoints(roles, service, endpoints);
         let passthrough = match port.protocol {
-            Protocol::Sctp => roles.forwarding.passthrough(service).or(Some(Passthrough::Sctp)),
+            Protocol::Sctp => {
+                roles.forwarding.passthrough(service, roles.cilium_proxy_name.as_deref()).or(Some(Passthrough::Sctp))
+            }
             Protocol::Tcp | Protocol::Udp => roles.passthrough(service, endpoints).filter(|_| !denies_all),
         };
         Arc::new(Backend {

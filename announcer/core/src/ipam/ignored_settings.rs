@@ -12,7 +12,10 @@ const MAX_DESCRIBED: usize = 4;
 
 /// Returns the Service's `SettingsIgnored` condition, or `None` if all of its settings have their effect.
 pub(super) fn condition(state: &ClusterState, named @ (name, service): NamedService<'_>) -> Option<Condition> {
-    let findings = service.foreign_settings(name, &state.policies);
+    let mut findings = service.foreign_settings(name, &state.policies);
+    if !service.names_other_proxy(state.cilium.proxy_name.as_deref()) {
+        findings.retain(|finding| finding.key != names::PROXY_NAME_LABEL);
+    }
     let is_passthrough = !findings.is_empty() && super::ip_mode::is_passed_through(state, named);
     let mut messages: Vec<String> = findings.iter().filter_map(|finding| finding.ignored(is_passthrough)).collect();
     if messages.len() > MAX_DESCRIBED {

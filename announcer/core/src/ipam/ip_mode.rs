@@ -52,9 +52,9 @@ fn is_deny_list_misread(state: &ClusterState, service: &Service) -> bool {
     }
     match state.cilium.xdp {
         _ if service.is_cilium_proxy() => false,
-        _ if service.labels.contains_key(names::PROXY_NAME_LABEL) => true,
         // Keep the published mode until Cilium's settings have been read.
         CiliumXdp::Unknown => service.ingress.iter().all(|at| at.ip_mode.as_deref() == Some(IpMode::Proxy.name())),
+        _ if service.names_other_proxy(state.cilium.proxy_name.as_deref()) => true,
         CiliumXdp::Used => false,
         CiliumXdp::Unused | CiliumXdp::Unreadable => !state.cilium.replaces_kube_proxy,
     }
@@ -129,6 +129,21 @@ mod tests {
             state.cilium = Default::default();
             settle(&mut state);
             assert_eq!(ip_mode(&state), expected);
+        }
+    }
+
+    #[test]
+    fn proxy_name_label_that_selects_cilium_has_no_effect() {
+        for mode in ["", "passthrough"] {
+            let labels = [(names::PROXY_NAME_LABEL.into(), "cilium".into())].into();
+            let mut state = allocate(Service { labels, ..filtered("deny", mode) }, true);
+            assert_eq!(ip_mode(&state), "Proxy");
+            state.cilium.proxy_name = Some("cilium".to_owned());
+            settle(&mut state);
+            assert_eq!((ip_mode(&state), condition(&state, "web").0.as_str()), ("VIP", "Satisfied"), "{mode}");
+            let web = &state.services[&name("web")];
+            assert_eq!(state.passthrough(web).is_some(), mode == "passthrough");
+            assert!(web.conditions.iter().all(|condition| condition.kind != names::CONDITION_SETTINGS_IGNORED));
         }
     }
 }

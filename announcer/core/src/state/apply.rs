@@ -111,7 +111,7 @@ impl ClusterState {
                 self.apply_links(table)
             }
             StateEvent::Cilium(new) => {
-                let links = std::mem::replace(&mut self.cilium, new) != new;
+                let links = std::mem::replace(&mut self.cilium, new) != self.cilium;
                 ChangeSet { links, ..ChangeSet::default() }
             }
             StateEvent::Dhcp(new) => {

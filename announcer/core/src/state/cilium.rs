@@ -1,6 +1,6 @@
 //! Cilium settings that affect announcer, from the ConfigMap `cilium-config`.
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub struct CiliumSettings {
     pub xdp: CiliumXdp,
     /// Whether Cilium replaces kube-proxy (`kube-proxy-replacement`), and therefore serves the health check node ports.
@@ -18,6 +18,10 @@ pub struct CiliumSettings {
     /// The TCP port of the Cilium agent's health endpoint (`agent-health-port`), or `None` for the default.
     #[serde(default)]
     pub health_port: Option<u16>,
+    /// The value of [`crate::names::PROXY_NAME_LABEL`] that selects Cilium (`k8s-service-proxy-name`), or `None` if
+    /// Cilium serves the Services without that label.
+    #[serde(default)]
+    pub proxy_name: Option<String>,
 }
 
 /// Whether Cilium uses XDP (`bpf-lb-acceleration`; `loadBalancer.acceleration` in its Helm chart). An interface can

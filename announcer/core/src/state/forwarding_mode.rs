@@ -45,6 +45,11 @@ pub enum Passthrough {
     /// The key of an annotation or label. See [`super::foreign`].
     #[error("the Service has {0}, which only the node's proxy can apply")]
     Foreign(&'static str),
+    #[error(
+        "the label service.kubernetes.io/service-proxy-name leaves the Service to another proxy; if that proxy does \
+         not run, no client is served: set the annotation announcer.dev/forwarding: dsr"
+    )]
+    OtherProxy,
     #[error("none of the Service's usable endpoints is on a node that runs announcer")]
     NoAnnouncer,
     #[error("the Service belongs to a Cilium Gateway or Ingress, which Cilium serves on each node")]
@@ -64,7 +69,7 @@ impl Passthrough {
     /// Whether a user would be surprised that the Service is in passthrough mode for this reason, and needs a warning.
     #[must_use]
     pub fn is_unexpected(self) -> bool {
-        matches!(self, Self::NoAnnouncer | Self::CiliumFirst | Self::Sctp)
+        matches!(self, Self::OtherProxy | Self::NoAnnouncer | Self::CiliumFirst | Self::Sctp)
     }
 }
 
@@ -83,12 +88,14 @@ impl ForwardingSettings {
     ///
     /// A Service that the datapath cannot serve correctly is passed through even if `dsr` is enforced. So is a Service
     /// with a setting that only the node's proxy can apply, unless the Service itself requests `dsr`.
+    /// `cilium_proxy_name` is [`super::CiliumSettings::proxy_name`].
     #[must_use]
-    pub fn passthrough(self, service: &Service) -> Option<Passthrough> {
+    pub fn passthrough(self, service: &Service, cilium_proxy_name: Option<&str>) -> Option<Passthrough> {
         required_passthrough(service).or(match service.requested_mode() {
             Ok(Some(ForwardingMode::Passthrough)) if !self.is_enforced => Some(Passthrough::Annotation),
             Ok(Some(ForwardingMode::Dsr)) if !self.is_enforced || self.mode == ForwardingMode::Dsr => None,
             _ if self.mode == ForwardingMode::Passthrough => Some(Passthrough::Setting),
+            _ if service.names_other_proxy(cilium_proxy_name) => Some(Passthrough::OtherProxy),
             _ => service.passthrough_setting().map(Passthrough::Foreign),
         })
     }
@@ -124,7 +131,7 @@ impl ClusterState {
     /// Returns why all ports of `service` are in passthrough mode. See [`ForwardingSettings::passthrough`].
     #[must_use]
     pub fn passthrough(&self, service: &Service) -> Option<Passthrough> {
-        self.forwarding_settings().passthrough(service)
+        self.forwarding_settings().passthrough(service, self.cilium.proxy_name.as_deref())
     }
 }
 
@@ -147,7 +154,7 @@ mod tests {
             (ForwardingMode::Passthrough, true, [setting; 4]),
         ] {
             let settings = ForwardingSettings { mode, is_enforced };
-            let reasons = ["", "dsr", " passthrough", "nat"].map(|value| settings.passthrough(&annotated(value)));
+            let reasons = ["", "dsr", " passthrough", "nat"].map(|value| settings.passthrough(&annotated(value), None));
             assert_eq!(reasons, expected, "{settings:?}");
         }
     }
@@ -157,7 +164,7 @@ mod tests {
         let gateway =
             Service { labels: [(names::CILIUM_GATEWAY_LABEL.into(), "home".into())].into(), ..annotated("dsr") };
         let settings = ForwardingSettings { mode: Dsr, is_enforced: true };
-        assert_eq!(settings.passthrough(&gateway), Some(Passthrough::CiliumProxy));
+        assert_eq!(settings.passthrough(&gateway, None), Some(Passthrough::CiliumProxy));
     }
 
     #[test]
@@ -165,9 +172,11 @@ mod tests {
         for is_enforced in [false, true] {
             let reasons = ["", "dsr"].map(|value| {
                 let labels = [(names::PROXY_NAME_LABEL.into(), "other".into())].into();
-                ForwardingSettings { mode: Dsr, is_enforced }.passthrough(&Service { labels, ..annotated(value) })
+                ForwardingSettings { mode: Dsr, is_enforced }
+                    .passthrough(&Service { labels, ..annotated(value) }, Some("cilium"))
             });
-            assert_eq!(reasons, [Some(Passthrough::Foreign(names::PROXY_NAME_LABEL)), None]);
+            assert_eq!(reasons, [Some(Passthrough::OtherProxy), None]);
+            assert!(reasons[0].is_some_and(Passthrough::is_unexpected));
         }
     }
 

@@ -50,7 +50,7 @@ impl ProxyProbes {
     ///
     /// Cilium's agent opens its health port only late in its startup. Where Cilium replaces kube-proxy, a closed port
     /// therefore means that it is not ready, and there is no verdict before Cilium's ConfigMap has been read.
-    fn are_ready(self, cilium: CiliumSettings) -> bool {
+    fn are_ready(self, cilium: &CiliumSettings) -> bool {
         let is_ready = |health| matches!(health, ProxyHealth::Healthy | ProxyHealth::Unknown);
         let may_need_cilium = cilium.replaces_kube_proxy || cilium.xdp == CiliumXdp::Unknown;
         is_ready(self.kube_proxy)
@@ -72,7 +72,7 @@ impl ClusterState {
     /// restarted, so that the state in its heartbeat Lease is not from an earlier boot.
     pub fn observe_proxies(&mut self, probes: ProxyProbes, has_datapath: bool) {
         let has_history = self.own_proxy.is_some() || has_datapath;
-        let proxy = if probes.are_ready(self.cilium) {
+        let proxy = if probes.are_ready(&self.cilium) {
             ProxyState::Ready
         } else if has_history && self.proxy_of(&self.node_name) != ProxyState::Starting {
             ProxyState::Restarting

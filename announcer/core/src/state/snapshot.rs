@@ -56,7 +56,7 @@ impl Snapshot {
             nodes: pairs(&state.nodes),
             pools: pairs(&state.pools),
             policies: pairs(&state.policies),
-            cilium: state.cilium,
+            cilium: state.cilium.clone(),
             bgp: state.knows_bgp().then(|| state.bgp.clone()),
             leases: vips.chain(nodes).chain(allocator).collect(),
             cluster,

@@ -25,6 +25,7 @@ const HOST_LEGACY_ROUTING: &str = "enable-host-legacy-routing";
 const MASQUERADE: [&str; 2] = ["enable-ipv4-masquerade", "enable-ipv6-masquerade"];
 const KUBE_PROXY_REPLACEMENT: &str = "kube-proxy-replacement";
 const L2_ANNOUNCEMENTS: &str = "enable-l2-announcements";
+const PROXY_NAME: &str = "k8s-service-proxy-name";
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const FORBIDDEN: u16 = 403;
 /// Number of consecutive API errors after which Cilium's settings are considered unreadable.
@@ -65,6 +66,7 @@ pub(super) async fn run(client: Client, sender: mpsc::Sender<StateEvent>) {
                     announces: configs.values().any(|config| config.announces),
                     has_bpf_host_routing: configs.values().any(|config| config.has_bpf_host_routing),
                     health_port: configs.values().find_map(|config| config.health_port),
+                    proxy_name: configs.values().find_map(|config| config.proxy_name.clone()),
                 }
             }
             Some(Err(error)) => {
@@ -78,7 +80,7 @@ pub(super) async fn run(client: Client, sender: mpsc::Sender<StateEvent>) {
                     continue;
                 }
                 reason = errors::with_causes(&error);
-                CiliumSettings { xdp: CiliumXdp::Unreadable, ..known }
+                CiliumSettings { xdp: CiliumXdp::Unreadable, ..known.clone() }
             }
         };
         if new != known {
@@ -92,7 +94,7 @@ pub(super) async fn run(client: Client, sender: mpsc::Sender<StateEvent>) {
                 }
                 _ => {}
             }
-            known = new;
+            known = new.clone();
             if sender.send(StateEvent::Cilium(new)).await.is_err() {
                 return;
             }
@@ -117,6 +119,7 @@ fn read(config: &ConfigMap) -> CiliumSettings {
         announces: setting(L2_ANNOUNCEMENTS) == "true",
         has_bpf_host_routing: replaces_kube_proxy && !uses_iptables && setting(HOST_LEGACY_ROUTING) != "true",
         health_port: setting(AGENT_HEALTH_PORT).parse().ok(),
+        proxy_name: Some(setting(PROXY_NAME)).filter(|name| !name.is_empty()).map(str::to_owned),
     }
 }
 

@@ -142,10 +142,19 @@ fn rows() -> impl Iterator<Item = &'static Setting> {
 }
 
 impl Service {
+    /// Whether the Service has [`names::PROXY_NAME_LABEL`] with a value other than Cilium's proxy name.
+    #[must_use]
+    pub fn names_other_proxy(&self, cilium_proxy_name: Option<&str>) -> bool {
+        self.labels.get(names::PROXY_NAME_LABEL).is_some_and(|name| Some(name.as_str()) != cilium_proxy_name)
+    }
+
     /// Returns the key of an annotation or label that only the node's proxy can apply, or `None` if there is none.
+    /// [`names::PROXY_NAME_LABEL`] is left out, because it depends on Cilium's settings: see
+    /// [`Self::names_other_proxy`].
     #[must_use]
     pub fn passthrough_setting(&self) -> Option<&'static str> {
-        rows().filter(|row| row.treatment == Treatment::Passthrough).find_map(|row| {
+        let candidates = rows().filter(|row| !row.keys.contains(&names::PROXY_NAME_LABEL));
+        candidates.filter(|row| row.treatment == Treatment::Passthrough).find_map(|row| {
             let is_set = |key: &&str| row.place.of(self).get(*key).is_some_and(|value| row.when.holds(value, self));
             row.keys.iter().copied().find(is_set)
         })
