@@ -16,6 +16,8 @@ use super::errors;
 
 /// Name of Cilium's ConfigMap, which may be in any namespace.
 const NAME: &str = "cilium-config";
+/// The namespaces in which Cilium is usually installed, and which tenants are not expected to control.
+const TRUSTED_NAMESPACES: [&str; 3] = ["kube-system", "cilium", "cilium-system"];
 const ACCELERATION: &str = "bpf-lb-acceleration";
 const AGENT_HEALTH_PORT: &str = "agent-health-port";
 const BGP_CONTROL_PLANE: &str = "enable-bgp-control-plane";
@@ -58,16 +60,7 @@ pub(super) async fn run(client: Client, sender: mpsc::Sender<StateEvent>) {
                 if is_listing {
                     continue;
                 }
-                let uses_xdp = configs.values().any(|config| config.xdp == CiliumXdp::Used);
-                CiliumSettings {
-                    xdp: if uses_xdp { CiliumXdp::Used } else { CiliumXdp::Unused },
-                    replaces_kube_proxy: configs.values().any(|config| config.replaces_kube_proxy),
-                    speaks_bgp: configs.values().any(|config| config.speaks_bgp),
-                    announces: configs.values().any(|config| config.announces),
-                    has_bpf_host_routing: configs.values().any(|config| config.has_bpf_host_routing),
-                    health_port: configs.values().find_map(|config| config.health_port),
-                    proxy_name: configs.values().find_map(|config| config.proxy_name.clone()),
-                }
+                merge(&configs)
             }
             Some(Err(error)) => {
                 debug!("cannot watch ConfigMap {NAME}: {error}");
@@ -99,6 +92,26 @@ pub(super) async fn run(client: Client, sender: mpsc::Sender<StateEvent>) {
                 return;
             }
         }
+    }
+}
+
+/// Combines the settings of the ConfigMaps, which are keyed by namespace.
+///
+/// A tenant can create a ConfigMap of the same name. Those outside [`TRUSTED_NAMESPACES`] therefore count only if there
+/// is no other, and only for the settings that keep announcer from conflicting with Cilium.
+fn merge(configs: &BTreeMap<Option<String>, CiliumSettings>) -> CiliumSettings {
+    let trusted: Vec<&CiliumSettings> =
+        TRUSTED_NAMESPACES.into_iter().filter_map(|namespace| configs.get(&Some(namespace.to_owned()))).collect();
+    let used: Vec<&CiliumSettings> = if trusted.is_empty() { configs.values().collect() } else { trusted.clone() };
+    let uses_xdp = used.iter().any(|config| config.xdp == CiliumXdp::Used);
+    CiliumSettings {
+        xdp: if uses_xdp { CiliumXdp::Used } else { CiliumXdp::Unused },
+        replaces_kube_proxy: used.iter().any(|config| config.replaces_kube_proxy),
+        speaks_bgp: used.iter().any(|config| config.speaks_bgp),
+        announces: used.iter().any(|config| config.announces),
+        has_bpf_host_routing: trusted.iter().any(|config| config.has_bpf_host_routing),
+        health_port: trusted.iter().find_map(|config| config.health_port),
+        proxy_name: trusted.iter().find_map(|config| config.proxy_name.clone()),
     }
 }
 
@@ -169,5 +182,26 @@ mod tests {
             assert_eq!(read(&config(value)).xdp, CiliumXdp::Used, "{value:?}");
         }
         assert_eq!(read(&ConfigMap::default()).xdp, CiliumXdp::Unused);
+    }
+
+    #[test]
+    fn config_map_in_other_namespace_sets_few_settings_and_only_if_alone() {
+        let data = [
+            (KUBE_PROXY_REPLACEMENT, "true"),
+            (BPF_MASQUERADE, "true"),
+            (AGENT_HEALTH_PORT, "1234"),
+            (PROXY_NAME, "cilium"),
+        ];
+        let data = data.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        let full = read(&ConfigMap { data: Some(data.into()), ..ConfigMap::default() });
+        assert_eq!((full.health_port, full.proxy_name.as_deref()), (Some(1234), Some("cilium")));
+        let empty = read(&ConfigMap::default());
+
+        let mut configs = BTreeMap::from([(Some("tenant".to_owned()), full.clone())]);
+        assert_eq!(merge(&configs), CiliumSettings { replaces_kube_proxy: true, ..empty.clone() });
+        for trusted in [empty, full] {
+            configs.insert(Some("kube-system".to_owned()), trusted.clone());
+            assert_eq!(merge(&configs), trusted);
+        }
     }
 }
