@@ -114,6 +114,9 @@ fn backends(
     let ranges = service.admitted_ranges(family);
     // Cilium would read a mistyped deny list as an allow list, so the datapath must drop these packets itself.
     let denies_all = service.source_range_errors().iter().any(SourceRangeError::denies_all);
+    // In passthrough mode, an allow list in the spec is left to the proxy. kube-proxy admits more clients than the
+    // datapath would: all those of an IP family without ranges, and all those of an external IP.
+    let may_proxy_misread = denies_all || service.has_deny_list() || service.has_annotated_ranges;
     let backend = |port: &ServicePort| {
         let endpoints = by_port.get(&(port.name.as_str(), port.protocol)).map(Vec::as_slice).unwrap_or_default();
         let (weights, local) = count_endpoints(roles, service, endpoints);
@@ -129,7 +132,7 @@ fn backends(
             has_endpoints: endpoints.iter().any(|endpoint| service.can_use(endpoint)),
             local: if passthrough.is_some() { BTreeMap::new() } else { local },
             affinity: service.affinity,
-            ranges: ranges.clone(),
+            ranges: if passthrough.is_none() || may_proxy_misread { ranges.clone() } else { None },
             node_port: port.node_port,
             passthrough,
         })

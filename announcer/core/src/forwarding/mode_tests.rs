@@ -89,3 +89,23 @@ fn services_that_share_vip_keep_their_own_forwarding_modes() {
     assert_eq!(paths(&plan), [None, Some(Passthrough::Annotation)]);
     assert!(plan.vips[&VIP].passthrough);
 }
+
+#[test]
+fn passthrough_mode_programs_only_source_ranges_that_proxy_may_misread() {
+    for (mode, policy, has_annotated_ranges, is_programmed) in [
+        ("dsr", "allow", false, true),
+        ("passthrough", "allow", false, false),
+        ("passthrough", "allow", true, true),
+        ("passthrough", "deny", false, true),
+    ] {
+        let (mut state, election) = cluster();
+        let service = state.services.get_mut(&web()).unwrap();
+        service.annotations.insert(names::FORWARDING_ANNOTATION.to_owned(), mode.to_owned());
+        service.annotations.insert(names::SOURCE_RANGES_POLICY_ANNOTATION.to_owned(), policy.to_owned());
+        service.source_ranges = Some(vec!["192.0.2.0/24".parse().unwrap()]);
+        service.has_annotated_ranges = has_annotated_ranges;
+        let plan = plan(&state, &election);
+        let programmed: Vec<bool> = plan.services.values().map(|backend| backend.ranges.is_some()).collect();
+        assert_eq!(programmed, [is_programmed], "{mode} {policy} {has_annotated_ranges}");
+    }
+}

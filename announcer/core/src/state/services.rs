@@ -117,6 +117,9 @@ pub struct Service {
     pub source_ranges: Option<Vec<IpNet>>,
     /// The source ranges that are not valid CIDRs. See [`Self::source_range_errors`].
     pub bad_source_ranges: Vec<String>,
+    /// Whether the source ranges come from [`names::SOURCE_RANGES_ANNOTATION`], which kube-proxy and Cilium ignore.
+    #[serde(default)]
+    pub has_annotated_ranges: bool,
     pub publish_not_ready: bool,
     pub health_check_node_port: Option<u16>,
     pub has_selector: bool,

@@ -22,8 +22,9 @@ pub(super) fn read(object: &core::Service) -> Option<Service> {
     };
     let mut annotations = meta.annotations.clone().unwrap_or_default();
     let annotated_ranges = annotations.get(announcer_core::names::SOURCE_RANGES_ANNOTATION).map_or("", String::as_str);
-    let (source_ranges, bad_source_ranges) =
-        source_ranges(spec.load_balancer_source_ranges.unwrap_or_default(), annotated_ranges);
+    let spec_ranges = spec.load_balancer_source_ranges.unwrap_or_default();
+    let has_annotated_ranges = spec_ranges.is_empty() && !annotated_ranges.trim().is_empty();
+    let (source_ranges, bad_source_ranges) = source_ranges(spec_ranges, annotated_ranges);
     let status_annotation = annotations.remove(announcer_core::names::ANNOUNCED_ANNOTATION);
     Some(Service {
         uid: meta.uid.clone().unwrap_or_default(),
@@ -60,6 +61,7 @@ pub(super) fn read(object: &core::Service) -> Option<Service> {
         }),
         source_ranges,
         bad_source_ranges,
+        has_annotated_ranges,
         publish_not_ready: spec.publish_not_ready_addresses.unwrap_or(false),
         health_check_node_port: spec.health_check_node_port.and_then(port),
         has_selector: spec.selector.is_some_and(|selector| !selector.is_empty()),
