@@ -1,13 +1,13 @@
 //! Tests of the routes to VIPs in passthrough mode.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use super::{
     BgpAnnouncement, announcement,
     tests::{NOW, cluster, prefixes, service, vip},
 };
 use crate::{
-    forwarding::{Forwarding, Vip},
+    forwarding::{Forwarding, Passthrough, Vip},
     names,
     state::{ClusterState, DatapathHealth, Endpoint, Liveness, Moment, Protocol, ProxyState, TrafficPolicy, VipLease},
 };
@@ -64,6 +64,26 @@ fn passthrough_vip_with_local_policy_is_advertised_only_by_nodes_with_endpoints(
     assert_advertised_by(&["n1"], |state| {
         state.services.get_mut(&service("s1")).unwrap().traffic_policy = TrafficPolicy::Local;
     });
+}
+
+#[test]
+fn global_service_without_local_endpoints_keeps_routes_if_cilium_forwards_it() {
+    for (global, policy, has_cilium, routes) in [
+        ("true", TrafficPolicy::Cluster, true, 1),
+        ("false", TrafficPolicy::Cluster, true, 0),
+        ("true", TrafficPolicy::Local, true, 0),
+        ("true", TrafficPolicy::Cluster, false, 0),
+    ] {
+        let (mut state, mut forwarding) = passthrough_cluster("n1");
+        state.endpoints.clear();
+        state.cilium.replaces_kube_proxy = has_cilium;
+        let web = state.services.get_mut(&service("s1")).unwrap();
+        web.annotations.insert("service.cilium.io/global".to_owned(), global.to_owned());
+        web.traffic_policy = policy;
+        let backend = Arc::make_mut(forwarding.services.values_mut().next().unwrap());
+        (backend.has_endpoints, backend.passthrough) = (false, Some(Passthrough::Annotation));
+        assert_eq!(prefixes(&(state, forwarding)).len(), routes, "{global} {has_cilium}");
+    }
 }
 
 #[test]

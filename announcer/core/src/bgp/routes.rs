@@ -207,6 +207,8 @@ impl<'s> ServedAddresses<'s> {
             let is_served = || {
                 let mut endpoints = state.endpoints.get(name).into_iter().flatten();
                 endpoints.any(|endpoint| endpoint.ready && endpoint.ip.is_ipv4() == ip.is_ipv4())
+                    || state.cilium.is_service_proxy()
+                        && state.services.get(name).is_some_and(Service::may_use_other_clusters)
             };
             if state.services.get(name).is_some_and(Service::is_cilium_proxy) {
                 // The proxy on each node counts as a local endpoint, as in Cilium's own BGP control plane.

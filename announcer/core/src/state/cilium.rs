@@ -24,6 +24,14 @@ pub struct CiliumSettings {
     pub proxy_name: Option<String>,
 }
 
+impl CiliumSettings {
+    /// Whether Cilium, rather than kube-proxy, forwards the traffic of passthrough VIPs.
+    #[must_use]
+    pub fn is_service_proxy(&self) -> bool {
+        self.replaces_kube_proxy || self.xdp == CiliumXdp::Used
+    }
+}
+
 /// Whether Cilium uses XDP (`bpf-lb-acceleration`; `loadBalancer.acceleration` in its Helm chart). An interface can
 /// have only one XDP program, and Cilium's agent exits if it cannot attach its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]

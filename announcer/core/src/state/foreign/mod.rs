@@ -11,7 +11,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 pub use self::table::SETTINGS;
-use super::{ObjectName, Policy, Service, link_pattern::LinkPattern};
+use super::{ObjectName, Policy, Service, TrafficPolicy, link_pattern::LinkPattern};
 use crate::names;
 
 /// The domains whose annotations are reported if [`SETTINGS`] does not list them. Subdomains are included.
@@ -142,6 +142,13 @@ fn rows() -> impl Iterator<Item = &'static Setting> {
 }
 
 impl Service {
+    /// Whether Cilium's Cluster Mesh may forward the Service's external traffic to endpoints in other clusters.
+    #[must_use]
+    pub fn may_use_other_clusters(&self) -> bool {
+        let mut values = table::GLOBAL.iter().filter_map(|key| self.annotations.get(*key));
+        self.traffic_policy == TrafficPolicy::Cluster && values.any(|value| table::TRUE.holds(value, self))
+    }
+
     /// Whether the Service has [`names::PROXY_NAME_LABEL`] with a value other than Cilium's proxy name.
     #[must_use]
     pub fn names_other_proxy(&self, cilium_proxy_name: Option<&str>) -> bool {

@@ -30,7 +30,9 @@ impl Setting {
     }
 }
 
-const TRUE: When = When::Is(&["true"]);
+pub(super) const TRUE: When = When::Is(&["true"]);
+/// The annotations that mark a global Service of Cilium's Cluster Mesh.
+pub(super) const GLOBAL: &[&str] = &["service.cilium.io/global", "io.cilium/global-service"];
 
 /// Sources: `pkg/annotation`, `pkg/loadbalancer`, `pkg/nodeipamconfig`, and `ciliumenvoyconfig`, `lbipam` and
 /// `model/translation` in `operator/pkg`.
@@ -74,12 +76,7 @@ const CILIUM: &[Setting] = &[
         .when(When::Is(&["ClusterIP", "NodePort"])),
     annotation(&["service.cilium.io/type"], Honoured, "Cilium still omits the cluster IP and the node ports")
         .when(When::Is(&["LoadBalancer"])),
-    annotation(
-        &["service.cilium.io/global", "io.cilium/global-service"],
-        Passthrough,
-        "Cilium also uses the endpoints of other clusters",
-    )
-    .when(TRUE),
+    annotation(GLOBAL, Passthrough, "Cilium also uses the endpoints of other clusters").when(TRUE),
     annotation(
         &[
             "service.cilium.io/shared",
