@@ -10,7 +10,10 @@ use super::{
     routes::{LastResorts, chosen, prefer_started, selects, starting_nodes},
 };
 use crate::{
-    election::local_endpoints::{is_passthrough_vip, serving_nodes},
+    election::{
+        exposure::exposed_nodes,
+        local_endpoints::{is_passthrough_vip, serving_nodes},
+    },
     names,
     state::{
         AdvertisedServices, BgpPeerConfig, CiliumXdp, ClusterState, Family, Liveness, NodeReport, ObjectName, Service,
@@ -91,6 +94,14 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
             advertisers.extend(chosen(last_resorts.remove_unneeded(able, |_| false).into_iter(), vip, entry));
         }
         connected.extend(up);
+    }
+    let exposed = lease.and_then(|lease| exposed_nodes(state, lease));
+    if !connected.is_empty() && exposed.is_some_and(|exposed| exposed.is_disjoint(&connected)) {
+        return BgpAnnouncement::Failing(
+            "the Service's service.cilium.io/node or node-selector annotation selects no node with an Established BGP \
+             session; change the annotation or the nodes' labels"
+                .to_owned(),
+        );
     }
     // Without ready endpoints no node advertises the VIP, but that is not a BGP failure.
     let nodes = if advertisers.is_empty() { connected } else { advertisers };

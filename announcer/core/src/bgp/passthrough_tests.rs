@@ -87,6 +87,21 @@ fn global_service_without_local_endpoints_keeps_routes_if_cilium_forwards_it() {
 }
 
 #[test]
+fn cilium_node_annotation_that_selects_no_node_is_reported_unless_kube_proxy_forwards() {
+    const KEY: &str = "service.cilium.io/node";
+    let annotate = |state: &mut ClusterState, has_cilium: bool| {
+        state.services.get_mut(&service("s1")).unwrap().annotations.insert(KEY.to_owned(), "edge".to_owned());
+        state.cilium.replaces_kube_proxy = has_cilium;
+    };
+    assert_advertised_by(&NODES, |state| annotate(state, false));
+    assert!(advertisers(&NODES, |state| annotate(state, true)).is_empty());
+    let (mut state, _) = passthrough_cluster("n1");
+    annotate(&mut state, true);
+    let shown = announcement(&state, vip(1), &[service("s1")].into());
+    assert!(matches!(&shown, BgpAnnouncement::Failing(text) if text.contains(KEY)), "{shown:?}");
+}
+
+#[test]
 fn brief_suspicion_adds_no_next_hop_for_passthrough_vip() {
     let limit = |state: &mut ClusterState| {
         state.bgp.advertisements.get_mut("services").unwrap().services[0].max_nodes = Some(1);

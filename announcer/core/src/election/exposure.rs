@@ -5,11 +5,15 @@ use std::collections::BTreeSet;
 use super::local_endpoints::narrow;
 use crate::state::{ClusterState, VipLease};
 
-/// Returns the nodes on which Cilium serves the Services of a VIP, or `None` if it does on all nodes.
+/// Returns the nodes on which Cilium serves the Services of a VIP, or `None` if it does on all nodes or kube-proxy
+/// serves them.
 ///
 /// If Services that share the VIP select different nodes, older Services take precedence. A Service that selects no
 /// node does not keep the others from being announced.
-pub(super) fn exposed_nodes<'a>(state: &'a ClusterState, lease: &VipLease) -> Option<BTreeSet<&'a str>> {
+pub(crate) fn exposed_nodes<'a>(state: &'a ClusterState, lease: &VipLease) -> Option<BTreeSet<&'a str>> {
+    if !state.cilium.is_service_proxy() {
+        return None;
+    }
     let services = lease.services.iter().filter_map(|name| state.services.get(name));
     let selectors = services.filter_map(|service| {
         let selector = service.cilium_node_selector().filter(|_| state.passthrough(service).is_some())?;
@@ -47,6 +51,8 @@ mod tests {
     fn only_nodes_selected_by_cilium_annotation_announce_passthrough_vip() {
         let mut state = state(3, &[None, None], at(1_000));
         state.services.get_mut(&service(0)).unwrap().annotations.insert(KEY.into(), "edge".into());
+        assert_eq!(serving(&state), None, "kube-proxy ignores the annotation");
+        state.cilium.replaces_kube_proxy = true;
         let check = AnnounceableCheck::new(&state, at(1_000), &ElectionSettings::default());
         let result = check.check(vip(0), &[service(0)].into());
         assert!(matches!(&result, Announceable::No(text) if text.contains(KEY)), "{result:?}");

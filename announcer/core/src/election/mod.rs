@@ -30,7 +30,7 @@ mod cluster_fixture;
 mod contest;
 mod decide;
 pub mod eligibility;
-mod exposure;
+pub(crate) mod exposure;
 #[cfg(test)]
 mod fixtures;
 mod handover_delay;
