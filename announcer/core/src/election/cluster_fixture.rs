@@ -36,6 +36,8 @@ pub(super) struct Cluster {
     pub(super) off: BTreeSet<usize>,
     /// Nodes that report that their interface is down, although they still answer probes.
     pub(super) without_carrier: BTreeSet<usize>,
+    /// Nodes that report a second interface in the same subnet, which is down.
+    pub(super) with_unplugged_nic: BTreeSet<usize>,
     pub(super) has_api_server: bool,
     pub(super) now: Moment,
 }
@@ -58,6 +60,7 @@ impl Cluster {
             unreachable: BTreeSet::new(),
             off: BTreeSet::new(),
             without_carrier: BTreeSet::new(),
+            with_unplugged_nic: BTreeSet::new(),
             has_api_server: true,
             now: at(NOW),
         }
@@ -151,6 +154,11 @@ impl Cluster {
         self.caches[n].update(election, state, self.now, &ElectionSettings::default());
         let mut report = NodeReport { reachability: election.reachability.clone(), ..report(n) };
         report.links[0].up = !self.without_carrier.contains(&n);
+        if self.with_unplugged_nic.contains(&n) {
+            let mut spare = report.links[0].clone();
+            (spare.name, spare.up) = ("eth9".to_owned(), false);
+            report.links.push(spare);
+        }
         state.set_own_report(&report);
         let mut taken = Vec::new();
         for (index, (vip, decision)) in election.vips.iter().enumerate().filter(|(_, (_, decision))| decision.take_over)

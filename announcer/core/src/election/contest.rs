@@ -101,7 +101,11 @@ impl<'a> Contests<'a> {
             let answers = |node: &&&str| self.is_own(node) || self.state.datapath_of(node).liveness == Liveness::Alive;
             let reached = placement.active.iter().filter(answers).count();
             contest.must_wait = reached <= self.partitions.count_reached(leader, &placement.active);
-        } else if placement.is_passthrough && leader.is_some_and(|leader| self.has_lost_carrier(leader, vip)) {
+        } else if placement.is_passthrough
+            && holder.is_none()
+            && leader.is_some_and(|leader| self.has_lost_carrier(leader, vip))
+        {
+            // A leader that is still a candidate has another interface. Its unplugged one must not use up the delay.
             fault = Some(Fault::NoCarrier);
         }
         timers.delays.observe(vip, term, fault.filter(|_| placement.is_passthrough), self.now);

@@ -69,6 +69,16 @@ fn vip_forwarded_by_kube_proxy_stays_on_leader_that_briefly_loses_carrier() {
 }
 
 #[test]
+fn unplugged_second_nic_does_not_use_up_passthrough_takeover_delay() {
+    let mut cluster = Cluster::new(3, &[(Some(0), &[1, 2])]);
+    cluster.edit(|state, _| use_passthrough(state, 0));
+    cluster.with_unplugged_nic.insert(0);
+    assert_eq!(cluster.run(5_000), []);
+    cluster.power_off(0);
+    assert_eq!(moves(&cluster.run(4_000)), [(0, 3_000)]);
+}
+
+#[test]
 fn passthrough_takeover_delay_continues_when_kind_of_fault_changes() {
     let mut cluster = Cluster::new(3, &[(Some(0), &[1, 2])]);
     cluster.edit(|state, _| use_passthrough(state, 0));
