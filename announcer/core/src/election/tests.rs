@@ -218,8 +218,10 @@ fn vip_is_announced_only_if_policy_matches_service_node_and_interface() {
 fn policy_with_pool_announces_only_ips_of_that_pool() {
     use crate::state::{Block, Pool};
     let mut state = state(1, &[None, None], at(NOW));
-    let blocks = vec![Block { first: vip(1), last: vip(1), cidr: None }];
-    state.pools.insert("lan".to_owned(), Pool { blocks, ..Pool::default() });
+    for (name, ip) in [("dmz", vip(0)), ("lan", vip(1))] {
+        let blocks = vec![Block { first: ip, last: ip, cidr: None }];
+        state.pools.insert(name.to_owned(), Pool { blocks, ..Pool::default() });
+    }
     state.policies.get_mut("all").unwrap().pools.names.insert("lan".to_owned());
     assert_eq!((decision(&state, 0).reason, decision(&state, 1).take_over), (Reason::NoPolicy, true));
 }

@@ -13,17 +13,21 @@ pub struct PoolSelection {
 }
 
 impl PoolSelection {
-    /// Whether `ip` belongs to a selected pool.
+    /// Whether `ip` belongs to a selected pool, or is assigned but belongs to no pool.
+    ///
+    /// A Service can keep its IP after the pool was edited or deleted, and must then remain reachable.
     #[must_use]
     pub fn contains(&self, state: &ClusterState, ip: IpAddr) -> bool {
         let is_selected = |name: &String, pool: &Pool| {
             self.names.contains(name) || self.selector.as_ref().is_some_and(|selector| selector.matches(&pool.labels))
         };
+        let is_in_any_pool = || state.pools.iter().any(|(name, pool)| belongs_to(state, ip, name, pool));
         self.is_unrestricted()
             || state.pools.iter().any(|(name, pool)| is_selected(name, pool) && belongs_to(state, ip, name, pool))
+            || state.served_vip_lease(ip).is_some() && !is_in_any_pool()
     }
 
-    /// Whether one of the Service's IPs belongs to a selected pool. Without a restriction, the Service needs no IP.
+    /// Whether one of the Service's IPs [is selected](Self::contains). Without a restriction, the Service needs no IP.
     #[must_use]
     pub fn contains_ip_of(&self, state: &ClusterState, service: &Service) -> bool {
         let mut ips = service.ingress.iter().map(|ingress| ingress.ip).chain(service.external_ips.iter().copied());
@@ -98,6 +102,17 @@ mod tests {
         assert_eq!(selected(named("lan")), [true, false, false]);
         assert_eq!(selected(named("missing")), [false, false, false]);
         assert_eq!(selected(PoolSelection { selector, ..named("lan") }), [true, true, false]);
+    }
+
+    #[test]
+    fn assigned_ip_stays_selected_until_another_pool_contains_it() {
+        let mut state = ClusterState::new("n1");
+        state.vip_leases.insert(ip("10.0.0.1"), VipLease::default());
+        assert!(named("lan").contains(&state, ip("10.0.0.1")), "the pool was deleted");
+        state.pools.insert("lan".to_owned(), pool("10.0.0.2"));
+        assert!(named("lan").contains(&state, ip("10.0.0.1")), "the pool was edited");
+        state.pools.insert("dmz".to_owned(), pool("10.0.0.1"));
+        assert!(!named("lan").contains(&state, ip("10.0.0.1")));
     }
 
     #[test]
