@@ -91,7 +91,7 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
             let serves = |node: &&str| serving.as_ref().is_none_or(|nodes| nodes.contains(*node));
             let able = up.iter().copied().filter(may).filter(serves).collect();
             let able = prefer_started(able, |node| starting.contains(node));
-            advertisers.extend(chosen(last_resorts.remove_unneeded(able, |_| false).into_iter(), vip, entry));
+            advertisers.extend(chosen(last_resorts.remove_unneeded(able, is_passthrough).into_iter(), vip, entry));
         }
         connected.extend(up);
     }

@@ -25,7 +25,7 @@ pub(crate) use self::announcement::reports;
 pub use self::announcement::{BgpAnnouncement, announcement, missing_family};
 use self::routes::{Advertisers, ServedAddresses};
 use crate::{
-    election::eligibility::{Ineligible, may_lead},
+    election::eligibility::{Ineligible, is_last_resort, may_lead},
     forwarding::Forwarding,
     names,
     stable_hash::{FNV_OFFSET_BASIS, finalise, fnv1a},
@@ -156,13 +156,15 @@ pub fn plan(state: &ClusterState, forwarding: &Forwarding, cilium_first: bool, n
     let selectors: Vec<_> = state.bgp.clusters.values().map(|cluster| &cluster.node_selector).collect();
     let everyone = Advertisers::new(state, &selectors, now);
     let is_selected = |node: &&Node| !node.deleting && selectors.iter().any(|selector| selector.matches(&node.labels));
+    let is_excluded = |node: &Node| is_last_resort(node, selectors.iter().copied());
+    let is_counted = |other: &&Node| is_excluded(node) || !is_excluded(other);
     let mut planner = Planner {
         state,
         now,
         served: ServedAddresses::new(state, forwarding, cilium_first),
         links: state.links.values().map(|link| link.addresses.clone()).collect(),
         is_last: matches!(own, Err(Ineligible::Leaving | Ineligible::NotReady)) && everyone.is_empty(),
-        nodes: state.nodes.values().filter(is_selected).count(),
+        nodes: state.nodes.values().filter(is_selected).filter(is_counted).count(),
         routers: BTreeMap::new(),
         plan,
     };
@@ -184,7 +186,8 @@ struct Planner<'s> {
     /// Number of nodes that a BGPClusterConfig selects, including nodes that cannot serve traffic yet.
     ///
     /// Those nodes are included because this number determines the graceful restart time, which is sent only once per
-    /// session, in the OPEN message.
+    /// session, in the OPEN message. Last-resort nodes are counted only if this node is one, because they do not
+    /// advertise a passthrough VIP while the agent on another node restarts.
     nodes: usize,
     /// Whether this node is shutting down or not ready, but keeps advertising its routes because no other node can
     /// serve traffic.

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::{
     BgpAnnouncement, announcement,
+    selection_tests::exclude,
     tests::{NOW, cluster, prefixes, service, vip},
 };
 use crate::{
@@ -128,5 +129,22 @@ fn passthrough_vip_is_advertised_once_proxy_is_ready_and_during_its_restart() {
                 heartbeat.report.proxy = proxy;
             }
         });
+    }
+}
+
+#[test]
+fn excluded_nodes_advertise_passthrough_vip_only_once_other_agent_is_absent() {
+    for (agent_absent, expected) in [(false, 0), (true, 2)] {
+        let replacing = advertisers(&NODES[..2], |state| {
+            exclude(state, &NODES[..2]);
+            let silent = DatapathHealth {
+                liveness: Liveness::Alive,
+                is_agent_silent: true,
+                agent_absent,
+                ..DatapathHealth::default()
+            };
+            state.datapaths.insert("n3".to_owned(), silent);
+        });
+        assert_eq!(replacing.len(), expected, "agent absent: {agent_absent}");
     }
 }

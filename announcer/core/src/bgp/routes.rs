@@ -108,15 +108,16 @@ impl<'s> Advertisers<'s> {
                 && address.only_by.as_ref().is_none_or(|nodes| nodes.contains(**node))
         };
         let is_starting = |node: &str| address.is_passthrough && self.starting.contains(node);
-        let keeps_place = |node: &str| address.is_passthrough && self.suspects.contains(node);
         let suspects = self.suspects.iter().filter(|_| address.is_passthrough);
         let able = self.nodes.iter().chain(suspects).filter(may).copied();
         if services.max_nodes.is_none() && !is_starting(self.me) {
             let started = able.filter(|node| !is_starting(node));
             return may(&&self.me)
-                && (!self.last_resorts.nodes.contains(self.me) || self.last_resorts.are_needed(started, keeps_place));
+                && (!self.last_resorts.nodes.contains(self.me)
+                    || self.last_resorts.are_needed(started, address.is_passthrough));
         }
-        let nodes = self.last_resorts.remove_unneeded(prefer_started(able.collect(), is_starting), keeps_place);
+        let nodes =
+            self.last_resorts.remove_unneeded(prefer_started(able.collect(), is_starting), address.is_passthrough);
         chosen(nodes.into_iter(), address.ip, services).any(|node| node == self.me)
     }
 }
@@ -135,20 +136,18 @@ impl<'s> LastResorts<'s> {
         Self { state, nodes: nodes.map(|(name, _)| name.as_str()).collect() }
     }
 
-    /// Whether a VIP that the nodes in `able` can serve needs the last-resort nodes. A node for which `keeps_place` is
-    /// true is not replaced yet, even if its agent does not respond.
-    fn are_needed<'n>(&self, able: impl Iterator<Item = &'n str> + Clone, keeps_place: impl Fn(&str) -> bool) -> bool {
+    /// Whether a VIP that the nodes in `able` can serve needs the last-resort nodes.
+    ///
+    /// For a passthrough VIP, a node in `able` counts even while its agent restarts, because additional next hops would
+    /// reset the connections that the router moves to them.
+    fn are_needed<'n>(&self, able: impl Iterator<Item = &'n str>, is_passthrough: bool) -> bool {
         let mut others = able.filter(|node| !self.nodes.contains(*node));
-        needs_last_resort(self.state, others.clone()) && !others.any(keeps_place)
+        if is_passthrough { others.next().is_none() } else { needs_last_resort(self.state, others) }
     }
 
     /// Removes the last-resort nodes from `able`, unless they [are needed](Self::are_needed).
-    pub(super) fn remove_unneeded<'n>(
-        &self,
-        mut able: Vec<&'n str>,
-        keeps_place: impl Fn(&str) -> bool,
-    ) -> Vec<&'n str> {
-        if !self.are_needed(able.iter().copied(), keeps_place) {
+    pub(super) fn remove_unneeded<'n>(&self, mut able: Vec<&'n str>, is_passthrough: bool) -> Vec<&'n str> {
+        if !self.are_needed(able.iter().copied(), is_passthrough) {
             able.retain(|node| !self.nodes.contains(*node));
         }
         able

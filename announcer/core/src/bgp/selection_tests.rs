@@ -1,7 +1,7 @@
 //! Tests of which nodes advertise which VIPs.
 
 use super::{
-    tests::{cluster, labels, prefixes, service, vip},
+    tests::{NOW, cluster, labels, prefixes, service, vip},
     *,
 };
 use crate::state::{AdvertisedServices, Block, DatapathHealth, Liveness, Pool, Selector};
@@ -12,7 +12,7 @@ fn entry(state: &mut ClusterState) -> &mut AdvertisedServices {
     &mut state.bgp.advertisements.get_mut("services").unwrap().services[0]
 }
 
-fn exclude(state: &mut ClusterState, nodes: &[&str]) {
+pub(super) fn exclude(state: &mut ClusterState, nodes: &[&str]) {
     for node in nodes {
         let labels = &mut state.nodes.get_mut(*node).unwrap().labels;
         labels.insert("node.kubernetes.io/exclude-from-external-load-balancers".to_owned(), String::new());
@@ -67,6 +67,17 @@ fn excluded_node_advertises_as_last_resort() {
         let dead = DatapathHealth { liveness: Liveness::Dead, ..DatapathHealth::default() };
         state.datapaths.insert("n3".to_owned(), dead);
     }));
+}
+
+#[test]
+fn only_node_that_is_not_excluded_uses_long_graceful_restart_time() {
+    let restart_time = |me: &str, excluded: &[&str]| {
+        let (mut state, forwarding) = cluster(me, 1);
+        exclude(&mut state, excluded);
+        plan(&state, &forwarding, false, NOW).unwrap().sessions["home/main/router"].routes.restart_time.unwrap()
+    };
+    assert_eq!(NODES.map(|me| restart_time(me, &NODES[..2])), [15, 15, 120]);
+    assert_eq!(NODES.map(|me| restart_time(me, &NODES)), [15; 3]);
 }
 
 #[test]
