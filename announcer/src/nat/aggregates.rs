@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! table inet announcer-aggregates {
-//!     chain forward { type filter hook forward priority filter; iif INBOUND jump received; }
+//!     chain forward { type filter hook forward priority filter; iif INBOUND ether daddr MAC jump received; }
 //!     chain received { oif OUTBOUND jump returning; }
 //!     chain returning {
 //!         ct status dnat return
@@ -87,7 +87,12 @@ fn install(filter: &AggregateFilter) -> Vec<Request<NetfilterMessage>> {
     let mut requests = new_table(TABLE);
     requests.push(chain(FORWARD, vec![hook, ChainAttribute::Type("filter".to_owned())]));
     requests.extend([RECEIVED, RETURNING].map(|name| chain(name, Vec::new())));
-    requests.extend(filter.inbound.iter().map(|index| rule(FORWARD, on_link(MetaKey::Iif, index), jump(RECEIVED))));
+    for (index, mac) in &filter.inbound {
+        // `meta pkttype` cannot identify routed packets, because br_netfilter sets it to `host` for bridged frames.
+        let mut is_routed = on_link(MetaKey::Iif, index);
+        is_routed.extend([load(Header::Link, 0, mac.0.len() as u32, first), equals(first, &mac.0)]);
+        requests.push(rule(FORWARD, is_routed, jump(RECEIVED)));
+    }
     requests.extend(filter.outbound.iter().map(|index| rule(RECEIVED, on_link(MetaKey::Oif, index), jump(RETURNING))));
     requests.extend([IPS_DST_NAT, IPS_SRC_NAT].map(|flag| rule(RETURNING, has_status(flag), pass())));
     requests.extend(filter.exempt.iter().map(|net| rule(RETURNING, addressed_to(net), pass())));

@@ -13,9 +13,10 @@ pub(super) const IPS_SRC_NAT: u32 = 1 << 4;
 pub(super) const IPS_DST_NAT: u32 = 1 << 5;
 
 /// The packet header from which an nftables payload expression reads. The values are the kernel's
-/// `NFT_PAYLOAD_NETWORK_HEADER` and `NFT_PAYLOAD_TRANSPORT_HEADER`.
+/// `NFT_PAYLOAD_LL_HEADER`, `NFT_PAYLOAD_NETWORK_HEADER` and `NFT_PAYLOAD_TRANSPORT_HEADER`.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Header {
+    Link = 0,
     Network = 1,
     Transport = 2,
 }

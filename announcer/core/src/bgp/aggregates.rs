@@ -5,14 +5,14 @@
 //! its pods off from hosts inside the aggregate that the router reaches through a more specific route, so only transit
 //! traffic is dropped.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 
 use super::{announcement::entries, routes::prefix};
 use crate::{
     names,
-    state::{BgpPeerConfig, ClusterState},
+    state::{BgpPeerConfig, ClusterState, Mac},
 };
 
 /// The packets to drop: those for `aggregates` that the kernel forwards from one of `inbound` to one of `outbound`.
@@ -23,8 +23,9 @@ pub struct AggregateFilter {
     /// The connected subnets and pod CIDRs that overlap `aggregates`. The node reaches them without the router, so
     /// their packets are forwarded.
     pub exempt: Vec<IpNet>,
-    /// Indexes of the interfaces that announcer serves.
-    pub inbound: BTreeSet<u32>,
+    /// The MAC addresses of the interfaces that announcer serves, keyed by interface index. Only frames for that
+    /// address are routed. With br_netfilter, the forward hook also receives the frames that a bridge forwards.
+    pub inbound: BTreeMap<u32, Mac>,
     /// Indexes of the interfaces that announcer serves or that have a default route.
     pub outbound: BTreeSet<u32>,
 }
@@ -53,7 +54,7 @@ impl AggregateFilter {
         Some(Self {
             aggregates,
             exempt,
-            inbound: state.links.values().map(|link| link.index).collect(),
+            inbound: state.links.values().map(|link| (link.index, link.mac)).collect(),
             outbound: outbound.map(|link| link.index).collect(),
         })
     }
@@ -124,6 +125,15 @@ mod tests {
         state.other_links = [("eth1".to_owned(), management), ("eth2".to_owned(), storage)].into();
         let filter = AggregateFilter::of(&state).unwrap();
         assert_eq!(filter.exempt, [net("10.1.0.0/24"), net("10.244.2.0/24")]);
-        assert_eq!((filter.inbound, filter.outbound), ([2].into(), [2, 3].into()));
+        assert_eq!(filter.outbound, BTreeSet::from([2, 3]));
+    }
+
+    #[test]
+    fn filter_applies_only_to_frames_for_mac_address_of_served_interface() {
+        let mut state = state(Some(24));
+        let mac = Mac([2, 0, 0, 0, 0, 1]);
+        state.links.get_mut("eth0").unwrap().mac = mac;
+        state.other_links.insert("eth1".to_owned(), Link { index: 3, ..Link::default() });
+        assert_eq!(AggregateFilter::of(&state).unwrap().inbound, BTreeMap::from([(2, mac)]));
     }
 }
