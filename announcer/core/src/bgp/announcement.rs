@@ -46,12 +46,12 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
         }
         let (default, selector) = (BgpPeerConfig::default(), &cluster.node_selector);
         if cluster.addresses_on_link {
-            sessions.insert(format!("{object}/{HOST_LINK}"), (selector, entries(state, &default, vip, &services)));
+            sessions.insert(format!("{object}/{HOST_LINK}"), (None, entries(state, &default, vip, &services)));
         }
         for peer in &cluster.peers {
             let entries =
                 state.bgp_peer_config(object, peer, &default).map(|config| entries(state, config, vip, &services));
-            sessions.insert(format!("{object}/{}", peer.name), (selector, entries.unwrap_or_default()));
+            sessions.insert(format!("{object}/{}", peer.name), (Some(selector), entries.unwrap_or_default()));
         }
     }
     sessions.retain(|_, (_, entries)| !entries.is_empty());
@@ -64,7 +64,8 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
     let starting = if is_passthrough { starting_nodes(state) } else { BTreeSet::new() };
     let (mut connected, mut advertisers, mut failing) = (BTreeSet::new(), BTreeSet::new(), None);
     for (session, (selector, entries)) in &sessions {
-        let last_resorts = LastResorts::new(state, &[*selector]);
+        // No node is excluded from advertising through the host's routing daemon.
+        let last_resorts = selector.map(|selector| LastResorts::new(state, &[selector]));
         let mut up = Vec::new();
         for (node, report) in reports(state) {
             match report.bgp_sessions.get(session) {
@@ -90,8 +91,11 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
             };
             let serves = |node: &&str| serving.as_ref().is_none_or(|nodes| nodes.contains(*node));
             let able = up.iter().copied().filter(may).filter(serves).collect();
-            let able = prefer_started(able, |node| starting.contains(node));
-            advertisers.extend(chosen(last_resorts.remove_unneeded(able, is_passthrough).into_iter(), vip, entry));
+            let mut able = prefer_started(able, |node| starting.contains(node));
+            if let Some(last_resorts) = &last_resorts {
+                able = last_resorts.remove_unneeded(able, is_passthrough);
+            }
+            advertisers.extend(chosen(able.into_iter(), vip, entry));
         }
         connected.extend(up);
     }

@@ -234,6 +234,8 @@ impl Planner<'_> {
         }
         let selectors: Vec<_> = clusters.iter().map(|(_, cluster)| &cluster.node_selector).collect();
         let mut advertisers = Advertisers::new(self.state, &selectors, self.now);
+        // The routing daemon's sessions are unknown, so an excluded node may be the only one that has a session.
+        advertisers.ignore_exclusions();
         if self.is_last {
             advertisers.add_me();
         }

@@ -72,6 +72,11 @@ impl<'s> Advertisers<'s> {
         self.nodes.insert(self.me);
     }
 
+    /// Treats the last-resort nodes like all others.
+    pub(super) fn ignore_exclusions(&mut self) {
+        self.last_resorts.nodes.clear();
+    }
+
     /// Returns the nodes in this set that report the BGP session `session` as Established. If no node does yet, returns
     /// the whole set.
     pub(super) fn connected(&self, state: &ClusterState, session: &str) -> Self {

@@ -81,6 +81,20 @@ fn only_node_that_is_not_excluded_uses_long_graceful_restart_time() {
 }
 
 #[test]
+fn excluded_node_adds_vips_to_host_interface() {
+    let (mut state, forwarding) = cluster("n1", 1);
+    exclude(&mut state, &["n1"]);
+    state.bgp.clusters.get_mut("home").unwrap().addresses_on_link = true;
+    for heartbeat in state.heartbeats.values_mut() {
+        heartbeat.report.bgp_sessions.insert(format!("home/{HOST_LINK}"), None);
+    }
+    let host_link = plan(&state, &forwarding, false, NOW).unwrap().host_link.unwrap();
+    assert_eq!(host_link.addresses, BTreeSet::from([vip(1)]));
+    let shown = announcement(&state, vip(1), &[service("s1")].into());
+    assert_eq!(shown, BgpAnnouncement::By(NODES.map(str::to_owned).into()));
+}
+
+#[test]
 fn node_selector_of_bgp_cluster_config_overrides_exclusion() {
     let nodes = advertisers(|state| {
         state.nodes.values_mut().for_each(|node| node.labels = labels("edge"));
