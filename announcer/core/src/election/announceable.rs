@@ -127,21 +127,24 @@ impl<'a> AnnounceableCheck<'a> {
         }
     }
 
-    /// Returns an error message if the leader announces a `dsr` VIP on an interface without an IP address.
+    /// Returns an error message if the leader announces a `dsr` VIP only on interfaces without an IP address.
     ///
     /// The datapath finds other nodes by the interface's subnets, so it cannot forward packets that arrive there.
     fn missing_address(&self, vip: IpAddr, lease: &VipLease, candidates: &Candidates<'_>) -> Option<String> {
         let leader = self.state.leader(vip).0?;
         let announcing = &candidates.nodes.get(leader)?.links;
-        let mut links = self.state.heartbeats.get(leader)?.report.links.iter();
-        let link = &links.find(|link| announcing.contains(link.name.as_str()) && !link.has_routable_address())?.name;
+        let links = self.state.heartbeats.get(leader)?.report.links.iter();
+        let links: Vec<_> = links.filter(|link| announcing.contains(link.name.as_str())).collect();
+        if links.iter().any(|link| link.has_routable_address()) {
+            return None;
+        }
+        let link = &links.first()?.name;
         let is_dsr = endpoints_by_age(self.state, vip, lease)
             .any(|(service, endpoints)| !uses_passthrough(self.state, service, &endpoints, self.cilium_first));
         is_dsr.then(|| {
             format!(
                 "{leader} cannot forward traffic for {vip} that arrives on {link}, because that interface has no IP \
-                 address; give each node an IP address in that network, or set the annotation {}: passthrough. If no \
-                 client uses {link}, exclude it with an L2AnnouncementPolicy's spec.interfaces",
+                 address; give each node an IP address in that network, or set the annotation {}: passthrough",
                 names::FORWARDING_ANNOTATION
             )
         })
@@ -265,6 +268,8 @@ mod tests {
         for (n, heartbeat) in state.heartbeats.values_mut().enumerate() {
             heartbeat.report.links[0].addresses = vec![format!("198.51.100.{}/24", n + 1).parse().unwrap()];
         }
+        assert_eq!(check(&state, NOW), Announceable::Yes, "the VIP may be routed to eth0");
+        state.policies.get_mut("all").unwrap().interfaces = vec!["vlan50".to_owned()];
         let text = text(&state, NOW);
         for part in ["n1", "vlan50", names::FORWARDING_ANNOTATION] {
             assert!(text.contains(part), "{part}: {text}");
