@@ -25,7 +25,7 @@ struct Holder {
     /// Whether a Service that already has this reserved address must release it.
     ///
     /// False if the address is reserved only because it is configured on a node interface, since an operator may have
-    /// added it there for testing.
+    /// added it there for testing. Also false for a BGP peer, which may be a Service, such as a route collector.
     revokes: bool,
     /// Whether the address is configured on a node interface with a subnet prefix, rather than as a /32 or /128.
     is_on_link: bool,
@@ -74,7 +74,7 @@ impl<'s> ReservedAddresses<'s> {
         for (name, cluster) in &state.bgp.clusters {
             for peer in &cluster.peers {
                 if let BgpPeerAddress::Ip { ip, .. } = peer.address {
-                    add(ip, &|| format!("the address of BGP peer {name}/{}", peer.name), true);
+                    add(ip, &|| format!("the address of BGP peer {name}/{}", peer.name), false);
                 }
             }
         }
@@ -113,7 +113,7 @@ impl<'s> ReservedAddresses<'s> {
     /// it.
     ///
     /// This does not apply if the address is reserved only because it is configured on a node interface. kube-proxy in
-    /// IPVS mode, kube-vip, keepalived and operators all add VIPs to interfaces.
+    /// IPVS mode, kube-vip, keepalived and operators all add VIPs to interfaces. Nor does it apply to a BGP peer.
     pub(super) fn revoked_by(&self, ip: IpAddr) -> Option<&str> {
         self.holders.get(&ip).filter(|holder| holder.revokes).map(|holder| holder.description.as_str())
     }
@@ -131,17 +131,22 @@ mod tests {
     };
 
     #[test]
-    fn bgp_peer_address_is_revoked_and_never_assigned() {
-        let mut state = state([("lan", pool(&["10.0.0.1-10.0.0.2"]))]);
+    fn bgp_peer_address_is_kept_but_not_newly_assigned() {
+        let mut state = state([("lan", pool(&["10.0.0.1-10.0.0.3"]))]);
         state.services.insert(name("web"), service());
         settle(&mut state);
         assert_eq!(shown(&state, "web"), ["10.0.0.1"]);
-        let address = BgpPeerAddress::Ip { ip: ip("10.0.0.1"), link: None };
-        let peer = BgpPeer { name: "main/router".into(), local_asn: 64_513, asn: None, address, config: None };
-        state.bgp.clusters.insert("home".into(), BgpClusterConfig { peers: vec![peer], ..BgpClusterConfig::default() });
-        state.services.insert(name("asks"), asking("10.0.0.1"));
+        let peer = |text: &str| {
+            let address = BgpPeerAddress::Ip { ip: ip(text), link: None };
+            BgpPeer { name: format!("main/{text}"), local_asn: 64_513, asn: None, address, config: None }
+        };
+        let peers = vec![peer("10.0.0.1"), peer("10.0.0.2")];
+        state.bgp.clusters.insert("home".into(), BgpClusterConfig { peers, ..BgpClusterConfig::default() });
+        state.services.insert(name("asks"), asking("10.0.0.2"));
+        state.services.insert(name("new"), service());
         settle(&mut state);
-        assert_eq!(shown(&state, "web"), ["10.0.0.2"]);
+        assert_eq!(shown(&state, "web"), ["10.0.0.1"]);
+        assert_eq!(shown(&state, "new"), ["10.0.0.3"]);
         assert_eq!(condition(&state, "asks").0, "ForbiddenAddress");
     }
 
