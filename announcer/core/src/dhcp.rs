@@ -7,6 +7,9 @@
 //! | Phase | Sends | Event | Next phase |
 //! | --- | --- | --- | --- |
 //! | Discovering | DHCPDISCOVER, with the previous address | acceptable DHCPOFFER | Requesting |
+//! | | | another address is offered after a DHCPNAK, the first time | Reclaiming |
+//! | Reclaiming | one DHCPREQUEST for the previous address | DHCPACK | Bound, with an immediate renewal |
+//! | | | DHCPNAK from that server, or no reply | Requesting |
 //! | Requesting | DHCPREQUEST to the offering server | DHCPACK | Bound |
 //! | | | DHCPNAK from that server, or no reply | Discovering |
 //! | Bound | DHCPREQUEST, from T1 | DHCPACK from any server | Bound |
@@ -111,6 +114,8 @@ struct Client {
     problem: Option<String>,
     /// Number of addresses declined since the last successful renewal.
     declined: u32,
+    /// Whether [`Phase::Reclaiming`] may be entered. That is allowed once between two successful renewals.
+    may_reclaim: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -118,6 +123,9 @@ enum Phase {
     Discovering,
     /// An offer was received and is being requested. Holds the offered address and the server's address.
     Requesting(Ipv4Addr, Ipv4Addr),
+    /// After a DHCPNAK, the server has offered another address, possibly only because the VIP answered its ping. The
+    /// previous address is being requested first. Holds the offered address and the server's address.
+    Reclaiming(Ipv4Addr, Ipv4Addr),
     /// The lease is valid. The next message renews it.
     Bound,
 }
@@ -188,7 +196,18 @@ impl Client {
         let lease = desired.held.clone();
         let phase = if lease.is_some() { Phase::Bound } else { Phase::Discovering };
         let previous = lease.as_ref().map(|(address, _)| *address);
-        Self { desired, phase, lease, previous, sent: 0, transaction: 0, next: now, problem: None, declined: 0 }
+        Self {
+            desired,
+            phase,
+            lease,
+            previous,
+            sent: 0,
+            transaction: 0,
+            next: now,
+            problem: None,
+            declined: 0,
+            may_reclaim: true,
+        }
     }
 
     fn change(&mut self, desired: DhcpLeaseRequest, now: Duration) -> Option<DhcpMessage> {
@@ -252,6 +271,9 @@ impl Client {
     }
 
     fn send(&mut self, now: Duration) -> DhcpMessage {
+        if let (Phase::Reclaiming(offered, server), 1..) = (self.phase, self.sent) {
+            self.enter(Phase::Requesting(offered, server), now);
+        }
         if matches!(self.phase, Phase::Requesting(..)) && self.sent >= MAX_UNANSWERED {
             self.enter(Phase::Discovering, now);
         }
@@ -267,7 +289,7 @@ impl Client {
             });
         }
         // The request for an offer continues the offer's transaction (RFC 2131 section 4.4.1).
-        if self.sent == 0 && !matches!(self.phase, Phase::Requesting(..)) {
+        if self.sent == 0 && !matches!(self.phase, Phase::Requesting(..) | Phase::Reclaiming(..)) {
             let seed = fnv1a(FNV_OFFSET_BASIS, &self.desired.client.mac.0) ^ now.as_nanos() as u64;
             self.transaction = finalise(seed) as u32;
         }
@@ -277,6 +299,7 @@ impl Client {
         match self.phase {
             Phase::Discovering => self.message(MessageKind::Discover, self.desired.address.or(self.previous), None),
             Phase::Requesting(address, server) => self.message(MessageKind::Request, Some(address), Some(server)),
+            Phase::Reclaiming(_, server) => self.message(MessageKind::Request, self.previous, Some(server)),
             // A server that has lost its leases ignores INIT-REBOOT requests (RFC 2131 section 4.3.2). Every second
             // attempt therefore names the server, like the request that obtained the lease. A DHCPDISCOVER would not
             // keep the address: dnsmasq pings an address before offering it, and the VIP replies (2.90, rfc2131.c).
@@ -305,7 +328,12 @@ impl Client {
                 } else {
                     None
                 };
+                let is_renumbered = self.server() == Some(server) && self.address() != Some(address);
                 match refused {
+                    None if is_renumbered && self.may_reclaim => {
+                        self.may_reclaim = false;
+                        self.enter(Phase::Reclaiming(address, server), now);
+                    }
                     None => self.enter(Phase::Requesting(address, server), now),
                     problem => {
                         self.problem = problem;
@@ -315,13 +343,21 @@ impl Client {
                     }
                 }
             }
+            (Phase::Reclaiming(..), ReplyKind::Ack) if self.previous == Some(address) => {
+                self.hold(reply, now);
+                // dnsmasq grants this request even if the reservation has changed, but rejects the renewal.
+                self.next = now + INITIAL_RETRY_INTERVAL;
+            }
+            (Phase::Reclaiming(offered, selected), ReplyKind::Nak) if selected == server => {
+                self.enter(Phase::Requesting(offered, server), now);
+            }
             (Phase::Requesting(wanted, _), ReplyKind::Ack) if wanted == address => self.hold(reply, now),
             // All requests are broadcast, so a second server on the LAN may reject those that are meant for the first.
             (Phase::Requesting(_, selected), ReplyKind::Nak) if selected == server => {
                 self.enter(Phase::Discovering, now + INITIAL_RETRY_INTERVAL);
             }
             (Phase::Bound, ReplyKind::Ack) if self.address() == Some(address) => {
-                self.declined = 0;
+                (self.declined, self.may_reclaim) = (0, true);
                 self.hold(reply, now);
             }
             (Phase::Bound, ReplyKind::Ack | ReplyKind::Nak) if self.sent > 0 && self.server() == Some(server) => {
@@ -335,6 +371,7 @@ impl Client {
     fn on_renewal_rejected(&mut self, reply: &DhcpReply, now: Duration) {
         let Some((held, lease)) = &mut self.lease else { return };
         lease.expires_at = lease.expires_at.min(unix_secs(now + NAK_GRACE_PERIOD));
+        self.may_reclaim &= reply.kind == ReplyKind::Nak;
         let what = match reply.kind {
             ReplyKind::Nak => "sent DHCPNAK".to_owned(),
             _ => format!("returned a different address ({})", reply.address),

@@ -92,6 +92,42 @@ fn rejected_renewal_restarts_discovery_without_interrupting_lease() {
     }
 }
 
+/// Rejects the renewal that is due at `now`, and offers [`SECOND`]. Returns the client's next message.
+fn reject_and_offer_second(clients: &mut DhcpClients, now: Duration) -> DhcpMessage {
+    let renewal = due(clients, now);
+    clients.receive(&reply(ReplyKind::Nak, &renewal, Ipv4Addr::UNSPECIFIED), now);
+    let discover = due(clients, now);
+    clients.receive(&reply(ReplyKind::Offer, &discover, SECOND), now);
+    due(clients, now)
+}
+
+#[test]
+fn previous_address_is_requested_once_if_another_is_offered_after_nak() {
+    let mut clients = bound();
+    let request = reject_and_offer_second(&mut clients, at(50));
+    assert_eq!((request.kind, request.address, request.server), (MessageKind::Request, Some(FIRST), Some(SERVER)));
+    clients.receive(&reply(ReplyKind::Ack, &request, FIRST), at(50));
+    assert_eq!((held(&clients), clients.next()), ((Some(FIRST), None), Some(at(51))));
+    // The reservation has changed, so the server rejects the renewal again.
+    assert_eq!(reject_and_offer_second(&mut clients, at(51)).address, Some(SECOND));
+}
+
+#[test]
+fn offer_is_requested_if_previous_address_is_not_granted() {
+    for is_rejected in [true, false] {
+        let mut clients = bound();
+        let request = reject_and_offer_second(&mut clients, at(50));
+        if is_rejected {
+            clients.receive(&reply(ReplyKind::Nak, &request, Ipv4Addr::UNSPECIFIED), at(50));
+        }
+        let next = due(&mut clients, if is_rejected { at(50) } else { at(51) });
+        assert_eq!(
+            (next.kind, next.address, next.transaction),
+            (MessageKind::Request, Some(SECOND), request.transaction)
+        );
+    }
+}
+
 #[test]
 fn rejected_lease_ends_after_grace_period_without_offer() {
     let mut clients = bound();
