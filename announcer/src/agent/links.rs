@@ -38,9 +38,13 @@ impl Agent {
         let modes = self.datapath.attached();
         let has_xdp = |link: &str| modes.get(link).is_some_and(|mode| mode.is_xdp());
         let is_due = |link: &String| leave_xdp == Some(has_xdp(link)) && !may_have_partial_checksums(link);
-        let nodes: Vec<&str> = self.controller.state().nodes.keys().map(String::as_str).collect();
-        let schedule = if leave_xdp == Some(true) { xdp_turn::is_turn_to_release } else { xdp_turn::is_turn_of };
-        let is_turn = schedule(&self.settings.node_name, &nodes);
+        let nodes = &self.controller.state().nodes;
+        let is_turn = if leave_xdp == Some(true) {
+            xdp_turn::is_turn_to_release(&self.settings.node_name, nodes)
+        } else {
+            let names: Vec<&str> = nodes.keys().map(String::as_str).collect();
+            xdp_turn::is_turn_of(&self.settings.node_name, &names)
+        };
         let links: Vec<Link> = self.controller.state().links.values().cloned().collect();
         for link in &links {
             let interface = ObjectKind::Interface.named(&link.name);

@@ -3,37 +3,49 @@
 //!
 //! This applies at the first start, when Cilium starts or stops needing XDP, and when announcer is uninstalled.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
+use announcer_core::state::Node;
 use jiff::Timestamp;
 
 /// Length of the time slot in which a node may attach or detach XDP.
 const TURN: Duration = Duration::from_secs(15);
 /// How long after the start of its time slot a node may still begin to attach or detach XDP.
 ///
-/// The window is short enough for the link to come back up before the next slot begins, even with a few seconds of
-/// clock skew.
+/// This leaves 10 s until the next slot begins. The schedule assumes that a link reset and the clock skew between nodes
+/// together take less than that.
 const START_WINDOW: Duration = Duration::from_secs(5);
 /// Maximum number of time slots. In larger clusters, nodes share slots so that all nodes finish within five minutes.
 const MAX_TURNS: usize = 20;
 /// Maximum number of time slots for releasing XDP to Cilium, whose agent cannot start until then. With three slots, a
 /// node waits at most 40 s, and only a third of the nodes (rounded up) can lose link at the same time.
 const MAX_RELEASE_TURNS: usize = 3;
+/// Labels of the nodes that may run etcd. k3s and RKE2 set the first one, because their etcd members can be separate
+/// from the control plane nodes.
+const ETCD_LABELS: [&str; 2] = ["node-role.kubernetes.io/etcd", "node-role.kubernetes.io/control-plane"];
 
 /// Whether `node` may attach or detach XDP now, according to the schedule that staggers XDP changes across nodes.
 /// `nodes` are the sorted names of all nodes.
 pub(crate) fn is_turn_of(node: &str, nodes: &[&str]) -> bool {
-    is_turn_now(node, nodes, MAX_TURNS)
+    is_turn_now(nodes.iter().take_while(|other| **other < node).count(), nodes.len().min(MAX_TURNS))
 }
 
-/// Whether `node` may detach XDP now because Cilium needs the hook. `nodes` are the sorted names of all nodes.
-pub(crate) fn is_turn_to_release(node: &str, nodes: &[&str]) -> bool {
-    is_turn_now(node, nodes, MAX_RELEASE_TURNS)
+/// Whether `node` may detach XDP now because Cilium needs the hook.
+pub(crate) fn is_turn_to_release(node: &str, nodes: &BTreeMap<String, Node>) -> bool {
+    is_turn_now(release_rank(node, nodes), nodes.len().min(MAX_RELEASE_TURNS))
 }
 
-fn is_turn_now(node: &str, nodes: &[&str], max_turns: usize) -> bool {
-    let rank = nodes.iter().take_while(|other| **other < node).count();
-    has_come(rank, nodes.len().min(max_turns), Timestamp::now().duration_since(Timestamp::UNIX_EPOCH).unsigned_abs())
+/// Returns the index of `node` in the order in which nodes release XDP. The etcd members come first, so that they get
+/// different time slots and keep their quorum.
+fn release_rank(node: &str, nodes: &BTreeMap<String, Node>) -> usize {
+    let lacks_labels = |object: &Node| ETCD_LABELS.map(|label| !object.labels.contains_key(label));
+    let mut order: Vec<_> = nodes.iter().map(|(name, object)| (lacks_labels(object), name.as_str())).collect();
+    order.sort_unstable();
+    order.iter().take_while(|(_, name)| *name != node).count()
+}
+
+fn is_turn_now(rank: usize, turns: usize) -> bool {
+    has_come(rank, turns, Timestamp::now().duration_since(Timestamp::UNIX_EPOCH).unsigned_abs())
 }
 
 /// Whether the node at index `rank` in the sorted node list may start an XDP change at `unix_time`, in a schedule
@@ -71,6 +83,18 @@ mod tests {
                 assert!(together <= nodes.div_ceil(3), "{together} of {nodes}");
                 assert!((0..nodes).all(|rank| (start..=start + 40).any(|second| may_release(rank, second))), "{nodes}");
             }
+        }
+    }
+
+    #[test]
+    fn etcd_members_release_xdp_in_different_time_slots() {
+        let members = ["n1", "n4", "n7"];
+        for label in ETCD_LABELS {
+            let mut nodes: BTreeMap<String, Node> = (0..9).map(|n| (format!("n{n}"), Node::default())).collect();
+            for member in members {
+                nodes.get_mut(member).unwrap().labels.insert(label.to_owned(), String::new());
+            }
+            assert_eq!(members.map(|member| release_rank(member, &nodes) % MAX_RELEASE_TURNS), [0, 1, 2], "{label}");
         }
     }
 
