@@ -56,7 +56,7 @@ fn unannounced(scope: &mut Scope) -> anyhow::Result<()> {
     wait_for("the Service says that no policy selects it", WITHIN, || {
         let found = condition(&cluster)?;
         ensure!(found["status"] == "False", "{found}");
-        ensure!(found["message"].as_str().is_some_and(|text| text.contains("policy")), "{found}");
+        ensure!(found["message"].as_str().is_some_and(|text| text.contains("L2AnnouncementPolicy")), "{found}");
         let events = cluster.events_about("web")?;
         ensure!(events.iter().any(|(kind, reason, _)| kind == "Warning" && reason == "NotAnnounced"), "{events:?}");
         Ok(true)
