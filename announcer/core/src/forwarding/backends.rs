@@ -126,11 +126,14 @@ fn backends(
             }
             Protocol::Tcp | Protocol::Udp => roles.passthrough(service, endpoints).filter(|_| !denies_all),
         };
+        // This node seems not to run announcer while its heartbeat Lease is missing. Removing its endpoints would
+        // remove their flows.
+        let keeps_flows = matches!(passthrough, None | Some(Passthrough::NoAnnouncer));
         Arc::new(Backend {
             service: name.clone(),
             weights: weights.into_iter().map(|(node, endpoints)| (node.clone(), endpoints)).collect(),
             has_endpoints: endpoints.iter().any(|endpoint| service.can_use(endpoint)),
-            local: if passthrough.is_some() { BTreeMap::new() } else { local },
+            local: if keeps_flows { local } else { BTreeMap::new() },
             affinity: service.affinity,
             ranges: if passthrough.is_none() || may_proxy_misread { ranges.clone() } else { None },
             node_port: port.node_port,

@@ -117,7 +117,8 @@ pub struct Backend {
     ///
     /// If an endpoint is removed from this map, its existing flows become invalid. For a UDP port, the map contains
     /// only endpoints that are still serving. In passthrough mode it is empty, so that neither the datapath nor the
-    /// nftables rules act on the pods' replies.
+    /// nftables rules act on the pods' replies. [`Passthrough::NoAnnouncer`] is an exception, because it may be
+    /// temporary.
     pub local: BTreeMap<SocketAddr, bool>,
     /// Session affinity timeout. If set, the Maglev lookup hashes only the client's IP address.
     pub affinity: Option<Duration>,
