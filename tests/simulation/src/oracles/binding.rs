@@ -88,13 +88,13 @@ impl World {
     /// If frames were lost at random or probes were filtered in that period, all nodes are counted, because an affected
     /// node suspects all other nodes of having failed.
     pub(super) fn recently_unhealthy(&self, time: Duration) -> usize {
-        if self.observations.lossy_at.is_some_and(|at| self.now - at <= time) {
-            return self.nodes.len();
-        }
         let (nodes, since) = (&self.observations.nodes, self.now.saturating_sub(time));
         // A node that returns still suspects the nodes that were unreachable when it failed.
         let recent = nodes.iter().filter(|node| node.unhealthy_at >= since);
         let since = recent.map(|node| node.failed_at.saturating_sub(RETURNS_AFTER)).fold(since, Duration::min);
+        if self.observations.lossy_at.is_some_and(|at| at >= since) {
+            return self.nodes.len();
+        }
         nodes.iter().filter(|node| node.unhealthy_at.max(node.agentless_at) >= since).count()
     }
 }
