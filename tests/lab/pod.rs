@@ -39,13 +39,32 @@ impl Pod {
 
     /// Starts a pod on a node that belongs to a lab created by another process.
     pub fn start_on(run: RunId, node: &Node, number: u8) -> anyhow::Result<Self> {
+        Self::start_with(run, node, number, |link, pod| {
+            node.namespace.ip(&[
+                format!("link add {link} type veth peer name eth0 netns {}", pod.name()),
+                format!("link set {link} address {NODE_SIDE_MAC}"),
+            ])?;
+            Ok(NODE_SIDE_MAC)
+        })
+    }
+
+    /// Starts a pod whose interface pair is created by `connect`.
+    ///
+    /// `connect` receives the name for the node's end, and the pod's namespace, in which it must name the other end
+    /// `eth0`. It returns the MAC address of the node's end.
+    pub fn start_with(
+        run: RunId,
+        node: &Node,
+        number: u8,
+        connect: impl FnOnce(&str, &Namespace) -> anyhow::Result<&'static str>,
+    ) -> anyhow::Result<Self> {
         let name = format!("p{}-{number}", node.number);
         let link = format!("p{number}");
         let address = pod_address(node.number, number);
         let namespace = Namespace::create(run, &[&name])?.pop().context("no namespace")?;
+        let node_side_mac = connect(&link, &namespace)?;
         node.namespace.ip(&[
-            format!("link add {link} type veth peer name eth0 netns {}", namespace.name()),
-            format!("link set {link} address {NODE_SIDE_MAC} up"),
+            format!("link set {link} up"),
             format!("route add {address}/32 dev {link}"),
             format!("route add {}/128 dev {link}", pod_v6(address)),
         ])?;
@@ -55,9 +74,9 @@ impl Pod {
             "link set eth0 up".to_owned(),
             format!("route add {NEXT_HOP} dev eth0 scope link"),
             format!("route add default via {NEXT_HOP}"),
-            format!("neigh add {NEXT_HOP} lladdr {NODE_SIDE_MAC} dev eth0 nud permanent"),
+            format!("neigh add {NEXT_HOP} lladdr {node_side_mac} dev eth0 nud permanent"),
             format!("route add default via {NEXT_HOP_V6} dev eth0"),
-            format!("neigh add {NEXT_HOP_V6} lladdr {NODE_SIDE_MAC} dev eth0 nud permanent"),
+            format!("neigh add {NEXT_HOP_V6} lladdr {node_side_mac} dev eth0 nud permanent"),
         ])?;
         let mut command: Command = namespace.command("/proc/self/exe");
         command.args(["pod", "--name", &name, "--port", &POD_PORT.to_string()]);

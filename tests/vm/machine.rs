@@ -11,6 +11,7 @@ use std::{
 
 use announcer_core::state::Mac;
 use anyhow::{Context, bail};
+use serde_json::json;
 
 use super::{
     accelerator::Accelerator,
@@ -18,6 +19,7 @@ use super::{
     kernel::{Kernel, guest},
     programs,
     protocol::{Order, Response, ResponseReader},
+    qmp,
 };
 use crate::{
     lab::{Namespace, RunId, reaper},
@@ -81,6 +83,8 @@ pub(super) struct Machine {
     /// Path of the kernel console log.
     console: PathBuf,
     initramfs: PathBuf,
+    /// Path of QEMU's QMP socket.
+    monitor: PathBuf,
     ready_by: Instant,
 }
 
@@ -114,6 +118,8 @@ impl Machine {
         append_to("console", &console, &mut command);
         command.args(["-serial", "stdio"]);
         append_to("agent", &directory.join(format!("agent-{name}.log")), &mut command);
+        let monitor = directory.join(format!("{name}.qmp"));
+        command.args(["-qmp", &format!("unix:{},server=on,wait=off", monitor.display())]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(File::create(log("qemu"))?);
         // SAFETY: setsid is async-signal-safe and affects only the child. It lets QEMU outlive a case whose lab is
         // kept.
@@ -131,7 +137,7 @@ impl Machine {
             }
         });
         let ready_by = Instant::now() + accelerator.boot_limit();
-        Ok(Self { qemu, orders, lines, console, initramfs, ready_by })
+        Ok(Self { qemu, orders, lines, console, initramfs, monitor, ready_by })
     }
 
     /// Waits until the VM accepts commands.
@@ -164,6 +170,11 @@ impl Machine {
         let mut reader = ResponseReader::default();
         while !reader.feed(&self.line(deadline)?)? {}
         reader.conclude().context("the VM sent no verdict")
+    }
+
+    /// Sets the carrier of the NIC that is connected to the tap device `tap`.
+    pub(super) fn set_carrier(&self, tap: &str, up: bool) -> anyhow::Result<()> {
+        qmp::execute(&self.monitor, "set_link", json!({"name": tap, "up": up}))
     }
 
     /// Shuts the VM down gracefully.
@@ -268,7 +279,9 @@ pub(super) fn command(
                     "-netdev",
                     &format!("tap,id={tap},ifname={tap},script=no,downscript=no,vhost=off{several}"),
                 ]);
-                command.args(["-device", &format!("virtio-net-pci,netdev={tap},mac={mac},romfile={vectors}")]);
+                // LACP does not aggregate a NIC whose speed and duplex mode are unknown.
+                let device = format!("virtio-net-pci,netdev={tap},mac={mac},speed=1000,duplex=full,romfile={vectors}");
+                command.args(["-device", &device]);
             }
         }
     }

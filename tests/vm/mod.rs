@@ -7,18 +7,24 @@
 mod accelerator;
 mod apparmor;
 mod attach;
+mod bytecode;
 mod container;
+mod failover;
 mod initramfs;
 pub mod inside;
 mod kernel;
 mod links;
 mod machine;
 mod mixed;
+mod netkit;
 mod nodes;
 mod programs;
 mod protocol;
+mod qmp;
 mod shell;
+mod switch;
 mod talos;
+mod topologies;
 mod trunk;
 mod uplinks;
 mod vlan_tags;
@@ -85,9 +91,9 @@ pub fn all() -> Vec<Case> {
         all.push(case("all packet tests pass", tables).limit(1_200).long());
         all.push(case("VM powers off cleanly", Box::new(power_off)));
     }
-    all.extend(
-        [mixed::cases(), talos::cases(), apparmor::cases(), uplinks::cases(), vlan_tags::cases()].into_iter().flatten(),
-    );
+    for cases in [mixed::cases, talos::cases, apparmor::cases, uplinks::cases, failover::cases, vlan_tags::cases] {
+        all.extend(cases());
+    }
     all
 }
 

@@ -36,7 +36,7 @@ const PROGRAMS: &[&str] = &["ip", "apparmor_parser"];
 /// Default timeout for waiting on a VM node. It is long because emulated CPUs are slow and share the host's cores.
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The Service label whose value names the node that should announce the Service's VIP.
-const LED_BY: &str = "lab.example/led-by";
+pub(super) const LED_BY: &str = "lab.example/led-by";
 /// Port of the agent's metrics and health endpoints.
 const PORT: u16 = 7962;
 
@@ -98,7 +98,7 @@ impl Nodes {
     }
 
     /// Returns the tap device names for a node's NICs. The first is named after the node.
-    fn taps(&self, name: &str) -> Vec<String> {
+    pub(super) fn taps(&self, name: &str) -> Vec<String> {
         (0..self.hardware.nics).map(|nic| if nic == 0 { name.to_owned() } else { format!("{name}-{nic}") }).collect()
     }
 
@@ -119,16 +119,32 @@ impl Nodes {
     /// Powers on a node, without waiting.
     pub(super) fn start(&mut self, name: &str) -> anyhow::Result<()> {
         let node = self.cluster.node(name)?;
-        let lan = self.cluster.lab.lan.clone();
         let Mac([first, second, .., last]) = node.mac;
         let macs = (0..).map(|nic| Mac([first, second, 0x96, 0, nic, last]));
-        let nics =
-            Nics::Lan { lan, taps: self.taps(name).into_iter().zip(macs).collect(), queues: self.hardware.queues };
-        let config = VmConfig { modules: MODULES, programs: PROGRAMS, nics };
-        let place = Place { run: self.cluster.lab.run, logs: &self.logs, name };
-        let machine = Machine::start(place, &self.kernels[usize::from(node.number) - 1], self.accelerator, &config)?;
+        let taps = self.taps(name).into_iter().zip(macs).collect();
+        let machine = self.start_machine(name, &self.kernels[usize::from(node.number) - 1], taps)?;
         self.running.insert(name.to_owned(), machine);
         Ok(())
+    }
+
+    /// Starts a VM with one NIC for each tap device and MAC address in `taps`, without waiting.
+    pub(super) fn start_machine(
+        &self,
+        name: &str,
+        kernel: &Kernel,
+        taps: Vec<(String, Mac)>,
+    ) -> anyhow::Result<Machine> {
+        let nics = Nics::Lan { lan: self.cluster.lab.lan.clone(), taps, queues: self.hardware.queues };
+        let config = VmConfig { modules: MODULES, programs: PROGRAMS, nics };
+        let place = Place { run: self.cluster.lab.run, logs: &self.logs, name };
+        Machine::start(place, kernel, self.accelerator, &config)
+    }
+
+    /// Plugs or unplugs the cable of a node's NIC, which is given by its tap device. The NIC and its port on the LAN's
+    /// bridge both lose carrier.
+    pub(super) fn set_cable(&self, name: &str, tap: &str, plugged: bool) -> anyhow::Result<()> {
+        self.cluster.lab.lan.ip(&[format!("link set {tap} {}", if plugged { "up" } else { "down" })])?;
+        self.running.get(name).with_context(|| format!("{name} is powered off"))?.set_carrier(tap, plugged)
     }
 
     /// Configures a booting node's network and starts its pod and agent.

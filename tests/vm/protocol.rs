@@ -8,7 +8,7 @@ use std::{net::SocketAddr, path::PathBuf};
 use anyhow::{bail, ensure};
 use serde::{Deserialize, Serialize};
 
-use super::container::Container;
+use super::{container::Container, netkit};
 use crate::runner::Verdict;
 
 /// A command from the host to a VM.
@@ -28,6 +28,13 @@ pub(super) enum Order {
     Pod {
         node: u8,
         number: u8,
+    },
+    /// Start a test pod with a netkit interface, whose packets are redirected to the interface `uplink`.
+    NetkitPod {
+        node: u8,
+        number: u8,
+        mode: netkit::Mode,
+        uplink: String,
     },
     /// Start announcer directly, without a container, with these arguments. Any running agent is stopped first.
     Agent {

@@ -4,7 +4,7 @@ use std::{
     fs::{self, File},
     io,
     net::{SocketAddr, TcpListener, TcpStream},
-    os::unix::process::CommandExt,
+    os::{fd::OwnedFd, unix::process::CommandExt},
     path::Path,
     process::{Child, Command},
     sync::{Arc, Mutex, PoisonError},
@@ -16,7 +16,7 @@ use anyhow::{Context, ensure};
 use super::{ANNOUNCER, runtime};
 use crate::{
     lab::{self, Namespace, Pod, RunId, node_address, node_mac},
-    vm::protocol::Order,
+    vm::{netkit, protocol::Order},
 };
 
 /// The serial port for the agent's log, which the host saves.
@@ -30,6 +30,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct Node {
     itself: Option<lab::Node>,
     pods: Vec<Pod>,
+    /// The BPF links that keep the programs on netkit interfaces attached.
+    redirects: Vec<OwnedFd>,
     agent: Option<Supervised>,
 }
 
@@ -44,7 +46,16 @@ impl Node {
         match order {
             Order::Write { path, content } => write(&path, &content)?,
             Order::Ip(lines) => lab::ip_batch(None, &lines)?,
-            Order::Pod { node, number } => self.start_pod(node, number)?,
+            Order::Pod { node, number } => {
+                let pod = Pod::start_on(run(), self.itself(node)?, number)?;
+                self.pods.push(pod);
+            }
+            Order::NetkitPod { node, number, mode, uplink } => {
+                let connect = |link: &str, pod: &Namespace| netkit::connect(link, pod, mode);
+                let pod = Pod::start_with(run(), self.itself(node)?, number, connect)?;
+                self.redirects.push(netkit::redirect(&pod, mode, &uplink)?);
+                self.pods.push(pod);
+            }
             Order::Agent { arguments, log } => {
                 let mut command = announcer();
                 command.args(arguments).env("ANNOUNCER_LOG", log);
@@ -63,23 +74,22 @@ impl Node {
         Ok(String::new())
     }
 
-    fn start_pod(&mut self, number: u8, pod: u8) -> anyhow::Result<()> {
-        let run = RunId::new(std::process::id(), 1);
-        let node = match &self.itself {
+    /// Returns this VM as lab node `number`.
+    fn itself(&mut self, number: u8) -> anyhow::Result<&lab::Node> {
+        let node = match self.itself.take() {
             Some(node) => node,
             None => {
-                fs::create_dir_all(run.directory())?;
-                self.itself.insert(lab::Node {
+                fs::create_dir_all(run().directory())?;
+                lab::Node {
                     number,
                     name: format!("n{number}"),
-                    namespace: Namespace::own(run, "node")?,
+                    namespace: Namespace::own(run(), "node")?,
                     address: node_address(number),
                     mac: node_mac(number),
-                })
+                }
             }
         };
-        self.pods.push(Pod::start_on(run, node, pod)?);
-        Ok(())
+        Ok(self.itself.insert(node))
     }
 
     fn start_agent(&mut self, mut command: Command) -> anyhow::Result<()> {
@@ -123,6 +133,11 @@ impl Drop for Supervised {
             let _ = child.wait();
         }
     }
+}
+
+/// Returns the run ID of the pods in this VM.
+fn run() -> RunId {
+    RunId::new(std::process::id(), 1)
 }
 
 /// Builds a command that runs this binary as announcer.
