@@ -3,6 +3,9 @@
 //! Both serve `GET /healthz`, with status 200 if they are healthy. Otherwise, kube-proxy responds with 503
 //! (Kubernetes, `pkg/proxy/healthcheck/proxy_health.go`), and Cilium with a 5xx status (the endpoint that the probes in
 //! its Helm chart use). In an IPv6-only cluster, Cilium listens on `::1` only.
+//!
+//! kube-proxy also responds with 200 before it has written any rules (`SyncLoop` in `pkg/proxy/iptables/proxier.go`).
+//! Only its metrics show that the first sync has finished.
 
 use std::{
     io,
@@ -15,19 +18,26 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
     sync::watch,
-    time::timeout,
+    time::{Instant, timeout},
 };
 
 /// Default port of kube-proxy's health endpoint (`healthzBindAddress`).
 pub(crate) const KUBE_PROXY_PORT: u16 = 10_256;
+/// Default port of kube-proxy's metrics (`metricsBindAddress`).
+const KUBE_PROXY_METRICS_PORT: u16 = 10_249;
+/// The Unix time of kube-proxy's last successful sync. Before the first one, the metric is 0 or has no sample.
+const LAST_SYNC_METRIC: &str = "kubeproxy_sync_proxy_rules_last_timestamp_seconds";
+/// Maximum time after the agent's start for which kube-proxy is expected to open its port and finish its first sync.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Default port of the Cilium agent's health endpoint (`agent-health-port`).
 const CILIUM_PORT: u16 = 9_879;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Without the last header, Cilium reports itself as unhealthy during an API server outage, although it forwards.
 const REQUEST: &[u8] = b"GET /healthz HTTP/1.0\r\nHost: localhost\r\nrequire-k8s-connectivity: false\r\n\r\n";
+const METRICS_REQUEST: &[u8] = b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n";
 /// Maximum number of bytes to read of a response.
-const MAX_RESPONSE_LEN: u64 = 4_096;
+const MAX_RESPONSE_LEN: u64 = 1 << 20;
 
 /// Handle to the task that polls the health endpoints. Dropping it stops the task.
 #[derive(Debug)]
@@ -65,9 +75,11 @@ impl ProxyMonitor {
 }
 
 async fn run(mut cilium_port: watch::Receiver<u16>, results: watch::Sender<ProxyProbes>) {
+    let mut startup = KubeProxyStartup { deadline: Instant::now() + STARTUP_TIMEOUT };
     loop {
         let port = *cilium_port.borrow_and_update();
         let (kube_proxy, cilium) = tokio::join!(probe(KUBE_PROXY_PORT), probe(port));
+        let kube_proxy = startup.refine(kube_proxy, KUBE_PROXY_METRICS_PORT).await;
         let probes = ProxyProbes { kube_proxy, cilium };
         results.send_if_modified(|old| std::mem::replace(old, probes) != probes);
         if let Ok(Err(_)) = timeout(POLL_INTERVAL, cilium_port.changed()).await {
@@ -76,8 +88,43 @@ async fn run(mut cilium_port: watch::Receiver<u16>, results: watch::Sender<Proxy
     }
 }
 
+/// The period in which kube-proxy may still be starting. It ends early with kube-proxy's first sync.
+struct KubeProxyStartup {
+    deadline: Instant,
+}
+
+impl KubeProxyStartup {
+    /// Returns kube-proxy's health, given the result from its health endpoint.
+    async fn refine(&mut self, health: ProxyHealth, metrics_port: u16) -> ProxyHealth {
+        match health {
+            _ if Instant::now() >= self.deadline => health,
+            ProxyHealth::Unknown => ProxyHealth::Absent,
+            ProxyHealth::Healthy => {
+                if is_before_first_sync(&fetch(metrics_port, METRICS_REQUEST).await) {
+                    return ProxyHealth::Unhealthy;
+                }
+                self.deadline = Instant::now();
+                health
+            }
+            _ => health,
+        }
+    }
+}
+
+/// Whether `response` has all of kube-proxy's metrics, and they show no successful sync.
+fn is_before_first_sync(response: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(response);
+    let is_sync = |line: &str| {
+        let value = line.rsplit(' ').next().and_then(|value| value.parse::<f64>().ok());
+        line.starts_with(LAST_SYNC_METRIC) && value.is_some_and(|seconds| seconds > 0.0)
+    };
+    (response.len() as u64) < MAX_RESPONSE_LEN
+        && text.lines().any(|line| line.starts_with("kubeproxy_"))
+        && !text.lines().any(is_sync)
+}
+
 async fn probe(port: u16) -> ProxyHealth {
-    let response = timeout(REQUEST_TIMEOUT, get(port)).await.ok().and_then(Result::ok).unwrap_or_default();
+    let response = fetch(port, REQUEST).await;
     let status = response.strip_prefix(b"HTTP/").and_then(|line| line.split(|byte| *byte == b' ').nth(1));
     match status {
         Some([b'2', _, _]) => ProxyHealth::Healthy,
@@ -86,10 +133,15 @@ async fn probe(port: u16) -> ProxyHealth {
     }
 }
 
-async fn get(port: u16) -> io::Result<Vec<u8>> {
+/// Returns the response to `request`, which is empty if the request fails or times out.
+async fn fetch(port: u16, request: &[u8]) -> Vec<u8> {
+    timeout(REQUEST_TIMEOUT, get(port, request)).await.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+async fn get(port: u16, request: &[u8]) -> io::Result<Vec<u8>> {
     let addresses = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()].map(|ip| SocketAddr::new(ip, port));
     let mut stream = TcpStream::connect(addresses.as_slice()).await?;
-    stream.write_all(REQUEST).await?;
+    stream.write_all(request).await?;
     let mut response = Vec::new();
     stream.take(MAX_RESPONSE_LEN).read_to_end(&mut response).await?;
     Ok(response)
@@ -120,5 +172,30 @@ mod tests {
         }
         drop(listener);
         assert_eq!(probe(port).await, ProxyHealth::Unknown);
+    }
+
+    #[test]
+    fn first_sync_is_pending_only_if_kube_proxy_metrics_lack_its_timestamp() {
+        let other = "HTTP/1.0 200 OK\r\n\r\nkubeproxy_sync_proxy_rules_service_changes_total 0\n";
+        for (response, expected) in [
+            (other.to_owned(), true),
+            (format!("{other}{LAST_SYNC_METRIC} 0\n"), true),
+            (format!("{other}{LAST_SYNC_METRIC} 1.7983e+09\n"), false),
+            (format!("{other}{LAST_SYNC_METRIC}{{ip_family=\"IPv6\"}} 1.7983e+09\n"), false),
+            (other.repeat(20_000), false),
+            ("HTTP/1.0 200 OK\r\n\r\ngo_goroutines 9\n".to_owned(), false),
+            (String::new(), false),
+        ] {
+            assert_eq!(is_before_first_sync(response.as_bytes()), expected, "{response:.200}");
+        }
+    }
+
+    #[tokio::test]
+    async fn closed_kube_proxy_port_is_absent_only_during_startup() {
+        // Nothing can listen on port 0, so the metrics are unavailable.
+        let mut startup = KubeProxyStartup { deadline: Instant::now() + STARTUP_TIMEOUT };
+        assert_eq!(startup.refine(ProxyHealth::Unknown, 0).await, ProxyHealth::Absent);
+        assert_eq!(startup.refine(ProxyHealth::Healthy, 0).await, ProxyHealth::Healthy);
+        assert_eq!(startup.refine(ProxyHealth::Unknown, 0).await, ProxyHealth::Unknown);
     }
 }

@@ -31,6 +31,7 @@ impl Controller {
             classes: self.settings.classes.clone(),
             forwarding: self.settings.forwarding,
             proxy: self.state.proxy_of(&self.state.node_name),
+            uses_kube_proxy: self.state.uses_kube_proxy,
             hypervisor_firewall: tunnels::own(&self.state),
             tunnels: self.forwarding.uses_tunnels,
             reachability: self.election.reachability.clone(),

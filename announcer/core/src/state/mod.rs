@@ -125,6 +125,8 @@ pub struct ClusterState {
     pub own_report: Option<NodeReport>,
     /// The state of this node's service proxy, or `None` before the first reconcile. Read it with [`Self::proxy_of`].
     pub own_proxy: Option<ProxyState>,
+    /// The value of [`NodeReport::uses_kube_proxy`] for this node's next report.
+    pub uses_kube_proxy: bool,
     /// The state of the peer agents, learned directly from them rather than through the API server.
     pub peering: Peering,
     /// The health of the other nodes' datapaths, according to this node's probes.

@@ -170,6 +170,8 @@ pub struct NodeReport {
     pub forwarding: ForwardingSettings,
     /// Whether kube-proxy or Cilium on the node is ready for the traffic of passthrough VIPs.
     pub proxy: ProxyState,
+    /// Whether kube-proxy's health endpoint on the node reports success, or the node is booting and expects it to.
+    pub uses_kube_proxy: bool,
     /// The node's most important problems, errors first.
     ///
     /// In JSON, this field does not use the key `problems`. Older agents expect strings under that key, and would

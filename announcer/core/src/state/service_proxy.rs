@@ -11,7 +11,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{CiliumSettings, CiliumXdp, ClusterState};
+use super::{CiliumSettings, CiliumXdp, ClusterState, Kind};
 
 /// The state of a node's service proxy. A better state sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
@@ -31,6 +31,8 @@ pub enum ProxyState {
 pub enum ProxyHealth {
     /// The first request has not finished.
     Pending,
+    /// Nothing has responded yet, but the agent started so recently that the proxy may still be starting.
+    Absent,
     /// Nothing listens on the port, or the response is not that of a health endpoint.
     #[default]
     Unknown,
@@ -50,8 +52,14 @@ impl ProxyProbes {
     ///
     /// Cilium's agent opens its health port only late in its startup. Where Cilium replaces kube-proxy, a closed port
     /// therefore means that it is not ready, and there is no verdict before Cilium's ConfigMap has been read.
-    fn are_ready(self, cilium: &CiliumSettings) -> bool {
-        let is_ready = |health| matches!(health, ProxyHealth::Healthy | ProxyHealth::Unknown);
+    ///
+    /// `awaits_kube_proxy` is true if an [absent](ProxyHealth::Absent) kube-proxy is expected to start.
+    fn are_ready(self, cilium: &CiliumSettings, awaits_kube_proxy: bool) -> bool {
+        let is_ready = |health| match health {
+            ProxyHealth::Healthy | ProxyHealth::Unknown => true,
+            ProxyHealth::Absent => !awaits_kube_proxy,
+            ProxyHealth::Pending | ProxyHealth::Unhealthy => false,
+        };
         let may_need_cilium = cilium.replaces_kube_proxy || cilium.xdp == CiliumXdp::Unknown;
         is_ready(self.kube_proxy)
             && if may_need_cilium { self.cilium == ProxyHealth::Healthy } else { is_ready(self.cilium) }
@@ -70,15 +78,25 @@ impl ClusterState {
     ///
     /// `has_datapath` is true if the datapath is forwarding. On the first call, that shows that only the agent has
     /// restarted, so that the state in its heartbeat Lease is not from an earlier boot.
+    ///
+    /// A closed port does not show whether kube-proxy is still starting or has no health endpoint. A booting node
+    /// therefore waits for kube-proxy only if another node reports that it uses one.
     pub fn observe_proxies(&mut self, probes: ProxyProbes, has_datapath: bool) {
         let has_history = self.own_proxy.is_some() || has_datapath;
-        let proxy = if probes.are_ready(&self.cilium) {
+        let was_ready = has_history && self.proxy_of(&self.node_name) != ProxyState::Starting;
+        let is_used_elsewhere = !was_ready
+            && self.heartbeats.iter().any(|(node, other)| *node != self.node_name && other.report.uses_kube_proxy);
+        let may_be_used = is_used_elsewhere || !was_ready && !self.inputs.listed_kinds.contains(&Kind::Leases);
+        let proxy = if probes.are_ready(&self.cilium, may_be_used && !self.cilium.replaces_kube_proxy) {
             ProxyState::Ready
-        } else if has_history && self.proxy_of(&self.node_name) != ProxyState::Starting {
+        } else if was_ready {
             ProxyState::Restarting
         } else {
             ProxyState::Starting
         };
+        // A waiting node repeats the report, because no kube-proxy is healthy when all nodes boot together.
+        self.uses_kube_proxy =
+            probes.kube_proxy == ProxyHealth::Healthy || proxy == ProxyState::Starting && is_used_elsewhere;
         if self.own_proxy.replace(proxy) != Some(proxy) {
             self.inputs.revisions.bump_cluster();
         }
@@ -88,7 +106,7 @@ impl ClusterState {
 #[cfg(test)]
 mod tests {
     use super::{
-        ProxyHealth::{Healthy, Pending, Unhealthy, Unknown},
+        ProxyHealth::{Absent, Healthy, Pending, Unhealthy, Unknown},
         ProxyState::{Ready, Restarting, Starting},
         *,
     };
@@ -97,6 +115,7 @@ mod tests {
     fn node(replaces_kube_proxy: bool) -> ClusterState {
         let mut state = ClusterState::new("n1");
         (state.cilium.xdp, state.cilium.replaces_kube_proxy) = (CiliumXdp::Unused, replaces_kube_proxy);
+        state.inputs.listed_kinds.insert(Kind::Leases);
         state
     }
 
@@ -118,6 +137,44 @@ mod tests {
         ] {
             assert_eq!(observe(&mut node(replaces_kube_proxy), probes, false), expected, "{probes:?}");
         }
+    }
+
+    fn with_kube_proxy_on_peer(mut state: ClusterState) -> ClusterState {
+        state.heartbeats.entry("n2".to_owned()).or_default().report.uses_kube_proxy = true;
+        state
+    }
+
+    #[test]
+    fn booting_node_waits_for_kube_proxy_only_if_another_node_uses_it() {
+        assert_eq!(observe(&mut node(false), [Absent, Unknown], false), Ready);
+        assert_eq!(observe(&mut with_kube_proxy_on_peer(node(true)), [Absent, Healthy], false), Ready);
+        for (last, uses_kube_proxy) in [(Healthy, true), (Unknown, false)] {
+            let mut state = with_kube_proxy_on_peer(node(false));
+            assert_eq!(observe(&mut state, [Pending, Pending], false), Starting);
+            for kube_proxy in [Absent, Unhealthy] {
+                assert_eq!(observe(&mut state, [kube_proxy, Unknown], true), Starting, "{kube_proxy:?}");
+                assert!(state.uses_kube_proxy, "a node that boots later must wait too");
+            }
+            assert_eq!(observe(&mut state, [last, Unknown], true), Ready);
+            assert_eq!(state.uses_kube_proxy, uses_kube_proxy);
+        }
+    }
+
+    #[test]
+    fn absent_kube_proxy_gets_no_verdict_before_leases_are_listed() {
+        let mut state = node(false);
+        state.inputs.listed_kinds.clear();
+        assert_eq!(observe(&mut state, [Absent, Unknown], false), Starting);
+        assert!(!state.uses_kube_proxy);
+        state.inputs.listed_kinds.insert(Kind::Leases);
+        assert_eq!(observe(&mut state, [Absent, Unknown], true), Ready);
+    }
+
+    #[test]
+    fn ready_node_without_health_endpoint_stays_ready_when_peer_reports_kube_proxy() {
+        let mut state = node(false);
+        assert_eq!(observe(&mut state, [Absent, Unknown], false), Ready);
+        assert_eq!(observe(&mut with_kube_proxy_on_peer(state), [Absent, Unknown], true), Ready);
     }
 
     #[test]
