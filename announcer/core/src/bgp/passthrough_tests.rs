@@ -10,7 +10,9 @@ use super::{
 use crate::{
     forwarding::{Forwarding, Passthrough, Vip},
     names,
-    state::{ClusterState, DatapathHealth, Endpoint, Liveness, Moment, Protocol, ProxyState, TrafficPolicy, VipLease},
+    state::{
+        ClusterState, DatapathHealth, Endpoint, Family, Liveness, Moment, Protocol, ProxyState, TrafficPolicy, VipLease,
+    },
 };
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -65,6 +67,18 @@ fn passthrough_vip_with_local_policy_is_advertised_only_by_nodes_with_endpoints(
     assert_advertised_by(&["n1"], |state| {
         state.services.get_mut(&service("s1")).unwrap().traffic_policy = TrafficPolicy::Local;
     });
+}
+
+#[test]
+fn aggregated_passthrough_vip_with_local_policy_keeps_its_host_route() {
+    for (policy, expected) in
+        [(TrafficPolicy::Cluster, &["10.9.0.0/24"][..]), (TrafficPolicy::Local, &["10.9.0.0/24", "10.9.0.1/32"][..])]
+    {
+        let (mut state, forwarding) = passthrough_cluster("n1");
+        state.services.get_mut(&service("s1")).unwrap().traffic_policy = policy;
+        state.bgp.advertisements.get_mut("services").unwrap().services[0].aggregation.insert(Family::V4, 24);
+        assert_eq!(prefixes(&(state, forwarding)), expected);
+    }
 }
 
 #[test]

@@ -251,6 +251,9 @@ impl<'s> ServedAddresses<'s> {
     }
 
     /// Returns the routes to advertise to a peer with `config`.
+    ///
+    /// A VIP that only some nodes can serve always gets a host route, because other VIPs make the remaining nodes
+    /// advertise its aggregate.
     pub(super) fn routes(
         &self,
         objects: &BgpObjects,
@@ -259,7 +262,10 @@ impl<'s> ServedAddresses<'s> {
     ) -> BTreeMap<IpNet, RouteAttributes> {
         let mut routes: BTreeMap<IpNet, RouteAttributes> = BTreeMap::new();
         for (entry, address) in self.advertised(objects, config, advertisers) {
-            routes.entry(prefix(address.ip, entry)).or_default().add(&entry.attributes);
+            let host_route = address.only_by.is_some().then(|| IpNet::from(address.ip));
+            for net in host_route.into_iter().chain([prefix(address.ip, entry)]) {
+                routes.entry(net).or_default().add(&entry.attributes);
+            }
         }
         routes
     }
