@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    BgpAnnouncement, announcement,
+    BgpAnnouncement, announcement, plan,
     selection_tests::exclude,
     tests::{NOW, cluster, prefixes, service, vip},
 };
@@ -78,6 +78,18 @@ fn aggregated_passthrough_vip_with_local_policy_keeps_its_host_route() {
         state.services.get_mut(&service("s1")).unwrap().traffic_policy = policy;
         state.bgp.advertisements.get_mut("services").unwrap().services[0].aggregation.insert(Family::V4, 24);
         assert_eq!(prefixes(&(state, forwarding)), expected);
+    }
+}
+
+#[test]
+fn only_advertiser_of_passthrough_vip_uses_long_graceful_restart_time() {
+    for (me, policy, expected) in
+        [("n1", TrafficPolicy::Local, 120), ("n2", TrafficPolicy::Local, 15), ("n1", TrafficPolicy::Cluster, 15)]
+    {
+        let (mut state, forwarding) = passthrough_cluster(me);
+        state.services.get_mut(&service("s1")).unwrap().traffic_policy = policy;
+        let plan = plan(&state, &forwarding, false, NOW).unwrap();
+        assert_eq!(plan.sessions["home/main/router"].routes.restart_time, Some(expected), "{me} {policy:?}");
     }
 }
 

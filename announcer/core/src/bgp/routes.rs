@@ -101,8 +101,8 @@ impl<'s> Advertisers<'s> {
     }
 
     /// Returns whether any of `nodes`, other than this node, is eligible to advertise routes.
-    fn include_other(&self, nodes: &BTreeSet<NodeName>) -> bool {
-        nodes.iter().any(|node| **node != *self.me && self.nodes.contains(&**node))
+    fn include_other<'n>(&self, mut nodes: impl Iterator<Item = &'n str>) -> bool {
+        nodes.any(|node| node != self.me && self.nodes.contains(node))
     }
 
     /// Returns whether this node is one of the nodes that advertise `address`.
@@ -285,9 +285,10 @@ impl<'s> ServedAddresses<'s> {
         };
         let mut entries = objects.advertisements.values().filter(is_told).flat_map(|object| &object.services);
         entries.any(|entry| entry.max_nodes == Some(1))
-            || self
-                .advertised(objects, config, advertisers)
-                .any(|(entry, address)| entry.only_with_endpoints && !advertisers.include_other(&address.nodes))
+            || self.advertised(objects, config, advertisers).any(|(entry, address)| {
+                entry.only_with_endpoints && !advertisers.include_other(address.nodes.iter().map(|node| &**node))
+                    || address.only_by.as_ref().is_some_and(|nodes| !advertisers.include_other(nodes.iter().copied()))
+            })
     }
 
     /// Returns all VIPs that this node advertises, as individual addresses without prefix aggregation.
