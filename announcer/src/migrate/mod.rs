@@ -164,9 +164,22 @@ pub fn migrate(provider: Provider, objects: &[Value], state: &ClusterState) -> M
         if provider == Provider::Cilium { gateways::pin(&mut migration, objects, state, &settings) } else { None };
     let migrated = migrated_state(provider, &migration, state);
     migration.notes.extend(foreign_settings::notes(&migrated, &settings));
+    migration.notes.push(dsr_note());
     migration.address_changes = address_changes(&migrated, state, &settings);
     migration.steps = steps(provider, &migration, &settings, objects, after_gateways);
     migration
+}
+
+/// Returns the note on the setups that break in `dsr` mode. The cluster's objects do not show whether one is in use.
+fn dsr_note() -> Note {
+    let text = format!(
+        "announcer forwards their traffic itself by default, so pods see the client's source IP, and node firewall \
+         rules that match a load balancer IP no longer apply. Requests fail if the nodes run firewalld, or if the pods \
+         reply through a Multus interface or a VPN sidecar. To keep the forwarding by kube-proxy or Cilium, first \
+         annotate the affected Services with {}=passthrough, or set ANNOUNCER_FORWARDING=passthrough for all Services",
+        names::FORWARDING_ANNOTATION
+    );
+    Note::new("Services in dsr mode", text)
 }
 
 impl Migration {

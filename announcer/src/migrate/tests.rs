@@ -35,6 +35,14 @@ fn migration_configures_bgp_before_stopping_old_speaker() {
 }
 
 #[test]
+fn every_migration_offers_passthrough_mode_even_without_services() {
+    for provider in [Provider::Cilium, Provider::Metallb, Provider::KubeVip] {
+        let notes = migrate(provider, &[], &Default::default()).notes;
+        assert!(notes.iter().any(|note| note.text.contains("announcer.dev/forwarding=passthrough")), "{notes:#?}");
+    }
+}
+
+#[test]
 fn migration_restarts_kube_vip_in_last_step_and_never_deletes_it() {
     let commands = commands(Provider::KubeVip, "{kind: ConfigMap, metadata: {name: kubevip}}");
     assert!(!commands.iter().any(|line| line.contains("delete")), "{commands:#?}");
