@@ -5,6 +5,7 @@ use std::{
     io::{BufRead, BufReader, IsTerminal, stdout},
 };
 
+use announcer_core::state::ForwardingMode;
 use anyhow::{Context, ensure};
 use clap::ValueEnum;
 
@@ -65,8 +66,8 @@ impl TopQuery {
             self.select(&mut top)?;
             if is_live {
                 let [columns, rows] = terminal_size();
-                // Reserve rows for the header, the note about missing nodes, and the cursor.
-                top.vips.truncate(rows.saturating_sub(4).max(1));
+                // Reserve rows for the header, the notes, and the cursor.
+                top.vips.truncate(rows.saturating_sub(5).max(1));
                 show::write(&screen(&self.table(&top, columns < WIDE), columns))?;
             } else {
                 show::print(self.agent.output, &top, |top| self.table(top, false))?;
@@ -131,7 +132,7 @@ impl TopQuery {
             row.extend([short(traffic.dropped), table::list(&vip.services)]);
             rows.add_row(row);
         }
-        let missing = if top.missing_nodes.is_empty() {
+        let mut notes = if top.missing_nodes.is_empty() {
             String::new()
         } else {
             format!(
@@ -139,7 +140,12 @@ impl TopQuery {
                 top.missing_nodes.join(", ")
             )
         };
-        table::with_notes(&table::text(&rows), &missing)
+        let passthrough = top.vips.iter().filter(|row| row.vip.mode == ForwardingMode::Passthrough);
+        let passthrough: Vec<_> = passthrough.map(|row| row.vip.address).collect();
+        if !passthrough.is_empty() {
+            notes += &format!("Traffic in passthrough mode is not counted: {}\n", table::list(passthrough));
+        }
+        table::with_notes(&table::text(&rows), &notes)
     }
 }
 
@@ -226,6 +232,15 @@ mod tests {
         ");
         assert_eq!(shown(&["--node", "n4"], false).unwrap_err(), "no agent on node n4; nodes with an agent: n1, n2");
         assert!(shown(&["--node", "n3"], false).is_err());
+    }
+
+    #[test]
+    fn top_names_vips_whose_traffic_is_not_counted() {
+        let mut top = top();
+        top.vips[1].vip.mode = ForwardingMode::Passthrough;
+        let table = Command::parse_from(["top"]).query.table(&top, false);
+        let note = table.lines().find(|line| line.contains("passthrough"));
+        assert!(note.is_some_and(|note| note.contains("10.0.10.2") && !note.contains("10.0.10.1")), "{table}");
     }
 
     #[test]
