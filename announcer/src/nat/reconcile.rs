@@ -15,8 +15,9 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay before retrying after a failure. It is long because the usual cause is missing kernel support.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Path of the procfs file that lists the legacy iptables tables of this network namespace. Only root can read it.
-const LEGACY_TABLES: &str = "/proc/self/net/ip_tables_names";
+/// Paths of the procfs files that list the legacy iptables and ip6tables tables of this network namespace. Only root
+/// can read them.
+const LEGACY_TABLES: [&str; 2] = ["/proc/self/net/ip_tables_names", "/proc/self/net/ip6_tables_names"];
 
 /// Identifies a version of the node's ruleset, to detect changes between checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -132,5 +133,6 @@ impl Reconciler {
 
 /// Returns whether this network namespace has an iptables-legacy `nat` table, which is not visible through nf_tables.
 fn has_legacy_nat() -> bool {
-    std::fs::read_to_string(LEGACY_TABLES).is_ok_and(|tables| tables.lines().any(|table| table == "nat"))
+    let mut lists = LEGACY_TABLES.into_iter().filter_map(|path| std::fs::read_to_string(path).ok());
+    lists.any(|tables| tables.lines().any(|table| table == "nat"))
 }
