@@ -10,7 +10,7 @@ use crate::names;
 
 /// The settings of each product, with the name and version of the product whose source was read.
 pub const SETTINGS: [(&str, &[Setting]); 4] = [
-    ("Cilium 1.19.4", CILIUM),
+    ("Cilium 1.19.4 and the additions up to 1.21.0-pre.3", CILIUM),
     ("MetalLB 0.16", METALLB),
     ("kube-vip 1.2.3 and its cloud provider 0.0.12", KUBE_VIP),
     ("Kubernetes", KUBERNETES),
@@ -47,6 +47,11 @@ const CILIUM: &[Setting] = &[
         &["lbipam.cilium.io/sharing-cross-namespace", "io.cilium/lb-ipam-sharing-cross-namespace"],
         Honoured,
         "allows sharing with other namespaces",
+    ),
+    annotation(
+        &["lbipam.cilium.io/sharing-permit-different-pods", "io.cilium/lb-ipam-sharing-permit-different-pods"],
+        Honoured,
+        "Services with `externalTrafficPolicy: Local` can always share an IP address",
     ),
     annotation(
         &[names::SOURCE_RANGES_POLICY_ANNOTATION],

@@ -20,6 +20,7 @@ fn annotation_is_treated_according_to_key_and_value() {
         ("lbipam.cilium.io/ips", "192.0.2.1", None),
         ("service.cilium.io/src-ranges-policy", "", None),
         ("service.cilium.io/lb-l7", "enabled", Some(Passthrough)),
+        ("lbipam.cilium.io/sharing-permit-different-pods", "true", None),
         ("service.cilium.io/lb-l7", "disabled", None),
         ("service.cilium.io/forwarding-mode", "SNAT", Some(Passthrough)),
         ("service.cilium.io/forwarding-mode", "dsr", None),
