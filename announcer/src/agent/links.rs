@@ -98,8 +98,9 @@ impl Agent {
 fn describe_occupant(link: &str, attached: &Attached) -> Option<String> {
     let program = &attached.occupant.as_ref()?.description;
     let advice = if attached.is_after_cilium() {
-        "; Cilium forwards Service traffic before announcer receives it, so pods do not see the client's source \
-         IP. To preserve the source IP, disable Cilium's loadBalancer.acceleration"
+        "; Cilium forwards Service traffic before announcer receives it, so pods see the client's source IP only \
+         if Cilium preserves it, as in its DSR mode. To let announcer forward the traffic, disable Cilium's \
+         loadBalancer.acceleration"
     } else {
         ""
     };
