@@ -10,6 +10,8 @@ use crate::lab::{Node, pod_address, pod_v6};
 pub(super) const PODS: [&str; 2] = ["10.244.0.0/16", "fd00:244::/32"];
 
 /// Installs the IPv4 and IPv6 masquerade rules that flannel creates on a node when it runs with `--ip-masq`.
+///
+/// Source: flannel 0.28.9, `iptables/iptables.go` and `nftables/nftables.go` in `pkg/trafficmngr`.
 pub fn masquerade(node: &Node, rules: Rules) -> anyhow::Result<()> {
     let base = pod_address(node.number, 0);
     for (family, cluster, pods) in
