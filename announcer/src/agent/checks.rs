@@ -57,8 +57,14 @@ impl Agent {
     /// Scans the flow table, and reports nearly full BPF maps, strict reverse path filtering and asymmetric routing as
     /// node problems.
     pub(super) fn scan_flows(&mut self) {
-        let strict = |link: &String| Some((ObjectKind::Interface.named(link), reverse_path_problem(link)?));
-        self.problems.set_each(ProblemKind::StrictRpFilter, self.controller.state().links.keys().filter_map(strict));
+        let (links, vips) = (&self.controller.state().links, &self.controller.forwarding().vips);
+        // A VIP is announced on an interface without an IPv4 address only if it is in no other interface's subnet.
+        let subnets = || links.values().flat_map(|link| &link.addresses);
+        let has_outside_vip = vips.keys().any(|vip| vip.is_ipv4() && !subnets().any(|net| net.contains(vip)));
+        let filtering = links.values().filter_map(|link| {
+            Some((ObjectKind::Interface.named(&link.name), reverse_path_problem(link, has_outside_vip)?))
+        });
+        self.problems.set_each(ProblemKind::StrictRpFilter, filtering);
         let (ports, addresses) = (self.controller.forwarding().services.len(), self.controller.forwarding().vips.len());
         let (scan, udp_flows) = (&self.flow_scan, abi::udp_share(self.datapath.max_flows()[0]));
         let [slots, max_slots] = self.datapath.slots();

@@ -83,13 +83,26 @@ fn capabilities(mask: u64) -> Result<(), CheckError> {
 /// interface.
 const STRICT: u8 = 1;
 
-/// Returns a warning if the interface uses strict reverse path filtering (`rp_filter`).
-pub(super) fn reverse_path_problem(link: &str) -> Option<String> {
+/// Returns a warning if reverse path filtering (`rp_filter`) on the interface may drop requests.
+///
+/// On an interface without an IPv4 address, loose mode drops the same packets as strict mode (`__fib_validate_source`
+/// in net/ipv4/fib_frontend.c). That matters only if there are IPv4 VIPs on it, which `has_ipv4_vips` indicates.
+pub(super) fn reverse_path_problem(link: &Link, has_ipv4_vips: bool) -> Option<String> {
     let read_setting = |name: &str| {
         let text = std::fs::read_to_string(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter")).ok()?;
         text.trim().parse().ok()
     };
-    is_strict(read_setting("all")?, read_setting(link)?).then(|| strict_filter(link))
+    let name = &link.name;
+    let (all, own): (u8, u8) = (read_setting("all")?, read_setting(name)?);
+    if link.ipv4().is_some() {
+        return is_strict(all, own).then(|| strict_filter(name));
+    }
+    (has_ipv4_vips && all.max(own) != 0).then(|| {
+        format!(
+            "interface {name} has rp_filter enabled but no IPv4 address, so the kernel drops requests that arrive on \
+             it; set net/ipv4/conf/all/rp_filter and net/ipv4/conf/{name}/rp_filter to 0 on the node"
+        )
+    })
 }
 
 /// Returns a warning if the flow table is more than 80% full. `limit` is the table's capacity.
@@ -194,6 +207,7 @@ mod tests {
 
     #[test]
     fn missing_interface_causes_no_rp_filter_warning() {
-        assert_eq!(reverse_path_problem("no-such-link"), None);
+        let link = Link { name: "no-such-link".to_owned(), ..Link::default() };
+        assert_eq!(reverse_path_problem(&link, true), None);
     }
 }
