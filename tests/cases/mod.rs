@@ -48,6 +48,7 @@ mod plugin;
 mod pools;
 mod requests;
 mod runner;
+mod second_segment;
 mod segments;
 mod service_fields;
 pub(crate) mod shared_cluster;
@@ -97,6 +98,7 @@ pub fn all() -> Vec<Case> {
         service_fields::cases(),
         cilium_gateway::cases(),
         segments::cases(),
+        second_segment::cases(),
         hypervisor_firewall::cases(),
         offloads::cases(),
         traffic::cases(),

@@ -53,6 +53,12 @@ impl Lab {
         xdp_pass::attach(self.run, &self.lan, &[port])
     }
 
+    /// Adds a veth port to the LAN host's bridge `switch`, and lets it receive frames from `XDP_TX`.
+    pub fn add_port(&self, switch: &str, port: &str) -> anyhow::Result<()> {
+        self.lan.ip(&[format!("link set {port} master {switch} up")])?;
+        xdp_pass::attach(self.run, &self.lan, &[port.to_owned()])
+    }
+
     /// Changes the MAC address of a node's interface.
     pub fn set_mac(&mut self, number: u8, mac: Mac) -> anyhow::Result<()> {
         let node = self.node_mut(number);

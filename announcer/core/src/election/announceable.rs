@@ -2,7 +2,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     time::Duration,
 };
@@ -34,6 +34,10 @@ pub enum Announceable {
     Unknown,
 }
 
+/// The names of a leader and of some of its interfaces. MAC addresses cannot identify these, because a VLAN interface
+/// has that of its parent.
+type LeaderLinks<'a> = (&'a str, Vec<&'a str>);
+
 /// Checks whether VIPs can be announced. Candidate nodes are cached across checks.
 pub struct AnnounceableCheck<'a> {
     state: &'a ClusterState,
@@ -41,6 +45,8 @@ pub struct AnnounceableCheck<'a> {
     /// See [`ElectionSettings::cilium_first`].
     cilium_first: bool,
     index: RefCell<CandidateIndex<'a>>,
+    /// The nodes that a leader cannot forward to, by the leader and its announcing interfaces.
+    unreachable: RefCell<BTreeMap<LeaderLinks<'a>, BTreeSet<&'a str>>>,
     is_unsettled: Cell<bool>,
 }
 
@@ -58,12 +64,13 @@ impl<'a> AnnounceableCheck<'a> {
             now,
             cilium_first: settings.cilium_first,
             index: RefCell::new(CandidateIndex::new(state, now, settings)),
+            unreachable: RefCell::default(),
             is_unsettled: Cell::new(false),
         }
     }
 
-    /// Whether any check has returned [`Announceable::Unknown`]. If so, the caller should repeat the checks in a few
-    /// seconds.
+    /// Whether any check has returned [`Announceable::Unknown`] or depends on where pods run. If so, the caller should
+    /// repeat the checks in a few seconds.
     #[must_use]
     pub fn is_unsettled(&self) -> bool {
         self.is_unsettled.get()
@@ -102,7 +109,7 @@ impl<'a> AnnounceableCheck<'a> {
         let mut index = self.index.borrow_mut();
         match index.candidates(vip, &lease) {
             Ok(candidates) if !candidates.nodes.is_empty() => {
-                self.missing_address(vip, &lease, &candidates).map_or(Announceable::Yes, Announceable::No)
+                self.missing_path(vip, &lease, &candidates).map_or(Announceable::Yes, Announceable::No)
             }
             Err(Reason::NoPolicy) => Announceable::No(match self.silent_policy(services) {
                 Some(policy) => format!(
@@ -127,27 +134,40 @@ impl<'a> AnnounceableCheck<'a> {
         }
     }
 
-    /// Returns an error message if the leader announces a `dsr` VIP only on interfaces without an IP address.
-    ///
-    /// The datapath finds other nodes by the interface's subnets, so it cannot forward packets that arrive there.
-    fn missing_address(&self, vip: IpAddr, lease: &VipLease, candidates: &Candidates<'_>) -> Option<String> {
+    /// Returns an error message if the leader cannot forward to any backend node of a `dsr` Service, from any interface
+    /// on which it announces `vip`.
+    fn missing_path(&self, vip: IpAddr, lease: &VipLease, candidates: &Candidates<'_>) -> Option<String> {
         let leader = self.state.leader(vip).0?;
         let announcing = &candidates.nodes.get(leader)?.links;
-        let links = self.state.heartbeats.get(leader)?.report.links.iter();
-        let links: Vec<_> = links.filter(|link| announcing.contains(link.name.as_str())).collect();
-        if links.iter().any(|link| link.has_routable_address()) {
+        let report = &self.state.heartbeats.get(leader)?.report;
+        let links: Vec<_> = report.links.iter().filter(|link| announcing.contains(link.name.as_str())).collect();
+        let link = &links.first()?.name;
+        let mut cache = self.unreachable.borrow_mut();
+        let unreachable =
+            cache.entry((leader, links.iter().map(|link| link.name.as_str()).collect())).or_insert_with(|| {
+                let others = self.state.heartbeats.iter().filter(|(node, _)| *node != leader);
+                let others =
+                    others.filter(|(_, other)| links.iter().all(|link| report.lacks_path(link, &other.report)));
+                others.map(|(node, _)| node.as_str()).collect()
+            });
+        if unreachable.is_empty() {
             return None;
         }
-        let link = &links.first()?.name;
-        let is_dsr = endpoints_by_age(self.state, vip, lease)
-            .any(|(service, endpoints)| !uses_passthrough(self.state, service, &endpoints, self.cilium_first));
-        is_dsr.then(|| {
-            format!(
-                "{leader} cannot forward traffic for {vip} that arrives on {link}, because that interface has no IP \
-                 address; give each node an IP address in that network, or set the annotation {}: passthrough",
-                names::FORWARDING_ANNOTATION
-            )
-        })
+        // The result now depends on the endpoints, whose changes trigger no check.
+        self.is_unsettled.set(true);
+        let node = endpoints_by_age(self.state, vip, lease).find_map(|(service, endpoints)| {
+            let nodes = endpoints.iter().filter(|endpoint| endpoint.ready).map(|endpoint| endpoint.node.as_deref());
+            let nodes: BTreeSet<&str> = nodes.collect::<Option<_>>()?;
+            let is_cut_off = nodes.iter().all(|node| unreachable.contains(node))
+                && !uses_passthrough(self.state, service, &endpoints, self.cilium_first);
+            nodes.first().copied().filter(|_| is_cut_off)
+        })?;
+        Some(format!(
+            "{leader} cannot forward traffic for {vip} that arrives on {link} to any pod, because their nodes, such \
+             as {node}, use no interface in that network; connect them to it, with an IP address or with an \
+             interface named {link}, or set the annotation {}: passthrough",
+            names::FORWARDING_ANNOTATION
+        ))
     }
 
     /// Explains why no node can currently announce `vip`, including transient reasons. Returns `None` if a node can
@@ -211,8 +231,8 @@ mod tests {
     use super::*;
     use crate::problem::{ObjectKind, Problem, ProblemKind};
     use crate::{
-        election::fixtures::{at, node, service, state, vip},
-        state::{LinkReport, Node, Policy, Selector},
+        election::fixtures::{at, node, place_pods, service, state, vip},
+        state::{LinkReport, Mac, Node, Policy, Selector},
     };
 
     const NOW: u64 = 1_000;
@@ -257,26 +277,43 @@ mod tests {
     }
 
     #[test]
-    fn dsr_vip_on_interface_without_address_is_not_announced() {
-        let mut state = state(2, &[Some(1)], at(NOW));
-        for heartbeat in state.heartbeats.values_mut() {
+    fn dsr_vip_without_path_to_any_backend_node_is_not_announced() {
+        let mut state = state(3, &[Some(1)], at(NOW));
+        for (heartbeat, name) in state.heartbeats.values_mut().zip(["eth0.50", "vlan50", "eth1"]) {
             let links = &mut heartbeat.report.links;
-            let addresses = vec!["fe80::1/64".parse().unwrap()];
-            links.push(LinkReport { name: "vlan50".to_owned(), addresses, ..links[0].clone() });
+            let (addresses, mac) = (vec!["fe80::1/64".parse().unwrap()], Mac([2, 0, 0, 0, 50, links[0].mac.0[5]]));
+            links[0].addresses = vec![format!("198.51.100.{}/24", mac.0[5] + 1).parse().unwrap()];
+            links.push(LinkReport { name: name.to_owned(), addresses, mac, ..links[0].clone() });
         }
-        assert_eq!(check(&state, NOW), Announceable::Yes, "the VIP is in the subnet of eth0");
-        for (n, heartbeat) in state.heartbeats.values_mut().enumerate() {
-            heartbeat.report.links[0].addresses = vec![format!("198.51.100.{}/24", n + 1).parse().unwrap()];
-        }
+        place_pods(&mut state, 0, &[2], at(NOW));
         assert_eq!(check(&state, NOW), Announceable::Yes, "the VIP may be routed to eth0");
         state.policies.get_mut("all").unwrap().interfaces = vec!["vlan50".to_owned()];
+        for nodes in [[0, 2], [1, 2]] {
+            place_pods(&mut state, 0, &nodes, at(NOW));
+            assert_eq!(check(&state, NOW), Announceable::Yes, "{nodes:?}");
+        }
+        place_pods(&mut state, 0, &[2], at(NOW));
         let text = text(&state, NOW);
-        for part in ["n1", "vlan50", names::FORWARDING_ANNOTATION] {
+        for part in ["n1", "n2", "vlan50", names::FORWARDING_ANNOTATION] {
             assert!(text.contains(part), "{part}: {text}");
         }
         let annotations = &mut state.services.get_mut(&service(0)).unwrap().annotations;
         annotations.insert(names::FORWARDING_ANNOTATION.to_owned(), "passthrough".to_owned());
         assert_eq!(check(&state, NOW), Announceable::Yes);
+    }
+
+    #[test]
+    fn missing_path_on_vlan_is_not_reported_for_its_parent_interface() {
+        let mut state = state(2, &[Some(1)], at(NOW));
+        let links = &mut state.heartbeats.get_mut(&node(1)).unwrap().report.links;
+        let addresses = vec!["10.50.0.2/24".parse().unwrap()];
+        links.push(LinkReport { name: "eth0.50".to_owned(), addresses, ..links[0].clone() });
+        let (in_vlan, lease) = (IpAddr::from([10, 50, 0, 200]), state.vip_leases[&vip(0)].clone());
+        state.vip_leases.insert(in_vlan, lease);
+        place_pods(&mut state, 0, &[0], at(NOW));
+        let check = AnnounceableCheck::new(&state, at(NOW), &ElectionSettings::default());
+        assert!(matches!(check.check(in_vlan, &[service(0)].into()), Announceable::No(_)));
+        assert_eq!(check.check(vip(0), &[service(0)].into()), Announceable::Yes);
     }
 
     #[test]

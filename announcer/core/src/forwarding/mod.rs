@@ -171,7 +171,7 @@ pub struct ForwardingNode {
 pub struct Reach {
     /// The MAC address of the node, or of the next hop if the node is on another L2 segment.
     pub mac: Mac,
-    /// The node's address.
+    /// The node's address. On a path [by name](Self::is_by_name), its IPv6 link-local address, or `::` if it has none.
     pub address: IpAddr,
     /// Whether the node is on another L2 segment, so that packets to it must be tunneled.
     pub remote: bool,

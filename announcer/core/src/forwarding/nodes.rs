@@ -1,13 +1,20 @@
 //! Computes how this node reaches each node that runs announcer.
 
-use std::{collections::BTreeMap, iter, net::IpAddr};
+use std::{
+    collections::BTreeMap,
+    iter,
+    net::{IpAddr, Ipv6Addr},
+};
 
 use ipnet::IpNet;
 
 use super::{Forwarding, ForwardingNode, OwnLink, Reach};
 use crate::{
     election::Election,
-    state::{ClusterState, Family, Link, LinkReport, Mac, NodeName, NodeReport, NodeState},
+    state::{
+        ClusterState, Family, Link, LinkReport, Mac, NodeName, NodeReport, NodeState,
+        segments::{is_link_local, is_same_segment_by_name},
+    },
 };
 
 /// Returns all nodes that run announcer, with the path to each through every local interface.
@@ -27,7 +34,9 @@ pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeN
                 return own_reach(own);
             }
             let next_hops = state.next_hops.get(&own.name).unwrap_or(&none);
-            on_link(own, usable()).or_else(|| by_next_hop(own, next_hops, usable()))
+            on_link(own, usable())
+                .or_else(|| by_next_hop(own, next_hops, usable()))
+                .or_else(|| by_name(state, own, usable()))
         };
         let links = state.links.values().filter_map(|own| Some((own.name.clone(), reach(own)?))).collect();
         let state = if me { Some(NodeState::Up) } else { election.node_states.get(name).copied() };
@@ -40,19 +49,25 @@ pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeN
 }
 
 impl Forwarding {
-    /// Whether `node` is on the same L2 segment as this node.
+    /// Whether `node` shares a subnet with this node, and is therefore on the same L2 segment.
     #[must_use]
     pub fn is_on_segment(&self, node: &str) -> bool {
-        self.nodes.get(node).is_some_and(|node| node.links.values().any(|reach| !reach.remote))
+        self.nodes.get(node).is_some_and(|node| node.links.values().any(|reach| !reach.remote && !reach.is_by_name()))
+    }
+}
+
+impl Reach {
+    /// Whether the path was inferred from the interfaces' names, because one of them has no IP address. Such a path
+    /// cannot carry tunnels.
+    #[must_use]
+    pub fn is_by_name(&self) -> bool {
+        self.address.is_unspecified() || is_link_local(self.address)
     }
 }
 
 /// Returns the addresses that are not link-local, IPv4 first.
 fn routable(addresses: &[IpNet]) -> impl Iterator<Item = &IpNet> {
-    let is_routable = |net: &&IpNet| match net.addr() {
-        IpAddr::V4(ip) => !ip.is_link_local(),
-        IpAddr::V6(ip) => !ip.is_unicast_link_local(),
-    };
+    let is_routable = |net: &&IpNet| !is_link_local(net.addr());
     let of = |v4: bool| addresses.iter().filter(is_routable).filter(move |net| net.addr().is_ipv4() == v4);
     of(true).chain(of(false))
 }
@@ -91,6 +106,18 @@ fn on_link<'a>(own: &Link, mut links: impl Iterator<Item = &'a LinkReport>) -> O
     })
 }
 
+/// Returns the on-link path to a peer if `own` or the peer's interface has no IP address. Forwarding needs only the MAC
+/// address.
+fn by_name<'a>(state: &ClusterState, own: &Link, mut links: impl Iterator<Item = &'a LinkReport>) -> Option<Reach> {
+    let has_address = routable(&own.addresses).next().is_some();
+    let link = links.find(|link| {
+        is_same_segment_by_name(&own.name, &link.name)
+            && (!link.has_routable_address() || !has_address && !is_neighbour(state, link))
+    })?;
+    let link_local = link.addresses.iter().map(IpNet::addr).find(|ip| ip.is_ipv6() && is_link_local(*ip));
+    Some(Reach { mac: link.mac, address: link_local.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), remote: false })
+}
+
 /// Returns the routed path to a peer on another L2 segment, through a gateway on the interface `own`.
 fn by_next_hop<'a>(
     own: &Link,
@@ -106,4 +133,28 @@ fn by_next_hop<'a>(
         let mac = of_family.map(|(_, mac)| mac).or_else(by_route)?;
         Some(Reach { mac: *mac, address, remote: true })
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::forwarding::tests::cluster;
+
+    #[test]
+    fn interface_without_address_reaches_peers_by_name() {
+        let (mut state, election) = cluster();
+        let vlan = Link { name: "eth0.50".to_owned(), addresses: Vec::new(), ..state.links["eth0"].clone() };
+        state.links.insert(vlan.name.clone(), vlan);
+        let mac = Mac([2, 0, 0, 0, 50, 2]);
+        for (node, name) in [("n2", "lan0.50"), ("n3", "lan0.60")] {
+            let links = &mut state.heartbeats.get_mut(node).unwrap().report.links;
+            let addresses = vec!["fe80::2/64".parse().unwrap()];
+            links.push(LinkReport { name: name.to_owned(), mac, addresses, ..links[0].clone() });
+        }
+        let nodes = nodes(&state, &election);
+        let reach = nodes["n2"].links["eth0.50"];
+        assert_eq!(reach, Reach { mac, address: "fe80::2".parse().unwrap(), remote: false });
+        assert!(reach.is_by_name() && !nodes["n2"].links["eth0"].is_by_name());
+        assert_eq!(nodes["n3"].links.keys().collect::<Vec<_>>(), ["eth0"]);
+    }
 }

@@ -31,6 +31,7 @@ mod pools;
 pub mod prefixes;
 mod revisions;
 pub mod routers;
+pub(crate) mod segments;
 mod service_proxy;
 mod services;
 mod sharing;

@@ -254,15 +254,6 @@ impl LinkReport {
         let advertised = self.prefixes.iter().map(|prefix| prefix.net.into());
         self.addresses.iter().map(IpNet::trunc).chain(advertised)
     }
-
-    /// Whether the interface has an address that is not link-local.
-    #[must_use]
-    pub fn has_routable_address(&self) -> bool {
-        self.addresses.iter().any(|net| match net.addr() {
-            IpAddr::V4(ip) => !ip.is_link_local(),
-            IpAddr::V6(ip) => !ip.is_unicast_link_local(),
-        })
-    }
 }
 
 /// The state of the peer agents on the other nodes.

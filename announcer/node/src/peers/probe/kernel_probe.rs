@@ -28,10 +28,10 @@ pub struct KernelProbe {
 /// Builds an ARP request or Neighbor Solicitation for `peer`. It is unicast, because a switch with ARP suppression
 /// might answer a broadcast itself.
 ///
-/// Returns `None` if the interface has no address of that family, or the peer is on another L2 segment.
+/// Returns `None` if either interface has no address of that family, or the peer is on another L2 segment.
 pub fn to_host(peer: &PeerAddress, port: &OwnPort) -> Option<KernelProbe> {
     match peer.ip {
-        _ if peer.is_routed => None,
+        _ if peer.is_routed || peer.ip.is_unspecified() => None,
         IpAddr::V4(ip) => Some(arp(peer.mac, ip, port.mac, port.ipv4?)),
         IpAddr::V6(ip) => Some(solicitation((peer.mac, ip), ip, port.mac, port.link_local?)),
     }

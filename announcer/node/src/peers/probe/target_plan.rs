@@ -65,7 +65,8 @@ fn services_to_try<'f>(frontends: impl Iterator<Item = &'f Frontend>) -> Vec<Soc
 /// Returns the other nodes' addresses, by interface.
 ///
 /// Nodes on other L2 segments are probed over IPv4. This function adds separate interface entries for them to `links`;
-/// see [`ProbeTargets::links`].
+/// see [`ProbeTargets::links`]. A path [by name](Reach::is_by_name) is only an assumption, so it is probed only if the
+/// node has no other.
 fn peer_addresses(
     forwarding: &Forwarding,
     links: &mut BTreeMap<String, OwnPort>,
@@ -75,9 +76,11 @@ fn peer_addresses(
     let mut nodes = BTreeMap::new();
     for (name, node) in forwarding.nodes.iter().filter(|(_, node)| !node.me) {
         let reached = || node.links.iter().filter_map(|(link, reach)| Some((link, *links.get(link)?, reach)));
-        let on_segment = reached().filter(|(.., reach)| !reach.remote);
-        let mut addresses: BTreeMap<String, PeerAddress> =
-            on_segment.map(|(link, _, reach)| (link.clone(), address(reach))).collect();
+        let on_segment = |by_name: bool| -> BTreeMap<String, PeerAddress> {
+            let paths = reached().filter(|(.., reach)| !reach.remote && reach.is_by_name() == by_name);
+            paths.map(|(link, _, reach)| (link.clone(), address(reach))).collect()
+        };
+        let mut addresses = on_segment(false);
         if addresses.is_empty() {
             let routed = reached().filter(|(_, own, reach)| own.ipv4.is_some() && reach.address.is_ipv4());
             for (link, own, reach) in routed {
@@ -85,6 +88,9 @@ fn peer_addresses(
                 addresses.insert(link.clone(), address(reach));
                 routed_links.insert(link, own);
             }
+        }
+        if addresses.is_empty() {
+            addresses = on_segment(true);
         }
         if !addresses.is_empty() {
             nodes.insert(name.clone(), addresses);
@@ -96,7 +102,32 @@ fn peer_addresses(
 
 #[cfg(test)]
 mod tests {
+    use announcer_core::{forwarding::ForwardingNode, state::Mac};
+
     use super::*;
+
+    /// Returns the interfaces on which a node is probed. Each path is a local interface, the node's address, and whether
+    /// the path is routed.
+    fn probed(paths: &[(&str, &str, bool)]) -> Vec<String> {
+        let port = OwnPort { index: 2, mac: Mac::default(), ipv4: Some([192, 0, 2, 1].into()), link_local: None };
+        let (mut links, mut node) = (BTreeMap::new(), ForwardingNode::default());
+        for (link, address, remote) in paths {
+            links.insert((*link).to_owned(), port);
+            let reach = Reach { mac: Mac::default(), address: address.parse().unwrap(), remote: *remote };
+            node.links.insert((*link).to_owned(), reach);
+        }
+        let mut forwarding = Forwarding::default();
+        forwarding.nodes.insert("n2".into(), node);
+        peer_addresses(&forwarding, &mut links).into_values().flat_map(BTreeMap::into_keys).collect()
+    }
+
+    #[test]
+    fn path_by_name_is_probed_only_without_other_path() {
+        let by_name = ("vlan50", "fe80::2", false);
+        assert_eq!(probed(&[by_name]), ["vlan50"]);
+        assert_eq!(probed(&[by_name, ("eth0", "192.0.2.2", false)]), ["eth0"]);
+        assert_eq!(probed(&[by_name, ("eth0", "198.51.100.2", true)]), ["eth0 by router"]);
+    }
 
     #[test]
     fn firewall_detection_probes_each_port_number_only_once() {

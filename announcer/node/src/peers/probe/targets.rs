@@ -50,13 +50,14 @@ pub struct ProbeTargets {
 impl ProbeTargets {
     /// Returns each node's state from a forwarding plan, keyed by node address, for use as [`Self::states`].
     ///
-    /// If the plan has no next hop for a node, an address from the node's heartbeat Lease is used as the key.
+    /// If the plan has no routable address for a node, one from its heartbeat Lease or its Node object is the key.
     #[must_use]
     pub fn states_of(cluster: &ClusterState, plan: &Forwarding) -> BTreeMap<IpAddr, NodeState> {
         let address = |name: &str, node: &ForwardingNode| {
             let links = cluster.heartbeats.get(name).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
-            let reported = links.flat_map(|link| &link.addresses).map(|net| net.addr()).filter(|ip| is_reachable(*ip));
-            node.links.values().map(|reach| reach.address).chain(reported).next()
+            let reported = links.flat_map(|link| &link.addresses).map(|net| net.addr());
+            let listed = cluster.nodes.get(name).into_iter().flat_map(|node| node.addresses.iter().copied());
+            node.links.values().map(|reach| reach.address).chain(reported).chain(listed).find(|ip| is_reachable(*ip))
         };
         plan.nodes.iter().filter_map(|(name, node)| Some((address(name, node)?, node.state?))).collect()
     }
@@ -92,7 +93,8 @@ pub struct OwnPort {
 pub struct PeerAddress {
     /// MAC of the peer, or of the router through which it is reached.
     pub mac: Mac,
-    /// An address of the node itself, for which its kernel answers ARP or Neighbor Solicitations.
+    /// An address of the node itself, for which its kernel answers ARP or Neighbor Solicitations. `::` if its
+    /// interface has none.
     pub ip: IpAddr,
     /// Whether the peer is on another L2 segment. A routed peer must have an IPv4 address.
     pub is_routed: bool,
