@@ -1,11 +1,12 @@
 use std::{
     net::SocketAddr,
+    os::fd::AsRawFd,
     sync::{Arc, Mutex, PoisonError},
     thread::JoinHandle,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -13,6 +14,9 @@ use tokio::{
 
 use super::{Response, Stop, block_on};
 use crate::lab::Namespace;
+
+/// Additional time for the response to a request that has reached the server's kernel.
+const STALL_ALLOWANCE: Duration = Duration::from_secs(3);
 
 /// A client that opens a new connection at a fixed interval, without waiting for earlier requests.
 #[derive(Debug)]
@@ -32,8 +36,8 @@ pub struct Probe {
 }
 
 impl Prober {
-    /// Starts sending requests in the background. A request counts as lost after `timeout`. With a timeout below one
-    /// second, a single lost SYN fails the request.
+    /// Starts sending requests in the background. A request counts as lost if it takes longer than `timeout` to
+    /// connect, or to deliver the request. With a timeout below one second, a single lost SYN fails the request.
     #[must_use]
     pub fn start(from: &Namespace, to: SocketAddr, pace: Duration, timeout: Duration) -> Self {
         let stop = Stop::default();
@@ -91,20 +95,41 @@ impl Prober {
 
 async fn probe(to: SocketAddr, timeout: Duration) -> Probe {
     let begun = Instant::now();
-    let result = match tokio::time::timeout(timeout, http_get(to)).await {
-        Ok(Ok(answer)) => Ok(answer),
-        Ok(Err(error)) => Err(format!("{error:#}")),
-        Err(_) => Err(format!("no answer within {timeout:?}")),
-    };
+    let result = http_get(to, timeout).await.map_err(|error| format!("{error:#}"));
     Probe { begun, took: begun.elapsed(), result }
 }
 
-async fn http_get(to: SocketAddr) -> anyhow::Result<Response> {
-    let mut stream = TcpStream::connect(to).await.context("connecting")?;
+/// Sends one request. The timeouts apply to what the kernels do, so that a client or server process that the machine
+/// does not schedule for a while is not mistaken for packet loss.
+async fn http_get(to: SocketAddr, timeout: Duration) -> anyhow::Result<Response> {
+    let no_answer = || anyhow!("no answer within {timeout:?}");
+    let connected = tokio::time::timeout(timeout, TcpStream::connect(to)).await;
+    let mut stream = connected.map_err(|_| no_answer())?.context("connecting")?;
     stream.write_all(b"GET / HTTP/1.1\r\n\r\n").await.context("sending the request")?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text).await.context("reading the answer")?;
-    Response::parse(&text)
+    let mut text = Vec::new();
+    for wait in [timeout, STALL_ALLOWANCE] {
+        if let Ok(read) = tokio::time::timeout(wait, stream.read_to_end(&mut text)).await {
+            read.context("reading the answer")?;
+            return Response::parse(&String::from_utf8_lossy(&text));
+        }
+        if !is_delivered_without_loss(&stream) {
+            break;
+        }
+    }
+    Err(no_answer())
+}
+
+/// Whether the server's kernel has acknowledged everything that was sent, without any retransmission.
+fn is_delivered_without_loss(stream: &TcpStream) -> bool {
+    let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
+    // SAFETY: all zeros is a valid `tcp_info`, and the kernel writes at most `length` bytes to it.
+    unsafe {
+        let mut info: libc::tcp_info = std::mem::zeroed();
+        let to = (&raw mut info).cast();
+        libc::getsockopt(stream.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_INFO, to, &raw mut length) == 0
+            && info.tcpi_unacked == 0
+            && info.tcpi_total_retrans == 0
+    }
 }
 
 /// The results of a [`Prober`].
