@@ -57,6 +57,12 @@ enum Command {
         #[arg(long)]
         run: RunId,
     },
+    /// Run a stand-in for Cilium's Envoy (started by a case).
+    #[command(hide = true)]
+    Envoy {
+        #[arg(long)]
+        name: String,
+    },
     /// Run a pod's server (started by the lab).
     #[command(hide = true)]
     Pod {
@@ -82,6 +88,7 @@ fn main() -> anyhow::Result<ExitCode> {
         }
         Command::HoldLab { run } => cases::hold_lab(run)?,
         Command::Guard { run } => lab::guard(run),
+        Command::Envoy { name } => announcer_tests::cluster::envoy::serve(&name)?,
         Command::Pod { name, port } => lab::traffic::server::serve(&name, port)?,
     }
     Ok(ExitCode::SUCCESS)

@@ -1,6 +1,6 @@
-//! Polls the health endpoints of kube-proxy and of Cilium's agent on this node.
+//! Polls the health endpoints of kube-proxy, Cilium's agent and Cilium's Envoy on this node.
 //!
-//! Both serve `GET /healthz`, with status 200 if they are healthy. Otherwise, kube-proxy responds with 503
+//! All serve `GET /healthz`, with status 200 if they are healthy. Otherwise, kube-proxy responds with 503
 //! (Kubernetes, `pkg/proxy/healthcheck/proxy_health.go`), and Cilium with a 5xx status (the endpoint that the probes in
 //! its Helm chart use). In an IPv6-only cluster, Cilium listens on `::1` only.
 //!
@@ -31,10 +31,15 @@ const LAST_SYNC_METRIC: &str = "kubeproxy_sync_proxy_rules_last_timestamp_second
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Default port of the Cilium agent's health endpoint (`agent-health-port`).
 const CILIUM_PORT: u16 = 9_879;
+/// Default port of the health endpoint of the DaemonSet `cilium-envoy` (`envoy.healthPort` in Cilium's chart).
+const ENVOY_PORT: u16 = 9_878;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// Without the last header, Cilium reports itself as unhealthy during an API server outage, although it forwards.
-const REQUEST: &[u8] = b"GET /healthz HTTP/1.0\r\nHost: localhost\r\nrequire-k8s-connectivity: false\r\n\r\n";
+/// Envoy rejects HTTP/1.0. Without the last header, Cilium reports itself as unhealthy during an API server
+/// outage, although it forwards.
+const REQUEST: &[u8] =
+    b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nrequire-k8s-connectivity: false\r\n\r\n";
+/// HTTP/1.0 rules out a chunked response.
 const METRICS_REQUEST: &[u8] = b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n";
 /// Maximum number of bytes to read of a response.
 const MAX_RESPONSE_LEN: u64 = 1 << 20;
@@ -43,15 +48,16 @@ const MAX_RESPONSE_LEN: u64 = 1 << 20;
 #[derive(Debug)]
 pub(crate) struct ProxyMonitor {
     cilium_port: watch::Sender<u16>,
-    probes: watch::Receiver<ProxyProbes>,
+    /// The results for the service proxy and for Envoy.
+    probes: watch::Receiver<(ProxyProbes, Option<bool>)>,
 }
 
 impl ProxyMonitor {
     /// Starts the task. Must be called within a tokio runtime.
     pub(crate) fn start() -> Self {
         let (cilium_port, port) = watch::channel(CILIUM_PORT);
-        let (results, probes) =
-            watch::channel(ProxyProbes { kube_proxy: ProxyHealth::Pending, cilium: ProxyHealth::Pending });
+        let pending = ProxyHealth::Pending;
+        let (results, probes) = watch::channel((ProxyProbes { kube_proxy: pending, cilium: pending }, None));
         tokio::spawn(run(port, results));
         Self { cilium_port, probes }
     }
@@ -63,10 +69,15 @@ impl ProxyMonitor {
     }
 
     pub(crate) fn probes(&self) -> ProxyProbes {
-        *self.probes.borrow()
+        self.probes.borrow().0
     }
 
-    /// Waits until the result of [`Self::probes`] changes.
+    /// Whether Envoy runs as a separate pod on this node, and is ready. `None` until there is a verdict.
+    pub(crate) fn is_envoy_ready(&self) -> Option<bool> {
+        self.probes.borrow().1
+    }
+
+    /// Waits until the result of [`Self::probes`] or [`Self::is_envoy_ready`] may have changed.
     pub(crate) async fn changed(&mut self) {
         if self.probes.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -74,13 +85,21 @@ impl ProxyMonitor {
     }
 }
 
-async fn run(mut cilium_port: watch::Receiver<u16>, results: watch::Sender<ProxyProbes>) {
+async fn run(mut cilium_port: watch::Receiver<u16>, results: watch::Sender<(ProxyProbes, Option<bool>)>) {
     let mut startup = KubeProxyStartup { deadline: Instant::now() + STARTUP_TIMEOUT };
+    let mut envoy_failures = 0_u8;
     loop {
         let port = *cilium_port.borrow_and_update();
-        let (kube_proxy, cilium) = tokio::join!(probe(KUBE_PROXY_PORT), probe(port));
+        let (kube_proxy, cilium, envoy) = tokio::join!(probe(KUBE_PROXY_PORT), probe(port), probe(ENVOY_PORT));
         let kube_proxy = startup.refine(kube_proxy, KUBE_PROXY_METRICS_PORT).await;
-        let probes = ProxyProbes { kube_proxy, cilium };
+        envoy_failures = if envoy == ProxyHealth::Healthy { 0 } else { envoy_failures.saturating_add(1) };
+        let is_envoy_ready = match envoy_failures {
+            0 => Some(true),
+            // A single slow response must not change the Maglev table of every Gateway.
+            1 => results.borrow().1,
+            _ => Some(false),
+        };
+        let probes = (ProxyProbes { kube_proxy, cilium }, is_envoy_ready);
         results.send_if_modified(|old| std::mem::replace(old, probes) != probes);
         if let Ok(Err(_)) = timeout(POLL_INTERVAL, cilium_port.changed()).await {
             return;

@@ -1,6 +1,7 @@
 //! A test cluster on the lab's LAN, consisting of an API server, agents, and Services with pods.
 
 pub(crate) mod agent;
+pub mod envoy;
 mod power;
 
 use std::{

@@ -28,6 +28,9 @@ pub const SERVICE_SOURCE_RANGES: u16 = 1 << 2;
 /// The datapath cannot infer this from an empty Maglev table. The table is also empty if the Service has endpoints, but
 /// their nodes have not created their heartbeat Leases yet.
 pub const SERVICE_NO_ENDPOINTS: u16 = 1 << 3;
+/// Service flag: this node's endpoint is a node-local proxy, whose address is the VIP itself. A packet stays on this
+/// node if the proxy has a socket for its connection.
+pub const SERVICE_LOCAL_PROXY: u16 = 1 << 4;
 
 /// Flag: at least one node has displaced flows. These are UDP flows or session affinities that the Maglev table assigns
 /// to a different node.

@@ -23,7 +23,7 @@ use aya_ebpf::{
 };
 
 use super::{
-    backend::{direct_request, new_flow, rewrite},
+    backend::{direct_request, local_proxy, new_flow, rewrite},
     capture,
     counters::count,
     ingress::{self, flow_miss, forward, fragments},
@@ -184,6 +184,12 @@ global_functions! {
         flow_miss::packet as announcer_xdp_flow_miss, announcer_tc_flow_miss;
     /// Delivers the packet to the selected local pod; see [`rewrite::deliver`].
     fn deliver(packet: *const PacketContext) = rewrite::deliver as announcer_xdp_deliver, announcer_tc_deliver;
+    /// Looks up the packet's TCP connection in the node's network stack; see [`local_proxy::has_socket`].
+    fn has_socket(packet: *const PacketContext) =
+        local_proxy::has_socket as announcer_xdp_has_socket, announcer_tc_has_socket;
+    /// Marks a packet that was delivered untranslated; see [`local_proxy::mark_delivered`].
+    fn mark_delivered(packet: *const PacketContext) =
+        local_proxy::mark_delivered as announcer_xdp_mark_delivered, announcer_tc_mark_delivered;
     /// Forwards the packet to the selected node; see [`forward::packet`].
     fn forward(packet: *mut PacketContext) = forward::packet as announcer_xdp_forward, announcer_tc_forward;
     /// Rejects the packet with a TCP reset or an ICMP error; see [`reject::packet`].

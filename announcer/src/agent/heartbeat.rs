@@ -47,6 +47,7 @@ impl Agent {
             takes_v6_by_udp: preflight::has_kernel(V6_IN_V4),
             bgp_sessions: self.bgp_sessions(),
             bgp_missing_families: self.bgp_missing_families(),
+            is_envoy_ready: self.proxy_monitor.is_envoy_ready(),
             is_bfd_unused: self.bfd.is_active == Some(false),
             ..NodeReport::default()
         };

@@ -110,8 +110,9 @@ impl Agent {
 
     /// Updates the tc egress programs and NAT rules that handle the replies from this node's endpoints to clients.
     fn update_reply_path(&mut self) {
-        let backends = self.controller.forwarding().services.values();
-        let endpoints = backends.flat_map(|backend| backend.local.keys().map(SocketAddr::ip)).collect();
+        let services = self.controller.forwarding().services.iter();
+        let backends = services.filter(|(frontend, backend)| !backend.is_local_proxy(frontend));
+        let endpoints = backends.flat_map(|(_, backend)| backend.local.keys().map(SocketAddr::ip)).collect();
         let errors: Vec<String> = match self.datapath.set_reply_links(reply_links(self.controller.state(), &endpoints))
         {
             Ok(refused) => refused.cloned().collect(),
@@ -131,13 +132,10 @@ impl Agent {
 
     /// Collects the local endpoints, interfaces and Services from which this node's NAT rules are generated.
     fn served_here(&self) -> ServedHere {
-        // In passthrough mode, the node's own rules apply unchanged.
         let local = self
             .controller
             .forwarding()
-            .services
-            .iter()
-            .filter(|(_, backend)| backend.passthrough.is_none())
+            .translated_services()
             .flat_map(|(frontend, backend)| backend.local.keys().map(|endpoint| (*endpoint, frontend.protocol)));
         ServedHere {
             endpoints: local.collect(),

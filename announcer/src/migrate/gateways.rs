@@ -1,8 +1,8 @@
 //! Pins Cilium's Gateways and Ingresses to their current nodes during the migration.
 //!
-//! Their connections terminate in the Envoy on the node that answers ARP, so they break if the IP moves. Each one gets
-//! a policy that selects only its current node. The general policies are applied afterwards: they add the other nodes,
-//! and the IP stays on its preferred node.
+//! Their open connections terminate in the Envoy on the node that answers ARP, so they may break if the IP moves. Each
+//! one gets a policy that selects only its current node. The general policies are applied afterwards: they add the
+//! other nodes, and the IP stays on its preferred node.
 
 use std::collections::BTreeMap;
 

@@ -44,7 +44,8 @@ struct Pattern {
 pub struct Held {
     stop: Stop,
     connected: Arc<AtomicU64>,
-    exchanged: Arc<AtomicU64>,
+    /// Number of exchanges of each connection.
+    exchanged: Arc<[AtomicU64]>,
     given_up: watch::Sender<BTreeSet<String>>,
     thread: JoinHandle<anyhow::Result<HeldReport>>,
 }
@@ -93,7 +94,8 @@ impl Held {
 
     fn start(from: &Namespace, to: SocketAddr, count: usize, pattern: Pattern) -> anyhow::Result<Self> {
         let stop = Stop::default();
-        let (connected, exchanged) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
+        let connected = Arc::new(AtomicU64::new(0));
+        let exchanged: Arc<[AtomicU64]> = (0..count).map(|_| AtomicU64::new(0)).collect();
         let (given_up, abandoned) = watch::channel(BTreeSet::new());
         let opening = Arc::new(Semaphore::new(MAX_CONNECTING));
         let shared = Shared {
@@ -122,7 +124,13 @@ impl Held {
     /// Number of messages that have been exchanged successfully so far, over all connections.
     #[must_use]
     pub fn exchanged(&self) -> u64 {
-        self.exchanged.load(Ordering::Relaxed)
+        self.progress().iter().sum()
+    }
+
+    /// Number of messages that each connection has exchanged successfully so far.
+    #[must_use]
+    pub fn progress(&self) -> Vec<u64> {
+        self.exchanged.iter().map(|count| count.load(Ordering::Relaxed)).collect()
     }
 
     /// Marks the connections to these pods as broken immediately, instead of waiting for them to time out.
@@ -144,7 +152,8 @@ struct Shared {
     /// Limits concurrent connection attempts.
     opening: Arc<Semaphore>,
     connected: Arc<AtomicU64>,
-    exchanged: Arc<AtomicU64>,
+    /// Number of exchanges of each connection.
+    exchanged: Arc<[AtomicU64]>,
     /// The names of the pods whose connections must fail immediately, as set by [`Held::give_up`].
     abandoned: watch::Receiver<BTreeSet<String>>,
 }
@@ -158,7 +167,7 @@ async fn run(to: SocketAddr, count: usize, pattern: Pattern, shared: Shared) -> 
             let spread = pattern.pace.min(STOP_POLL_INTERVAL);
             tokio::time::sleep(spread * u32::try_from(number).unwrap_or(0) / u32::try_from(count).unwrap_or(1)).await;
             let mut done = 0;
-            let result = hold(to, pattern, &mut shared, &mut done).await;
+            let result = hold(to, pattern, &mut shared, number, &mut done).await;
             result.map_err(|error| format!("connection {number} after {done} exchanges: {error:#}"))
         });
     }
@@ -170,7 +179,7 @@ async fn run(to: SocketAddr, count: usize, pattern: Pattern, shared: Shared) -> 
             Err(error) => report.broken.push(error.to_string()),
         }
     }
-    report.exchanged = shared.exchanged.load(Ordering::Relaxed);
+    report.exchanged = shared.exchanged.iter().map(|count| count.load(Ordering::Relaxed)).sum();
     report
 }
 
@@ -179,6 +188,7 @@ async fn hold(
     to: SocketAddr,
     Pattern { pace, timeout, listens }: Pattern,
     Shared { stop, opening, connected, exchanged, abandoned }: &mut Shared,
+    index: usize,
     done: &mut u64,
 ) -> anyhow::Result<String> {
     let turn = opening.acquire().await?;
@@ -215,7 +225,7 @@ async fn hold(
             bail!("{local} to {pod}: expected {number:?}, got {back:?}");
         }
         *done += 1;
-        exchanged.fetch_add(1, Ordering::Relaxed);
+        exchanged[index].fetch_add(1, Ordering::Relaxed);
         if last {
             return Ok(pod);
         }

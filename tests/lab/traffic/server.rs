@@ -30,9 +30,14 @@ pub fn serve(name: &str, port: u16) -> anyhow::Result<()> {
     let udp_name = Arc::clone(&name);
     std::thread::spawn(move || serve_udp(&udp_name, &udp));
     println!("serving");
+    serve_listener(&name, &tcp)
+}
+
+/// Serves the connections of a TCP listener until the process is killed.
+pub fn serve_listener(name: &Arc<str>, tcp: &TcpListener) -> anyhow::Result<()> {
     for stream in tcp.incoming() {
         let Ok(stream) = stream else { continue };
-        let name = Arc::clone(&name);
+        let name = Arc::clone(name);
         // A client that disconnects is not a server error.
         std::thread::Builder::new()
             .stack_size(256 * 1024)

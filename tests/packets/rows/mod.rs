@@ -26,6 +26,7 @@ pub mod golden;
 pub mod handover;
 pub mod jumbo;
 pub mod liveness;
+mod local_proxy;
 pub mod ndp;
 pub mod not_ours;
 pub mod offload;
@@ -77,6 +78,7 @@ fn of_both(lan: &'static Lan) -> Vec<Row> {
         service_options::rows(lan),
         select_endpoint::rows(lan),
         flows::rows(lan),
+        local_proxy::rows(lan),
         direct_requests::rows(lan),
         handover::rows(lan),
         search::rows(lan),

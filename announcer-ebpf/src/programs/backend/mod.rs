@@ -5,6 +5,7 @@ pub(super) mod direct_request;
 pub(super) mod flow_table;
 pub(super) mod half_open;
 pub(super) mod known_flow;
+pub(super) mod local_proxy;
 pub(super) mod new_flow;
 pub(super) mod rewrite;
 pub(super) mod select_endpoint;

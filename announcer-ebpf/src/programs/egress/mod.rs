@@ -202,6 +202,11 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
     let Some(found) = find_reply(tables, &key) else { return NOT_OURS };
     // SAFETY: the pointer refers to a valid map value.
     let entry = unsafe { *found.entry };
+    // A reply of a node-local proxy stays untranslated, so it matches again on the parent of a VLAN interface.
+    // SAFETY: the context is valid.
+    if header.source == entry.vip && unsafe { (*skb).vlan_present } != 0 {
+        return NOT_OURS;
+    }
     let drop_malformed = || {
         count_vip(u32::from(entry.vip_index), |counters| counters.dropped += 1);
         MALFORMED
@@ -289,7 +294,8 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
     });
     if leader != NO_NODE {
         BY_LEADER | u32::from(leader)
-    } else if entry.leader == NO_NODE {
+    } else if entry.leader == NO_NODE && header.source != entry.vip {
+        // An untranslated reply is never redirected: on a lower device of the other interface, it would loop.
         return_by_link(skb, u32::from(entry.link), u32::from(v6))
     } else {
         Outcome::ReplyTranslated as u32

@@ -90,6 +90,10 @@ pub(crate) fn packet<H: Hook, const V6: bool>(hook: H, frame: PacketPointer) -> 
     // SAFETY: the header is there; a map value.
     let (destination, source, flags) =
         unsafe { (ethernet::destination(frame), ethernet::source(frame), (*tables_header).runtime.flags) };
+    if H::TC && source == destination {
+        // The packet has been delivered and counted already; see `local_proxy::mark_delivered`.
+        return hook.into_action(Outcome::NotOurs as u32, false);
+    }
     let own_link = link(tables_header);
     // Promiscuous mode shows frames to other MACs. The slow path sorts them out, and also handles multicast.
     if destination != own_mac(own_link) || flags != 0 || !frame.has(ethernet::LEN + l4_offset + transport::TCP_LEN) {
@@ -255,6 +259,8 @@ fn deliver<H: Hook, const V6: bool>(hook: H, tables: *const Tables, ip: PacketPo
     let Some(now) = now_by(tables.cast()) else { return SLOW_PATH };
     if entry.vip != flow.vip
         || entry.port != flow.port
+        // The slow path marks packets to a node-local proxy.
+        || endpoint.addr == flow.vip
         // This packet was not tunnelled, so the replies must not be either.
         || entry.leader != NO_NODE
         || endpoint.generation != entry.generation

@@ -12,7 +12,7 @@ mod steering_maps;
 pub(super) mod tunnel;
 
 use announcer_ebpf::{
-    abi::{Addr, NO_NODE, Outcome, RUNTIME_EXPIRED, SERVICE_PASSTHROUGH, ServiceEntry, hash_addr},
+    abi::{Addr, NO_NODE, Outcome, RUNTIME_EXPIRED, SERVICE_LOCAL_PROXY, SERVICE_PASSTHROUGH, ServiceEntry, hash_addr},
     handover::wire,
     packet::{Frame, ethernet, ip, ipv4, ipv6},
     steering,
@@ -20,7 +20,7 @@ use announcer_ebpf::{
 
 use self::fast_path::SLOW_PATH;
 use super::{
-    backend::{known_flow, select_endpoint},
+    backend::{known_flow, local_proxy, select_endpoint},
     capture::observed,
     counters::count_outcome,
     hook::{GlobalFunctions, Hook, Tc},
@@ -101,6 +101,9 @@ pub(crate) fn slow_path<H: Hook>(hook: H) -> u32 {
     if next == next::ICMP_ERROR {
         next = hook.icmp_error(packet);
     }
+    if local_proxy::is_delivery(next) {
+        hook.mark_delivered(packet);
+    }
     // SAFETY: this CPU's map value, which no other program uses concurrently.
     let PacketContext { vip_index, frame_len, .. } = unsafe { *packet };
     // A packet that was handed over is counted by the leader and by the node that delivers it. Neighbour solicitations
@@ -135,7 +138,9 @@ fn service_packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const 
         }
         (*packet).origin != FROM_CLIENT
     };
-    let mut next = if from_other_node { next::FIND_FLOW } else { next::SELECT_NODE };
+    // SAFETY: the pointer refers to a valid map value.
+    let has_socket = unsafe { (*service).flags } & SERVICE_LOCAL_PROXY != 0 && hook.has_socket(packet) != 0;
+    let mut next = if from_other_node || has_socket { next::FIND_FLOW } else { next::SELECT_NODE };
     // A packet from a peer's MAC can turn out to be sent by that peer itself. Then a node must be selected, which may
     // be this one. And a flow with a tentative entry is looked up again once it is accepted.
     for _ in 0..3 {
@@ -148,6 +153,9 @@ fn service_packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const 
             next = known_flow::announcer_find_flow(packet, service);
         }
         if next == next::FLOW_MISS {
+            if has_socket {
+                return select_node::announcer_pass_through(packet, service);
+            }
             next = hook.flow_miss(packet, service);
         }
         if next != next::SELECT_NODE && next != next::FIND_FLOW {
@@ -278,7 +286,7 @@ fn is_to_vip<H: Hook>(hook: H, packet: &mut PacketContext) -> bool {
 
 /// Returns the packet's destination IP address, or `None` if the frame is too short.
 #[inline(always)]
-fn destination<H: Hook>(hook: H) -> Option<Addr> {
+pub(super) fn destination<H: Hook>(hook: H) -> Option<Addr> {
     let frame = hook.frame();
     if !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
         return None;

@@ -385,7 +385,7 @@ fn cilium_gateway_without_endpoints_is_advertised_by_every_node() {
         advertise(&mut state, AdvertisedServices { only_with_endpoints, ..entry });
         forwarding.nodes = state.nodes.keys().map(|name| (name.as_str().into(), <_>::default())).collect();
         let backend = Arc::make_mut(forwarding.services.values_mut().next().unwrap());
-        (backend.weights, backend.passthrough) = ([("n1", 0)].into_iter().collect(), Some(Passthrough::CiliumProxy));
+        (backend.weights, backend.passthrough) = ([("n1", 0)].into_iter().collect(), Some(Passthrough::Annotation));
         assert_eq!(prefixes(&(state, forwarding)), ["10.9.0.1/32"], "{node}");
     }
 }

@@ -78,6 +78,10 @@ pub(crate) fn uses_passthrough(
     endpoints: &[&Endpoint],
     cilium_first: bool,
 ) -> bool {
+    if service.is_cilium_proxy() {
+        let is_envoy = service.ports.iter().all(|port| service.is_envoy_port(port, endpoints));
+        return cilium_first || !is_envoy || state.passthrough(service).is_some();
+    }
     let mut by_port = BTreeMap::<&str, Vec<&Endpoint>>::new();
     for endpoint in endpoints {
         by_port.entry(&endpoint.port_name).or_default().push(endpoint);

@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{Finding, Message, Path, Step, Verdict, forwarding_mode, join};
+use super::{Finding, Message, Path, Step, Verdict, envoy, forwarding_mode, join};
 use crate::problem::{ObjectKind, ProblemKind};
 use crate::state::{ClusterState, Endpoint, LinkReport, Protocol, Service};
 
@@ -49,6 +49,8 @@ pub enum Target {
     Pod(SocketAddr),
     /// A pod on the named node. The pod is unknown, because the node's agent did not report which pod it selects.
     Node(String),
+    /// Cilium's Envoy on the named node.
+    Proxy(String),
     /// kube-proxy or Cilium selects the pod.
     Passthrough,
     /// The backend is unknown because the leader's agent did not respond. Holds the connection's source port.
@@ -99,7 +101,7 @@ fn node_of<'a>(state: &'a ClusterState, path: &'a Path, target: &'a Target) -> &
     let of_pod = |pod: &SocketAddr| endpoints().find(|endpoint: &&Endpoint| endpoint.ip == pod.ip());
     match target {
         Target::Pod(pod) => of_pod(pod).and_then(|endpoint| endpoint.node.as_deref()).unwrap_or(&path.leader),
-        Target::Node(node) => node,
+        Target::Node(node) | Target::Proxy(node) => node,
         Target::Passthrough | Target::Unknown(_) => &path.leader,
     }
 }
@@ -125,13 +127,7 @@ pub fn judge(
     let (accepting, refusing) = (nodes(ConnectResult::Accepted), nodes(ConnectResult::Refused));
     if of(ConnectResult::Refused).next().is_some() {
         if state.services.get(service).is_some_and(Service::is_cilium_proxy) {
-            return broken(cause!(
-                ProxyRefused,
-                "Cilium{} is rejecting connections to port {} of {service}. Check the status of the Gateway or \
-                 Ingress, and verify that the Cilium agent and Envoy are ready.",
-                on(&refusing),
-                port.port
-            ));
+            return broken(envoy::refused(path, &on(&refusing)));
         }
         return broken(refused(path, &refusing));
     }
@@ -139,7 +135,7 @@ pub fn judge(
     for (client_port, target) in of(ConnectResult::TimedOut) {
         let node = node_of(state, path, target);
         let pod = match target {
-            Target::Pod(pod) => pod,
+            Target::Pod(pod) => pod.ip(),
             Target::Node(_) => {
                 return broken(cause!(
                     NodeUnreachable,
@@ -147,6 +143,7 @@ pub fn judge(
                      node. Check the route from {node} to {client}, and any firewall between the nodes."
                 ));
             }
+            Target::Proxy(_) => path.vip,
             Target::Passthrough => {
                 return broken(cause!(
                     PassthroughTimeout,
@@ -175,9 +172,8 @@ pub fn judge(
             ),
             Some(Progress::Delivered) if accepting.contains(node) => cause!(
                 PodUnresponsive,
-                "Pod {} of {service} on {node} is Ready but does not respond, although other pods on that node \
-                 do. Check that the pod is listening on the target port.",
-                pod.ip()
+                "Pod {pod} of {service} on {node} is Ready but does not respond, although other pods on that node \
+                 do. Check that the pod is listening on the target port."
             ),
             Some(progress) => lost(state, path, (node, observed), client, progress),
         });
@@ -290,6 +286,9 @@ fn lost(
              lost. Fix the route to {client} on {node}.",
             join(links.iter().map(|link| &link.name))
         );
+    }
+    if is_delivered && state.services.get(service).is_some_and(Service::is_cilium_proxy) {
+        return envoy::unresponsive(path, node);
     }
     if is_delivered {
         let who = match path.network_policies.as_deref() {

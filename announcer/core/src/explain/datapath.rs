@@ -15,6 +15,8 @@ use crate::state::{ClusterState, Mac};
 pub enum TraceResult {
     /// The packet was delivered to the local pod with this address.
     Pod(SocketAddr),
+    /// The packet was delivered untranslated to the node-local proxy, which is Cilium's Envoy.
+    Proxy,
     /// The packet was forwarded to the named node.
     Node(String),
     /// The packet was passed to kube-proxy or Cilium.
@@ -53,16 +55,19 @@ pub fn some_client(state: &ClusterState, path: &Path) -> IpAddr {
 pub fn fate(state: &ClusterState, outcome: &str, frame: &[u8]) -> TraceResult {
     let known = Outcome::ALL.iter().find(|known| known.name() == outcome);
     let to = destination(frame);
-    let fate = match known {
-        Some(Outcome::DeliveredNew | Outcome::DeliveredKnown | Outcome::DeliveredUnknown) => to.map(TraceResult::Pod),
-        Some(Outcome::Passthrough) => Some(TraceResult::Passthrough),
-        Some(Outcome::Tunnelled) => to.and_then(|to| node_with(state, to.ip())).map(TraceResult::Node),
-        Some(Outcome::Forwarded | Outcome::HandoverForwarded | Outcome::HandoverNewFlow) => {
-            let mac = frame.first_chunk().copied().map(Mac);
-            mac.and_then(|mac| owner(state, mac)).map(|(node, _)| TraceResult::Node(node.to_owned()))
-        }
-        _ => None,
-    };
+    let fate =
+        match known {
+            Some(Outcome::DeliveredNew | Outcome::DeliveredKnown | Outcome::DeliveredUnknown) => to.map(|to| {
+                if state.served_vip_lease(to.ip()).is_some() { TraceResult::Proxy } else { TraceResult::Pod(to) }
+            }),
+            Some(Outcome::Passthrough) => Some(TraceResult::Passthrough),
+            Some(Outcome::Tunnelled) => to.and_then(|to| node_with(state, to.ip())).map(TraceResult::Node),
+            Some(Outcome::Forwarded | Outcome::HandoverForwarded | Outcome::HandoverNewFlow) => {
+                let mac = frame.first_chunk().copied().map(Mac);
+                mac.and_then(|mac| owner(state, mac)).map(|(node, _)| TraceResult::Node(node.to_owned()))
+            }
+            _ => None,
+        };
     fate.unwrap_or_else(|| TraceResult::Lost(outcome.to_owned()))
 }
 
@@ -126,9 +131,13 @@ pub fn way(state: &ClusterState, path: &Path, client: IpAddr, hops: &[Hop]) -> F
         results().filter_map(|(_, fate)| if let TraceResult::Pod(pod) = fate { Some(pod) } else { None }).collect();
     let kernel: BTreeSet<&String> =
         results().filter(|(_, fate)| **fate == TraceResult::Passthrough).map(|(node, _)| node).collect();
+    let proxies: BTreeSet<&String> =
+        results().filter(|(_, fate)| **fate == TraceResult::Proxy).map(|(node, _)| node).collect();
     Finding::passed(
         Step::Datapath,
-        if kernel.is_empty() {
+        if !proxies.is_empty() {
+            cause!(Delivered, "Packets from {client} are forwarded to Cilium's Envoy on {}.", join(proxies))
+        } else if kernel.is_empty() {
             let nodes: BTreeSet<&String> = said().map(|(node, _)| node).collect();
             cause!(Delivered, "Packets from {client} are forwarded through {} to {}.", join(nodes), join(pods))
         } else {

@@ -10,6 +10,7 @@ mod client;
 pub mod connections;
 pub mod datapath;
 mod endpoints;
+mod envoy;
 mod finding;
 mod forwarding_mode;
 pub mod lan;

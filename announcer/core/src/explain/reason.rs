@@ -148,6 +148,8 @@ pub enum Reason {
     ConnectionRefused,
     /// Cilium's proxy refuses connections.
     ProxyRefused,
+    /// Requests reach a node, but Cilium's Envoy on that node does not reply.
+    ProxyUnresponsive,
     /// A connection through kube-proxy or Cilium timed out.
     PassthroughTimeout,
     /// Connections time out and the leader's agent does not respond.

@@ -9,7 +9,7 @@ use std::{
     sync::Arc,
 };
 
-use super::{Backend, addresses::PodRanges};
+use super::{Backend, addresses::PodRanges, local_proxy::ProxyNodes};
 use crate::state::{
     ClusterState, Endpoint, Family, ForwardingSettings, NodeName, ObjectName, Passthrough, Protocol, Service,
     ServicePort, source_ranges::SourceRangeError,
@@ -28,6 +28,7 @@ pub(super) struct NodeRoles {
     cilium_first: bool,
     forwarding: ForwardingSettings,
     cilium_proxy_name: Option<String>,
+    envoys: ProxyNodes,
 }
 
 impl NodeRoles {
@@ -40,6 +41,7 @@ impl NodeRoles {
             cilium_first,
             forwarding: state.forwarding_settings(),
             cilium_proxy_name: state.cilium.proxy_name.clone(),
+            envoys: ProxyNodes::of(state),
         }
     }
 
@@ -50,11 +52,13 @@ impl NodeRoles {
 
     /// Returns why kube-proxy or Cilium must forward a Service port with these endpoints, or `None` if the datapath
     /// serves it.
-    fn passthrough(&self, service: &Service, endpoints: &[&Endpoint]) -> Option<Passthrough> {
+    fn passthrough(&self, service: &Service, port: &ServicePort, endpoints: &[&Endpoint]) -> Option<Passthrough> {
         if let Some(reason) = self.forwarding.passthrough(service, self.cilium_proxy_name.as_deref()) {
             Some(reason)
         } else if self.cilium_first {
             Some(Passthrough::CiliumFirst)
+        } else if service.is_cilium_proxy() {
+            (!service.is_envoy_port(port, endpoints)).then_some(Passthrough::CiliumRoute)
         } else if !service.is_beyond_datapath(endpoints, |node| self.with_announcer.contains(node)) {
             None
         } else if endpoints.iter().any(|endpoint| endpoint.node.is_some()) {
@@ -72,8 +76,9 @@ pub(super) struct CachedBackends {
     pub(super) revision: Option<u64>,
     /// Pod IPs that are outside every node's pod CIDR.
     pub(super) pods_outside_ranges: Vec<IpAddr>,
-    /// For each address family, one backend for each Service port, in port order.
-    families: BTreeMap<Family, Vec<Arc<Backend>>>,
+    /// For each address family, one backend for each Service port, in port order. The key includes the VIP only if that
+    /// is the endpoint of a node-local proxy.
+    families: BTreeMap<(Family, Option<IpAddr>), Vec<Arc<Backend>>>,
 }
 
 impl CachedBackends {
@@ -87,16 +92,17 @@ impl CachedBackends {
         }
     }
 
-    /// Returns one backend for each Service port, in port order, for the given address family.
+    /// Returns one backend for each Service port, in port order, for the address family of `vip`.
     pub(super) fn backends(
         &mut self,
         roles: &NodeRoles,
         name: &ObjectName,
         service: &Service,
         endpoints: &[Endpoint],
-        family: Family,
+        vip: IpAddr,
     ) -> &[Arc<Backend>] {
-        self.families.entry(family).or_insert_with(|| backends(roles, name, service, endpoints, family))
+        let key = (Family::of(vip), service.is_cilium_proxy().then_some(vip));
+        self.families.entry(key).or_insert_with(|| backends(roles, name, service, endpoints, vip))
     }
 }
 
@@ -105,8 +111,9 @@ fn backends(
     name: &ObjectName,
     service: &Service,
     endpoints: &[Endpoint],
-    family: Family,
+    vip: IpAddr,
 ) -> Vec<Arc<Backend>> {
+    let family = Family::of(vip);
     let mut by_port = BTreeMap::<(&str, Protocol), Vec<&Endpoint>>::new();
     for endpoint in endpoints.iter().filter(|endpoint| Family::of(endpoint.ip) == family) {
         by_port.entry((&endpoint.port_name, endpoint.protocol)).or_default().push(endpoint);
@@ -119,12 +126,19 @@ fn backends(
     let may_proxy_misread = denies_all || service.has_deny_list() || service.has_annotated_ranges;
     let backend = |port: &ServicePort| {
         let endpoints = by_port.get(&(port.name.as_str(), port.protocol)).map(Vec::as_slice).unwrap_or_default();
-        let (weights, local) = count_endpoints(roles, service, endpoints);
         let passthrough = match port.protocol {
             Protocol::Sctp => {
                 roles.forwarding.passthrough(service, roles.cilium_proxy_name.as_deref()).or(Some(Passthrough::Sctp))
             }
-            Protocol::Tcp | Protocol::Udp => roles.passthrough(service, endpoints).filter(|_| !denies_all),
+            Protocol::Tcp | Protocol::Udp => roles.passthrough(service, port, endpoints).filter(|_| !denies_all),
+        };
+        let is_envoy = passthrough.is_none() && service.is_envoy_port(port, endpoints);
+        let (weights, local) = if is_envoy {
+            let weights: BTreeMap<&NodeName, u32> = roles.envoys.serving(vip).map(|node| (node, 1)).collect();
+            let takes_new = weights.contains_key(&NodeName::from(roles.me.as_str()));
+            (weights, [((vip, port.port).into(), takes_new)].into())
+        } else {
+            count_endpoints(roles, service, endpoints)
         };
         // This node seems not to run announcer while its heartbeat Lease is missing. Removing its endpoints would
         // remove their flows.
@@ -132,11 +146,12 @@ fn backends(
         Arc::new(Backend {
             service: name.clone(),
             weights: weights.into_iter().map(|(node, endpoints)| (node.clone(), endpoints)).collect(),
-            has_endpoints: endpoints.iter().any(|endpoint| service.can_use(endpoint)),
+            has_endpoints: is_envoy || endpoints.iter().any(|endpoint| service.can_use(endpoint)),
             local: if keeps_flows { local } else { BTreeMap::new() },
             affinity: service.affinity,
             ranges: if passthrough.is_none() || may_proxy_misread { ranges.clone() } else { None },
-            node_port: port.node_port,
+            // Replies from Envoy's node port have the node's address, so they cannot be confused with those of a flow.
+            node_port: port.node_port.filter(|_| !is_envoy),
             passthrough,
         })
     };

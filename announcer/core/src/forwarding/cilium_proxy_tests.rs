@@ -8,10 +8,10 @@ use super::{
 };
 use crate::{
     cluster_problems::cluster_problems,
-    election::local_endpoints::serving_nodes,
+    election::local_endpoints::{is_passthrough_vip, serving_nodes},
     health_check_node_port,
     problem::ProblemKind,
-    state::{Endpoint, Ingress, Moment, TrafficPolicy},
+    state::{Endpoint, Ingress, Moment, ProxyState, TrafficPolicy},
 };
 
 const LABELS: [(&str, &str); 2] = [("io.cilium.gateway/owning-gateway", "home"), ("cilium.io/ingress", "true")];
@@ -36,28 +36,88 @@ fn paths(plan: &Forwarding) -> Vec<Option<Passthrough>> {
     plan.services.values().map(|backend| backend.passthrough).collect()
 }
 
+/// Returns the nodes that receive new connections. Checks that both IP families agree, and that the local endpoint is the
+/// frontend itself, even if it takes no new connections.
+fn balanced_over(plan: &Forwarding) -> Vec<String> {
+    let nodes = plan.services.iter().map(|(frontend, backend)| {
+        let nodes: Vec<String> = backend.weights.iter().map(|(node, _)| node.to_string()).collect();
+        assert_eq!(backend.local, [((frontend.vip, 80).into(), nodes.contains(&"n1".to_owned()))].into());
+        assert!(backend.has_endpoints && backend.passthrough.is_none());
+        nodes
+    });
+    let [v4, v6] = Vec::from_iter(nodes).try_into().unwrap();
+    assert_eq!(v4, v6);
+    v4
+}
+
 #[test]
-fn cilium_gateway_service_is_forwarded_by_cilium_regardless_of_endpoints() {
+fn cilium_gateway_is_balanced_over_all_nodes_regardless_of_placeholder() {
+    let named = Endpoint { port_name: "http".to_owned(), ..placeholder() };
     for label in LABELS {
-        for endpoints in [vec![], vec![placeholder()], vec![endpoint("n2", "10.244.2.1")]] {
+        for endpoints in [vec![], vec![placeholder()], vec![named.clone()]] {
             let (mut state, election) = labelled(label, endpoints);
             state.tunnels.insert("wg0".to_owned());
             let plan = plan(&state, &election);
-            assert_eq!(paths(&plan), [Some(Passthrough::CiliumProxy); 2], "{label:?}");
-            assert!(plan.vips.values().all(|vip| vip.passthrough));
-            assert!(node_services(&state, &plan).is_empty());
+            assert_eq!(balanced_over(&plan), ["n1", "n2", "n3"], "{label:?}");
+            assert!(!is_passthrough_vip(&state, VIP, &state.vip_leases[&VIP], false));
+            assert!(node_services(&state, &plan).is_empty() && plan.translated_services().next().is_none());
         }
     }
 }
 
 #[test]
-fn service_is_forwarded_by_cilium_as_soon_as_it_has_gateway_label() {
-    let mut planner = Planner::default();
-    for (label, path) in [(("app", "web"), None), (LABELS[0], Some(Passthrough::CiliumProxy)), (("app", "web"), None)] {
-        let (state, election) = labelled(label, vec![endpoint("n2", "10.244.2.1")]);
-        let plan = planner.plan(&state, &election, DatapathOptions::default());
-        assert_eq!(paths(&plan), [path; 2]);
+fn cilium_gateway_is_balanced_over_nodes_whose_proxy_is_in_best_state() {
+    use ProxyState::{Ready, Restarting, Starting};
+    let (mut planner, up, down) = (Planner::default(), Some(true), Some(false));
+    for (proxies, expected) in [
+        ([(Starting, up), (Ready, up), (Restarting, up)], &["n2"][..]),
+        ([(Ready, up), (Ready, down), (Ready, None)], &["n1", "n3"]),
+        ([(Restarting, up), (Ready, down), (Starting, up)], &["n1"]),
+        // Envoy runs inside Cilium's agent.
+        ([(Restarting, down), (Ready, down), (Ready, None)], &["n2", "n3"]),
+        ([(Starting, down); 3], &["n1", "n2", "n3"]),
+    ] {
+        let (mut state, election) = labelled(LABELS[0], Vec::new());
+        state.nodes.values_mut().for_each(|node| node.ready = true);
+        for (heartbeat, proxy) in state.heartbeats.values_mut().zip(proxies) {
+            (heartbeat.report.proxy, heartbeat.report.is_envoy_ready) = proxy;
+        }
+        assert_eq!(balanced_over(&planner.plan(&state, &election, DatapathOptions::default())), expected);
     }
+}
+
+#[test]
+fn last_report_of_dead_node_does_not_keep_gateway_from_other_nodes() {
+    let (mut state, election) = labelled(LABELS[0], Vec::new());
+    state.heartbeats.iter_mut().for_each(|(name, heartbeat)| heartbeat.report.is_envoy_ready = Some(name == "n3"));
+    state.nodes.iter_mut().for_each(|(name, node)| node.ready = name != "n3");
+    assert_eq!(balanced_over(&plan(&state, &election)), ["n1", "n2"]);
+}
+
+#[test]
+fn cilium_gateway_avoids_nodes_outside_subnet_of_vip() {
+    let (mut state, election) = labelled(LABELS[0], Vec::new());
+    state.heartbeats.get_mut("n3").unwrap().report.links[0].addresses = vec!["10.26.0.3/16".parse().unwrap()];
+    let plan = plan(&state, &election);
+    let nodes = Vec::from_iter(plan.services.values().map(|backend| backend.weights.iter().count()));
+    assert_eq!(nodes, [2, 3], "the IPv6 VIP is in no node's subnet");
+}
+
+#[test]
+fn cilium_gateway_is_passed_through_for_routes_annotation_and_acceleration() {
+    let is_passed = |(state, election): &(ClusterState, Election), cilium_first, reason| {
+        let plan = Planner::default().plan(state, election, DatapathOptions { cilium_first, ..<_>::default() });
+        assert_eq!(plan.services.values().next().unwrap().passthrough, Some(reason));
+        assert!(is_passthrough_vip(state, VIP, &state.vip_leases[&VIP], cilium_first));
+    };
+    is_passed(&labelled(LABELS[0], vec![endpoint("n2", "10.244.2.1")]), false, Passthrough::CiliumRoute);
+    let mut gateway = labelled(LABELS[0], Vec::new());
+    is_passed(&gateway, true, Passthrough::CiliumFirst);
+    gateway.0.services.get_mut(&web()).unwrap().ports[0].protocol = Protocol::Udp;
+    is_passed(&gateway, false, Passthrough::CiliumRoute);
+    let annotations = &mut gateway.0.services.get_mut(&web()).unwrap().annotations;
+    annotations.insert(crate::names::FORWARDING_ANNOTATION.to_owned(), "passthrough".to_owned());
+    is_passed(&gateway, false, Passthrough::Annotation);
 }
 
 #[test]
@@ -65,7 +125,7 @@ fn cilium_label_is_ignored_if_its_value_is_false_or_service_has_selector() {
     for (label, has_selector) in [(LABELS[0], true), (("cilium.io/ingress", "false"), false)] {
         let (mut state, election) = labelled(label, vec![endpoint("n2", "10.244.2.1")]);
         state.services.get_mut(&web()).unwrap().has_selector = has_selector;
-        assert_eq!(paths(&plan(&state, &election)), [None; 2]);
+        assert_eq!(plan(&state, &election).translated_services().count(), 2);
     }
 }
 

@@ -4,6 +4,7 @@
 mod addresses;
 mod backends;
 mod incremental;
+mod local_proxy;
 pub mod maglev;
 pub mod next_tables;
 pub mod node_services;
@@ -33,7 +34,7 @@ use self::{
 pub use crate::state::Passthrough;
 use crate::{
     election::{Election, VipDecision},
-    state::{ClusterState, Family, Mac, NodeName, NodeState, ObjectName, Protocol, Service, Sharing, VipLease},
+    state::{ClusterState, Mac, NodeName, NodeState, ObjectName, Protocol, Service, Sharing, VipLease},
 };
 
 /// The desired state of one node's datapath.
@@ -118,7 +119,7 @@ pub struct Backend {
     /// If an endpoint is removed from this map, its existing flows become invalid. For a UDP port, the map contains
     /// only endpoints that are still serving. In passthrough mode it is empty, so that neither the datapath nor the
     /// nftables rules act on the pods' replies. [`Passthrough::NoAnnouncer`] is an exception, because it may be
-    /// temporary.
+    /// temporary. For a Cilium Gateway, the only endpoint is the frontend itself; see [`Self::is_local_proxy`].
     pub local: BTreeMap<SocketAddr, bool>,
     /// Session affinity timeout. If set, the Maglev lookup hashes only the client's IP address.
     pub affinity: Option<Duration>,
@@ -131,6 +132,12 @@ pub struct Backend {
 }
 
 impl Backend {
+    /// Whether the local endpoint of `frontend` is a node-local proxy, which receives packets untranslated.
+    #[must_use]
+    pub fn is_local_proxy(&self, frontend: &Frontend) -> bool {
+        self.local.contains_key(&SocketAddr::new(frontend.vip, frontend.port))
+    }
+
     /// Returns the session affinity timeout, capped at Kubernetes' maximum of one day. 0 means no affinity.
     #[must_use]
     pub fn affinity_ticks(&self) -> Ticks {
@@ -197,6 +204,16 @@ pub enum ServiceRefusal {
     PortTaken { vip: IpAddr, port: u16, protocol: Protocol, service: ObjectName, first: ObjectName },
     #[error("{service}: {error}")]
     SourceRanges { service: ObjectName, error: crate::state::source_ranges::SourceRangeError },
+}
+
+impl Forwarding {
+    /// Returns the frontends whose packets the datapath translates, which excludes those in passthrough mode and those
+    /// of a node-local proxy. Only these need nftables rules.
+    pub fn translated_services(&self) -> impl Iterator<Item = (&Frontend, &Arc<Backend>)> {
+        self.services
+            .iter()
+            .filter(|(frontend, backend)| backend.passthrough.is_none() && !backend.is_local_proxy(frontend))
+    }
 }
 
 /// Global datapath settings.
@@ -327,7 +344,7 @@ impl Planner {
         plan.refused.extend(errors.map(|error| ServiceRefusal::SourceRanges { service: name.clone(), error }));
         let endpoints = state.endpoints.get(name).map(Vec::as_slice).unwrap_or_default();
         let cached = cached_backends(&mut self.backends, &self.roles, state, name);
-        let backends = cached.backends(&self.roles, name, service, endpoints, Family::of(vip));
+        let backends = cached.backends(&self.roles, name, service, endpoints, vip);
         let mut passthrough = false;
         for (port, backend) in service.ports.iter().zip(backends) {
             passthrough |= backend.passthrough.is_some();

@@ -45,7 +45,7 @@ pub fn node_services(state: &ClusterState, plan: &Forwarding) -> BTreeMap<Fronte
     if state.tunnels.is_empty() && !has_proxy_mode() {
         return BTreeMap::new();
     }
-    let served = plan.services.iter().filter(|(_, backend)| backend.passthrough.is_none());
+    let served = plan.translated_services();
     served.filter_map(|(frontend, backend)| Some((*frontend, node_service(state, frontend, backend)?))).collect()
 }
 

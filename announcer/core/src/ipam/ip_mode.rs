@@ -28,9 +28,9 @@ impl Assignments<'_, '_> {
                 continue;
             }
             match requested(service) {
-                Ok(IpMode::Proxy) if is_passed_through(state, claim.named) => claim.refusals.push(
+                Ok(IpMode::Proxy) if service.is_cilium_proxy() || is_passed_through(state, claim.named) => claim.refusals.push(
                     Refusal::malformed(
-                        "is not supported for a Service in passthrough mode, because in-cluster \
+                        "is not supported for a Cilium Gateway or a Service in passthrough mode, because in-cluster \
                          clients would be unable to reach the Service; falling back to ipMode VIP",
                     )
                     .at(names::IP_MODE_ANNOTATION, "Proxy"),

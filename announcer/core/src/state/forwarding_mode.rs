@@ -52,8 +52,8 @@ pub enum Passthrough {
     OtherProxy,
     #[error("none of the Service's usable endpoints is on a node that runs announcer")]
     NoAnnouncer,
-    #[error("the Service belongs to a Cilium Gateway or Ingress, which Cilium serves on each node")]
-    CiliumProxy,
+    #[error("Cilium load-balances the TCPRoutes and UDPRoutes of its Gateways itself")]
+    CiliumRoute,
     #[error("the endpoints are not on cluster nodes, so kube-proxy or Cilium forwards the traffic")]
     NoNode,
     #[error(
@@ -86,24 +86,24 @@ pub struct ForwardingSettings {
 impl ForwardingSettings {
     /// Returns why all ports of `service` are in passthrough mode, or `None` if the Service is in `dsr` mode.
     ///
-    /// A Service that the datapath cannot serve correctly is passed through even if `dsr` is enforced. So is a Service
-    /// with a setting that only the node's proxy can apply, unless the Service itself requests `dsr`.
+    /// A Service with a setting that only the node's proxy can apply is passed through even if `dsr` is enforced, unless
+    /// the Service itself requests `dsr`. A Cilium Gateway cannot, because the node's proxy serves it in both modes.
     /// `cilium_proxy_name` is [`super::CiliumSettings::proxy_name`].
     #[must_use]
     pub fn passthrough(self, service: &Service, cilium_proxy_name: Option<&str>) -> Option<Passthrough> {
-        required_passthrough(service).or(match service.requested_mode() {
+        let foreign = || {
+            let other_proxy = service.names_other_proxy(cilium_proxy_name).then_some(Passthrough::OtherProxy);
+            other_proxy.or_else(|| service.passthrough_setting().map(Passthrough::Foreign))
+        };
+        match service.requested_mode() {
             Ok(Some(ForwardingMode::Passthrough)) if !self.is_enforced => Some(Passthrough::Annotation),
-            Ok(Some(ForwardingMode::Dsr)) if !self.is_enforced || self.mode == ForwardingMode::Dsr => None,
+            Ok(Some(ForwardingMode::Dsr)) if !self.is_enforced || self.mode == ForwardingMode::Dsr => {
+                service.is_cilium_proxy().then(foreign).flatten()
+            }
             _ if self.mode == ForwardingMode::Passthrough => Some(Passthrough::Setting),
-            _ if service.names_other_proxy(cilium_proxy_name) => Some(Passthrough::OtherProxy),
-            _ => service.passthrough_setting().map(Passthrough::Foreign),
-        })
+            _ => foreign(),
+        }
     }
-}
-
-/// Returns why only kube-proxy or Cilium can serve `service`, whichever mode is configured.
-fn required_passthrough(service: &Service) -> Option<Passthrough> {
-    service.is_cilium_proxy().then_some(Passthrough::CiliumProxy)
 }
 
 impl Service {
@@ -160,11 +160,13 @@ mod tests {
     }
 
     #[test]
-    fn cilium_gateway_is_passed_through_even_if_dsr_is_enforced() {
-        let gateway =
+    fn cilium_gateway_cannot_override_node_annotation_by_requesting_dsr() {
+        let mut gateway =
             Service { labels: [(names::CILIUM_GATEWAY_LABEL.into(), "home".into())].into(), ..annotated("dsr") };
-        let settings = ForwardingSettings { mode: Dsr, is_enforced: true };
-        assert_eq!(settings.passthrough(&gateway, None), Some(Passthrough::CiliumProxy));
+        let settings = ForwardingSettings { mode: ForwardingMode::Passthrough, is_enforced: false };
+        assert_eq!(settings.passthrough(&gateway, None), None);
+        gateway.annotations.insert("service.cilium.io/node".into(), "edge".into());
+        assert_eq!(settings.passthrough(&gateway, None), Some(Passthrough::Foreign("service.cilium.io/node")));
     }
 
     #[test]

@@ -172,6 +172,9 @@ pub struct NodeReport {
     pub proxy: ProxyState,
     /// Whether kube-proxy's health endpoint on the node reports success, or the node is booting and expects it to.
     pub uses_kube_proxy: bool,
+    /// Whether the node runs Cilium's Envoy as a separate pod, and that pod's health endpoint reports it as ready.
+    /// `None` until the agent has checked.
+    pub is_envoy_ready: Option<bool>,
     /// The node's most important problems, errors first.
     ///
     /// In JSON, this field does not use the key `problems`. Older agents expect strings under that key, and would

@@ -1,11 +1,19 @@
 //! Services and their endpoints.
 
-use std::{collections::BTreeMap, fmt, net::IpAddr, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    net::{IpAddr, Ipv4Addr},
+    time::Duration,
+};
 
 use ipnet::IpNet;
 
 use super::ObjectName;
 use crate::names;
+
+/// The address of the placeholder endpoint that Cilium creates for a Gateway or Ingress.
+const CILIUM_PLACEHOLDER: Ipv4Addr = Ipv4Addr::new(192, 192, 192, 192);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub enum Family {
@@ -154,6 +162,18 @@ impl Service {
     pub fn is_cilium_proxy(&self) -> bool {
         let is_ingress = || self.labels.get(names::CILIUM_INGRESS_LABEL).is_some_and(|value| value == "true");
         !self.has_selector && (self.labels.contains_key(names::CILIUM_GATEWAY_LABEL) || is_ingress())
+    }
+
+    /// Whether Cilium's Envoy terminates the connections to `port` on whichever node receives them.
+    ///
+    /// This is true for the TCP ports of a Cilium Gateway or Ingress, except those of a TCPRoute. Since Cilium 1.20, such
+    /// a port has the route's pods as `endpoints`, and Cilium load-balances it like any other Service.
+    #[must_use]
+    pub fn is_envoy_port(&self, port: &ServicePort, endpoints: &[&Endpoint]) -> bool {
+        let is_route = |endpoint: &&Endpoint| {
+            (&endpoint.port_name, endpoint.protocol) == (&port.name, port.protocol) && endpoint.ip != CILIUM_PLACEHOLDER
+        };
+        self.is_cilium_proxy() && port.protocol == Protocol::Tcp && !endpoints.iter().any(is_route)
     }
 
     /// Returns the labels that selectors are matched against: the Service's own labels, plus synthetic labels for its

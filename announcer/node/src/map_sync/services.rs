@@ -12,8 +12,8 @@ use announcer_core::{
     state::{Moment, ObjectName, Protocol},
 };
 use announcer_ebpf::abi::{
-    Addr, EarlierTable, MAX_EARLIER_TABLES, SERVICE_AFFINITY, SERVICE_NO_ENDPOINTS, SERVICE_PASSTHROUGH,
-    SERVICE_SOURCE_RANGES, ServiceEntry, ServiceKey, TableRef,
+    Addr, EarlierTable, MAX_EARLIER_TABLES, SERVICE_AFFINITY, SERVICE_LOCAL_PROXY, SERVICE_NO_ENDPOINTS,
+    SERVICE_PASSTHROUGH, SERVICE_SOURCE_RANGES, ServiceEntry, ServiceKey, TableRef,
 };
 
 use super::{
@@ -251,6 +251,7 @@ fn stage<S: Store>(
     next.entry.flags = flag(backend.affinity.is_some(), SERVICE_AFFINITY)
         | flag(!backend.has_endpoints, SERVICE_NO_ENDPOINTS)
         | flag(backend.passthrough.is_some(), SERVICE_PASSTHROUGH)
+        | flag(backend.is_local_proxy(frontend), SERVICE_LOCAL_PROXY)
         | flag(backend.ranges.is_some(), SERVICE_SOURCE_RANGES);
     if current.is_some_and(|current| current.entry == next.entry && current.history == next.history) {
         return Staged::Unchanged { complete };

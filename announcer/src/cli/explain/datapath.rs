@@ -14,7 +14,7 @@ use announcer_core::{
         connections::{ObservationsByNode, Target},
         datapath::{self, Hop, TraceResult},
     },
-    state::{ClusterState, Mac, Protocol},
+    state::{ClusterState, Mac, Protocol, Service},
 };
 
 use super::mac_of;
@@ -164,6 +164,7 @@ fn packets(
                 let fate = datapath::fate(state, &outcome, &frame);
                 let target = match &fate {
                     TraceResult::Pod(pod) => Some(Target::Pod(*pod)),
+                    TraceResult::Proxy => Some(Target::Proxy(node.clone())),
                     TraceResult::Passthrough => Some(Target::Passthrough),
                     TraceResult::Node(_) | TraceResult::Lost(_) => None,
                 };
@@ -224,7 +225,9 @@ pub(super) fn observed(
     agents: &Agents,
 ) -> ObservationsByNode {
     let endpoints = state.endpoints.get(&path.service).into_iter().flatten();
-    let nodes = endpoints.filter_map(|endpoint| endpoint.node.clone()).chain([path.leader.clone()]);
+    let is_on_all_nodes = state.services.get(&path.service).is_some_and(Service::is_cilium_proxy);
+    let proxies = state.heartbeats.keys().filter(|_| is_on_all_nodes).cloned();
+    let nodes = endpoints.filter_map(|endpoint| endpoint.node.clone()).chain(proxies).chain([path.leader.clone()]);
     let responses = agents.send(nodes.map(|node| (node, DiagnosticRequest::Connections(connections))).collect());
     let observed = responses.into_iter().filter_map(|(node, answer)| match answer {
         Ok(DiagnosticResponse::Observed(observed)) => Some((node, observed)),

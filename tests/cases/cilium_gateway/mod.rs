@@ -4,6 +4,8 @@
 //! The objects follow Cilium 1.19.4 and 1.20.5: `operator/pkg/model/translation/gateway-api/translator.go`,
 //! `operator/pkg/model/translation/ingress/dedicated_ingress.go` and the chart's `cilium-ingress-service.yaml`.
 
+mod failover;
+
 use std::{net::SocketAddr, time::Duration};
 
 use announcer_core::state::Family;
@@ -29,7 +31,17 @@ const PORT: u16 = 8_443;
 
 pub(super) fn cases() -> Vec<Case> {
     let case = Case::new(Suite::Lab, "cilium_gateways_and_ingresses_are_served_regardless_of_endpoint_slice", served);
-    vec![case.group("dual-stack").limit(120)]
+    let survives = |path: &str, body: fn(&mut Scope) -> anyhow::Result<()>| {
+        Case::new(Suite::Lab, format!("cilium_gateway_connections_survive_node_changes_over_{path}"), body).limit(300)
+    };
+    vec![
+        case.group("dual-stack").limit(120),
+        survives("l2", |scope| failover::over_l2(scope, &[])),
+        survives("l2_without_xdp", |scope| failover::over_l2(scope, &["--attach-mode", "tcx"])).long(),
+        survives("l2_with_tunnels", |scope| failover::over_l2(scope, &["--tunnel", "always"])).long(),
+        survives("bgp", failover::over_bgp).long(),
+        Case::new(Suite::Lab, "explain_finds_node_whose_envoy_does_not_reply", failover::explained).limit(300).long(),
+    ]
 }
 
 /// The variants of the EndpointSlice that Cilium creates for a Gateway or Ingress. The slice contains a placeholder
