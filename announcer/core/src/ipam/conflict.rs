@@ -2,12 +2,10 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use super::{ownership::NamedService, refusal::cut, reserved::ReservedAddresses};
+use super::{ownership::NamedService, reserved::ReservedAddresses, warning_condition::ADDRESS_CONFLICT};
 use crate::{
     address_conflict::describe_conflict,
-    names,
-    state::{ClusterState, Condition, Service},
-    status_reason::StatusReason,
+    state::{ClusterState, Condition},
 };
 
 /// The address conflicts that are recorded in the VIP Leases. Maps each affected VIP to a description of the conflict,
@@ -44,20 +42,8 @@ impl AddressConflicts {
             other_host.or_else(on_node)
         };
         let messages: Vec<String> = addresses.iter().filter_map(message).collect();
-        (!messages.is_empty()).then(|| Condition {
-            kind: names::CONDITION_ADDRESS_CONFLICT.to_owned(),
-            status: true,
-            reason: StatusReason::AddressInUse.name().to_owned(),
-            message: cut(messages.join("; ")),
-            observed_generation: (service.generation > 0).then_some(service.generation),
-            last_transition: current_condition(service).and_then(|old| old.last_transition),
-        })
+        ADDRESS_CONFLICT.with_message(service, messages.join("; "))
     }
-}
-
-/// The address conflict condition in the Service's status.
-pub(super) fn current_condition(service: &Service) -> Option<&Condition> {
-    service.conditions.iter().find(|condition| condition.kind == names::CONDITION_ADDRESS_CONFLICT)
 }
 
 #[cfg(test)]

@@ -1,10 +1,9 @@
 //! The Service condition that lists the settings of other load balancers that have no effect.
 
-use super::{ownership::NamedService, refusal::cut};
+use super::{ownership::NamedService, warning_condition::SETTINGS_IGNORED};
 use crate::{
     names,
-    state::{ClusterState, Condition, Service},
-    status_reason::StatusReason,
+    state::{ClusterState, Condition},
 };
 
 /// Maximum number of settings that the message describes. Further settings are only counted.
@@ -23,25 +22,16 @@ pub(super) fn condition(state: &ClusterState, named @ (name, service): NamedServ
         messages.truncate(MAX_DESCRIBED);
         messages.push(format!("{omitted} more not shown"));
     }
-    (!messages.is_empty()).then(|| Condition {
-        kind: names::CONDITION_SETTINGS_IGNORED.to_owned(),
-        status: true,
-        reason: StatusReason::SettingsIgnored.name().to_owned(),
-        message: cut(messages.join(". ")),
-        observed_generation: (service.generation > 0).then_some(service.generation),
-        last_transition: current_condition(service).and_then(|old| old.last_transition),
-    })
-}
-
-/// Returns the `SettingsIgnored` condition in the Service's status.
-pub(super) fn current_condition(service: &Service) -> Option<&Condition> {
-    service.conditions.iter().find(|condition| condition.kind == names::CONDITION_SETTINGS_IGNORED)
+    SETTINGS_IGNORED.with_message(service, messages.join(". "))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ipam::fixtures::{name, pool, service, settle, shown, state};
+    use crate::{
+        ipam::fixtures::{name, pool, service, settle, shown, state},
+        status_reason::StatusReason,
+    };
 
     /// Sets the annotations of shop/web and runs the allocator. Returns the condition's message and the number of
     /// Events that repeat it.
@@ -50,7 +40,8 @@ mod tests {
         web.annotations = annotations.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
         let plan = settle(state);
         let events = plan.releases.iter().chain(&plan.grants).flat_map(|step| &step.events);
-        let message = current_condition(&state.services[&name("web")]).map(|condition| condition.message.clone());
+        let message =
+            SETTINGS_IGNORED.current(&state.services[&name("web")]).map(|condition| condition.message.clone());
         (message, events.filter(|event| event.reason == StatusReason::SettingsIgnored).count())
     }
 

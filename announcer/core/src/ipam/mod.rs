@@ -44,6 +44,7 @@ mod sharing;
 mod sharing_tests;
 #[cfg(test)]
 mod tests;
+mod warning_condition;
 mod writes;
 
 use std::{

@@ -9,12 +9,12 @@ use super::{
     EventSeverity, EventSubject, IpamSettings, ObjectEvent, ServiceStatus, Step, Write,
     address_conditions::{AddressConditions, ProbeVerdict, announced_condition},
     assignments::{Assignments, ReleaseReason, ServiceClaim, status_addresses},
-    conflict, ignored_settings,
     leases::LeaseWrites,
     migration::Migrations,
     ownership::{NamedService, ServiceOwnership, condition, foreign_marks},
     pools::Pools,
     refusal::{Refusal, cut, list},
+    warning_condition::{ADDRESS_CONFLICT, SETTINGS_IGNORED},
 };
 use crate::{
     election::announceable::AnnounceableCheck,
@@ -297,7 +297,7 @@ fn interim_status(claim: &ServiceClaim<'_>, new: &[IpAddr]) -> ServiceStatus {
         cut(format!("the Service is changing addresses and is about to be assigned {}", join_addresses(new))),
     );
     let addresses = without(&claim.addresses, new);
-    let ignored = ignored_settings::current_condition(claim.named.1).cloned();
+    let ignored = SETTINGS_IGNORED.current(claim.named.1).cloned();
     ServiceStatus { addresses, ip_mode: claim.ip_mode, condition, conflict: None, announced: None, ignored }
 }
 
@@ -330,9 +330,9 @@ pub(super) fn is_shown((_, service): NamedService<'_>, status: &ServiceStatus) -
     // controller that removed it might do so repeatedly.
     addresses
         && service.status_annotation.as_ref().is_none_or(|text| status.matches_annotation(text))
-        && is_same(conflict::current_condition(service), &status.conflict)
+        && is_same(ADDRESS_CONFLICT.current(service), &status.conflict)
         && is_same(announced_condition(service), &status.announced)
-        && is_same(ignored_settings::current_condition(service), &status.ignored)
+        && is_same(SETTINGS_IGNORED.current(service), &status.ignored)
         && condition(service).is_some_and(|old| is_same_condition(old, &status.condition))
 }
 
@@ -376,7 +376,7 @@ fn not_announced_event(named @ (_, service): NamedService<'_>, new: Option<&Cond
 /// `SettingsIgnored` condition already lists them.
 fn ignored_event(named @ (_, service): NamedService<'_>, new: Option<&Condition>) -> Option<ObjectEvent> {
     let new = new.filter(|_| !service.deleting)?;
-    let is_new = ignored_settings::current_condition(service).is_none_or(|old| old.message != new.message);
+    let is_new = SETTINGS_IGNORED.current(service).is_none_or(|old| old.message != new.message);
     is_new.then(|| service_event(named, EventSeverity::Warning, StatusReason::SettingsIgnored, new.message.clone()))
 }
 
