@@ -9,9 +9,12 @@ use super::{
     Note, Provider, Step,
     metallb::pool_selection,
     name_of, of_kind,
-    selectors::{list, union},
+    selectors::{intersection, list, union},
 };
-use crate::k8s::crd::bgp::{BGPClusterConfigSpec, BGPPeerConfigSpec, BGPServiceAdvertisementSpec, ServiceAddress};
+use crate::k8s::crd::{
+    LabelSelector,
+    bgp::{BGPClusterConfigSpec, BGPPeerConfigSpec, BGPServiceAdvertisementSpec, ServiceAddress},
+};
 
 const CILIUM_CLUSTER: &str = "CiliumBGPClusterConfig";
 const CILIUM_PEER: &str = "CiliumBGPPeerConfig";
@@ -173,12 +176,24 @@ pub(super) fn of_metallb(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value>
         advertisements.iter().any(|one| one["spec"]["peers"].as_array().is_some_and(|all| !all.is_empty()));
     let mut converted = Vec::new();
     for peer in peers.iter().copied() {
-        converted.extend(metallb_peer(peer, have_peers, notes));
+        let nodes = advertising_nodes(peer, &advertisements).unwrap_or_default();
+        converted.extend(metallb_peer(peer, nodes, have_peers, notes));
     }
-    for advertisement in advertisements {
-        let named = advertisement["spec"]["peers"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let is_for = |peer: &&&Value| named.is_empty() || named.iter().any(|name| name == name_of(peer));
-        let labels = peers.iter().filter(|_| have_peers).filter(is_for);
+    for advertisement in advertisements.iter().copied() {
+        let own_peers = peers.iter().copied().filter(|peer| is_advertised_to(advertisement, peer));
+        if !list(&advertisement["spec"]["nodeSelectors"]).is_empty() {
+            let unrestricted = own_peers.clone().filter(|peer| advertising_nodes(peer, &advertisements).is_none());
+            notes.extend(unrestricted.map(|peer| {
+                let text = format!(
+                    "the nodeSelectors were not converted for peer {}, so every node that has a session with it \
+                     advertises the IPs. announcer selects nodes for each peer: give all advertisements for that \
+                     peer the same single selector, or set the BGPClusterConfig's nodeSelector",
+                    name_of(peer)
+                );
+                Note::on(advertisement, text)
+            }));
+        }
+        let labels = own_peers.filter(|_| have_peers);
         let labels: serde_json::Map<String, Value> =
             labels.map(|peer| (format!("{PEER_LABEL}/{}", name_of(peer)), "yes".into())).collect();
         converted.extend(metallb_advertisement(advertisement, objects, notes).map(|mut object| {
@@ -198,7 +213,25 @@ pub(super) fn of_metallb(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value>
     converted
 }
 
-fn metallb_peer(peer: &Value, have_peers: bool, notes: &mut Vec<Note>) -> Vec<Value> {
+fn is_advertised_to(advertisement: &Value, peer: &Value) -> bool {
+    let named = advertisement["spec"]["peers"].as_array().map(Vec::as_slice).unwrap_or_default();
+    named.is_empty() || named.iter().any(|name| name == name_of(peer))
+}
+
+/// Returns the selector for the nodes that advertise routes to `peer`. Returns `None` if its advertisements select
+/// different nodes, or if their `nodeSelectors` cannot be merged.
+///
+/// A BGPServiceAdvertisement has no node selector, and a node has only one session with each peer. The selector can
+/// therefore only restrict the whole session.
+fn advertising_nodes(peer: &Value, advertisements: &[&Value]) -> Option<LabelSelector> {
+    let own = advertisements.iter().filter(|advertisement| is_advertised_to(advertisement, peer));
+    let mut selectors = own.map(|advertisement| union(&list(&advertisement["spec"]["nodeSelectors"])));
+    let first = selectors.next()?;
+    selectors.all(|other| other == first).then_some(first)?
+}
+
+/// Converts a BGPPeer. Only the nodes that also match `advertising` get a session.
+fn metallb_peer(peer: &Value, advertising: LabelSelector, have_peers: bool, notes: &mut Vec<Note>) -> Vec<Value> {
     let (name, spec) = (name_of(peer), &peer["spec"]);
     let text = |field: &str| spec[field].as_str().filter(|text| !text.is_empty());
     let seconds = |field: &str| {
@@ -228,7 +261,7 @@ fn metallb_peer(peer: &Value, have_peers: bool, notes: &mut Vec<Note>) -> Vec<Va
         None => entry["peerAddress"] = spec["peerAddress"].clone(),
     }
     let cluster = json!({"spec": {
-        "nodeSelector": nodes,
+        "nodeSelector": intersection(nodes, advertising),
         "bgpInstances": [{"name": "metallb", "localASN": spec["myASN"], "peers": [entry]}],
     }});
     let selector =
@@ -250,11 +283,6 @@ fn metallb_peer(peer: &Value, have_peers: bool, notes: &mut Vec<Note>) -> Vec<Va
 
 fn metallb_advertisement(advertisement: &Value, objects: &[Value], notes: &mut Vec<Note>) -> Option<Value> {
     let spec = &advertisement["spec"];
-    if spec["nodeSelectors"].as_array().is_some_and(|all| !all.is_empty()) {
-        let text = "nodeSelectors is not supported: the IPs are advertised from every node that has a BGP session. Use \
-             the BGPClusterConfig's nodeSelector to restrict nodes";
-        notes.push(Note::on(advertisement, text));
-    }
     let (pools, pool_selector) = pool_selection::convert(advertisement, objects, notes);
     let all = spec["communities"].as_array().map(Vec::as_slice).unwrap_or_default();
     let all: Vec<&str> = all.iter().filter_map(Value::as_str).collect();
@@ -337,6 +365,35 @@ spec: {aggregationLength: 32, aggregationLengthV6: 64, localPref: 200, communiti
         BGPPeer tor: store the password in the Secret announcer-bgp in announcer's namespace, under the key specified by authSecretRef
         BGPAdvertisement all: community vpn is a MetalLB alias; replace it with its numeric value
         "#);
+    }
+
+    #[test]
+    fn advertisement_node_selectors_restrict_peer_only_if_they_agree() {
+        let mut notes = Vec::new();
+        let all = objects(
+            "
+kind: BGPPeer
+metadata: {name: a}
+spec: {myASN: 64500, peerASN: 64501, peerAddress: 10.0.0.1, nodeSelectors: [{matchLabels: {rack: a}}]}
+---
+kind: BGPPeer
+metadata: {name: b}
+spec: {myASN: 64500, peerASN: 64501, peerAddress: 10.0.0.2}
+---
+kind: BGPAdvertisement
+metadata: {name: edge}
+spec: {nodeSelectors: [{matchLabels: {role: edge}}]}
+---
+kind: BGPAdvertisement
+metadata: {name: everywhere}
+spec: {peers: [b]}
+",
+        );
+        let converted = of_metallb(&all, &mut notes);
+        let nodes: Vec<_> = of_kind(&converted, "BGPClusterConfig").map(|one| &one["spec"]["nodeSelector"]).collect();
+        assert_eq!(nodes, [&json!({"matchLabels": {"rack": "a", "role": "edge"}}), &Value::Null]);
+        let [note] = notes.as_slice() else { panic!("{notes:?}") };
+        assert!(note.about == "BGPAdvertisement edge" && note.text.contains("peer b"), "{note:?}");
     }
 
     #[test]

@@ -52,6 +52,17 @@ pub(super) fn requiring(
     selector
 }
 
+/// Returns one selector that matches an object if both selectors do.
+pub(super) fn intersection(mut first: LabelSelector, second: LabelSelector) -> LabelSelector {
+    first.match_expressions.extend(second.match_expressions);
+    for (key, value) in second.match_labels {
+        if *first.match_labels.entry(key.clone()).or_insert_with(|| value.clone()) != value {
+            first = requiring(first, &key, LabelSelectorOperator::In, vec![value]);
+        }
+    }
+    first
+}
+
 /// Restricts the selector to Services in these namespaces (`In`), or in all others (`NotIn`).
 pub(super) fn in_namespaces(
     selector: LabelSelector,
@@ -88,5 +99,13 @@ mod tests {
         assert_eq!(union(&selectors("[{matchLabels: {app: a}}, {matchLabels: {tier: b}}]")), None);
         assert_eq!(union(&selectors("[{matchLabels: {app: a, tier: b}}, {matchLabels: {app: b}}]")), None);
         assert_eq!(union(&[]), Some(LabelSelector::default()));
+    }
+
+    #[test]
+    fn intersection_keeps_both_values_of_same_label() {
+        let both = selectors("[{matchLabels: {rack: a}}, {matchLabels: {rack: b, role: edge}}]");
+        let expected =
+            "[{matchLabels: {rack: a, role: edge}, matchExpressions: [{key: rack, operator: In, values: [b]}]}]";
+        assert_eq!(intersection(both[0].clone(), both[1].clone()), selectors(expected)[0]);
     }
 }
