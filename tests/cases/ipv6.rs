@@ -19,7 +19,7 @@ use crate::{
     },
     lab::{
         Node, Shape, client_address, lan_v6,
-        ndp::{NdpWatch, ndp_answers},
+        ndp::{NdpWatch, ndp_answers, query_group},
         traffic,
     },
     runner::{Case, Scope, Suite},
@@ -169,24 +169,36 @@ fn advertised(scope: &mut Scope) -> anyhow::Result<()> {
 }
 
 fn queried(scope: &mut Scope) -> anyhow::Result<()> {
+    /// The default of a Linux bridge's `mcast_membership_interval`.
+    const MEMBERSHIP_INTERVAL_SECS: f64 = 260.0;
     let dual = DualStack::of(scope)?;
     let lan = &dual.cluster.lab.lan;
     let [.., a, b] = dual.v6.octets();
     let group = format!("ff02::1:ff00:{:x}", u16::from_be_bytes([a, b]));
-    let ports = || -> anyhow::Result<Vec<String>> {
-        let table = lan.text("bridge mdb show dev br0")?;
-        // Each line reads `dev br0 port PORT grp GROUP temp`.
-        let members = table.lines().filter(|line| line.contains(&format!(" {group} ")));
-        Ok(members.filter_map(|line| line.split_whitespace().nth(3)).map(str::to_owned).collect())
+    // Returns each member port, with the seconds since its last report.
+    let members = || -> anyhow::Result<Vec<(String, f64)>> {
+        let table = lan.text("bridge -statistics mdb show dev br0")?;
+        // Each line reads `dev br0 port PORT grp GROUP temp SECONDS_LEFT`.
+        let member = |line: &str| {
+            let words: Vec<&str> = line.split_whitespace().collect();
+            let left: f64 = words.last()?.parse().ok()?;
+            (*words.get(5)? == group).then(|| (words[3].to_owned(), MEMBERSHIP_INTERVAL_SECS - left))
+        };
+        Ok(table.lines().filter_map(member).collect())
     };
-    wait_for("all nodes have reported the group", WAIT_TIMEOUT, || Ok(ports()?.len() == 3))?;
-    // The unsolicited reports for a new VIP end after 4 s. The next one follows at least 50 s later.
-    std::thread::sleep(Duration::from_secs(5));
-    for port in ports()? {
-        lan.text(&format!("bridge mdb del dev br0 port {port} grp {group}"))?;
-    }
-    lan.text("ip link set br0 type bridge mcast_querier 1")?;
-    let restored = wait_for("all nodes have answered the query", Duration::from_secs(5), || Ok(ports()?.len() == 3));
+    // The unsolicited reports for a new VIP are at most 2 s apart. After the last one, there is a gap of at least 50 s.
+    wait_for("all nodes have sent their unsolicited reports", WAIT_TIMEOUT, || {
+        Ok(members()?.iter().filter(|(_, age)| *age > 2.5).count() == 3)
+    })?;
+    let restores = |what: &str, query: &dyn Fn() -> anyhow::Result<()>| {
+        for (port, _) in members()? {
+            lan.text(&format!("bridge mdb del dev br0 port {port} grp {group}"))?;
+        }
+        query()?;
+        wait_for(&format!("all nodes have answered {what}"), Duration::from_secs(10), || Ok(members()?.len() == 3))
+    };
+    restores("the query for the group", &|| query_group(dual.cluster.lab.client(), group.parse()?))?;
+    let restored = restores("the General Query", &|| lan.text("ip link set br0 type bridge mcast_querier 1").map(drop));
     lan.text("ip link set br0 type bridge mcast_querier 0")?;
     restored
 }

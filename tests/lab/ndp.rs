@@ -1,4 +1,4 @@
-//! Sends and captures Neighbor Discovery packets, to see which node announces an IPv6 address.
+//! Sends and captures Neighbor Discovery and MLD packets, to see which node announces an IPv6 address.
 
 use std::{
     net::Ipv6Addr,
@@ -14,10 +14,11 @@ use std::{
 use announcer_core::state::Mac;
 use anyhow::Context;
 use etherparse::{NetSlice, PacketBuilder, SlicedPacket, TransportSlice};
+use pnet::packet::{ip::IpNextHeaderProtocols, util::ipv6_checksum};
 
 use super::{
     Namespace,
-    wire::{gather, link, open},
+    wire::{gather, link, open, own_mac, send_all},
 };
 
 /// A received Neighbor Advertisement.
@@ -49,6 +50,21 @@ pub fn ndp_answers(requester: &Namespace, address: Ipv6Addr, window: Duration) -
         let seen = gather(receive.as_mut(), window, parse)?;
         Ok(seen.into_iter().filter(|answer| answer.solicited && answer.target == address).collect())
     })
+}
+
+/// Sends an MLDv1 Multicast-Address-Specific Query for `group` (RFC 2710 section 3), as a querier does when a listener
+/// leaves the group.
+pub fn query_group(querier: &Namespace, group: Ipv6Addr) -> anyhow::Result<()> {
+    let source = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
+    // The Maximum Response Delay is 10,000 ms.
+    let mut message = [&[130, 0, 0, 0, 0x27, 0x10, 0, 0][..], &group.octets()].concat();
+    let sum = ipv6_checksum(&message, 1, &[], &source, &group, IpNextHeaderProtocols::Icmpv6);
+    message[2..4].copy_from_slice(&sum.to_be_bytes());
+    let [.., a, b, c, d] = group.octets();
+    let ethernet = [&[0x33, 0x33, a, b, c, d][..], &own_mac(querier)?.0, &[0x86, 0xdd]].concat();
+    let ip = [&[0x60, 0, 0, 0, 0, 32, 0, 1][..], &source.octets(), &group.octets()].concat();
+    let router_alert = vec![58, 0, 5, 2, 0, 0, 1, 0];
+    send_all(querier, std::iter::once([ethernet, ip, router_alert, message].concat()))
 }
 
 /// Captures Neighbor Advertisements on an interface in the background.

@@ -109,9 +109,10 @@ impl Schedule {
         }
     }
 
-    /// Announces all VIPs on the interface with the index `link` within a second, in response to a query.
-    pub fn answer_query(&mut self, link: u32, now: Duration) {
-        for entry in self.entries.values_mut().filter(|entry| entry.device.index == link) {
+    /// Announces the queried VIPs on the interface with the index `link` within a second, in response to a query.
+    pub fn answer_query(&mut self, link: u32, is_queried: impl Fn(IpAddr) -> bool, now: Duration) {
+        let on_link = self.entries.iter_mut().filter(|(_, entry)| entry.device.index == link);
+        for (_, entry) in on_link.filter(|(vip_on_link, _)| is_queried(vip_on_link.vip)) {
             entry.next = entry.next.min(now.max(entry.last + MIN_ANSWER_INTERVAL));
         }
     }
@@ -226,12 +227,12 @@ mod tests {
     }
 
     #[test]
-    fn query_is_answered_on_its_interface_at_most_once_per_second() {
+    fn query_is_answered_for_its_vips_at_most_once_per_second() {
         let mut schedule = Schedule::default();
-        schedule.set(on_eth0(&[1], 1), Duration::ZERO);
+        schedule.set(on_eth0(&[1, 2], 1), Duration::ZERO);
         times(&mut schedule, Duration::from_secs(5));
         let mut query = |link, millis| {
-            schedule.answer_query(link, Duration::from_millis(millis));
+            schedule.answer_query(link, |vip| vip == IpAddr::from([192, 0, 2, 1]), Duration::from_millis(millis));
             times(&mut schedule, Duration::from_secs(20))
         };
         assert!(query(3, 9_000).is_empty());

@@ -138,14 +138,6 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
     );
     suspect_channels.into_iter().for_each(|channels| peers.connect_prober(channels));
     let announcer = Announcer::start().context("cannot start the L2 announcement thread")?;
-    // A kernel without IPv6 has no groups to report.
-    if let Err(error) = announcer.answer_mld_queries()
-        && error.raw_os_error() != Some(libc::EAFNOSUPPORT)
-    {
-        tracing::warn!(
-            "cannot receive MLD queries: {error}; IPv6 VIPs may be unreachable for a minute after a switch restarts"
-        );
-    }
     let sizes = Sizes::of_this_node(settings.flows);
     if sizes.flows < settings.flows {
         tracing::warn!(

@@ -4,7 +4,7 @@
 //!   and unsolicited Neighbor Advertisements (RFC 4861 section 7.2.6).
 //! - For IPv6 VIPs for which this node is a candidate, it joins the solicited-node multicast group in advance, so that
 //!   a failover does not wait for the NIC filter or MLD snooping. It reports the group periodically, and in
-//!   response to an MLD General Query.
+//!   response to an MLD query.
 //! - Before a VIP is first announced, it sends probes to detect address conflicts. The datapath reports the replies.
 
 mod address_probe;
@@ -19,7 +19,7 @@ mod socket;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::IpAddr,
+    net::{IpAddr, Ipv6Addr},
     sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc},
     thread,
     time::Instant,
@@ -34,6 +34,7 @@ use self::{
     address_probe::AddressProbes,
     frame::Form,
     icmpv6::{group_mac, solicited_node},
+    mld_queries::QueryListeners,
     multicast::Group,
     socket::{PacketIo, Sockets},
 };
@@ -52,8 +53,9 @@ pub struct AnnounceStats {
 /// Announces VIPs from a dedicated thread, because sending may block.
 #[derive(Debug)]
 pub struct Announcer {
-    /// Sends commands to the announcement thread, which exits when this sender is dropped.
+    /// Sends commands to the announcement thread, which exits after this sender and `mld_queries` are dropped.
     commands: mpsc::Sender<Command>,
+    mld_queries: QueryListeners,
     repeated: BTreeSet<IpAddr>,
     shared: Arc<Shared>,
 }
@@ -78,12 +80,19 @@ impl Shared {
 
 #[derive(Debug)]
 enum Command {
-    Set { announce: BTreeMap<VipOnLink, LinkDevice>, listen: BTreeMap<VipOnLink, LinkDevice> },
+    Set {
+        announce: BTreeMap<VipOnLink, LinkDevice>,
+        listen: BTreeMap<VipOnLink, LinkDevice>,
+    },
     Reannounce(BTreeSet<VipOnLink>),
     AnnounceOnce(BTreeSet<VipOnLink>),
     SetRepeated(BTreeSet<IpAddr>),
     Probe(Vec<AddressProbe>),
-    MldQuery { link: u32 },
+    /// A query on the interface with the index `link`. `group` is `::` in a General Query.
+    MldQuery {
+        link: u32,
+        group: Ipv6Addr,
+    },
 }
 
 /// Removes the multicast memberships of all VIPs from this node's interfaces. Returns the number removed.
@@ -106,16 +115,7 @@ impl Announcer {
         thread::Builder::new()
             .name("announce".to_owned())
             .spawn(move || run(&receiver, &thread_shared, &mut Sockets::default()))?;
-        Ok(Self { commands, repeated: BTreeSet::new(), shared })
-    }
-
-    /// Starts answering MLD General Queries in the caller's network namespace. From then on, the announcement thread
-    /// runs until the process exits.
-    ///
-    /// # Errors
-    /// Fails if the kernel has no IPv6 support, or if the raw socket or its thread cannot be created.
-    pub fn answer_mld_queries(&self) -> io::Result<()> {
-        mld_queries::listen(self.commands.clone())
+        Ok(Self { commands, mld_queries: QueryListeners::default(), repeated: BTreeSet::new(), shared })
     }
 
     /// Sets the VIPs to announce and the multicast groups to join, replacing the previous ones.
@@ -126,6 +126,8 @@ impl Announcer {
     /// `listen` holds the interfaces that must receive Neighbor Solicitations for an IPv6 VIP, regardless of which node
     /// is the VIP's leader.
     pub fn set(&mut self, announce: BTreeMap<VipOnLink, LinkDevice>, listen: BTreeMap<VipOnLink, LinkDevice>) {
+        let ipv6 = listen.iter().filter(|(vip_on_link, _)| vip_on_link.vip.is_ipv6());
+        self.mld_queries.set(&ipv6.map(|(_, device)| device.index).collect(), &self.commands);
         self.send(Command::Set { announce, listen });
     }
 
@@ -224,7 +226,10 @@ fn run(commands: &mpsc::Receiver<Command>, shared: &Shared, io: &mut impl Packet
             Ok(Command::SetRepeated(vips)) => announcements.set_repeated(vips, start.elapsed()),
             Ok(Command::AnnounceOnce(vips_on_links)) => announcements.announce_once(&vips_on_links, start.elapsed()),
             Ok(Command::Probe(new)) => new.into_iter().for_each(|probe| probes.begin(probe, start.elapsed())),
-            Ok(Command::MldQuery { link }) => mld_reports.answer_query(link, start.elapsed()),
+            Ok(Command::MldQuery { link, group }) => {
+                let is_member = |vip: IpAddr| matches!(vip, IpAddr::V6(vip) if solicited_node(vip) == group);
+                mld_reports.answer_query(link, |vip| group.is_unspecified() || is_member(vip), start.elapsed());
+            }
             Err(mpsc::RecvTimeoutError::Timeout) => {}
             Err(mpsc::RecvTimeoutError::Disconnected) => return,
         }

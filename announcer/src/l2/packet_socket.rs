@@ -21,7 +21,7 @@ pub(crate) fn open(ether_type: u16, index: u32, filter: &[SockFilter]) -> io::Re
     Ok(unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }?)
 }
 
-/// Opens a packet socket like [`open`], but in blocking mode. Used by CLI commands.
+/// Opens a packet socket like [`open`], but in blocking mode.
 pub(super) fn open_blocking(ether_type: u16, index: u32, filter: &[SockFilter]) -> io::Result<Socket> {
     let socket = Socket::new(Domain::from(libc::AF_PACKET), Type::RAW.cloexec(), None)?;
     bind(&socket, ether_type, index, filter).map(|()| socket)
