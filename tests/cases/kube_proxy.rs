@@ -72,6 +72,8 @@ pub(super) fn cases() -> Vec<Case> {
         )
         .long(),
     );
+    let name = "firewall_rules_that_dsr_mode_bypasses_are_reported";
+    cases.push(case(name.to_owned(), Rules::Iptables, passthrough::bypassed_rules).long());
     let name = "passthrough_mode_applies_node_firewall_and_reaches_pod_with_second_interface";
     cases.push(case(name.to_owned(), Rules::Nftables, passthrough::node_firewall_and_second_interface));
     let name = "passthrough_vip_stays_on_leader_whose_proxy_is_reported_unhealthy";

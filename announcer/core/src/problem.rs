@@ -67,6 +67,8 @@ pub enum ProblemKind {
     VipNotAnnounced,
     /// Another load balancer controller overwrites the status of a Service.
     CompetingAllocator,
+    /// A node firewall rule matches the VIP of a Service in dsr mode, so external clients bypass the rule.
+    FirewallRuleBypassed,
     /// An interface has strict reverse path filtering.
     StrictRpFilter,
     /// Replies leave through a different interface than their requests arrived on.

@@ -2,7 +2,7 @@
 //! node for problems.
 
 use announcer_core::{
-    forwarding::tunnels,
+    forwarding::{bypassed_rules, tunnels},
     problem::{ObjectKind, ProblemKind},
     state::Liveness,
 };
@@ -50,6 +50,9 @@ impl Agent {
         });
         self.problems.set_each(ProblemKind::HeartbeatMissing, missing);
         self.problems.set(ProblemKind::NatRulesFailed, self.nat.errors());
+        let filtered = self.nat.filtered_destinations();
+        let bypassed = bypassed_rules::warnings(self.controller.state(), self.controller.forwarding(), &filtered);
+        self.problems.set_each(ProblemKind::FirewallRuleBypassed, bypassed);
         // Retry interfaces on which attaching failed.
         self.attach(now);
     }

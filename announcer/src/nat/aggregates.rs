@@ -32,7 +32,8 @@ use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST};
 
 use super::{
     expression::{
-        Header, IPS_DST_NAT, IPS_SRC_NAT, NFT_CT_STATUS, bits, equals, load, load_ct, load_meta, register, verdict,
+        DROP, Header, IPS_DST_NAT, IPS_SRC_NAT, NFT_CT_STATUS, bits, equals, load, load_ct, load_meta, register,
+        verdict,
     },
     netlink::Request,
     nftables,
@@ -45,9 +46,6 @@ pub(super) const TABLE: &str = "announcer-aggregates";
 const FORWARD: &str = "forward";
 const RECEIVED: &str = "received";
 const RETURNING: &str = "returning";
-
-/// The verdict `NF_DROP`, from <linux/netfilter.h>.
-const DROP: Verdict = Verdict::Other(0);
 
 /// The filter that the table in the kernel implements.
 #[derive(Debug, Default)]

@@ -12,6 +12,9 @@ pub(super) const NFT_CT_STATUS: u32 = 2;
 pub(super) const IPS_SRC_NAT: u32 = 1 << 4;
 pub(super) const IPS_DST_NAT: u32 = 1 << 5;
 
+/// The verdict `NF_DROP`, from <linux/netfilter.h>.
+pub(super) const DROP: Verdict = Verdict::Other(0);
+
 /// The packet header from which an nftables payload expression reads. The values are the kernel's
 /// `NFT_PAYLOAD_LL_HEADER`, `NFT_PAYLOAD_NETWORK_HEADER` and `NFT_PAYLOAD_TRANSPORT_HEADER`.
 #[derive(Debug, Clone, Copy)]

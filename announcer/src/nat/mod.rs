@@ -1,6 +1,6 @@
 //! Kernel NAT rules. They exempt replies to a VIP's clients from masquerading by other software, such as the CNI, and
 //! translate VIPs for packets that bypass the datapath (`services`). The same thread maintains the filter for BGP
-//! aggregate routes (`aggregates`).
+//! routes (`aggregates`), and scans other software's rules for VIPs (`foreign_rules`).
 //!
 //! The kernel decides whether to masquerade a flow at its first packet. For a VIP that is the client's packet, which is
 //! not masqueraded. But conntrack expires an idle UDP flow after 30 to 120 s. The pod's next packet then starts a new
@@ -15,6 +15,7 @@ mod aggregates;
 mod conntrack;
 mod error;
 mod expression;
+mod foreign_rules;
 mod netlink;
 mod nftables;
 mod reconcile;
@@ -30,10 +31,10 @@ use std::{
     thread,
 };
 
-use self::reconcile::Reconciler;
+use self::{foreign_rules::RuleScanner, reconcile::Reconciler};
 use announcer_core::{
     bgp::AggregateFilter,
-    forwarding::{Frontend, node_services::NodeService},
+    forwarding::{Frontend, bypassed_rules::FilteredDestinations, node_services::NodeService},
     state::Protocol,
 };
 
@@ -69,7 +70,14 @@ pub struct NatRules {
     /// Channel for updates to the thread. Dropping it stops the thread.
     updates: mpsc::Sender<ServedHere>,
     last_sent: ServedHere,
-    errors: Arc<Mutex<BTreeSet<String>>>,
+    results: Arc<Mutex<Results>>,
+}
+
+/// What the thread reports to the event loop.
+#[derive(Debug, Default)]
+struct Results {
+    errors: BTreeSet<String>,
+    filtered: FilteredDestinations,
 }
 
 impl NatRules {
@@ -79,10 +87,10 @@ impl NatRules {
     /// Fails if the thread cannot be spawned.
     pub fn start() -> io::Result<Self> {
         let (updates, receiver) = mpsc::channel();
-        let errors = Arc::new(Mutex::new(BTreeSet::new()));
-        let thread_errors = Arc::clone(&errors);
-        thread::Builder::new().name("masquerade".to_owned()).spawn(move || run(&receiver, &thread_errors))?;
-        Ok(Self { updates, last_sent: ServedHere::default(), errors })
+        let results = Arc::<Mutex<Results>>::default();
+        let thread_results = Arc::clone(&results);
+        thread::Builder::new().name("masquerade".to_owned()).spawn(move || run(&receiver, &thread_results))?;
+        Ok(Self { updates, last_sent: ServedHere::default(), results })
     }
 
     /// Replaces the endpoints and Services from which the nftables NAT rules are built.
@@ -98,19 +106,29 @@ impl NatRules {
     /// Returns the error messages from the most recent attempt to update the NAT rules.
     #[must_use]
     pub fn errors(&self) -> BTreeSet<String> {
-        self.errors.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.results.lock().unwrap_or_else(PoisonError::into_inner).errors.clone()
+    }
+
+    /// Returns the destination IPs that other software's firewall rules matched at the most recent scan.
+    #[must_use]
+    pub fn filtered_destinations(&self) -> FilteredDestinations {
+        self.results.lock().unwrap_or_else(PoisonError::into_inner).filtered.clone()
     }
 }
 
-fn run(updates: &mpsc::Receiver<ServedHere>, errors: &Mutex<BTreeSet<String>>) {
+fn run(updates: &mpsc::Receiver<ServedHere>, results: &Mutex<Results>) {
     // Before the first update, leave the tables of the previous agent in place.
     let Ok(mut served) = updates.recv() else { return };
     let mut reconciler = Reconciler::default();
+    let mut scanner = RuleScanner::default();
     loop {
         served = updates.try_iter().last().unwrap_or(served);
         let new_errors: BTreeSet<String> = reconciler.reconcile(&served).iter().map(ToString::to_string).collect();
         let timeout = if new_errors.is_empty() { reconcile::CHECK_INTERVAL } else { reconcile::RETRY_DELAY };
-        *errors.lock().unwrap_or_else(PoisonError::into_inner) = new_errors;
+        results.lock().unwrap_or_else(PoisonError::into_inner).errors = new_errors;
+        if let Some(filtered) = scanner.poll() {
+            results.lock().unwrap_or_else(PoisonError::into_inner).filtered = filtered;
+        }
         match updates.recv_timeout(timeout) {
             Ok(update) => served = update,
             Err(mpsc::RecvTimeoutError::Timeout) => {}

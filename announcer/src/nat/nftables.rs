@@ -20,7 +20,11 @@ use super::{
 };
 
 /// Sends one request to nf_tables.
-fn request(flags: u16, family: NetfilterProtoFamily, message: NfTablesMessage) -> io::Result<Vec<NetfilterMessage>> {
+pub(super) fn request(
+    flags: u16,
+    family: NetfilterProtoFamily,
+    message: NfTablesMessage,
+) -> io::Result<Vec<NetfilterMessage>> {
     let message = NetfilterMessage::new(NetfilterHeader::new(family, 0, 0), message);
     Netlink::open(NETLINK_NETFILTER)?.request(vec![(NLM_F_REQUEST | flags, message)])
 }

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use announcer_core::names;
+use announcer_core::{names, problem::ProblemKind};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
@@ -47,6 +47,43 @@ fn wait_reached(cluster: &Cluster, vip: Ipv4Addr, is_source_preserved: bool) -> 
 
 fn is_reached(cluster: &Cluster, vip: Ipv4Addr) -> bool {
     traffic::fetch(cluster.lab.client(), (vip, 80).into(), FETCH_TIMEOUT).is_ok()
+}
+
+/// Checks that the agents report the firewall rules that a VIP in dsr mode bypasses, but not kube-proxy's own.
+pub(super) fn bypassed_rules(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
+    let (cluster, client) = (&fixture.cluster, client_address(1));
+    // Without endpoints, kube-proxy adds a filter rule that rejects packets to the VIP.
+    cluster.serve("empty", &[])?;
+    let vip = cluster.serve(SERVICE, &[1])?;
+    let v6 = fixture.late.iter().find(|vip| vip.is_ipv6()).context("no IPv6 VIP")?;
+    let (n1, n2) = (&cluster.lab.node(1).namespace, &cluster.lab.node(2).namespace);
+    wait_for("kube-proxy rejects packets to the empty Service", WAIT_TIMEOUT, || {
+        Ok(n2.text("iptables -S KUBE-EXTERNAL-SERVICES")?.contains("REJECT"))
+    })?;
+    n1.text(&format!(
+        "nft table inet guard {{ chain early {{ type filter hook prerouting priority mangle ; \
+         ip saddr {client} ip daddr {vip} drop ; ip6 daddr {v6} reject ; }} ; }}"
+    ))?;
+    let rule = format!("PREROUTING -t mangle -s {client} -d {vip} -j DROP");
+    n2.text(&format!("iptables -A {rule}"))?;
+    let wait_reported = |node: &str, services: &[&str]| {
+        wait_for(&format!("{node} reports bypassed rules for {services:?}"), 2 * WAIT_TIMEOUT, || {
+            let problems = cluster.agents[node].problems(ProblemKind::FirewallRuleBypassed)?;
+            let names = problems.iter().filter_map(|problem| problem.object.name.rsplit('/').next());
+            let has_remedy = problems.iter().all(|problem| problem.message.contains(names::FORWARDING_ANNOTATION));
+            ensure!(names.eq(services.iter().copied()) && has_remedy, "{problems:?}");
+            Ok(true)
+        })
+    };
+    wait_reported("n1", &["late", SERVICE])?;
+    wait_reported("n2", &[SERVICE])?;
+    select_mode(cluster, "passthrough", "passthrough")?;
+    wait_reported("n2", &[])?;
+    n1.text("nft delete table inet guard")?;
+    n2.text(&format!("iptables -D {rule}"))?;
+    wait_reported("n1", &[])?;
+    cluster.remove("empty")?;
+    cluster.remove(SERVICE)
 }
 
 /// Switches a Service between the modes, in the two setups that work only in passthrough mode.

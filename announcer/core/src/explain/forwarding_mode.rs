@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use super::{Finding, Message, Named, Path, Step, Verdict};
 use crate::{
     election::local_endpoints::uses_passthrough,
-    names::FORWARDING_ANNOTATION,
+    forwarding::bypassed_rules::passthrough_remedy,
     state::{CiliumXdp, ClusterState, Endpoint, Passthrough},
 };
 
@@ -27,15 +27,9 @@ pub(super) fn describe(state: &ClusterState, named @ (name, service): Named<'_>)
             DsrMode,
             "{name} is in dsr mode, in which node firewall rules that match its IP have no effect. To apply such \
              rules, {}.",
-            remedy(state)
+            passthrough_remedy(state)
         ),
     }
-}
-
-/// Returns the instruction for switching a Service to passthrough mode.
-fn remedy(state: &ClusterState) -> String {
-    let allow = if state.forwarding_settings().is_enforced { "disable --enforce-forwarding and " } else { "" };
-    format!("{allow}set the annotation `{FORWARDING_ANNOTATION}: passthrough` on the Service")
 }
 
 /// Lists the setups in which a pod's replies are lost only in dsr mode, with the remedy.
@@ -43,7 +37,7 @@ pub(super) fn unsupported_by_dsr(state: &ClusterState) -> String {
     format!(
         "The symptom is the same if the node runs firewalld, or if the pods reply through another interface (Multus, \
          a VPN sidecar). In those cases, {}.",
-        remedy(state)
+        passthrough_remedy(state)
     )
 }
 

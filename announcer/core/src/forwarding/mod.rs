@@ -3,6 +3,7 @@
 
 mod addresses;
 mod backends;
+pub mod bypassed_rules;
 mod incremental;
 mod local_proxy;
 pub mod maglev;
