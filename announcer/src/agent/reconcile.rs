@@ -140,7 +140,7 @@ impl Agent {
         ServedHere {
             endpoints: local.collect(),
             uplinks: self.controller.state().links.values().map(|link| link.index).collect(),
-            aggregates: AggregateFilter::of(self.controller.state()),
+            aggregates: AggregateFilter::of(self.controller.state(), self.controller.forwarding()),
             services: node_services(self.controller.state(), self.controller.forwarding()),
         }
     }

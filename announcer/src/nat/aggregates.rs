@@ -1,11 +1,12 @@
-//! Maintains the nftables table that drops transit packets for unused IPs of an aggregate route. See
-//! [`AggregateFilter`].
+//! Maintains the nftables table that drops transit packets for unused IPs of an aggregate route, and for unused
+//! ports of a VIP in passthrough mode. See [`AggregateFilter`].
 //!
 //! ```text
 //! table inet announcer-aggregates {
 //!     chain forward { type filter hook forward priority filter; iif INBOUND ether daddr MAC jump received; }
 //!     chain received { oif OUTBOUND jump returning; }
 //!     chain returning {
+//!         ip daddr PASSTHROUGH_VIP drop
 //!         ct status dnat return
 //!         ct status snat return
 //!         ip daddr EXEMPT return
@@ -15,7 +16,8 @@
 //! ```
 //!
 //! A translated packet was not attracted by its present destination. For example, kube-proxy may forward a NodePort to
-//! an endpoint inside the aggregate, or return a reply to a client there.
+//! an endpoint inside the aggregate, or return a reply to a client there. The `ct` rules enable conntrack for the whole
+//! node, so they exist only if there is an aggregate.
 
 use std::io;
 
@@ -41,7 +43,7 @@ use super::{
     sets::{Family, octets},
 };
 
-/// Name of the nftables table (family inet) that drops packets for unused IPs of an aggregate route.
+/// Name of the nftables table (family inet) that implements an [`AggregateFilter`].
 pub(super) const TABLE: &str = "announcer-aggregates";
 const FORWARD: &str = "forward";
 const RECEIVED: &str = "received";
@@ -59,7 +61,7 @@ impl AggregatesTable {
     /// `wanted` is `None`.
     pub(super) fn reconcile(&mut self, wanted: Option<&AggregateFilter>) -> io::Result<()> {
         let Some(wanted) = wanted else { return Ok(()) };
-        let is_needed = !wanted.aggregates.is_empty();
+        let is_needed = !wanted.is_empty();
         if self.installed.as_ref() == Some(wanted) && (!is_needed || nftables::exists(TABLE)?) {
             return Ok(());
         }
@@ -92,7 +94,10 @@ fn install(filter: &AggregateFilter) -> Vec<Request<NetfilterMessage>> {
         requests.push(rule(FORWARD, is_routed, jump(RECEIVED)));
     }
     requests.extend(filter.outbound.iter().map(|index| rule(RECEIVED, on_link(MetaKey::Oif, index), jump(RETURNING))));
-    requests.extend([IPS_DST_NAT, IPS_SRC_NAT].map(|flag| rule(RETURNING, has_status(flag), pass())));
+    requests.extend(filter.passthrough_vips.iter().map(|net| rule(RETURNING, addressed_to(net), verdict(DROP, None))));
+    if !filter.aggregates.is_empty() {
+        requests.extend([IPS_DST_NAT, IPS_SRC_NAT].map(|flag| rule(RETURNING, has_status(flag), pass())));
+    }
     requests.extend(filter.exempt.iter().map(|net| rule(RETURNING, addressed_to(net), pass())));
     requests.extend(filter.aggregates.iter().map(|net| rule(RETURNING, addressed_to(net), verdict(DROP, None))));
     batch(requests)

@@ -15,8 +15,8 @@ pub enum Error {
     )]
     Services { source: io::Error },
     #[error(
-        "cannot update the nftables rules for BGP aggregate routes: {source}. Packets to unused IPs may loop between \
-         this node and the router. Check that the kernel supports nf_tables, or disable aggregation"
+        "cannot update the nftables rules for BGP routes: {source}. Packets to unused IPs or ports may loop between \
+         this node and the router. Check that the kernel supports nf_tables"
     )]
     Aggregates { source: io::Error },
     #[error(

@@ -1,25 +1,34 @@
-//! Decides which packets a node drops because an aggregate route attracted them to an IP that it does not serve.
+//! Decides which packets a node drops because its routes attracted them and nothing on the node serves them: those
+//! for an unused IP of an aggregate route, and those for an unused port of a VIP in passthrough mode.
 //!
 //! The kernel would route such a packet back to the router, which returns it until its TTL expires. RFC 4632 section
 //! 5.1 therefore requires the originator of an aggregate to discard it. A blackhole route would also cut the node and
 //! its pods off from hosts inside the aggregate that the router reaches through a more specific route, so only transit
 //! traffic is dropped.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use ipnet::IpNet;
 
 use super::{announcement::entries, routes::prefix};
 use crate::{
+    forwarding::Forwarding,
     names,
     state::{BgpPeerConfig, ClusterState, Mac},
 };
 
-/// The packets to drop: those for `aggregates` that the kernel forwards from one of `inbound` to one of `outbound`.
+/// The packets to drop: those for `aggregates` or `passthrough_vips` that the kernel forwards from one of `inbound` to
+/// one of `outbound`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AggregateFilter {
-    /// The aggregate routes that this node may advertise. If there are none, the other fields are empty too.
+    /// The aggregate routes that this node may advertise.
     pub aggregates: Vec<IpNet>,
+    /// The VIPs in passthrough mode that this node may advertise, merged into prefixes that contain no other IP. A packet
+    /// that is forwarded with such a destination has matched no Service in kube-proxy or Cilium.
+    pub passthrough_vips: Vec<IpNet>,
     /// The connected subnets and pod CIDRs that overlap `aggregates`. The node reaches them without the router, so
     /// their packets are forwarded.
     pub exempt: Vec<IpNet>,
@@ -31,18 +40,24 @@ pub struct AggregateFilter {
 }
 
 impl AggregateFilter {
+    /// Whether the filter drops no packet.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.aggregates.is_empty() && self.passthrough_vips.is_empty()
+    }
+
     /// Computes this node's filter. Returns `None` until the initial sync has completed; the caller must then keep the
     /// previous filter, because peers retain the routes during a restart.
     ///
     /// The filter does not depend on whether the node currently advertises an aggregate, so it is in place before the
     /// route is advertised and after it is withdrawn.
     #[must_use]
-    pub fn of(state: &ClusterState) -> Option<Self> {
+    pub fn of(state: &ClusterState, forwarding: &Forwarding) -> Option<Self> {
         if !state.knows_bgp() || !state.is_complete() {
             return None;
         }
-        let aggregates = IpNet::aggregate(&aggregates(state));
-        if aggregates.is_empty() {
+        let [aggregates, passthrough_vips] = attracted(state, forwarding).map(|nets| IpNet::aggregate(&nets));
+        if aggregates.is_empty() && passthrough_vips.is_empty() {
             return Some(Self::default());
         }
         let with_default_route = state.other_links.values().filter(|link| !link.gateways.is_empty());
@@ -53,6 +68,7 @@ impl AggregateFilter {
         let exempt = IpNet::aggregate(&direct.filter(overlaps).collect());
         Some(Self {
             aggregates,
+            passthrough_vips,
             exempt,
             inbound: state.links.values().map(|link| (link.index, link.mac)).collect(),
             outbound: outbound.map(|link| link.index).collect(),
@@ -60,25 +76,30 @@ impl AggregateFilter {
     }
 }
 
-/// Returns the aggregate routes of all VIPs that an advertisement selects for one of this node's peers.
-fn aggregates(state: &ClusterState) -> Vec<IpNet> {
+/// Returns the aggregate routes and the passthrough VIPs that an advertisement selects for one of this node's peers.
+fn attracted(state: &ClusterState, forwarding: &Forwarding) -> [Vec<IpNet>; 2] {
     let mut all_entries = state.bgp.advertisements.values().flat_map(|object| &object.services);
     let is_aggregating = all_entries.any(|entry| !entry.aggregation.is_empty());
-    let Some(node) = state.nodes.get(&state.node_name).filter(|_| is_aggregating) else { return Vec::new() };
+    let Some(node) = state.nodes.get(&state.node_name) else { return Default::default() };
     let default = BgpPeerConfig::default();
     let clusters = state.bgp.clusters.iter().filter(|(name, cluster)| {
         cluster.node_selector.matches(&node.labels) && !(state.cilium.speaks_bgp && names::cilium_name(name).is_some())
     });
     let peers = clusters.flat_map(|(name, cluster)| cluster.peers.iter().map(move |peer| (name, peer)));
     let configs: Vec<_> = peers.filter_map(|(name, peer)| state.bgp_peer_config(name, peer, &default).ok()).collect();
-    let mut aggregates = BTreeSet::new();
-    for (vip, lease) in state.served_vip_leases() {
+    let (mut aggregates, mut passthrough_vips) = (BTreeSet::new(), Vec::new());
+    let is_passthrough = |vip: &IpAddr| forwarding.vips.get(vip).is_some_and(|planned| planned.passthrough);
+    if configs.is_empty() || !is_aggregating && !forwarding.vips.values().any(|planned| planned.passthrough) {
+        return Default::default();
+    }
+    for (vip, lease) in state.served_vip_leases().filter(|(vip, _)| is_aggregating || is_passthrough(vip)) {
         let services: Vec<_> = lease.services.iter().filter_map(|name| state.services.get_key_value(name)).collect();
         let selecting = configs.iter().flat_map(|config| entries(state, config, *vip, &services));
-        let prefixes = selecting.map(|(entry, _)| prefix(*vip, entry));
-        aggregates.extend(prefixes.filter(|net| net.prefix_len() < net.max_prefix_len()));
+        let prefixes: Vec<_> = selecting.map(|(entry, _)| prefix(*vip, entry)).collect();
+        passthrough_vips.extend((is_passthrough(vip) && !prefixes.is_empty()).then(|| IpNet::from(*vip)));
+        aggregates.extend(prefixes.into_iter().filter(|net| net.prefix_len() < net.max_prefix_len()));
     }
-    aggregates.into_iter().collect()
+    [aggregates.into_iter().collect(), passthrough_vips]
 }
 
 #[cfg(test)]
@@ -86,6 +107,7 @@ mod tests {
     use super::*;
     use crate::{
         bgp::tests::{cluster, labels, service, vip},
+        forwarding::Vip,
         state::{Family, Kind, Link, VipLease},
     };
 
@@ -99,20 +121,24 @@ mod tests {
         state
     }
 
+    fn filter(state: &ClusterState) -> Option<AggregateFilter> {
+        AggregateFilter::of(state, &Forwarding::default())
+    }
+
     fn net(text: &str) -> IpNet {
         text.parse().unwrap()
     }
 
     #[test]
     fn filter_exists_only_on_nodes_that_may_advertise_aggregate() {
-        assert_eq!(AggregateFilter::of(&state(None)), Some(AggregateFilter::default()));
+        assert_eq!(filter(&state(None)), Some(AggregateFilter::default()));
         let mut state = state(Some(24));
         state.heartbeats.get_mut("n1").unwrap().report.ready = false;
-        assert_eq!(AggregateFilter::of(&state).unwrap().aggregates, [net("10.9.0.0/24")]);
+        assert_eq!(filter(&state).unwrap().aggregates, [net("10.9.0.0/24")]);
         state.bgp.clusters.get_mut("home").unwrap().node_selector.match_labels = labels("edge");
-        assert_eq!(AggregateFilter::of(&state), Some(AggregateFilter::default()));
+        assert_eq!(filter(&state), Some(AggregateFilter::default()));
         state.inputs.listed_kinds.remove(&Kind::BgpAdvertisements);
-        assert_eq!(AggregateFilter::of(&state), None);
+        assert_eq!(filter(&state), None);
     }
 
     #[test]
@@ -123,7 +149,7 @@ mod tests {
         let management = Link { index: 3, addresses: vec![net("10.1.0.1/24")], gateways, ..Link::default() };
         let storage = Link { index: 4, addresses: vec![net("10.2.0.1/24")], ..Link::default() };
         state.other_links = [("eth1".to_owned(), management), ("eth2".to_owned(), storage)].into();
-        let filter = AggregateFilter::of(&state).unwrap();
+        let filter = filter(&state).unwrap();
         assert_eq!(filter.exempt, [net("10.1.0.0/24"), net("10.244.2.0/24")]);
         assert_eq!(filter.outbound, BTreeSet::from([2, 3]));
     }
@@ -134,6 +160,16 @@ mod tests {
         let mac = Mac([2, 0, 0, 0, 0, 1]);
         state.links.get_mut("eth0").unwrap().mac = mac;
         state.other_links.insert("eth1".to_owned(), Link { index: 3, ..Link::default() });
-        assert_eq!(AggregateFilter::of(&state).unwrap().inbound, BTreeMap::from([(2, mac)]));
+        assert_eq!(filter(&state).unwrap().inbound, BTreeMap::from([(2, mac)]));
+    }
+
+    #[test]
+    fn filter_lists_only_passthrough_vips_that_are_advertised() {
+        let (mut state, mut forwarding) = (state(None), Forwarding::default());
+        state.vip_leases.insert(vip(2), state.vip_leases[&vip(1)].clone());
+        forwarding.vips = [(vip(1), Vip { passthrough: true, ..Vip::default() }), (vip(2), Vip::default())].into();
+        assert_eq!(AggregateFilter::of(&state, &forwarding).unwrap().passthrough_vips, [net("10.9.0.1/32")]);
+        state.bgp.advertisements.clear();
+        assert!(AggregateFilter::of(&state, &forwarding).unwrap().is_empty());
     }
 }
