@@ -23,16 +23,16 @@ const UNUSED: [&str; 2] = ["10.77.0.99", "fd00:77::99"];
 const HOST: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 200);
 const TABLE: &str = "announcer-aggregates";
 
-/// Sends one datagram to each of [`UNUSED`], and returns how many the router forwarded from the client and from a node.
-fn forwarded(routed: &Routed) -> anyhow::Result<[u64; 2]> {
+/// Sends one datagram to an unused port of each IP, and returns how many the router forwarded from the client and from
+/// a node.
+pub(super) fn forwarded(routed: &Routed, ips: &[IpAddr]) -> anyhow::Result<[u64; 2]> {
     let router = &routed.far.router;
     router.text(
         "nft table inet count { chain forward { type filter hook forward priority 0 ; \
          iifname eth1 udp dport 9 counter ; iifname eth0 udp dport 9 counter ; } ; }",
     )?;
-    for ip in UNUSED {
-        let reply =
-            udp_request(&routed.far.client, (ip.parse::<IpAddr>()?, 9).into(), b"?", Duration::from_millis(300));
+    for ip in ips {
+        let reply = udp_request(&routed.far.client, (*ip, 9).into(), b"?", Duration::from_millis(300));
         ensure!(reply.is_err(), "{ip} answered");
     }
     let table = router.text("nft list table inet count")?;
@@ -41,14 +41,19 @@ fn forwarded(routed: &Routed) -> anyhow::Result<[u64; 2]> {
     counts.try_into().ok().with_context(|| format!("expected two counters in {table}"))
 }
 
+/// Adds routes that replace the nodes' default route, which does not point to the BGP router in the lab.
+pub(super) fn add_default_routes(routed: &Routed) -> anyhow::Result<()> {
+    let routes =
+        [format!("route add 10.64.0.0/10 via {ROUTER}"), format!("route add fd00:77::/32 via {}", lan_v6(ROUTER))];
+    routed.cluster.lab.nodes.iter().try_for_each(|node| node.namespace.ip(&routes))
+}
+
 pub(super) fn unused_ips(scope: &mut Scope) -> anyhow::Result<()> {
     let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &frr("")?);
     let mut routed = Routed::new(scope.run, start, json!({}), &[])?;
     let vips = routed.serve_both()?;
-    // These routes replace the default route, which does not point to the BGP router in the lab.
-    let routes =
-        [format!("route add 10.64.0.0/10 via {ROUTER}"), format!("route add fd00:77::/32 via {}", lan_v6(ROUTER))];
-    routed.cluster.lab.nodes.iter().try_for_each(|node| node.namespace.ip(&routes))?;
+    let unused = UNUSED.iter().map(|ip| ip.parse()).collect::<Result<Vec<IpAddr>, _>>()?;
+    add_default_routes(&routed)?;
     let service = json!({"addresses": ["LoadBalancerIP"], "aggregationLengthIPv4": 24, "aggregationLengthIPv6": 112});
     let entry = json!({"advertisementType": "Service", "service": service, "pools": ["routed"]});
     let spec = json!({"spec": {"advertisements": [entry]}});
@@ -59,8 +64,10 @@ pub(super) fn unused_ips(scope: &mut Scope) -> anyhow::Result<()> {
         })?;
     }
     vips.iter().try_for_each(|vip| routed.wait_answer(*vip))?;
-    wait_for("packets to unused IPs reach a node and do not return", WITHIN, || Ok(forwarded(&routed)? == [2, 0]))
-        .with_context(|| format!("the router forwarded {:?}", forwarded(&routed)))?;
+    wait_for("packets to unused IPs reach a node and do not return", WITHIN, || {
+        Ok(forwarded(&routed, &unused)? == [2, 0])
+    })
+    .with_context(|| format!("the router forwarded {:?}", forwarded(&routed, &unused)))?;
 
     let (node, pod) = (routed.cluster.lab.node(1), &routed.cluster.pods[0]);
     routed.far.router.ip(&[
@@ -80,7 +87,7 @@ pub(super) fn unused_ips(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(cleaned.status.success() && !has_table(&routed, 3)?, "cleanup left the table: {cleaned:?}");
     // Control: packets that reach a node without the table loop.
     routed.far.router.ip(&[format!("route add {} via {}", UNUSED[0], routed.cluster.lab.node(3).address)])?;
-    let [_, returned] = forwarded(&routed)?;
+    let [_, returned] = forwarded(&routed, &unused)?;
     ensure!(returned > 10, "only {returned} packets returned from a node without the table");
     routed.cluster.api().delete(Kind::BgpAdvertisement, None, "all")?;
     wait_for("the table is removed with the advertisement", WITHIN, || Ok(!has_table(&routed, 1)?))

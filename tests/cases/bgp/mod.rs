@@ -7,6 +7,7 @@ mod host_daemon;
 mod links;
 mod mistakes;
 mod other_speaker;
+mod passthrough;
 pub(crate) mod router;
 mod subnets;
 mod which_nodes;
@@ -58,6 +59,12 @@ pub(super) fn cases() -> Vec<Case> {
             .long(),
         Case::new(Suite::Lab, "only_selected_nodes_advertise_vip_over_bgp", which_nodes::chosen),
         Case::new(Suite::Lab, "packets_to_unused_ips_of_aggregate_route_do_not_loop", aggregates::unused_ips).long(),
+        Case::new(
+            Suite::Lab,
+            "passthrough_vip_is_advertised_only_by_nodes_that_can_forward_it",
+            passthrough::advertised,
+        )
+        .long(),
         Case::new(Suite::Lab, "failed_bgp_session_reports_its_cause", mistakes::refused).long(),
         Case::new(Suite::Lab, "bgp_crd_validation_names_each_invalid_field", mistakes::bad_fields),
         Case::new(Suite::Lab, "bgp_peer_without_ipv6_family_or_bfd_is_reported", mistakes::half_configured).long(),
