@@ -4,6 +4,7 @@
 mod capture;
 mod chart;
 mod external_dns;
+mod firewalld;
 mod gateway;
 mod home;
 mod metallb;
@@ -46,6 +47,8 @@ pub fn all() -> Vec<Case> {
         case("deleting_service_removes_only_its_dns_records", forgotten),
         Case::new(Suite::Ecosystem, "metallb_takes_over_vip_after_datapath_hold_time_expires", metallb::takes_over)
             .limit(180),
+        Case::new(Suite::Ecosystem, "firewalld_needs_passthrough_mode_and_explain_reports_it", firewalld::both_modes)
+            .limit(300),
     ];
     cases.extend(capture::cases());
     cases.extend(chart::cases());

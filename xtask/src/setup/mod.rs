@@ -74,6 +74,9 @@ const VM_TOOLS: &[Tool] = &[
 /// Tools that kube-proxy and the simulated CNIs use to install their rules.
 const PROXY_TOOLS: &[Tool] = &[Tool::new("nft", "nftables"), Tool::new("iptables", "iptables")];
 
+/// The interpreter that firewalld's scripts name.
+const ECOSYSTEM_TOOLS: &[Tool] = &[Tool::new("/usr/bin/python3", "python3")];
+
 /// Installs the missing dependencies of `needs`.
 ///
 /// # Errors
@@ -88,6 +91,7 @@ pub(crate) fn run(workspace: &Workspace, needs: &[Need]) -> Result<()> {
         tools(Need::Build, BUILD_TOOLS),
         tools(Need::Lab, LAB_TOOLS),
         tools(Need::Proxy, PROXY_TOOLS),
+        tools(Need::Dns, ECOSYSTEM_TOOLS),
         tools(Need::Vm, VM_TOOLS),
     ];
     let mut packages: Vec<String> = wanted
@@ -120,6 +124,7 @@ pub(crate) fn run(workspace: &Workspace, needs: &[Need]) -> Result<()> {
         changed |= unpacked::PROMETHEUS.ensure(workspace, &mut apt)?;
         changed |= unpacked::WIRESHARK.ensure(workspace, &mut apt)?;
         changed |= unpacked::CHROMIUM.ensure(workspace, &mut apt)?;
+        changed |= unpacked::FIREWALLD.ensure(workspace, &mut apt)?;
         changed |= unpacked::LUA.ensure(workspace, &mut apt)?;
         changed |= kube::definitions::ensure(workspace, &mut apt)?;
         changed |= kube::ensure_ecosystem(workspace, &mut apt)?;

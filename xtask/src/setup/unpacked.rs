@@ -37,6 +37,14 @@ pub(crate) const PROMETHEUS: Unpacked = Unpacked {
     about: "prometheus and promtool",
 };
 
+/// firewalld, and a D-Bus daemon for it. `dbus-daemon` works only with the same version of its library.
+pub(crate) const FIREWALLD: Unpacked = Unpacked {
+    name: "firewalld",
+    packages: &["firewalld", "dbus-daemon", "libdbus-1-3"],
+    programs: &["firewalld", "dbus-daemon"],
+    about: "firewalld and dbus-daemon",
+};
+
 /// A container registry, and skopeo to push images to it.
 pub(crate) const REGISTRY: Unpacked = Unpacked {
     name: "registry",
