@@ -34,7 +34,7 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "service_ips_are_renumbered_when_advertised_ipv6_prefix_changes", followed)
             .long()
-            .limit(120),
+            .limit(180),
     ]
 }
 
@@ -147,5 +147,20 @@ fn followed(scope: &mut Scope) -> anyhow::Result<()> {
     router.daemon.signal(nix::sys::signal::Signal::SIGHUP)?;
     shows(&cluster, "web", &[v4, third.into(), second.into()])?;
     shows(&cluster, "web", &[v4, third.into()])?;
-    answers(&cluster, third)
+    answers(&cluster, third)?;
+
+    // The router keeps advertising the deprecated prefixes, until there are more than a node records.
+    for newest in 4..=7 {
+        let prefixes: Vec<_> = (3..=newest).map(|prefix| (prefix, if prefix == newest { VALID } else { 0 })).collect();
+        Router::write(&cluster.lab, &router.config, &prefixes)?;
+        router.daemon.signal(nix::sys::signal::Signal::SIGHUP)?;
+        let ip = address(newest, 0x1_0010);
+        wait_for(
+            &format!("web shows {ip} first"),
+            WITHIN,
+            || Ok(cluster.addresses("web")?.get(1) == Some(&ip.into())),
+        )?;
+        answers(&cluster, ip)?;
+    }
+    Ok(())
 }

@@ -8,6 +8,7 @@ mod links;
 mod mistakes;
 mod other_speaker;
 mod passthrough;
+mod reserved_ips;
 pub(crate) mod router;
 mod subnets;
 mod which_nodes;
@@ -65,6 +66,7 @@ pub(super) fn cases() -> Vec<Case> {
             passthrough::advertised,
         )
         .long(),
+        Case::new(Suite::Lab, "pool_skips_ips_of_bgp_peer_and_moving_control_plane_vip", reserved_ips::skipped).long(),
         Case::new(Suite::Lab, "failed_bgp_session_reports_its_cause", mistakes::refused).long(),
         Case::new(Suite::Lab, "bgp_crd_validation_names_each_invalid_field", mistakes::bad_fields),
         Case::new(Suite::Lab, "bgp_peer_without_ipv6_family_or_bfd_is_reported", mistakes::half_configured).long(),

@@ -46,6 +46,12 @@ pub(super) fn chosen(scope: &mut Scope) -> anyhow::Result<()> {
     routed.wait_next_hops(vip, &[2])?;
 
     advertise(json!({"addresses": ["LoadBalancerIP"]}))?;
+    for (label, nodes) in [(json!(""), &[1, 3][..]), (Value::Null, &[1, 2, 3])] {
+        let labels = json!({"node.kubernetes.io/exclude-from-external-load-balancers": label});
+        api.merge(Kind::Node, (None, "n2"), json!({"metadata": {"labels": labels}}), false)?;
+        routed.wait_next_hops(vip, nodes)?;
+    }
+
     for node in ["n1", "n3"] {
         api.merge(Kind::Node, (None, node), json!({"metadata": {"labels": {"edge": "yes"}}}), false)?;
     }
