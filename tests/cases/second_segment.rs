@@ -3,16 +3,22 @@
 use std::{
     collections::BTreeSet,
     net::{IpAddr, Ipv4Addr, SocketAddr},
+    os::unix::fs::MetadataExt,
     time::Duration,
 };
 
-use anyhow::ensure;
+use announcer::datapath::Pins;
+use announcer_core::names;
+use anyhow::{Context, ensure};
 use serde_json::json;
 
 use super::{ipv6, shared_cluster::FETCH_TIMEOUT};
 use crate::{
     cluster::{Carrier, Cluster},
-    kube::objects,
+    kube::{
+        Kind,
+        objects::{self, NAMESPACE},
+    },
     lab::{
         Namespace, Shape, lan_v6,
         traffic::{Held, fetch, udp_request},
@@ -31,6 +37,10 @@ const CLIENT: u8 = 101;
 pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "second_segment_without_node_ips_carries_traffic_and_fails_over", without_addresses)
+            .long()
+            .limit(180),
+        Case::new(Suite::Lab, "second_segment_is_selected_while_its_subnet_contains_vip", by_subnet).long().limit(240),
+        Case::new(Suite::Lab, "second_segment_named_by_policy_is_selected_and_missing_path_reported", by_policy)
             .long()
             .limit(180),
     ]
@@ -137,4 +147,84 @@ fn without_addresses(scope: &mut Scope) -> anyhow::Result<()> {
     let vips = serve(&cluster)?;
     wait_pods(&cluster, vips, &["p1-1", "p2-1", "p3-1"], WAIT_TIMEOUT)?;
     fails_over(&mut cluster, vips)
+}
+
+/// Waits until every agent serves exactly the interfaces `expected`.
+fn wait_links(cluster: &Cluster, expected: &[&str]) -> anyhow::Result<()> {
+    wait_for(&format!("the agents serve {expected:?}"), WAIT_TIMEOUT, || {
+        for (node, agent) in &cluster.agents {
+            let status = agent.json("status")?;
+            let links = status["links"].as_array().context("the status lists no interfaces")?;
+            let served: Vec<_> =
+                links.iter().filter(|link| !link["mode"].is_null()).map(|link| &link["name"]).collect();
+            ensure!(json!(served) == json!(expected), "{node} has {links:?}");
+        }
+        Ok(true)
+    })
+}
+
+/// Follows an interface from the first VIP in its subnet, through an agent restart, to the deletion of the last VIP.
+fn by_subnet(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = cluster_with_segment(scope)?;
+    for node in &cluster.lab.nodes {
+        connect(&cluster, &node.namespace, &node.name, Some(10 + node.number))?;
+    }
+    cluster.restart_agents(&[])?;
+    cluster.add_pods(&[1, 2, 3])?;
+    let mut tenant = objects::service("tenant");
+    tenant["spec"] = json!({"externalIPs": [address(ROUTER), address(210)], "ports": [{"port": 80}]});
+    cluster.api().apply(&tenant)?;
+    wait_links(&cluster, &["eth0"])?;
+
+    let vips = serve(&cluster)?;
+    wait_pods(&cluster, vips, &["p1-1", "p2-1", "p3-1"], WAIT_TIMEOUT)?;
+    let to = SocketAddr::new(vips[1], 80);
+    let held = Held::open_with_timeout(cluster.lab.client(), to, 20, Duration::from_millis(50), WAIT_TIMEOUT)?;
+    // Detaching removes the directory, so its inode shows whether the interface stayed attached.
+    let pins = |cluster: &Cluster| -> anyhow::Result<u64> {
+        let directory = Pins::new(&cluster.lab.bpffs(cluster.lab.node(1))).link("eth1");
+        Ok(std::fs::metadata(directory)?.ino())
+    };
+    let before = pins(&cluster)?;
+    cluster.start_agent(1, &[])?;
+    cluster.wait_agents()?;
+    wait_links(&cluster, &["eth0", "eth1"])?;
+    ensure!(pins(&cluster)? == before, "the restarted agent detached eth1");
+    let report = held.finish()?;
+    ensure!(report.broken.is_empty(), "{report:?}");
+    for node in &cluster.lab.nodes {
+        let link = node.namespace.text("ip link show eth1")?;
+        ensure!(!link.contains("xdp"), "{link}");
+    }
+
+    cluster.api().delete(Kind::Service, Some(NAMESPACE), "web")?;
+    wait_links(&cluster, &["eth0"])?;
+    let vips = serve(&cluster)?;
+    wait_pods(&cluster, vips, &["p1-1", "p2-1", "p3-1"], WAIT_TIMEOUT)?;
+    fails_over(&mut cluster, vips)
+}
+
+/// Only a policy names the interface, which has no IP address. Node n3 lacks the interface.
+fn by_policy(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = cluster_with_segment(scope)?;
+    for node in &cluster.lab.nodes[..2] {
+        connect(&cluster, &node.namespace, &node.name, None)?;
+    }
+    let mut policy = objects::policy("all");
+    policy["spec"]["interfaces"] = json!(["eth1"]);
+    cluster.api().apply(&policy)?;
+    cluster.restart_agents(&[])?;
+    let pods = cluster.add_pods(&[1, 2, 3])?;
+    let vips = serve(&cluster)?;
+    wait_pods(&cluster, vips, &["p1-1", "p2-1"], WAIT_TIMEOUT)?;
+    cluster.set_pods("web", &pods[2..])?;
+    wait_for("the Service's condition names n3 and passthrough mode", WAIT_TIMEOUT, || {
+        let status = cluster.service_status("web")?;
+        let names_remedy = |condition: &serde_json::Value| {
+            let message = condition["message"].as_str().unwrap_or_default();
+            condition["status"] == "False" && message.contains("n3") && message.contains(names::FORWARDING_ANNOTATION)
+        };
+        ensure!(status["conditions"].as_array().is_some_and(|all| all.iter().any(names_remedy)), "{status}");
+        Ok(true)
+    })
 }

@@ -14,11 +14,27 @@ use crate::datapath::{
 const CILIUM_LINK: &str = "cilium_host";
 
 impl Agent {
+    /// Attaches the datapath to the interfaces that VIPs newly need. Returns the time after that slow step.
+    pub(super) fn select_links(&mut self, now: Moment) -> Moment {
+        if !self.controller.select_links(now) {
+            return now;
+        }
+        self.attach(now);
+        self.clock.now()
+    }
+
     /// Detaches the datapath from interfaces that were removed or are no longer selected.
     pub(super) fn detach_from_lost_links(&mut self) {
         for name in
             self.datapath.attached().into_keys().filter(|name| !self.controller.state().links.contains_key(name))
         {
+            let state = self.controller.state();
+            // Replies of other VIPs may still leave through the interface, and must be translated without a gap.
+            if let Some(link) = state.other_links.get(&name)
+                && state.inputs.link_table.selectable.contains_key(&name)
+            {
+                self.datapath.add_reply_link(link);
+            }
             let detached = self.datapath.detach(&name);
             let interface = ObjectKind::Interface.named(&name);
             self.problems.set_for(ProblemKind::AttachFailed, &interface, detached.err());
@@ -45,7 +61,9 @@ impl Agent {
             let names: Vec<&str> = nodes.keys().map(String::as_str).collect();
             xdp_turn::is_turn_of(&self.settings.node_name, &names)
         };
-        let links: Vec<Link> = self.controller.state().links.values().cloned().collect();
+        let additional = self.controller.state().additional_links.clone();
+        // The number of interfaces is limited, so the default interface comes first.
+        let links: Vec<Link> = self.controller.state().links_by_preference().cloned().collect();
         for link in &links {
             let interface = ObjectKind::Interface.named(&link.name);
             self.datapath.leave_xdp(match leave_xdp {
@@ -54,7 +72,9 @@ impl Agent {
                 None if !modes.contains_key(&link.name) => continue,
                 _ => !has_xdp(&link.name),
             });
-            match self.datapath.attach(link) {
+            // Attaching or detaching native XDP resets many NICs, which the creation of a Service must not cause.
+            let avoids_xdp = additional.contains(&link.name) && !has_xdp(&link.name);
+            match if avoids_xdp { self.datapath.attach_to_tc(link) } else { self.datapath.attach(link) } {
                 Ok(mode) => {
                     if link.attached != Some(mode) {
                         info!(link = link.name, mode = mode.name(), "datapath attached");

@@ -23,6 +23,7 @@ use crate::{
 impl Agent {
     /// Reconciles this node and its API objects with the cluster state. Idempotent.
     pub(super) fn reconcile(&mut self, now: Moment) {
+        let now = self.select_links(now);
         self.detach_from_lost_links();
         self.solicit_routers();
         let started = Instant::now();

@@ -26,7 +26,7 @@ pub struct Flags {
     pub kubeconfig: Option<PathBuf>,
 
     /// Network interfaces to use: a regular expression matched against the whole name or alias; can be repeated
-    /// [default: the interface of the default route]
+    /// [default: the interface of the default route, and those that VIPs need]
     #[arg(long, env = "ANNOUNCER_INTERFACE", value_name = "REGEX", value_delimiter = ',', value_parser = value::interface)]
     pub interface: Vec<LinkPattern>,
 

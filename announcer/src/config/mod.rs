@@ -60,7 +60,7 @@ pub struct Settings {
     pub node_name: String,
     /// Kubeconfig file. `None` selects the pod's ServiceAccount.
     pub kubeconfig: Option<PathBuf>,
-    /// Name patterns of the interfaces to use. If empty, the interface of the default route is used.
+    /// Name patterns of the interfaces to use. If empty, interfaces are selected automatically.
     pub interfaces: Vec<LinkPattern>,
     /// How the datapath is attached to interfaces.
     pub attach_mode: ModeSetting,

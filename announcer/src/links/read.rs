@@ -15,7 +15,7 @@ use rtnetlink::{
     },
 };
 
-use super::select::{DefaultRoute, Neighbour, NetlinkSnapshot, RawAddress, RawLink};
+use super::select::{DefaultRoute, LinkKind, Neighbour, NetlinkSnapshot, RawAddress, RawLink};
 
 pub(super) async fn read(handle: &Handle) -> Result<NetlinkSnapshot, Error> {
     let v4 = RouteMessageBuilder::<Ipv4Addr>::new().build();
@@ -56,7 +56,8 @@ fn link(message: &LinkMessage) -> Option<RawLink> {
         name: String::new(),
         aliases: Vec::new(),
         mac: None,
-        is_tun_tap: false,
+        kind: LinkKind::Nic,
+        is_port: false,
         mtu: 0,
         up: message.header.flags.contains(LinkFlags::Up | LinkFlags::LowerUp),
     };
@@ -70,7 +71,8 @@ fn link(message: &LinkMessage) -> Option<RawLink> {
                     _ => None,
                 }));
             }
-            LinkAttribute::LinkInfo(info) => link.is_tun_tap = info.contains(&LinkInfo::Kind(InfoKind::Tun)),
+            LinkAttribute::LinkInfo(info) => link.kind = kind(info),
+            LinkAttribute::Controller(index) => link.is_port = *index != 0,
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
             LinkAttribute::Address(bytes) if message.header.link_layer_type == LinkLayerType::Ether => {
                 link.mac = bytes.as_slice().try_into().ok().map(Mac);
@@ -79,6 +81,16 @@ fn link(message: &LinkMessage) -> Option<RawLink> {
         }
     }
     (!link.name.is_empty()).then_some(link)
+}
+
+/// Classifies an interface by its `IFLA_INFO_KIND`, which the drivers of NICs do not set.
+fn kind(info: &[LinkInfo]) -> LinkKind {
+    match info.iter().find_map(|info| if let LinkInfo::Kind(kind) = info { Some(kind) } else { None }) {
+        None | Some(InfoKind::Bond | InfoKind::Vlan) => LinkKind::Nic,
+        Some(InfoKind::Veth) => LinkKind::Veth,
+        Some(InfoKind::Tun) => LinkKind::TunTap,
+        Some(_) => LinkKind::Other,
+    }
 }
 
 /// The index of the outgoing interface of this node's route to `address`.

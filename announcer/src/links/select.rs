@@ -59,10 +59,24 @@ pub(super) struct RawLink {
     pub(super) aliases: Vec<String>,
     /// The interface's MAC address, or `None` if it is not an Ethernet interface.
     pub(super) mac: Option<Mac>,
-    /// Whether the interface is a TUN or TAP device, whose packets a process such as a VPN daemon reads and writes.
-    pub(super) is_tun_tap: bool,
+    pub(super) kind: LinkKind,
+    /// Whether the interface is a member of a bond, bridge or VRF.
+    pub(super) is_port: bool,
     pub(super) mtu: u32,
     pub(super) up: bool,
+}
+
+/// The type of an interface.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LinkKind {
+    /// A NIC, a bond or a VLAN interface.
+    Nic,
+    /// A veth, which connects to a pod, or to the LAN if the node itself is a container.
+    Veth,
+    /// A TUN or TAP device, whose packets a process such as a VPN daemon reads and writes.
+    TunTap,
+    /// Any other virtual interface, such as a bridge, macvlan, netkit or VXLAN interface.
+    Other,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -129,11 +143,15 @@ impl Selection {
         };
         let links = snapshot.links.iter().filter(|link| served(link)).filter_map(|link| describe(snapshot, link));
         let links: BTreeMap<String, Link> = links.map(|link| (link.name.clone(), link)).collect();
+        let selectable = match selection {
+            Self::Patterns(_) => BTreeMap::new(),
+            Self::DefaultRoute { .. } => selectable(snapshot, &links),
+        };
         let of_services = snapshot.links.iter().filter(|link| SERVICE_LINKS.contains(&link.name.as_str()));
         let of_services: Vec<u32> = of_services.map(|link| link.index).collect();
         let own_addresses = snapshot.addresses.iter().filter(|address| !of_services.contains(&address.link));
         let mut next_hops = BTreeMap::<String, BTreeMap<IpAddr, Mac>>::new();
-        for (link, gateway) in served_next_hops(snapshot, &links) {
+        for (link, gateway) in served_next_hops(snapshot, [&links, &selectable]) {
             let entry = snapshot.neighbours.iter().find(|entry| (entry.link, entry.ip) == (link.index, gateway));
             if let Some(mac) = entry.and_then(|entry| entry.mac) {
                 next_hops.entry(link.name.clone()).or_default().insert(gateway, mac);
@@ -147,6 +165,7 @@ impl Selection {
             gateways: snapshot.default_routes.iter().filter_map(|route| route.gateway).collect(),
             next_hops,
             links,
+            selectable,
         }
     }
 }
@@ -195,8 +214,23 @@ fn other_links(snapshot: &NetlinkSnapshot, served: &BTreeMap<String, Link>) -> B
             && !served.contains_key(&link.name)
     };
     let others = snapshot.links.iter().filter(is_other).filter_map(|link| describe(snapshot, link));
-    let is_network = |net: &IpNet| net.prefix_len() < net.max_prefix_len() && !is_link_local(net.addr());
-    others.filter(|link| link.addresses.iter().any(is_network)).map(|link| (link.name.clone(), link)).collect()
+    others.filter(has_subnet).map(|link| (link.name.clone(), link)).collect()
+}
+
+fn has_subnet(link: &Link) -> bool {
+    link.addresses.iter().any(|net| net.prefix_len() < net.max_prefix_len() && !is_link_local(net.addr()))
+}
+
+/// Returns the interfaces that a VIP can select; see [`LinkTable::selectable`].
+fn selectable(snapshot: &NetlinkSnapshot, served: &BTreeMap<String, Link>) -> BTreeMap<String, Link> {
+    let is_free = |raw: &&RawLink| !raw.is_port && !is_ciliums(&raw.name) && !served.contains_key(&raw.name);
+    let to_lan = |raw: &RawLink| match raw.kind {
+        LinkKind::Nic => describe(snapshot, raw),
+        // The node's end of a pod's veth has no subnet, and CNIs do not name it like a NIC.
+        LinkKind::Veth => describe(snapshot, raw).filter(|link| has_subnet(link) || link.name.starts_with("eth")),
+        LinkKind::TunTap | LinkKind::Other => None,
+    };
+    snapshot.links.iter().filter(is_free).filter_map(to_lan).map(|link| (link.name.clone(), link)).collect()
 }
 
 /// Returns the tunnel interfaces; see [`LinkTable::tunnels`]. Cilium's and kube-proxy's interfaces are excluded, and
@@ -204,7 +238,7 @@ fn other_links(snapshot: &NetlinkSnapshot, served: &BTreeMap<String, Link>) -> B
 fn tunnels(snapshot: &NetlinkSnapshot, served: &BTreeMap<String, Link>) -> BTreeSet<String> {
     let is_tunnel = |link: &&RawLink| {
         let mut addresses = snapshot.addresses.iter().filter(|address| address.link == link.index);
-        let is_vpn = link.mac.is_none() || link.is_tun_tap && !served.contains_key(&link.name);
+        let is_vpn = link.mac.is_none() || link.kind == LinkKind::TunTap && !served.contains_key(&link.name);
         is_vpn && link.up && !is_ciliums(&link.name) && addresses.any(is_from_outside)
     };
     snapshot.links.iter().filter(is_tunnel).map(|link| link.name.clone()).collect()
@@ -241,13 +275,13 @@ fn is_link_local(ip: IpAddr) -> bool {
     }
 }
 
-/// Returns the default gateways of the selected interfaces.
+/// Returns the default gateways of the given interfaces, which are the selected and the selectable ones.
 fn served_next_hops<'a>(
     snapshot: &'a NetlinkSnapshot,
-    links: &'a BTreeMap<String, Link>,
+    links: [&'a BTreeMap<String, Link>; 2],
 ) -> impl Iterator<Item = (&'a Link, IpAddr)> {
     snapshot.default_routes.iter().filter_map(move |route| {
-        let link = links.values().find(|link| Some(link.index) == route.link)?;
+        let link = links.into_iter().flat_map(BTreeMap::values).find(|link| Some(link.index) == route.link)?;
         Some((link, route.gateway?))
     })
 }
@@ -255,9 +289,10 @@ fn served_next_hops<'a>(
 /// Restores a next hop's last known MAC address if the kernel has garbage-collected its neighbour entry. That MAC
 /// address is used until the next hop is resolved again.
 pub(super) fn keep_forgotten_next_hops(table: &mut LinkTable, known: &LinkTable, snapshot: &NetlinkSnapshot) {
-    for (link, gateway) in served_next_hops(snapshot, &table.links) {
+    for (link, gateway) in served_next_hops(snapshot, [&table.links, &table.selectable]) {
         let is_forgotten = !snapshot.neighbours.iter().any(|entry| (entry.link, entry.ip) == (link.index, gateway));
-        let is_same_link = known.links.get(&link.name).is_some_and(|before| before.index == link.index);
+        let before = known.links.get(&link.name).or_else(|| known.selectable.get(&link.name));
+        let is_same_link = before.is_some_and(|before| before.index == link.index);
         let mac = known.next_hops.get(&link.name).and_then(|hops| hops.get(&gateway));
         if let Some(mac) = mac.filter(|_| is_forgotten && is_same_link) {
             table.next_hops.entry(link.name.clone()).or_default().insert(gateway, *mac);
@@ -273,13 +308,15 @@ pub(super) fn unresolved_next_hops(snapshot: &NetlinkSnapshot, table: &LinkTable
             .iter()
             .any(|entry| (entry.link, entry.ip) == (link, ip) && entry.fresh && entry.mac.is_some())
     };
-    let up = served_next_hops(snapshot, &table.links).filter(|(link, _)| link.up).map(|(link, ip)| (link.index, ip));
+    let up = served_next_hops(snapshot, [&table.links, &table.selectable])
+        .filter(|(link, _)| link.up)
+        .map(|(link, ip)| (link.index, ip));
     up.filter(|(link, ip)| !is_resolved(*link, *ip)).collect()
 }
 
 /// Whether `entry` changes the MAC address of a next hop in `table`.
 pub(super) fn is_new_mac(table: &LinkTable, entry: &Neighbour) -> bool {
-    let link = table.links.values().find(|link| link.index == entry.link);
+    let link = table.links.values().chain(table.selectable.values()).find(|link| link.index == entry.link);
     link.is_some_and(|link| {
         let known = table.next_hops.get(&link.name).and_then(|hops| hops.get(&entry.ip)).copied();
         table.gateways.contains(&entry.ip) && known != entry.mac

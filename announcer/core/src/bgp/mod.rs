@@ -320,7 +320,7 @@ fn settings(state: &ClusterState, peer: &BgpPeer, config: &BgpPeerConfig) -> Res
 /// requires uniqueness within the AS.
 fn router_id(state: &ClusterState) -> Ipv4Addr {
     let node = state.nodes.get(&state.node_name).into_iter().flat_map(|node| node.addresses.iter().copied());
-    let links = state.links.values().flat_map(|link| link.addresses.iter().map(IpNet::addr));
+    let links = state.default_links().flat_map(|link| link.addresses.iter().map(IpNet::addr));
     let v4 = node.chain(links).find_map(|ip| if let IpAddr::V4(ip) = ip { Some(ip) } else { None });
     let hash = || finalise(fnv1a(FNV_OFFSET_BASIS, state.node_name.as_bytes()));
     v4.unwrap_or_else(|| Ipv4Addr::from_bits((hash() as u32 & 0x7FFF_FFFF).max(1)))

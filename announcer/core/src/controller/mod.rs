@@ -4,7 +4,8 @@
 //! [`Controller::next_wakeup`] has passed:
 //!
 //! 1. [`Controller::tick`], which runs the timers and returns whether a reconcile is due. If one is:
-//! 2. [`Controller::reconcile`]: elect leaders, withhold contested VIPs, claim the others, and plan forwarding;
+//! 2. [`Controller::select_links`], then [`Controller::reconcile`]: elect leaders, withhold contested VIPs, claim the
+//!    others, and plan forwarding;
 //! 3. write [`Controller::forwarding`] to the BPF maps, and call [`Controller::on_programmed`] or
 //!    [`Controller::on_programming_failed`];
 //! 4. publish [`Controller::update_report`].
@@ -128,6 +129,8 @@ pub struct Controller {
     /// When the maps were first programmed.
     programmed_at: Option<Moment>,
     node_states: NodeStates,
+    /// The cluster revision for which the additional interfaces were last selected.
+    links_revision: u64,
     next_hold_timer_restart: Moment,
     next_scan: Moment,
     actions: Vec<Action>,
@@ -155,6 +158,7 @@ impl Controller {
             is_programmed: false,
             programmed_at: None,
             node_states: NodeStates::default(),
+            links_revision: 0,
             next_hold_timer_restart: now,
             next_scan: Moment(now.0 + SCAN_INTERVAL),
             actions: Vec::new(),

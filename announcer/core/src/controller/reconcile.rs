@@ -5,9 +5,9 @@ use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use super::{Action, Controller, Maps};
 use crate::{
-    election::ElectionSettings,
+    election::{ElectionSettings, additional_links::additional_links},
     forwarding::{DatapathOptions, tunnels},
-    state::{Moment, ProxyProbes},
+    state::{Moment, ProxyProbes, StateEvent},
 };
 
 /// The inputs of a reconcile that the agent observes on its own node, outside the cluster state.
@@ -21,6 +21,23 @@ pub struct Facts {
 }
 
 impl Controller {
+    /// Updates the interfaces that are used only because a VIP needs them. Returns whether they changed, in which case
+    /// the caller must attach the datapath.
+    ///
+    /// Call this only before a reconcile. The VIPs are then known, so a restarted agent keeps the adopted interfaces.
+    pub fn select_links(&mut self, now: Moment) -> bool {
+        let revision = self.state.inputs.revisions.cluster_revision();
+        if std::mem::replace(&mut self.links_revision, revision) == revision {
+            return false;
+        }
+        let selected = additional_links(&self.state, now, &self.election_settings());
+        if selected == self.state.additional_links {
+            return false;
+        }
+        self.state.additional_links = selected;
+        self.on_event(StateEvent::Links(self.state.inputs.link_table.clone()), now).links
+    }
+
     /// Elects the leaders, claims this node's VIPs and computes the desired state of the datapath. This method is
     /// idempotent.
     ///

@@ -79,9 +79,9 @@ impl Controller {
 /// [`NodeReport`]. `unix_time` is the current time in seconds.
 #[must_use]
 fn report(state: &ClusterState, programmed: bool, leaving: bool, unix_time: i64) -> NodeReport {
+    // Other nodes send tunnelled packets and peer messages to the first suitable address.
     let links: Vec<LinkReport> = state
-        .links
-        .values()
+        .links_by_preference()
         .map(|link| LinkReport {
             mtu: link.mtu,
             name: link.name.clone(),
@@ -104,8 +104,11 @@ fn report(state: &ClusterState, programmed: bool, leaving: bool, unix_time: i64)
 /// Returns the IPv6 prefixes that were learned from Router Advertisements on an interface.
 ///
 /// A prefix is kept until its valid lifetime expires, even if the agent restarts or the router stops advertising the
-/// prefix.
+/// prefix. An additional interface has none, because pools would start to allocate other Services' IPs from them.
 fn prefixes(state: &ClusterState, link: &Link, unix_time: i64) -> Vec<AdvertisedPrefix> {
+    if state.additional_links.contains(&link.name) {
+        return Vec::new();
+    }
     let mut prefixes = state.advertised.get(&link.index).cloned().unwrap_or_default();
     let before = state.heartbeats.get(&state.node_name).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
     let has_advertisement = !prefixes.is_empty();
@@ -153,6 +156,20 @@ mod tests {
         state.advertised.insert(2, vec![new]);
         let prefixes = &report(&state, true, false, 1).links[0].prefixes;
         assert_eq!(prefixes.iter().map(|prefix| prefix.is_preferred(1)).collect::<Vec<_>>(), [false, true]);
+    }
+
+    #[test]
+    fn additional_interface_is_reported_last_and_without_prefixes() {
+        let mut state = state(true, Some(AttachMode::Native));
+        let link = Link { name: "bond0".to_owned(), index: 3, ..state.links["eth0"].clone() };
+        state.additional_links.insert(link.name.clone());
+        state.links.insert(link.name.clone(), link);
+        for index in [2, 3] {
+            state.advertised.insert(index, vec![AdvertisedPrefix::new("2001:db8::/64".parse().unwrap(), 600, 600, 0)]);
+        }
+        let links = report(&state, true, false, 1).links;
+        let reported: Vec<_> = links.iter().map(|link| (link.name.as_str(), link.prefixes.len())).collect();
+        assert_eq!(reported, [("eth0", 1), ("bond0", 0)]);
     }
 
     #[test]

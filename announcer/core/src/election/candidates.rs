@@ -167,11 +167,14 @@ impl<'a> CandidateIndex<'a> {
                 interfaces: policy.interfaces.iter().filter_map(|text| LinkPattern::parse(text).ok()).collect(),
             })
             .collect();
+        // No report lists an interface that has just been selected, but its VIPs must not be probed on another one.
+        let additional = state.additional_links.iter().filter_map(|name| state.links.get(name));
         let networks: BTreeSet<IpNet> = state
             .heartbeats
             .values()
             .flat_map(|heartbeat| &heartbeat.report.links)
             .flat_map(LinkReport::networks)
+            .chain(additional.flat_map(|link| &link.addresses).map(IpNet::trunc))
             .filter(|net| net.prefix_len() < net.max_prefix_len() && !is_link_local(net))
             .collect();
         Self {
@@ -313,6 +316,12 @@ impl<'a> CandidateIndex<'a> {
             .filter(|link| policies.iter().any(|index| self.policies[*index].allows_link(&link.name)))
             .map(|link| link.name.clone())
             .collect()
+    }
+
+    /// Returns the interface patterns of each policy that selects `vip`.
+    pub(super) fn link_patterns(&self, vip: IpAddr, lease: &VipLease) -> Vec<&[LinkPattern]> {
+        let policies = self.policies_of(vip, lease).unwrap_or_default();
+        policies.into_iter().map(|index| self.policies[index].interfaces.as_slice()).collect()
     }
 
     /// Whether any policy selects both `node` and a Service that uses `vip`.

@@ -5,9 +5,7 @@ use std::{
     net::IpAddr,
 };
 
-use ipnet::IpNet;
-
-use crate::state::{BgpPeerAddress, ClusterState};
+use crate::state::{BgpPeerAddress, ClusterState, segments::anycast};
 
 /// Addresses of nodes, gateways, BGP peers and the API server.
 #[derive(Debug)]
@@ -29,12 +27,6 @@ struct Holder {
     revokes: bool,
     /// Whether the address is configured on a node interface with a subnet prefix, rather than as a /32 or /128.
     is_on_link: bool,
-}
-
-/// Returns the Subnet-Router anycast address of an IPv6 network (RFC 4291 section 2.6.1). Nodes respond to this address
-/// because they have IPv6 forwarding enabled.
-fn anycast(net: &IpNet) -> Option<IpAddr> {
-    (net.addr().is_ipv6() && net.prefix_len() < 127).then(|| net.network())
 }
 
 impl<'s> ReservedAddresses<'s> {

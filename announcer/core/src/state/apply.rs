@@ -367,12 +367,21 @@ impl ClusterState {
     }
 
     fn apply_links(&mut self, mut table: LinkTable) -> ChangeSet {
+        let previous = std::mem::replace(&mut self.inputs.link_table, table.clone());
+        let is_default_up = table.links.values().any(|link| link.up);
+        self.additional_links.retain(|name| table.selectable.contains_key(name));
+        for (name, link) in table.selectable.iter().filter(|(name, _)| self.additional_links.contains(*name)) {
+            table.links.insert(name.clone(), super::Link { up: link.up && is_default_up, ..link.clone() });
+            table.other_links.remove(name);
+        }
+        table.next_hops.retain(|name, _| table.links.contains_key(name));
         for (name, link) in &mut table.links {
             // The watcher does not know the attach mode, so preserve it. A re-created interface has nothing attached
             // yet.
             link.attached = self.links.get(name).filter(|old| old.index == link.index).and_then(|old| old.attached);
         }
         let changed = self.links != table.links
+            || previous.selectable != table.selectable
             || self.own_addresses != table.addresses
             || self.link_addresses != table.link_addresses
             || self.gateways != table.gateways

@@ -92,8 +92,10 @@ fn link<'s>(state: &'s ClusterState, name: &str) -> Result<&'s Link, String> {
 
 fn default_route(state: &ClusterState, family: Family) -> Result<(&Link, IpAddr), String> {
     let links = state.links.values().chain(state.other_links.values());
-    let mut routes = links.filter_map(|link| Some((link, link.gateway(family)?)));
-    routes.next().ok_or_else(|| {
+    let routes = links.filter_map(|link| Some((link, link.gateway(family)?)));
+    // The peer must not change when a VIP selects an additional interface.
+    let is_default = |link: &Link| state.default_links().any(|default| default.name == link.name);
+    routes.min_by_key(|&(link, _)| (!is_default(link), &link.name)).ok_or_else(|| {
         format!("cannot auto-discover the BGP peer: this node has no {family} default route; set peerAddress")
     })
 }
@@ -110,4 +112,21 @@ fn neighbour(state: &ClusterState, link: &Link) -> Result<(IpAddr, u32), String>
         )
     })?;
     Ok((router, link.index))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn additional_interface_does_not_change_discovered_peer() {
+        let link = |name: &str, host: u8| {
+            let gateways = vec![(Family::V4, IpAddr::from([192, 0, 2, host]))];
+            (name.to_owned(), Link { name: name.to_owned(), gateways, ..Link::default() })
+        };
+        let mut state = ClusterState::new("n1");
+        state.links = [link("bond0", 2), link("eth0", 1)].into();
+        state.additional_links.insert("bond0".to_owned());
+        assert_eq!(find(&state, &BgpPeerAddress::DefaultGateway(Family::V4)), Ok((IpAddr::from([192, 0, 2, 1]), 0)));
+    }
 }

@@ -243,6 +243,9 @@ pub struct LinkTable {
     /// The interfaces that announcer uses, by name. Their `attached` field is always `None`, because the netlink
     /// watcher does not know whether the datapath is attached.
     pub links: BTreeMap<String, Link>,
+    /// The other NICs, bonds and VLAN interfaces, by name. announcer uses them while a VIP needs them. Empty if
+    /// `--interface` is set.
+    pub selectable: BTreeMap<String, Link>,
     /// The addresses of all interfaces on the node.
     pub addresses: BTreeSet<IpAddr>,
     /// The routable addresses of each interface, by interface name.
@@ -254,7 +257,7 @@ pub struct LinkTable {
     /// Layer 3 interfaces (WireGuard) and TAP devices (ZeroTier, OpenVPN) that are up and have an address. Client
     /// traffic may arrive on them.
     pub tunnels: BTreeSet<String>,
-    /// The IP and MAC addresses of the gateways on each interface that announcer uses, by interface name. Gateways
+    /// The IP and MAC addresses of the gateways on each used or selectable interface, by interface name. Gateways
     /// whose MAC address is unresolved are omitted.
     pub next_hops: BTreeMap<String, BTreeMap<IpAddr, Mac>>,
 }

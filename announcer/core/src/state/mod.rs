@@ -155,6 +155,9 @@ pub struct ClusterState {
     pub alive_but_unreachable: BTreeSet<String>,
     /// The interfaces that announcer uses for load balancer traffic, by name.
     pub links: BTreeMap<String, Link>,
+    /// The names of the interfaces in [`Self::links`] that are used only because a VIP needs them. They count as down
+    /// while all others are down, so that the node gives up its VIPs when it loses its default route.
+    pub additional_links: BTreeSet<String>,
     /// All addresses on this node's interfaces. None of them can be a VIP.
     pub own_addresses: BTreeSet<IpAddr>,
     /// The routable addresses of each interface, by interface name. See [`event::LinkTable::link_addresses`].
@@ -197,6 +200,8 @@ pub struct WatchInputs {
     /// The Leases saved by the previous agent run. They are kept until the API server's initial Lease list arrives; see
     /// [`StateEvent::PreviousLeases`].
     pub previous_leases: Vec<Lease>,
+    /// The latest interface table from netlink.
+    pub link_table: event::LinkTable,
     pub revisions: Revisions,
 }
 
@@ -205,6 +210,17 @@ impl ClusterState {
     #[must_use]
     pub fn new(node_name: &str) -> Self {
         Self { node_name: node_name.to_owned(), ..Self::default() }
+    }
+
+    /// Returns [`Self::links`] without the [additional](Self::additional_links) interfaces.
+    pub fn default_links(&self) -> impl Iterator<Item = &Link> {
+        self.links.values().filter(|link| !self.additional_links.contains(&link.name))
+    }
+
+    /// Returns [`Self::links`] with the additional interfaces last. Use this order wherever the first match counts, so
+    /// that the creation of a Service does not change the result.
+    pub fn links_by_preference(&self) -> impl Iterator<Item = &Link> {
+        self.default_links().chain(self.additional_links.iter().filter_map(|name| self.links.get(name)))
     }
 
     /// Returns the report of the node that holds the allocator Lease.

@@ -5,6 +5,8 @@
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
+
 use super::{LinkReport, NodeReport};
 
 /// Whether interfaces with these names are assumed to be on the same L2 segment: the names are equal, or end in the
@@ -22,7 +24,7 @@ fn vlan_id(name: &str) -> Option<u16> {
 impl LinkReport {
     /// Returns the interface's addresses that are not link-local.
     fn routable_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.addresses.iter().map(ipnet::IpNet::addr).filter(|ip| !is_link_local(*ip))
+        self.addresses.iter().map(IpNet::addr).filter(|ip| !is_link_local(*ip))
     }
 
     /// Whether the interface has an address that is not link-local.
@@ -42,6 +44,12 @@ pub(crate) fn is_link_local(ip: IpAddr) -> bool {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     }
+}
+
+/// Returns the Subnet-Router anycast address of an IPv6 network (RFC 4291 section 2.6.1). Nodes respond to this address
+/// because they have IPv6 forwarding enabled.
+pub(crate) fn anycast(net: &IpNet) -> Option<IpAddr> {
+    (net.addr().is_ipv6() && net.prefix_len() < 127).then(|| net.network())
 }
 
 impl NodeReport {

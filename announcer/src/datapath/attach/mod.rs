@@ -54,7 +54,7 @@ pub enum ModeSetting {
 }
 
 impl ModeSetting {
-    fn takes_xdp(self) -> bool {
+    pub(super) fn takes_xdp(self) -> bool {
         matches!(self, Self::Auto | Self::Native | Self::Generic)
     }
 }
@@ -228,6 +228,7 @@ fn is_attached_to(pin: &Path, index: u32) -> bool {
 /// Fails if a pin cannot be removed.
 pub fn detach(pins: &Pins, link: &str) -> Result<(), Error> {
     let dir = pins.link(link);
+    tc::leave_egress_filter(&dir, &pins.reply_link(link))?;
     detach_all(pins.layout(), link, &dir)?;
     match std::fs::remove_dir(&dir) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => Err(Error::File { path: dir, source }),

@@ -44,6 +44,7 @@ pub fn is_in_place(pins: &Pins, link: &Link) -> bool {
 /// # Errors
 /// Fails if a pin cannot be removed.
 pub fn detach(pins: &Pins, link: &str) -> Result<(), Error> {
+    tc::leave_egress_filter(&pins.reply_link(link), &pins.link(link))?;
     detach_dir(pins.layout(), link, &pins.reply_link(link)).map(drop)
 }
 

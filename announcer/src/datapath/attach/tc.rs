@@ -146,6 +146,16 @@ pub(super) fn remove_of_layout(layout: u32, hook: Hook, link: &str, dir: &Path) 
     Ok(remove_filter(layout, hook, link, dir)? || had_link)
 }
 
+/// Removes the egress filter's pin from `dir` if `successor` has one too, so that detaching `dir` keeps the filter.
+///
+/// An interface that changes between served and reply-only briefly has both pin directories, but only one filter.
+pub(super) fn leave_egress_filter(dir: &Path, successor: &Path) -> Result<(), Error> {
+    if Hook::Egress.filter_pin(successor).exists() {
+        remove_pin(&Hook::Egress.filter_pin(dir))?;
+    }
+    Ok(())
+}
+
 fn attach_tcx(program: &mut SchedClassifier, hook: Hook, link: &Link, pin: &Path) -> Result<(), Error> {
     let what = |what: &str| format!("{what} program {} with tcx", hook.program());
     if let Some(found) = adopt_pinned(pin, link.index)? {

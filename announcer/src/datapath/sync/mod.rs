@@ -104,10 +104,23 @@ impl Datapath {
     /// # Errors
     /// Fails if the interface no longer exists, is a bridge or bond port, or supports none of the allowed attach modes.
     pub fn attach(&mut self, link: &Link) -> Result<AttachMode, Error> {
+        self.attach_with(link, self.options)
+    }
+
+    /// Like [`Self::attach`], but never attaches XDP, whatever the attach mode.
+    ///
+    /// # Errors
+    /// Fails if the interface no longer exists, or is a bridge or bond port.
+    pub fn attach_to_tc(&mut self, link: &Link) -> Result<AttachMode, Error> {
+        let mode = if self.options.mode.takes_xdp() { ModeSetting::Auto } else { self.options.mode };
+        self.attach_with(link, AttachOptions { mode, leave_xdp: true })
+    }
+
+    fn attach_with(&mut self, link: &Link, options: AttachOptions) -> Result<AttachMode, Error> {
         let Some(slot) = self.map_sync.add_link(link, may_have_partial_checksums(&link.name))? else {
             return Err(Error::TooManyLinks { link: link.name.clone(), most: MAX_LINKS });
         };
-        let state = (link.index, self.options, Conditions::of(link));
+        let state = (link.index, options, Conditions::of(link));
         if let Some(known) = self.attached.get_mut(&link.name)
             && (known.index, known.options, known.conditions) == state
             && attach::is_in_place(&self.pins, &link.name, known.index, &known.attached)
@@ -119,12 +132,12 @@ impl Datapath {
                 return Ok(known.attached.mode);
             }
         }
-        let attached = attach::attach(&self.pins, sizes(&self.settings), slot, link, self.options)?;
+        let attached = attach::attach(&self.pins, sizes(&self.settings), slot, link, options)?;
         let mode = attached.mode;
         self.map_sync.set_attached(&link.name, mode)?;
         // Attaching may have changed the NIC's offload settings.
         let conditions = Conditions::of(link);
-        let known = AttachedLink { index: link.index, options: self.options, conditions, attached };
+        let known = AttachedLink { index: link.index, options, conditions, attached };
         self.attached.insert(link.name.clone(), known);
         Ok(mode)
     }
@@ -146,22 +159,24 @@ impl Datapath {
             reply_link::detach(&self.pins, name)?;
         }
         self.reply_links.retain(|name, (index, _)| links.get(name.as_str()).is_some_and(|link| link.index == *index));
-        // The program needs a served interface, whose address it uses as the tunnel source.
-        if let Some(slot) = self.map_sync.link_entries().map(|(slot, _)| slot).min() {
-            for (name, link) in links {
-                let is_done = match self.reply_links.get(name) {
-                    None => false,
-                    Some((_, Some(_refused))) => true,
-                    Some((_, None)) => reply_link::is_in_place(&self.pins, link),
-                };
-                if !is_done {
-                    let refused = reply_link::attach(&self.pins, sizes(&self.settings), slot, link).err();
-                    let refused = refused.map(|error| format!("{name}: {error}"));
-                    self.reply_links.insert(name.to_owned(), (link.index, refused));
-                }
-            }
-        }
+        links.values().for_each(|link| self.add_reply_link(link));
         Ok(self.reply_links.values().filter_map(|(_, refused)| refused.as_ref()))
+    }
+
+    /// Attaches the egress program to one reply-only interface. [`Self::set_reply_links`] reports errors.
+    pub fn add_reply_link(&mut self, link: &Link) {
+        let is_done = match self.reply_links.get(&link.name) {
+            None => false,
+            Some((_, Some(_refused))) => true,
+            Some((_, None)) => reply_link::is_in_place(&self.pins, link),
+        };
+        // The program needs a served interface, whose address it uses as the tunnel source.
+        let served = self.map_sync.link_entries().filter(|(_, entry)| entry.ifindex != link.index);
+        if let Some(slot) = served.map(|(slot, _)| slot).min().filter(|_| !is_done) {
+            let refused = reply_link::attach(&self.pins, sizes(&self.settings), slot, link).err();
+            let refused = refused.map(|error| format!("{}: {error}", link.name));
+            self.reply_links.insert(link.name.clone(), (link.index, refused));
+        }
     }
 
     /// Returns how this agent process attached the datapath to an interface.

@@ -5,7 +5,7 @@ use super::*;
 fn snapshot() -> NetlinkSnapshot {
     let link = |index, name: &str, mac: Option<Mac>| {
         let aliases = if name == "eth1" { vec!["lan".to_owned(), "enx020000000003".to_owned()] } else { Vec::new() };
-        RawLink { index, name: name.to_owned(), aliases, mac, is_tun_tap: false, mtu: 1500, up: true }
+        RawLink { index, name: name.to_owned(), aliases, mac, kind: LinkKind::Nic, is_port: false, mtu: 1500, up: true }
     };
     NetlinkSnapshot {
         links: vec![
@@ -193,9 +193,28 @@ fn neighbor_update_triggers_resync_only_if_next_hop_mac_changed() {
 fn tap_device_with_address_is_tunnel_unless_selected() {
     let mut snapshot = snapshot();
     let tunnels = |snapshot: &NetlinkSnapshot, pattern| Vec::from_iter(patterns(&[pattern]).table(snapshot).tunnels);
-    snapshot.links[2].is_tun_tap = true;
+    snapshot.links[2].kind = LinkKind::TunTap;
     assert!(tunnels(&snapshot, "eth0").is_empty(), "a virtual machine's TAP device has no address");
     snapshot.addresses.push(address(3, "10.28.0.1/24", true));
     assert_eq!(tunnels(&snapshot, "eth0"), ["eth1"]);
     assert!(tunnels(&snapshot, "eth.*").is_empty());
+}
+
+#[test]
+fn only_lan_interfaces_are_selectable_and_only_without_patterns() {
+    let is_selectable = |name: &str, kind, is_port, net: &str| {
+        let mut snapshot = snapshot();
+        snapshot.links[2] = RawLink { name: name.to_owned(), kind, is_port, ..snapshot.links[2].clone() };
+        snapshot.addresses.push(address(3, net, true));
+        assert!(patterns(&["eth0"]).table(&snapshot).selectable.is_empty());
+        patterns(&[]).table(&snapshot).selectable.contains_key(name)
+    };
+    let (subnet, none) = ("10.26.0.5/24", "fe80::5/64");
+    assert!(is_selectable("bond0.50", LinkKind::Nic, false, none));
+    assert!(is_selectable("lan1", LinkKind::Veth, false, subnet) && is_selectable("eth1", LinkKind::Veth, false, none));
+    assert!(!is_selectable("eth1", LinkKind::Nic, true, subnet));
+    assert!(!is_selectable("cali0123", LinkKind::Veth, false, none));
+    assert!(!is_selectable("cilium_host", LinkKind::Veth, false, subnet));
+    assert!(!is_selectable("zt0", LinkKind::TunTap, false, subnet));
+    assert!(!is_selectable("cni0", LinkKind::Other, false, subnet));
 }

@@ -1,7 +1,7 @@
 //! Derives the failure detector's probe targets from the controller's state and forwarding plan.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddrV4},
 };
 
@@ -28,7 +28,7 @@ impl ProbeTargets {
                 (link.name.clone(), OwnPort { index: link.index, mac: link.mac, ipv4, link_local })
             })
             .collect();
-        let nodes = peer_addresses(controller.forwarding(), &mut links);
+        let nodes = peer_addresses(controller.forwarding(), &controller.state().additional_links, &mut links);
         let gateways =
             controller.state().next_hops.iter().map(|(link, hops)| (link.clone(), hops.keys().copied().collect()));
         // Cilium would intercept the firewall detection packets.
@@ -66,9 +66,11 @@ fn services_to_try<'f>(frontends: impl Iterator<Item = &'f Frontend>) -> Vec<Soc
 ///
 /// Nodes on other L2 segments are probed over IPv4. This function adds separate interface entries for them to `links`;
 /// see [`ProbeTargets::links`]. A path [by name](Reach::is_by_name) is only an assumption, so it is probed only if the
-/// node has no other.
+/// node has no other. The `additional` interfaces are probed only if no other is on the node's segment, because their
+/// replies would hide a failure of the default interface.
 fn peer_addresses(
     forwarding: &Forwarding,
+    additional: &BTreeSet<String>,
     links: &mut BTreeMap<String, OwnPort>,
 ) -> BTreeMap<NodeName, BTreeMap<String, PeerAddress>> {
     let address = |reach: &Reach| PeerAddress { mac: reach.mac, ip: reach.address, is_routed: reach.remote };
@@ -81,6 +83,9 @@ fn peer_addresses(
             paths.map(|(link, _, reach)| (link.clone(), address(reach))).collect()
         };
         let mut addresses = on_segment(false);
+        if addresses.keys().any(|link| !additional.contains(link)) {
+            addresses.retain(|link, _| !additional.contains(link));
+        }
         if addresses.is_empty() {
             let routed = reached().filter(|(_, own, reach)| own.ipv4.is_some() && reach.address.is_ipv4());
             for (link, own, reach) in routed {
@@ -106,8 +111,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the interfaces on which a node is probed. Each path is a local interface, the node's address, and whether
-    /// the path is routed.
+    /// Returns the interfaces on which a node is probed. Each path is a local interface, the node's address, and
+    /// whether the path is routed. `eth1` is an additional interface.
     fn probed(paths: &[(&str, &str, bool)]) -> Vec<String> {
         let port = OwnPort { index: 2, mac: Mac::default(), ipv4: Some([192, 0, 2, 1].into()), link_local: None };
         let (mut links, mut node) = (BTreeMap::new(), ForwardingNode::default());
@@ -118,7 +123,17 @@ mod tests {
         }
         let mut forwarding = Forwarding::default();
         forwarding.nodes.insert("n2".into(), node);
-        peer_addresses(&forwarding, &mut links).into_values().flat_map(BTreeMap::into_keys).collect()
+        peer_addresses(&forwarding, &["eth1".to_owned()].into(), &mut links)
+            .into_values()
+            .flat_map(BTreeMap::into_keys)
+            .collect()
+    }
+
+    #[test]
+    fn additional_interface_is_probed_only_without_default_interface() {
+        let additional = ("eth1", "10.1.0.2", false);
+        assert_eq!(probed(&[additional]), ["eth1"]);
+        assert_eq!(probed(&[additional, ("eth0", "192.0.2.2", false)]), ["eth0"]);
     }
 
     #[test]

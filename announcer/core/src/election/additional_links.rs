@@ -1,0 +1,155 @@
+//! Selects the interfaces that VIPs need in addition to the interface of the default route.
+//!
+//! Only VIPs with a Lease count. The allocator creates one only for an address that an administrator has put in a pool,
+//! so a tenant cannot select an interface with `spec.externalIPs`.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use super::{ElectionSettings, candidates::CandidateIndex};
+use crate::state::{
+    ClusterState, Link, Moment,
+    link_pattern::LinkPattern,
+    segments::{anycast, is_link_local},
+};
+
+/// Returns the names of the [selectable](crate::state::event::LinkTable::selectable) interfaces that a VIP needs.
+///
+/// | The VIP is in a subnet of | Selected interfaces |
+/// | --- | --- |
+/// | the default interface | None. |
+/// | selectable interfaces | Those, unless the VIP's policies allow the default interface instead. |
+/// | no interface | Those that a policy of the VIP names with a pattern that does not match the default interface. |
+///
+/// A policy's node selector is ignored, because backend nodes need the interface too.
+pub(crate) fn additional_links(state: &ClusterState, now: Moment, settings: &ElectionSettings) -> BTreeSet<String> {
+    let table = &state.inputs.link_table;
+    if table.selectable.is_empty() {
+        return BTreeSet::new();
+    }
+    let index = CandidateIndex::new(state, now, settings);
+    let matches_default = |pattern: &LinkPattern| table.links.keys().any(|name| pattern.matches(name));
+    let reported = state.heartbeats.get(&state.node_name).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
+    // A pattern may also match unplugged NICs. An interface that is in use stays selected without carrier.
+    let is_connected = |link: &Link| link.up || reported.clone().any(|report| report.name == link.name);
+    let mut selected = BTreeSet::new();
+    for (vip, lease) in state.served_vip_leases() {
+        // The allocator revokes a reported interface's Subnet-Router anycast address. That would release the interface,
+        // and the address would be allocated again.
+        let mut subnets = table.selectable.values().flat_map(|link| &link.addresses);
+        let is_anycast = subnets.any(|net| anycast(net) == Some(*vip));
+        if is_anycast || table.links.values().any(|link| is_in_subnet(link, *vip)) {
+            continue;
+        }
+        let policies = index.link_patterns(*vip, lease);
+        let has_subnet = table.selectable.values().any(|link| is_in_subnet(link, *vip));
+        let is_needed = |link: &&Link| {
+            let matches = |pattern: &LinkPattern| pattern.matches(&link.name);
+            if has_subnet {
+                let allows =
+                    |patterns: &&[LinkPattern]| patterns.iter().any(matches) || !patterns.iter().any(matches_default);
+                is_in_subnet(link, *vip) && (policies.is_empty() || policies.iter().any(allows))
+            } else {
+                let mut patterns = policies.iter().copied().flatten();
+                is_connected(link) && patterns.any(|pattern| matches(pattern) && !matches_default(pattern))
+            }
+        };
+        selected.extend(table.selectable.values().filter(is_needed).map(|link| &link.name));
+    }
+    selected.into_iter().cloned().collect()
+}
+
+fn is_in_subnet(link: &Link, vip: IpAddr) -> bool {
+    !is_link_local(vip)
+        && link.addresses.iter().any(|net| net.contains(&vip) && net.prefix_len() < net.max_prefix_len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        election::fixtures::{at, service, state, vip_lease},
+        state::{StateEvent, event::LinkTable},
+    };
+
+    /// Builds a node with the default interface `eth0` in 192.0.2.0/24, and with the given VIP and policy interfaces.
+    fn node_with(vip: &str, interfaces: &[&str]) -> ClusterState {
+        let mut state = state(2, &[None], at(1));
+        state.vip_leases = [(vip.parse().unwrap(), vip_lease(0, None, 0))].into();
+        state.policies.get_mut("all").unwrap().interfaces = interfaces.iter().map(ToString::to_string).collect();
+        let link = |name: &str, up: bool, addresses: &[&str]| {
+            let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
+            (name.to_owned(), Link { name: name.to_owned(), up, addresses, ..Link::default() })
+        };
+        let selectable = [
+            link("eth1", true, &["10.1.0.5/24", "fd00:1::5/64"]),
+            link("eth2", true, &["192.0.2.99/24"]),
+            link("vlan50", true, &["fe80::1/64"]),
+            link("vlan60", false, &[]),
+        ];
+        let other_links = selectable[..2].iter().cloned().collect();
+        let table = LinkTable {
+            links: state.links.clone(),
+            other_links,
+            selectable: selectable.into(),
+            ..LinkTable::default()
+        };
+        state.apply(StateEvent::Links(table), at(1));
+        state
+    }
+
+    fn selected(state: &ClusterState) -> Vec<String> {
+        Vec::from_iter(additional_links(state, at(1), &ElectionSettings::default()))
+    }
+
+    #[test]
+    fn interface_is_selected_only_for_vip_outside_default_subnet() {
+        for vip in ["10.1.0.200", "fd00:1::200"] {
+            assert_eq!(selected(&node_with(vip, &[])), ["eth1"]);
+        }
+        for vip in ["192.0.2.7", "203.0.113.7", "fe80::7"] {
+            assert!(selected(&node_with(vip, &[])).is_empty(), "{vip}");
+        }
+    }
+
+    #[test]
+    fn subnet_router_anycast_address_selects_no_interface() {
+        assert!(selected(&node_with("fd00:1::", &[])).is_empty());
+        assert!(selected(&node_with("fd00:1::", &["eth1"])).is_empty());
+    }
+
+    #[test]
+    fn external_ip_without_lease_selects_no_interface() {
+        let mut state = node_with("192.0.2.7", &[]);
+        state.services.get_mut(&service(0)).unwrap().external_ips = vec!["10.1.0.200".parse().unwrap()];
+        assert!(selected(&state).is_empty());
+    }
+
+    #[test]
+    fn policy_that_allows_only_default_interface_prevents_selection() {
+        assert!(selected(&node_with("10.1.0.200", &["eth0"])).is_empty());
+        // The last pattern names the interface of another node.
+        for pattern in ["eth.*", "eth1", "enp2s0"] {
+            assert_eq!(selected(&node_with("10.1.0.200", &[pattern])), ["eth1"], "{pattern}");
+        }
+    }
+
+    #[test]
+    fn policy_selects_named_interface_for_vip_outside_all_subnets() {
+        assert_eq!(selected(&node_with("203.0.113.7", &["eth0", "vlan.*"])), ["vlan50"]);
+        assert!(selected(&node_with("203.0.113.7", &[".*"])).is_empty());
+        assert!(selected(&node_with("192.0.2.7", &["vlan50"])).is_empty());
+    }
+
+    #[test]
+    fn additional_interface_is_down_while_default_interface_is_down() {
+        let mut state = node_with("10.1.0.200", &[]);
+        state.additional_links = selected(&state).into_iter().collect();
+        for up in [true, false] {
+            let mut table = state.inputs.link_table.clone();
+            table.links.get_mut("eth0").unwrap().up = up;
+            assert!(state.apply(StateEvent::Links(table), at(1)).links);
+            assert_eq!(state.links["eth1"].up, up);
+            assert_eq!(Vec::from_iter(state.other_links.keys()), ["eth2"]);
+        }
+    }
+}
