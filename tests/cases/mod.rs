@@ -31,6 +31,7 @@ mod failure_detector;
 mod footprint;
 mod gitops;
 mod health_checks;
+mod http3;
 mod hypervisor_firewall;
 mod ipv6;
 mod kube_proxy;
@@ -106,6 +107,7 @@ pub fn all() -> Vec<Case> {
         health_checks::cases(),
         endpoint_changes::cases(),
         udp_flows::cases(),
+        http3::cases(),
         explain::cases(),
         explain_lan::cases(),
         explain_causes::cases(),

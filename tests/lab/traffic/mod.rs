@@ -2,13 +2,16 @@
 
 mod bulk;
 mod held;
+mod http3;
 mod prober;
+mod quic;
 mod request;
 pub mod server;
 mod udp;
 
 pub use bulk::{Download, Transfer, download, upload};
 pub use held::{Held, HeldReport};
+pub use http3::{HTTP3_PORT, Http3Client, with_http3};
 pub use prober::{Probe, Prober, ProberReport};
 pub use request::{Response, connect_as, fetch, fetch_as};
 pub use udp::{UdpReport, UdpStream, udp_request};
