@@ -6,7 +6,7 @@ use announcer_core::state::Family;
 use anyhow::{Context, bail, ensure};
 use serde_json::json;
 
-use super::shared_cluster::{FETCH_TIMEOUT, Served, outcome};
+use super::shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, Served, outcome};
 use crate::{
     cluster::{Cluster, POOL_V6},
     kube::{
@@ -228,7 +228,7 @@ fn reused(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.pods.push(new);
     let vip = cluster.serve("heir", &[9])?;
     cluster.wait_served(vip)?;
-    let (answer, _) = udp_request(&client, (vip, 53).into(), b"who", FETCH_TIMEOUT)?;
+    let (answer, _) = udp_request(&client, (vip, 53).into(), b"who", REPLY_TIMEOUT)?;
     ensure!(answer.pod == name, "{answer:?}");
     cluster.api().delete(Kind::Service, Some(NAMESPACE), "heir")
 }

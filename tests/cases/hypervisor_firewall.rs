@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::{
     explain, ipv6,
-    shared_cluster::{FETCH_TIMEOUT, Served, outcome},
+    shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, Served, outcome},
 };
 use crate::{
     cluster::{Agent, Carrier, Cluster, POOL_V6},
@@ -288,7 +288,7 @@ fn firewalls_switched(scope: &mut Scope) -> anyhow::Result<()> {
     }
     served.wait_pods(&["p1-1", "p2-1", "p3-1"])?;
     let client = served.cluster.lab.client();
-    let (answer, _) = udp_request(client, served.dns(), b"who", FETCH_TIMEOUT)?;
+    let (answer, _) = udp_request(client, served.dns(), b"who", REPLY_TIMEOUT)?;
     ensure!(answer.client.ip() == client_address(1), "the pod sees {}", answer.client);
 
     let held = Held::open(client, served.http(), 200, Duration::from_millis(100))?;

@@ -10,6 +10,7 @@ use announcer_core::state::Family;
 use anyhow::{Context, bail, ensure};
 use serde_json::json;
 
+use super::shared_cluster::REPLY_TIMEOUT;
 use crate::{
     cluster::{Cluster, POOL_V6},
     environments,
@@ -118,7 +119,7 @@ fn carried(scope: &mut Scope) -> anyhow::Result<()> {
         Ok((pods.len() == 3).then_some(()))
     })?;
     ensure!(clients == [own].into(), "pods saw {clients:?}");
-    let (answer, back) = traffic::udp_request(client, (dual.v6, 53).into(), b"question", REQUEST_TIMEOUT)?;
+    let (answer, back) = traffic::udp_request(client, (dual.v6, 53).into(), b"question", REPLY_TIMEOUT)?;
     ensure!(answer.client.ip() == own && back == b"question", "{answer:?}");
     Ok(())
 }

@@ -17,7 +17,7 @@ use aya::programs::{SchedClassifier, TcAttachType};
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
 
-use super::shared_cluster::FETCH_TIMEOUT;
+use super::shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT};
 use crate::{
     cluster::{Build, Cluster, POOL_V6},
     kube::{
@@ -206,7 +206,7 @@ fn source_ip(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
         for _ in 0..20 {
             let tcp = traffic::fetch(client, (*vip, 80).into(), FETCH_TIMEOUT)?;
             // The client accepts replies only from the VIP.
-            let (udp, _) = traffic::udp_request(client, (*vip, 53).into(), b"who", FETCH_TIMEOUT)?;
+            let (udp, _) = traffic::udp_request(client, (*vip, 53).into(), b"who", REPLY_TIMEOUT)?;
             for answer in [tcp, udp] {
                 ensure!(answer.client.ip().to_canonical() == client_of(*vip), "{} saw {}", answer.pod, answer.client);
                 pods.insert(answer.pod);

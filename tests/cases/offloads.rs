@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 
-use super::shared_cluster::{FETCH_TIMEOUT, Served};
+use super::shared_cluster::{REPLY_TIMEOUT, Served};
 use crate::{
     lab::{
         Namespace,
@@ -32,7 +32,7 @@ fn offloaded(scope: &mut Scope) -> anyhow::Result<()> {
         for transfer in [upload(client, served.http(), BYTES)?, download(client, served.http(), BYTES)?] {
             ensure!(transfer.sent == transfer.received, "with {}: {transfer:?}", pod.name);
         }
-        let (_, back) = udp_request(client, served.dns(), &[7; 1_200], FETCH_TIMEOUT)?;
+        let (_, back) = udp_request(client, served.dns(), &[7; 1_200], REPLY_TIMEOUT)?;
         ensure!(back == [7; 1_200], "a datagram came back changed");
     }
     ensure!(errors()? == before, "{} packets had wrong checksums", errors()? - before);

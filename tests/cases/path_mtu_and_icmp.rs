@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::{
     ipv6::{DualStack, addresses},
-    shared_cluster::FETCH_TIMEOUT,
+    shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT},
 };
 use crate::{
     kube::{
@@ -83,7 +83,7 @@ fn fragmented(scope: &mut Scope) -> anyhow::Result<()> {
         })?;
         for size in (0..24).map(|n| 1_500 + 450 * n) {
             let payload: Vec<u8> = (0..size).map(|n: u32| n.to_le_bytes()[n as usize % 2]).collect();
-            let (answer, back) = udp_request(client, (vip, 53).into(), &payload, 2 * FETCH_TIMEOUT)
+            let (answer, back) = udp_request(client, (vip, 53).into(), &payload, REPLY_TIMEOUT)
                 .with_context(|| format!("a request of {size} bytes"))?;
             ensure!(back == payload, "{size} bytes by {vip} came back as {}, or changed", back.len());
             reached.insert(answer.pod);

@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 
 use super::{
     explain::{BROKEN, Dropping, WORKS, expect},
-    shared_cluster::{FETCH_TIMEOUT, outcome},
+    shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, outcome},
 };
 use crate::{
     cluster::{Carrier, Cluster},
@@ -68,7 +68,7 @@ impl Routed {
         wait_for("the pod answers", WAIT_TIMEOUT, || {
             Ok(fetch(client, self.to, FETCH_TIMEOUT)?.client.ip() == client_address(1))
         })?;
-        udp_request(client, (self.to.ip(), 53).into(), b"who", FETCH_TIMEOUT)?;
+        udp_request(client, (self.to.ip(), 53).into(), b"who", REPLY_TIMEOUT)?;
         // The client's packets exceed the tunnel MTU until it receives an ICMP error.
         let up = upload(client, self.to, BYTES).context("uploading")?;
         ensure!(up.sent == up.received, "{up:?}");

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::{
     ipv6::{DualStack, addresses},
-    shared_cluster::{FETCH_TIMEOUT, outcome},
+    shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, outcome},
 };
 use crate::{
     cluster::{Agent, Cluster},
@@ -296,7 +296,7 @@ fn host_network(scope: &mut Scope) -> anyhow::Result<()> {
     for _ in 0..5 {
         let answer = fetch(cluster.lab.client(), to, FETCH_TIMEOUT)?;
         ensure!(answer.pod == "host" && answer.client.ip() == client_address(1), "{answer:?}");
-        let (answer, _) = udp_request(cluster.lab.client(), (vip, 53).into(), b"who", FETCH_TIMEOUT)?;
+        let (answer, _) = udp_request(cluster.lab.client(), (vip, 53).into(), b"who", REPLY_TIMEOUT)?;
         ensure!(answer.pod == "host", "{answer:?}");
     }
     // A source port that was used for the VIP also works for the node's IP.
@@ -329,7 +329,7 @@ fn one_port(scope: &mut Scope) -> anyhow::Result<()> {
             let mut open = Vec::new();
             for to in to {
                 let stream = connect_as((own, 20_000).into(), to, FETCH_TIMEOUT)?;
-                stream.set_read_timeout(Some(2 * FETCH_TIMEOUT))?;
+                stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
                 let mut stream = BufReader::new(stream);
                 let pod = echoed(&mut stream, "ECHO").with_context(|| format!("greeting {to}"))?;
                 ensure!(pod == cluster.pods[0].name, "{to} is {pod:?}");

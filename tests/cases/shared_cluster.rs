@@ -13,6 +13,9 @@ use crate::{
 
 /// Request timeout. Shorter than the first SYN retransmission, so that a lost packet fails the request.
 pub(crate) const FETCH_TIMEOUT: Duration = Duration::from_millis(800);
+/// Timeout for a reply that must arrive. It allows for a pod that the machine does not schedule for a while. A lost
+/// datagram still fails the request, because UDP does not retransmit.
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(crate) struct Served {

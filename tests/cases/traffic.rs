@@ -12,7 +12,7 @@ use announcer_ebpf::abi::{TAIL_CALL_KNOWN_REPLY, map};
 use anyhow::{Context, ensure};
 use aya::maps::{Array, Map, MapData};
 
-use super::shared_cluster::{FETCH_TIMEOUT, Served};
+use super::shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, Served};
 use crate::{
     lab::{Namespace, POD_PORT, client_address, ping, traffic, wire},
     runner::{Case, Scope, Suite, skip},
@@ -69,7 +69,7 @@ fn directly(scope: &mut Scope) -> anyhow::Result<()> {
         direct.with_context(|| format!("port {port}, used for the VIP before, does not reach {name} itself"))?;
         traffic::fetch_as(client, from, served.http(), RETRY_TIMEOUT).context("the VIP, after the pod itself")?;
         let socket = client.run(|| UdpSocket::bind(from))?;
-        socket.set_read_timeout(Some(FETCH_TIMEOUT))?;
+        socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
         let send_query = |to: SocketAddr| -> anyhow::Result<String> {
             let mut answer = [0; 512];
             socket.send_to(b"who", to)?;
@@ -97,7 +97,7 @@ fn at_once(scope: &mut Scope) -> anyhow::Result<()> {
     let answer = traffic::fetch_as(client, from, served.http(), RETRY_TIMEOUT)?;
     ensure!(answer.client.ip() == from.ip() && answer.client != from, "the pod sees {}", answer.client);
     for mut stream in direct {
-        stream.set_read_timeout(Some(FETCH_TIMEOUT))?;
+        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         stream.write_all(b"GET / HTTP/1.1\r\n\r\n")?;
         ensure!(std::io::read_to_string(stream)?.contains(&from.to_string()), "the pod lost the direct connection");
     }
@@ -143,7 +143,7 @@ fn three_pods(scope: &mut Scope) -> anyhow::Result<()> {
 
 fn curl(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
-    let line = format!("curl --silent --show-error --fail --max-time 2 http://{}/", served.vip);
+    let line = format!("curl --silent --show-error --fail --max-time 5 http://{}/", served.vip);
     let text = served.cluster.lab.client().text(&line)?;
     ensure!(text.contains(&format!("client={}", client_address(1))), "{text}");
     Ok(())
@@ -154,7 +154,7 @@ fn udp(scope: &mut Scope) -> anyhow::Result<()> {
     let mut pods = BTreeSet::new();
     for size in [0, 1, 2, 3, 64, 511, 1024, 1200].into_iter().cycle().take(48) {
         let payload: Vec<u8> = (0..size).map(|n: u32| n.to_le_bytes()[0]).collect();
-        let (answer, back) = traffic::udp_request(served.cluster.lab.client(), served.dns(), &payload, FETCH_TIMEOUT)?;
+        let (answer, back) = traffic::udp_request(served.cluster.lab.client(), served.dns(), &payload, REPLY_TIMEOUT)?;
         ensure!(back == payload, "{size} bytes came back as {}", back.len());
         ensure!(answer.client.ip() == IpAddr::V4(client_address(1)), "the pod sees {}", answer.client);
         pods.insert(answer.pod);
@@ -203,7 +203,7 @@ fn pod_without_offload(scope: &mut Scope) -> anyhow::Result<()> {
     for _ in 0..12 {
         let transfer = traffic::download(client, served.http(), 1_000_000)?;
         ensure!(transfer.sent == transfer.received, "{transfer:?}");
-        let (answer, _) = traffic::udp_request(client, served.dns(), b"checksum", FETCH_TIMEOUT)?;
+        let (answer, _) = traffic::udp_request(client, served.dns(), b"checksum", REPLY_TIMEOUT)?;
         reached.insert(answer.pod);
     }
     ensure!(wire::checksum_errors(client)? == before, "replies came with wrong checksums");

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::{
     ipv6::{self, DualStack},
-    shared_cluster::FETCH_TIMEOUT,
+    shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT},
 };
 use crate::{
     cluster::Cluster,
@@ -50,7 +50,6 @@ impl<'n> Flows<'n> {
             for vip in vips {
                 let socket = client.run(|| UdpSocket::bind(if vip.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }))?;
                 socket.connect((vip, 53))?;
-                socket.set_read_timeout(Some(FETCH_TIMEOUT))?;
                 flows.0.push((client, socket));
             }
         }
@@ -70,7 +69,8 @@ impl<'n> Flows<'n> {
 
     /// Sends one datagram on each flow, and checks that `pod` answers. If `pod` is `None`, checks that there is no
     /// answer.
-    fn ensure_answered_by(&self, pod: Option<&str>) -> anyhow::Result<()> {
+    fn ensure_answered_by(&self, pod: Option<&str>, timeout: Duration) -> anyhow::Result<()> {
+        self.0.iter().try_for_each(|(_, socket)| socket.set_read_timeout(Some(timeout)))?;
         let answers = self.0.iter().map(|(_, socket)| {
             let mut buffer = [0; 256];
             let length = socket.send(b"again").and_then(|_| socket.recv(&mut buffer)).ok()?;
@@ -82,7 +82,9 @@ impl<'n> Flows<'n> {
     }
 
     fn wait_answered_by(&self, pod: Option<&str>) -> anyhow::Result<()> {
-        wait_for(&format!("the flows reach {pod:?}"), WAIT_TIMEOUT, || self.ensure_answered_by(pod).map(|()| true))
+        wait_for(&format!("the flows reach {pod:?}"), WAIT_TIMEOUT, || {
+            self.ensure_answered_by(pod, FETCH_TIMEOUT).map(|()| true)
+        })
     }
 }
 
@@ -108,7 +110,7 @@ fn drain_first_pod<'n>(
     let held = Held::open(clients[0], SocketAddr::new(vips[0], 80), 5, Duration::from_millis(100))?;
     set_endpoints(cluster, service, &[(0, State::Draining), (1, State::Ready)])?;
     flows.wait_new_flows_reach("p2-1")?;
-    flows.ensure_answered_by(Some("p1-1")).context("the pod is terminating, but still serving")?;
+    flows.ensure_answered_by(Some("p1-1"), REPLY_TIMEOUT).context("the pod is terminating, but still serving")?;
     set_endpoints(cluster, service, &[(0, State::Unready), (1, State::Ready)])?;
     flows.wait_answered_by(Some("p2-1")).context("the pod has stopped serving")?;
     let exchanged = held.exchanged() + 25;

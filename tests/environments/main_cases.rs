@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::Environment;
 use crate::{
-    cases::shared_cluster::{FETCH_TIMEOUT, Served},
+    cases::shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, Served},
     cluster::{Build, Carrier, Cluster},
     kube::objects,
     lab::{
@@ -115,7 +115,7 @@ fn reached(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
     }
     // The replies fit the LAN's MTU, but not that of a tunnel between nodes.
     for _ in 0..30 {
-        udp_request(client, served.dns(), &[b'l'; 1_430], FETCH_TIMEOUT).context("a long answer")?;
+        udp_request(client, served.dns(), &[b'l'; 1_430], REPLY_TIMEOUT).context("a long answer")?;
     }
     // An untranslated reply would reach the client with the pod's IP as its source.
     for line in [

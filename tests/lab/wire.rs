@@ -30,6 +30,9 @@ use pnet::{
 
 use super::Namespace;
 
+/// Maximum time for which a read from a packet socket blocks.
+const READ_TIMEOUT: Duration = Duration::from_millis(20);
+
 /// A captured ARP frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ObservedArp {
@@ -171,7 +174,7 @@ pub(super) fn link() -> anyhow::Result<NetworkInterface> {
 pub(super) type Ends = (Box<dyn DataLinkSender>, Box<dyn DataLinkReceiver>);
 
 pub(super) fn open(link: &NetworkInterface) -> anyhow::Result<Ends> {
-    open_with(link, Duration::from_millis(20))
+    open_with(link, READ_TIMEOUT)
 }
 
 /// Opens a packet socket with the given read timeout.
@@ -213,20 +216,22 @@ fn arp_request(mac: MacAddr, own: Ipv4Addr, address: Ipv4Addr) -> anyhow::Result
     Ok(frame)
 }
 
-/// Returns the frames that arrive within `window` and that `parse` accepts.
+/// Returns the frames that arrive within `window` and that `parse` accepts. Time in which the machine does not
+/// schedule this thread does not count, so that frames that are already queued are not missed.
 pub(super) fn gather<T>(
     receive: &mut dyn DataLinkReceiver,
     window: Duration,
     parse: fn(&[u8]) -> Option<T>,
 ) -> anyhow::Result<Vec<T>> {
-    let end = Instant::now() + window;
-    let mut seen = Vec::new();
-    while Instant::now() < end {
+    let (mut left, mut seen) = (window, Vec::new());
+    while !left.is_zero() {
+        let begun = Instant::now();
         match receive.next() {
             Ok(frame) => seen.extend(parse(frame)),
             Err(error) if error.kind() == ErrorKind::TimedOut => {}
             Err(error) => return Err(error).context("reading from the link"),
         }
+        left = left.saturating_sub(begun.elapsed().min(2 * READ_TIMEOUT));
     }
     Ok(seen)
 }

@@ -16,10 +16,16 @@ pub use prober::{Probe, Prober, ProberReport};
 pub use request::{Response, connect_as, fetch, fetch_as};
 pub use udp::{UdpReport, UdpStream, udp_request};
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
 };
+
+/// Additional time for a response whose server or client process the machine has not scheduled for a while.
+const STALL_ALLOWANCE: Duration = Duration::from_secs(3);
 
 /// Signals a background client to stop.
 #[derive(Debug, Clone, Default)]

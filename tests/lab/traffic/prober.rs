@@ -1,6 +1,5 @@
 use std::{
     net::SocketAddr,
-    os::fd::AsRawFd,
     sync::{Arc, Mutex, PoisonError},
     thread::JoinHandle,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
@@ -12,11 +11,8 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::{Response, Stop, block_on};
+use super::{Response, STALL_ALLOWANCE, Stop, block_on, request::is_delivered_without_loss};
 use crate::lab::Namespace;
-
-/// Additional time for the response to a request that has reached the server's kernel.
-const STALL_ALLOWANCE: Duration = Duration::from_secs(3);
 
 /// A client that opens a new connection at a fixed interval, without waiting for earlier requests.
 #[derive(Debug)]
@@ -117,19 +113,6 @@ async fn http_get(to: SocketAddr, timeout: Duration) -> anyhow::Result<Response>
         }
     }
     Err(no_answer())
-}
-
-/// Whether the server's kernel has acknowledged everything that was sent, without any retransmission.
-fn is_delivered_without_loss(stream: &TcpStream) -> bool {
-    let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
-    // SAFETY: all zeros is a valid `tcp_info`, and the kernel writes at most `length` bytes to it.
-    unsafe {
-        let mut info: libc::tcp_info = std::mem::zeroed();
-        let to = (&raw mut info).cast();
-        libc::getsockopt(stream.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_INFO, to, &raw mut length) == 0
-            && info.tcpi_unacked == 0
-            && info.tcpi_total_retrans == 0
-    }
 }
 
 /// The results of a [`Prober`].

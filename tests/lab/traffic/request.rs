@@ -1,12 +1,14 @@
 use std::{
-    io::{Read, Write},
+    io::{ErrorKind, Read, Write},
     net::{SocketAddr, TcpStream},
+    os::fd::AsRawFd,
     time::Duration,
 };
 
 use anyhow::Context;
 use socket2::{Domain, Socket, Type};
 
+use super::STALL_ALLOWANCE;
 use crate::lab::Namespace;
 
 /// A pod's response to `GET /`.
@@ -28,7 +30,8 @@ impl Response {
     }
 }
 
-/// Sends one request on a new connection.
+/// Sends one request on a new connection. `timeout` applies to connecting, and to the response. The server gets more
+/// time to respond if its kernel has acknowledged the request without any retransmission.
 pub fn fetch(from: &Namespace, to: SocketAddr, timeout: Duration) -> anyhow::Result<Response> {
     from.run(|| {
         let stream = TcpStream::connect_timeout(&to, timeout).with_context(|| format!("connecting to {to}"))?;
@@ -54,7 +57,26 @@ pub fn connect_as(source: SocketAddr, to: SocketAddr, timeout: Duration) -> anyh
 fn http_get(mut stream: TcpStream, timeout: Duration) -> anyhow::Result<Response> {
     stream.set_read_timeout(Some(timeout))?;
     stream.write_all(b"GET / HTTP/1.1\r\n\r\n")?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text)?;
-    Response::parse(&text)
+    let mut text = Vec::new();
+    if let Err(error) = stream.read_to_end(&mut text) {
+        if error.kind() != ErrorKind::WouldBlock || !is_delivered_without_loss(&stream) {
+            return Err(error.into());
+        }
+        stream.set_read_timeout(Some(STALL_ALLOWANCE))?;
+        stream.read_to_end(&mut text)?;
+    }
+    Response::parse(&String::from_utf8_lossy(&text))
+}
+
+/// Whether the server's kernel has acknowledged everything that was sent, without any retransmission.
+pub(super) fn is_delivered_without_loss(stream: &impl AsRawFd) -> bool {
+    let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
+    // SAFETY: all zeros is a valid `tcp_info`, and the kernel writes at most `length` bytes to it.
+    unsafe {
+        let mut info: libc::tcp_info = std::mem::zeroed();
+        let to = (&raw mut info).cast();
+        libc::getsockopt(stream.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_INFO, to, &raw mut length) == 0
+            && info.tcpi_unacked == 0
+            && info.tcpi_total_retrans == 0
+    }
 }

@@ -19,13 +19,14 @@ use std::{
 
 use anyhow::Context;
 
-use super::bulk;
+use super::{bulk, udp::enlarge_receive_buffer};
 
 /// Serves TCP and UDP on `port` until the process is killed.
 pub fn serve(name: &str, port: u16) -> anyhow::Result<()> {
     let name: Arc<str> = name.into();
     // Both families.
     let udp = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)).context("binding UDP")?;
+    enlarge_receive_buffer(&udp);
     let tcp = TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).context("binding TCP")?;
     let udp_name = Arc::clone(&name);
     std::thread::spawn(move || serve_udp(&udp_name, &udp));

@@ -6,9 +6,20 @@ use std::{
 };
 
 use anyhow::Context;
+use nix::sys::socket::{setsockopt, sockopt::RcvBufForce};
 
-use super::{Response, Stop};
+use super::{Response, STALL_ALLOWANCE, Stop};
 use crate::lab::Namespace;
+
+/// Maximum delay that a stream makes up for. After a longer delay, the burst of overdue datagrams could overflow a
+/// queue.
+const MAX_CATCH_UP: Duration = Duration::from_millis(50);
+
+/// Makes room for the datagrams that arrive while the machine does not schedule the receiver. Has no effect without
+/// `CAP_NET_ADMIN`.
+pub(super) fn enlarge_receive_buffer(socket: &UdpSocket) {
+    let _unprivileged = setsockopt(socket, RcvBufForce, &(4 << 20));
+}
 
 /// Sends `payload` in a UDP datagram from a new source port. Returns the responding pod and the echoed payload.
 pub fn udp_request(
@@ -74,17 +85,18 @@ impl UdpStream {
 fn run(to: SocketAddr, pace: Duration, stop: &Stop) -> anyhow::Result<UdpReport> {
     let socket = UdpSocket::bind(any(to))?;
     socket.connect(to)?;
+    enlarge_receive_buffer(&socket);
     let (mut sent, mut back, mut pods) = (0_u32, BTreeSet::new(), BTreeSet::new());
-    let begun = Instant::now();
+    let mut due = Instant::now();
     let mut buffer = [0; 2048];
     let mut quiet_since = None;
     loop {
-        let due = begun + pace * sent;
         let now = Instant::now();
         if !stop.is_set() && now >= due {
             // An ICMP unreachable error surfaces in the next call, whose datagram then counts as lost.
             let _ = socket.send(format!("#{sent}").as_bytes());
             sent += 1;
+            due = if now - due > MAX_CATCH_UP { now + pace } else { due + pace };
             continue;
         }
         let wait = if stop.is_set() { Duration::from_millis(50) } else { due - now };
@@ -96,7 +108,10 @@ fn run(to: SocketAddr, pace: Duration, stop: &Stop) -> anyhow::Result<UdpReport>
         }
         if stop.is_set() {
             let since = *quiet_since.get_or_insert(now);
-            if back.len() == sent as usize || since.elapsed() > Duration::from_secs(1) {
+            // Replies arrive in order, so only a missing last reply can be due to a stalled process.
+            let is_last_answered = back.contains(&sent.saturating_sub(1));
+            let timeout = if is_last_answered { Duration::from_secs(1) } else { STALL_ALLOWANCE };
+            if back.len() == sent as usize || since.elapsed() > timeout {
                 return Ok(UdpReport { sent, lost: (0..sent).filter(|n| !back.contains(n)).collect(), pods });
             }
         }
