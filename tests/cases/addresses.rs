@@ -44,10 +44,12 @@ fn gets_address(scope: &mut Scope) -> anyhow::Result<()> {
     let services = lease["metadata"]["annotations"]["announcer.dev/services"].as_str();
     ensure!(services == Some("default/web"), "the Lease lists {services:?}");
     ensure!(lease["spec"]["leaseDurationSeconds"].is_null(), "the Lease has a duration: {lease}");
-    let pool = cluster.api().get(Kind::Pool, None, "lan")?.context("the pool is gone")?;
-    let counts = pool["status"].to_string();
-    ensure!(counts.contains("31"), "the pool of 31 addresses counts {counts}");
-    Ok(())
+    wait_for("the pool has a status", WITHIN, || {
+        let pool = cluster.api().get(Kind::Pool, None, "lan")?.context("the pool is gone")?;
+        let counts = pool["status"].to_string();
+        ensure!(counts.contains("31"), "the pool of 31 addresses counts {counts}");
+        Ok(true)
+    })
 }
 
 fn requested_address(scope: &mut Scope) -> anyhow::Result<()> {

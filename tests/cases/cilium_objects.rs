@@ -97,7 +97,10 @@ fn served(scope: &mut Scope) -> anyhow::Result<()> {
     // Without Cilium's CRDs, the agents report the problem and keep running.
     cluster.restart_agents(&READ)?;
     let agent = cluster.agent("n1")?;
-    ensure!(agent.has_problem(ProblemKind::WatchFailed, "CRDs")?, "{}", agent.json("status")?);
+    wait_for("the missing CRDs are reported", WAIT_TIMEOUT, || {
+        ensure!(agent.has_problem(ProblemKind::WatchFailed, "CRDs")?, "{}", agent.json("status")?);
+        Ok(true)
+    })?;
 
     let definitions = json!([
         definition("CiliumLoadBalancerIPPool", "ciliumloadbalancerippools", &["v2", "v2alpha1"]),

@@ -129,7 +129,7 @@ impl ConflictLab {
         let lease = self.cluster.lease(vip)?.context("the VIP has no Lease")?;
         ensure!(lease["metadata"]["annotations"]["announcer.dev/conflict"].is_null(), "{lease}");
         for agent in self.cluster.agents.values() {
-            ensure!(!agent.metrics()?.contains("announcer_vip_conflict{"), "the metric is still there");
+            wait_for("the metric is gone", WITHIN, || Ok(!agent.metrics()?.contains("announcer_vip_conflict{")))?;
         }
         Ok(())
     }

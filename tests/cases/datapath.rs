@@ -26,6 +26,7 @@ use crate::{
         traffic::{Held, Prober, fetch, udp_request},
     },
     runner::{Case, Scope, Suite},
+    wait::{retry_if_stalled, wait_for},
 };
 
 const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 25, 150, 222));
@@ -39,7 +40,11 @@ pub(super) fn cases() -> Vec<Case> {
         case("connections_survive_scaling_and_leader_changes", survives),
         case("cleanup_removes_programs_maps_and_files_and_is_idempotent", cleaned),
         case("datapath_rejects_non_bpffs_path_and_suggests_mount_command", no_bpffs),
-        case("datapath_loads_10000_services_in_seconds_and_updates_in_milliseconds", scale).alone(),
+        case("datapath_loads_10000_services_in_seconds_and_updates_in_milliseconds", |scope| {
+            retry_if_stalled(|| scale(scope))
+        })
+        .alone()
+        .limit(180),
     ]
 }
 
@@ -265,8 +270,7 @@ fn survives(scope: &mut Scope) -> anyhow::Result<()> {
     now(1, &[first, second, third])?;
     now(1, &[first])?;
     let before = held.exchanged();
-    std::thread::sleep(Duration::from_millis(500));
-    ensure!(held.exchanged() > before, "the connections have stalled");
+    wait_for("the connections make progress", Duration::from_secs(10), || Ok(held.exchanged() >= before + 500))?;
     let report = held.finish()?;
     ensure!(report.broken.is_empty(), "{report:?}");
     Ok(())

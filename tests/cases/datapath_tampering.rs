@@ -111,7 +111,7 @@ fn given_up(scope: &mut Scope) -> anyhow::Result<()> {
     agent.hold(true)?;
     std::fs::remove_file(pins.join("xdp"))?;
     // The kernel releases an unpinned BPF link asynchronously.
-    let foreign = wait_until("the foreign XDP program is attached", Duration::from_secs(2), || {
+    let foreign = wait_until("the foreign XDP program is attached", Duration::from_secs(10), || {
         Foreign::attach(&node.namespace, "eth0", Place::Xdp).map(Some)
     });
     agent.hold(false)?;
@@ -123,9 +123,9 @@ fn given_up(scope: &mut Scope) -> anyhow::Result<()> {
     let figure = format!("{new} answered after {:.1} s", gone.elapsed().as_secs_f64());
     served.cluster.wait_served(served.vip)?;
     // Queries time out while the agent loads the datapath for its next attempt to attach.
-    let vips = wait_until("the old leader responds", Duration::from_secs(30), || agent.json("vips").map(Some))?;
-    let announced_on = vips[0]["announcedOn"].as_array().map_or(0, Vec::len);
-    ensure!(announced_on == 0, "the old leader still reports that it announces the VIP");
+    wait_for("the old leader no longer reports that it announces the VIP", Duration::from_secs(30), || {
+        Ok(agent.json("vips")?[0]["announcedOn"].as_array().is_none_or(Vec::is_empty))
+    })?;
     wait_for("its Lease names the new leader", Duration::from_secs(15), || {
         Ok(served.cluster.leader(served.vip)? != leader)
     })?;

@@ -209,12 +209,21 @@ fn faults(scope: &mut Scope) -> anyhow::Result<()> {
     expect(cluster, observer, &[&at_80], WORKS, &opened)?;
     expect(cluster, observer, &[&at_80], WORKS, &format!("testConnection/LocalPodsConnected {observer}"))?;
     // The default output is a one-line summary, with the test connections on stderr.
-    let plain = cluster.agents[observer].exec(&["explain", &at_80])?;
-    let (summary, notes) = (String::from_utf8_lossy(&plain.stdout), String::from_utf8_lossy(&plain.stderr));
-    ensure!(summary.lines().count() == 1 && notes.contains(&cluster.node(observer)?.address.to_string()), "{plain:?}");
-    let events = cluster.events_about("web")?;
-    let names_leader = |event: String| event.contains(leader.as_str()) && event.contains(&vip);
-    ensure!(events.iter().map(|event| format!("{event:?}")).any(names_leader), "no Event names {leader}: {events:?}");
+    wait_for("explain prints a summary, and an Event names the leader", Duration::from_secs(40), || {
+        let plain = cluster.agents[observer].exec(&["explain", &at_80])?;
+        let (summary, notes) = (String::from_utf8_lossy(&plain.stdout), String::from_utf8_lossy(&plain.stderr));
+        ensure!(
+            summary.lines().count() == 1 && notes.contains(&cluster.node(observer)?.address.to_string()),
+            "{plain:?}"
+        );
+        let events = cluster.events_about("web")?;
+        let names_leader = |event: String| event.contains(leader.as_str()) && event.contains(&vip);
+        ensure!(
+            events.iter().map(|event| format!("{event:?}")).any(names_leader),
+            "no Event names {leader}: {events:?}"
+        );
+        Ok(true)
+    })?;
     expect(cluster, observer, &["default/web:80", "--all"], WORKS, &format!("neighbours/Resolved {vip} {leader}"))?;
     let took = traces_synthetic_packets(cluster, leader)?;
     let outside = cluster.announcer(&["explain", &at_80])?;

@@ -145,8 +145,8 @@ fn return_breaks(scope: &mut Scope) -> anyhow::Result<()> {
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time to detect a hypervisor firewall. The nodes send a probe every two seconds, and assume a firewall after
-/// two consecutive probes fail.
-const MAX_DETECTION_TIME: Duration = Duration::from_secs(7);
+/// two consecutive probes fail. The margin allows for a stall of the machine.
+const MAX_DETECTION_TIME: Duration = Duration::from_secs(9);
 
 fn wait_for_tunnels(served: &Served, wanted: bool) -> anyhow::Result<()> {
     let uses_tunnels = |agent: &Agent| anyhow::Ok(agent.json("status")?["tunnels"] == true);

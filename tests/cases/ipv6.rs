@@ -158,10 +158,9 @@ fn advertised(scope: &mut Scope) -> anyhow::Result<()> {
     let (_, vip) = serve(&dual.cluster, "heard")?;
     let leader = dual.cluster.leader(vip)?;
     let mac = dual.cluster.node(&leader)?.mac;
-    // Long enough for three advertisements.
-    std::thread::sleep(Duration::from_millis(1_200));
+    let repeated = wait_for("three advertisements are sent", WAIT_TIMEOUT, || Ok(capture.count(vip) >= 3));
     let seen: Vec<_> = capture.finish()?.into_iter().filter(|seen| seen.target == vip).collect();
-    ensure!(seen.len() >= 3, "{} advertisements of {vip} by {leader}", seen.len());
+    repeated.with_context(|| format!("{} advertisements of {vip} by {leader}", seen.len()))?;
     for one in seen {
         ensure!(one.mac == Some(mac) && one.frame_source == mac, "not of {leader}: {one:?}");
         ensure!(one.hop_limit == 255 && one.overrides && !one.solicited, "{one:?}");

@@ -68,8 +68,9 @@ fn cut_off(scope: &mut Scope) -> anyhow::Result<()> {
     })?;
     let report = prober.finish()?;
     eprintln!("{}", report.summary());
-    let moved = served.cluster.leader(vip)?;
-    ensure!(moved != old, "the Lease still names {old}");
+    let moved = wait_until("the Lease names another node", FAILOVER_TIMEOUT, || {
+        Ok(Some(served.cluster.leader(vip)?).filter(|leader| *leader != old))
+    })?;
 
     let announced: Vec<_> = capture.finish()?.into_iter().filter(|a| a.sender == vip && a.target == vip).collect();
     ensure!(announced.iter().all(|a| a.sender_mac == new && a.frame_source == new), "announced were {announced:?}");

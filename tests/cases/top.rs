@@ -9,7 +9,7 @@ use super::{agents::Load, shared_cluster::Served};
 use crate::{
     cluster::Agent,
     runner::{Case, Scope, Suite},
-    wait::{wait_for, wait_until},
+    wait::wait_for,
 };
 
 pub(super) fn cases() -> Vec<Case> {
@@ -30,30 +30,33 @@ fn added_up(scope: &mut Scope) -> anyhow::Result<()> {
     let leader = served.cluster.leader(served.vip)?;
     let other = names.iter().find(|name| **name != leader).context("one node only")?.clone();
     for agent in served.cluster.agents.values() {
-        let shown = wait_until("the agents of all nodes answer", Duration::from_secs(20), || {
-            Ok(Some(top(agent, &[])?).filter(|shown| shown["missingNodes"].as_array().is_some_and(Vec::is_empty)))
-        })?;
-        let vip = &shown["vips"][0];
-        ensure!(vip["address"] == served.vip.to_string() && vip["leader"] == leader.as_str(), "{shown}");
-        let rate = |of: &Value, what: &str| of.pointer(what).and_then(Value::as_f64).unwrap_or_default();
-        for what in ["/delivered/packets", "/replied/bytes"] {
-            let parts: Vec<f64> = names.iter().map(|name| rate(&vip["nodes"][name], what)).collect();
-            let sum: f64 = parts.iter().sum();
+        // If the clients stall, an interval may have no traffic.
+        wait_for("top shows the traffic of all nodes", Duration::from_secs(20), || {
+            let shown = top(agent, &[])?;
+            ensure!(shown["missingNodes"].as_array().is_some_and(Vec::is_empty), "{shown}");
+            let vip = &shown["vips"][0];
+            ensure!(vip["address"] == served.vip.to_string() && vip["leader"] == leader.as_str(), "{shown}");
+            let rate = |of: &Value, what: &str| of.pointer(what).and_then(Value::as_f64).unwrap_or_default();
+            for what in ["/delivered/packets", "/replied/bytes"] {
+                let parts: Vec<f64> = names.iter().map(|name| rate(&vip["nodes"][name], what)).collect();
+                let sum: f64 = parts.iter().sum();
+                ensure!(
+                    parts.iter().all(|part| *part > 0.0) && (rate(&vip["traffic"], what) - sum).abs() < 1.0,
+                    "{what}: {parts:?} do not add up to {vip}"
+                );
+            }
             ensure!(
-                parts.iter().all(|part| *part > 0.0) && (rate(&vip["traffic"], what) - sum).abs() < 1.0,
-                "{what}: {parts:?} do not add up to {vip}"
+                rate(&vip["nodes"][&leader], "/forwarded/packets") > 0.0,
+                "the leader {leader} forwards nothing: {vip}"
             );
-        }
-        ensure!(
-            rate(&vip["nodes"][&leader], "/forwarded/packets") > 0.0,
-            "the leader {leader} forwards nothing: {vip}"
-        );
-        ensure!(
-            rate(&vip["nodes"][&other], "/forwarded/packets") == 0.0,
-            "{other} forwards although it is not the leader: {vip}"
-        );
-        let alone = top(agent, &["--node", &other])?;
-        ensure!(rate(&alone["vips"][0]["traffic"], "/delivered/packets") > 0.0, "{alone}");
+            ensure!(
+                rate(&vip["nodes"][&other], "/forwarded/packets") == 0.0,
+                "{other} forwards although it is not the leader: {vip}"
+            );
+            let alone = top(agent, &["--node", &other])?;
+            ensure!(rate(&alone["vips"][0]["traffic"], "/delivered/packets") > 0.0, "{alone}");
+            Ok(true)
+        })?;
     }
     load.ensure_nothing_lost()?;
 

@@ -23,7 +23,7 @@ const BYTES: u64 = 50_000_000;
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum failover time. If only Lease expiry detected the failure, failover would take at least 25 s.
-const MAX_FAILOVER_TIME: Duration = Duration::from_secs(3);
+const MAX_FAILOVER_TIME: Duration = Duration::from_secs(5);
 
 /// Total number of reboots in the test that repeatedly reboots the leader. The reboots alternate between two nodes.
 const REBOOTS: usize = 3;

@@ -3,7 +3,7 @@
 use std::{
     net::Ipv6Addr,
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering},
         mpsc,
     },
@@ -71,33 +71,42 @@ pub fn query_group(querier: &Namespace, group: Ipv6Addr) -> anyhow::Result<()> {
 #[derive(Debug)]
 pub struct NdpWatch {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<anyhow::Result<Vec<Advertisement>>>,
+    seen: Arc<Mutex<Vec<Advertisement>>>,
+    thread: JoinHandle<anyhow::Result<()>>,
 }
 
 impl NdpWatch {
     /// Starts capturing on `listener`'s interface.
     pub fn start(listener: &Namespace) -> anyhow::Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
-        let stopped = Arc::clone(&stop);
+        let seen = Arc::new(Mutex::new(Vec::new()));
+        let (stopped, captured) = (Arc::clone(&stop), Arc::clone(&seen));
         let (ready, opened) = mpsc::channel();
         let thread = listener.spawn(move || {
             let (_send, mut receive) = open(&link()?)?;
             let _ = ready.send(());
-            let mut seen = Vec::new();
             while !stopped.load(Ordering::Relaxed) {
-                seen.extend(gather(receive.as_mut(), Duration::from_millis(50), parse)?);
+                let new = gather(receive.as_mut(), Duration::from_millis(50), parse)?;
+                captured.lock().unwrap_or_else(PoisonError::into_inner).extend(new);
             }
-            Ok(seen)
+            Ok(())
         });
         // A startup error is returned by `finish`.
         let _ = opened.recv();
-        Ok(Self { stop, thread })
+        Ok(Self { stop, seen, thread })
+    }
+
+    /// Number of advertisements for `target` that have been captured so far.
+    #[must_use]
+    pub fn count(&self, target: Ipv6Addr) -> usize {
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner).iter().filter(|seen| seen.target == target).count()
     }
 
     /// Stops capturing and returns the advertisements.
     pub fn finish(self) -> anyhow::Result<Vec<Advertisement>> {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().map_err(|_| anyhow::anyhow!("the NDP watch panicked"))?
+        self.thread.join().map_err(|_| anyhow::anyhow!("the NDP watch panicked"))??;
+        Ok(self.seen.lock().unwrap_or_else(PoisonError::into_inner).clone())
     }
 }
 

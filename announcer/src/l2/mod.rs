@@ -325,21 +325,15 @@ mod tests {
         Command::Set { announce: on_eth0(vip), listen: BTreeMap::new() }
     }
 
-    /// Runs the commands, then stops the thread.
+    /// Runs the commands, and stops before any announcement is repeated.
     fn run_with(commands: Vec<Command>, io: &mut Fake) -> AnnounceStats {
         let (sender, receiver) = mpsc::channel();
         for command in commands {
             sender.send(command).unwrap();
         }
         let shared = Shared::default();
-        thread::scope(|scope| {
-            let end = scope.spawn(move || {
-                thread::sleep(Duration::from_millis(50));
-                drop(sender);
-            });
-            run(&receiver, &shared, io);
-            end.join().unwrap();
-        });
+        drop(sender);
+        run(&receiver, &shared, io);
         shared.stats().clone()
     }
 

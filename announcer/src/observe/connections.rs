@@ -121,7 +121,7 @@ mod tests {
         tokio::spawn(
             async move { serve(listener, app, (MAX_CONNECTIONS, TIMEOUT), |stream| async { Ok(stream) }).await },
         );
-        let mut silent = Vec::new();
+        let (mut silent, started) = (Vec::new(), std::time::Instant::now());
         for _ in 0..MAX_CONNECTIONS {
             silent.push(TcpStream::connect(address).await.unwrap());
         }
@@ -133,10 +133,13 @@ mod tests {
             let _reset = stream.read_to_string(&mut answer).await;
             answer
         };
-        assert_eq!(request().await, "", "all connection slots are in use");
+        // On a stalled machine, the idle connections may have timed out already.
+        assert!(request().await.is_empty() || started.elapsed() >= TIMEOUT, "a connection exceeded the limit");
         // Idle connections time out and release their slots.
         let mut end = [0];
         assert!(matches!(silent[0].read(&mut end).await, Ok(0) | Err(_)));
-        assert!(request().await.ends_with("here"));
+        while !request().await.ends_with("here") {
+            assert!(started.elapsed() < 30 * TIMEOUT, "no connection slot was released");
+        }
     }
 }

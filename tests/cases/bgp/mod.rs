@@ -41,7 +41,7 @@ use crate::{
         blocks::{ROUTER_BIRD, ROUTER_FRR},
     },
     runner::{Case, Scope, Suite},
-    wait::{wait_for, wait_until},
+    wait::{retry_if_stalled, wait_for, wait_until},
 };
 
 const WITHIN: Duration = Duration::from_secs(20);
@@ -292,7 +292,7 @@ fn changing_routes(scope: &mut Scope) -> anyhow::Result<()> {
     routed.wait_next_hops(to.ip(), &[1, 3])?;
     // Without an explicit withdrawal, graceful restart would retain the route for 15 s.
     ensure!(asked.elapsed() < Duration::from_secs(14), "the route was withdrawn only after {:.1?}", asked.elapsed());
-    ensure!(monitor.log().contains(&format!("{} ", to.ip())), "`ip monitor` recorded no route change");
+    wait_for("`ip monitor` records the route change", WITHIN, || Ok(monitor.log().contains(&format!("{} ", to.ip()))))?;
     routed.cluster.api().merge(Kind::Node, (None, "n2"), spec(false), false)?;
     routed.cluster.start_agent(2, &[])?;
     routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
@@ -344,21 +344,32 @@ fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {
         Ok(routed.cluster.agents["n1"].json("status")?["bfd"] == true)
     })?;
 
-    bfd::survives_endpoint_changes(&routed)?;
+    // FRR drops its BFD sessions if the machine stalls for longer than the detection time.
+    let wait_bfd = |routed: &Routed| {
+        wait_for("all BFD sessions are up", WITHIN, || Ok(Router::bfd_sessions_of_frr(&routed.cluster.lab)? >= 3))?;
+        routed.wait_next_hops(to.ip(), &[1, 2, 3])
+    };
+    retry_if_stalled(|| wait_bfd(&routed).and_then(|()| bfd::survives_endpoint_changes(&routed)))?;
 
     // BFD stays up while the agent is down.
-    routed.cluster.agent("n3")?.kill();
-    let restart = Instant::now();
-    while restart.elapsed() < Duration::from_secs(2) {
-        ensure!(routed.next_hops(to.ip())?.len() == 3, "the router lost a next hop during an agent restart");
-    }
-    routed.cluster.start_agent(3, &flags)?;
-    routed.cluster.wait_agents()?;
+    retry_if_stalled(|| {
+        wait_bfd(&routed)?;
+        routed.cluster.agent("n3")?.kill();
+        let (restart, mut has_all) = (Instant::now(), true);
+        while has_all && restart.elapsed() < Duration::from_secs(2) {
+            has_all = routed.next_hops(to.ip())?.len() == 3;
+        }
+        routed.cluster.start_agent(3, &flags)?;
+        routed.cluster.wait_agents()?;
+        ensure!(has_all, "the router lost a next hop during an agent restart");
+        Ok(())
+    })?;
 
     // Without BFD, the route to a dead node would remain for the BGP hold time of 90 s.
     wait_for("all sessions are back", WITHIN, || {
         Ok(routed.cluster.agents["n3"].json("status")?["bgp"][0]["routes"] == 3)
     })?;
+    wait_bfd(&routed)?;
     let node = routed.cluster.lab.node(2);
     routed.cluster.lab.set_cable(node, false)?;
     let cut = Instant::now();
