@@ -10,10 +10,7 @@ use announcer_ebpf::{
     },
 };
 use aya_ebpf::{
-    bindings::{
-        __sk_buff, BPF_F_ADJ_ROOM_ENCAP_L3_IPV6, BPF_F_ADJ_ROOM_FIXED_GSO, BPF_F_INGRESS, TC_ACT_SHOT, TC_ACT_UNSPEC,
-        bpf_adj_room_mode,
-    },
+    bindings::{__sk_buff, BPF_F_ADJ_ROOM_FIXED_GSO, BPF_F_INGRESS, TC_ACT_SHOT, TC_ACT_UNSPEC, bpf_adj_room_mode},
     helpers::{
         bpf_l4_csum_replace, bpf_redirect, bpf_redirect_neigh, bpf_skb_adjust_room, bpf_skb_change_tail,
         bpf_skb_load_bytes, bpf_skb_pull_data, bpf_skb_store_bytes, bpf_skb_vlan_pop, bpf_skb_vlan_push,
@@ -111,11 +108,11 @@ extern "C" fn announcer_adjust_room(skb: *mut __sk_buff, bytes: i32, flags: u64)
         return 1;
     }
     // Decapsulation does not clear `skb->encapsulation`, a veth pair preserves it, and the kernel then refuses the
-    // encapsulation flags with EALREADY. They are needed only for segmentation and to change `skb->protocol`.
+    // encapsulation flags with EALREADY. They are needed only for segmentation, and to change `skb->protocol`, which the
+    // veth's peer sets again from the EtherType.
     // SAFETY: the kernel passes a valid context.
-    let (is_gso, is_v6) = unsafe { ((*skb).gso_size != 0, (*skb).protocol == u32::from(ethernet::IPV6)) };
-    let keeps_family = is_v6 == (flags & u64::from(BPF_F_ADJ_ROOM_ENCAP_L3_IPV6) != 0);
-    u32::from(bytes > 0 && !is_gso && keeps_family && adjust(0))
+    let is_gso = unsafe { (*skb).gso_size } != 0;
+    u32::from(bytes > 0 && !is_gso && adjust(0))
 }
 
 impl Hook for Tc {
