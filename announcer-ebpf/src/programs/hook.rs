@@ -184,6 +184,8 @@ global_functions! {
         flow_miss::packet as announcer_xdp_flow_miss, announcer_tc_flow_miss;
     /// Delivers the packet to the selected local pod; see [`rewrite::deliver`].
     fn deliver(packet: *const PacketContext) = rewrite::deliver as announcer_xdp_deliver, announcer_tc_deliver;
+    /// Checks whether a peer may have sent the frame; see [`ingress::maybe_from_peer`].
+    fn maybe_from_peer() = ingress::maybe_from_peer as announcer_xdp_maybe_from_peer, announcer_tc_maybe_from_peer;
     /// Looks up the packet's TCP connection in the node's network stack; see [`local_proxy::has_socket`].
     fn has_socket(packet: *const PacketContext) =
         local_proxy::has_socket as announcer_xdp_has_socket, announcer_tc_has_socket;

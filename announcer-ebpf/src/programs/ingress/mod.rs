@@ -133,14 +133,15 @@ fn service_packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const 
             return select_node::announcer_pass_through(packet, service);
         }
         (*packet).vip_index = (*service).vip as u16;
-        if (*packet).origin == FROM_CLIENT && maybe_from_peer(hook) {
+        if (*packet).origin == FROM_CLIENT && hook.maybe_from_peer() != 0 {
             (*packet).origin = FROM_PEER;
         }
         (*packet).origin != FROM_CLIENT
     };
+    // The result is not kept between the two uses, because the stack frame has no room for it.
     // SAFETY: the pointer refers to a valid map value.
-    let has_socket = unsafe { (*service).flags } & SERVICE_LOCAL_PROXY != 0 && hook.has_socket(packet) != 0;
-    let mut next = if from_other_node || has_socket { next::FIND_FLOW } else { next::SELECT_NODE };
+    let has_socket = move || unsafe { (*service).flags } & SERVICE_LOCAL_PROXY != 0 && hook.has_socket(packet) != 0;
+    let mut next = if from_other_node || has_socket() { next::FIND_FLOW } else { next::SELECT_NODE };
     // A packet from a peer's MAC can turn out to be sent by that peer itself. Then a node must be selected, which may
     // be this one. And a flow with a tentative entry is looked up again once it is accepted.
     for _ in 0..3 {
@@ -153,7 +154,7 @@ fn service_packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const 
             next = known_flow::announcer_find_flow(packet, service);
         }
         if next == next::FLOW_MISS {
-            if has_socket {
+            if has_socket() {
                 return select_node::announcer_pass_through(packet, service);
             }
             next = hook.flow_miss(packet, service);
@@ -180,13 +181,16 @@ fn service_packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const 
     }
 }
 
-/// Returns whether the frame's source MAC matches the peer Bloom filter.
+/// Returns 1 if the frame's source MAC matches the peer Bloom filter, and otherwise 0.
+///
+/// [`slow_path`] calls this as a global function, to keep its own stack frame within 32 bytes. Linux 6.1 rounds each
+/// frame up to a multiple of 32, and the deepest call chain then uses all 512 bytes.
 #[inline(always)]
-fn maybe_from_peer<H: Hook>(hook: H) -> bool {
+pub(crate) fn maybe_from_peer<H: Hook>(hook: H) -> u32 {
     let frame = hook.frame();
     // SAFETY: the length is checked before the header is read.
-    frame.has(ethernet::LEN)
-        && tables_header().is_some_and(|header| maybe_peer(header, unsafe { ethernet::source(frame) }))
+    let is_peer = |header| maybe_peer(header, unsafe { ethernet::source(frame) });
+    u32::from(frame.has(ethernet::LEN) && tables_header().is_some_and(is_peer))
 }
 
 /// Determines whether a frame came from a client or from another node, and restores the client's original packet if it
