@@ -164,8 +164,8 @@ impl<'a> AnnounceableCheck<'a> {
         })?;
         Some(format!(
             "{leader} cannot forward traffic for {vip} that arrives on {link} to any pod, because their nodes, such \
-             as {node}, use no interface in that network; connect them to it, with an IP address or with an \
-             interface named {link}, or set the annotation {}: passthrough",
+             as {node}, use no interface in that network, or it is down; connect them to it, with an IP address or \
+             with an interface named {link}, or set the annotation {}: passthrough",
             names::FORWARDING_ANNOTATION
         ))
     }

@@ -56,7 +56,8 @@ impl NodeReport {
     /// Whether this node certainly cannot forward packets that arrive on its interface `link` to the node `peer`. The
     /// datapath forwards a packet only through the interface on which it arrived.
     ///
-    /// Reports do not list gateways by interface, so the result is false if `link` may have one.
+    /// Reports do not list gateways by interface, so the result is false if `link` may have one. An interface of `peer`
+    /// that is down counts as missing, unless all are down: the peer is then starting or has failed as a whole.
     pub(crate) fn lacks_path(&self, link: &LinkReport, peer: &Self) -> bool {
         let is_neighbour = |other: &LinkReport| self.links.iter().any(|own| own.shares_subnet_with(other));
         let is_on_segment = |other: &LinkReport| {
@@ -70,7 +71,8 @@ impl NodeReport {
         // An interface with a /32 address may have a gateway outside its subnet.
         let may_tunnel =
             self.gateways.iter().any(may_use) || link.has_routable_address() && !peer.links.iter().any(is_neighbour);
-        !may_tunnel && !peer.links.iter().any(is_on_segment)
+        let is_all_down = peer.links.iter().all(|other| !other.up);
+        !may_tunnel && !peer.links.iter().filter(|other| other.up || is_all_down).any(is_on_segment)
     }
 }
 
@@ -105,6 +107,16 @@ mod tests {
         assert!(!lacks_path(&[("eth1", "fe80::2/64")]) && !lacks_path(&[("eth1", "10.50.0.2/24")]));
         assert!(lacks_path(&[("eth2", "fe80::2/64")]));
         assert!(lacks_path(&[("eth1", "10.0.0.2/24")]), "that interface is on the segment of eth0");
+    }
+
+    #[test]
+    fn peer_interface_that_is_down_counts_as_missing() {
+        let own = node(&[("eth0", "10.0.0.1/24"), ("eth1", "10.50.0.1/24")]);
+        let mut peer = node(&[("eth0", "10.0.0.2/24"), ("eth1", "10.50.0.2/24")]);
+        for (eth0, eth1, expected) in [(true, true, false), (true, false, true), (false, false, false)] {
+            (peer.links[0].up, peer.links[1].up) = (eth0, eth1);
+            assert_eq!(own.lacks_path(&own.links[1], &peer), expected, "{eth0} {eth1}");
+        }
     }
 
     #[test]
