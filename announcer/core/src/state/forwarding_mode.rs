@@ -107,15 +107,16 @@ impl ForwardingSettings {
 }
 
 impl Service {
-    /// Returns the mode that [`names::FORWARDING_ANNOTATION`] requests, or `None` if it is absent or empty.
+    /// Returns the mode that [`names::FORWARDING_ANNOTATION`] requests, or `None` if it is absent or empty. Case is
+    /// ignored.
     ///
     /// # Errors
     /// Returns the annotation's value if it is not a mode.
     pub fn requested_mode(&self) -> Result<Option<ForwardingMode>, &str> {
         match self.annotations.get(names::FORWARDING_ANNOTATION).map(|text| text.trim()) {
             None | Some("") => Ok(None),
-            Some("dsr") => Ok(Some(ForwardingMode::Dsr)),
-            Some("passthrough") => Ok(Some(ForwardingMode::Passthrough)),
+            Some(text) if text.eq_ignore_ascii_case("dsr") => Ok(Some(ForwardingMode::Dsr)),
+            Some(text) if text.eq_ignore_ascii_case("passthrough") => Ok(Some(ForwardingMode::Passthrough)),
             Some(text) => Err(text),
         }
     }
@@ -157,6 +158,13 @@ mod tests {
             let reasons = ["", "dsr", " passthrough", "nat"].map(|value| settings.passthrough(&annotated(value), None));
             assert_eq!(reasons, expected, "{settings:?}");
         }
+    }
+
+    #[test]
+    fn annotation_value_is_case_insensitive() {
+        assert_eq!(annotated("Passthrough").requested_mode(), Ok(Some(ForwardingMode::Passthrough)));
+        assert_eq!(annotated("DSR").requested_mode(), Ok(Some(Dsr)));
+        assert_eq!(annotated("NAT").requested_mode(), Err("NAT"));
     }
 
     #[test]
