@@ -205,7 +205,7 @@ impl fmt::Display for Reason {
             Self::LocalEndpoint => "the former leader hosts no ready endpoint of the Service",
             Self::NoService => "no Service uses the VIP",
             Self::NoPolicy => "no L2AnnouncementPolicy selects the Service",
-            Self::NoCandidate => "none of the nodes that the L2AnnouncementPolicy selects can announce the VIP",
+            Self::NoCandidate => "no node can announce the VIP; see the Service's Announced condition",
         })
     }
 }

@@ -161,9 +161,10 @@ fn attach_ingress(
     // tc ingress comes before XDP, which leaves some frames to it.
     let tc_setting = if takes_xdp { ModeSetting::Auto } else { options.mode };
     let tc_mode = tc::attach(object, Hook::Ingress, link, dir, tc_setting)?;
-    let is_left = options.leave_xdp && options.mode == ModeSetting::Auto;
-    if !takes_xdp || is_left {
-        info!(link = link.name, setting = ?options.mode, is_left, "XDP is disabled by configuration; using tc ingress");
+    if !takes_xdp {
+        info!(link = link.name, setting = ?options.mode, "XDP is disabled by configuration; using tc ingress");
+    } else if options.leave_xdp && options.mode == ModeSetting::Auto {
+        info!(link = link.name, "using tc ingress: this is an additional interface, or XDP is left to Cilium");
     } else if vlan_offload::always_hides_tags(&link.name) {
         info!(link = link.name, "using tc ingress: VLAN offload on this interface hides VLAN tags from XDP");
     } else {
