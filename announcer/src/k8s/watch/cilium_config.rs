@@ -9,10 +9,14 @@ use kube::{
     Api, Client,
     runtime::watcher::{self, Config, Event, watcher},
 };
-use tokio::{sync::mpsc, time::sleep};
+use tokio::{
+    sync::mpsc,
+    time::{sleep, timeout},
+};
 use tracing::{debug, info, warn};
 
 use super::errors;
+use crate::k8s::crd::cilium::{GROUP, discover_kind};
 
 /// Name of Cilium's ConfigMap, which may be in any namespace.
 const NAME: &str = "cilium-config";
@@ -29,20 +33,28 @@ const KUBE_PROXY_REPLACEMENT: &str = "kube-proxy-replacement";
 const L2_ANNOUNCEMENTS: &str = "enable-l2-announcements";
 const PROXY_NAME: &str = "k8s-service-proxy-name";
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// A kind whose CRD every Cilium installation has. A tenant cannot create CRDs.
+const CILIUM_KIND: &str = "CiliumNode";
+/// Interval between checks for that CRD, which Cilium's operator creates after the ConfigMap exists.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 const FORBIDDEN: u16 = 403;
 /// Number of consecutive API errors after which Cilium's settings are considered unreadable.
 const MAX_REFUSALS: u32 = 6;
 
 /// Watches Cilium's ConfigMap and reports changes to its settings, until `sender` is closed.
 pub(super) async fn run(client: Client, sender: mpsc::Sender<StateEvent>) {
-    let api: Api<ConfigMap> = Api::all(client);
+    let api: Api<ConfigMap> = Api::all(client.clone());
     let mut stream = watcher(api, Config::default().fields(&format!("metadata.name={NAME}"))).boxed();
     let mut configs: BTreeMap<Option<String>, CiliumSettings> = BTreeMap::new();
     let mut known = CiliumSettings::default();
     let (mut refusals, mut reason) = (0, String::new());
+    // `has_crd` is `None` until API discovery has succeeded.
+    let (mut has_crd, mut awaits_crd) = (None, false);
     loop {
         let event = tokio::select! {
             event = stream.next() => event,
+            () = sleep(DISCOVERY_INTERVAL), if awaits_crd => Some(Ok(Event::InitDone)),
             () = sender.closed() => return,
         };
         let new = match event {
@@ -57,10 +69,14 @@ pub(super) async fn run(client: Client, sender: mpsc::Sender<StateEvent>) {
                     Event::Delete(config) => drop(configs.remove(&config.metadata.namespace)),
                     Event::InitDone => {}
                 }
+                awaits_crd = !is_listing && has_crd != Some(true) && has_only_untrusted(&configs);
                 if is_listing {
                     continue;
                 }
-                merge(&configs)
+                if awaits_crd {
+                    has_crd = discover_crd(&client, &configs, has_crd).await;
+                }
+                merge(&configs, has_crd != Some(false))
             }
             Some(Err(error)) => {
                 debug!("cannot watch ConfigMap {NAME}: {error}");
@@ -95,14 +111,44 @@ pub(super) async fn run(client: Client, sender: mpsc::Sender<StateEvent>) {
     }
 }
 
+/// Whether there are ConfigMaps, and all of them are outside [`TRUSTED_NAMESPACES`].
+fn has_only_untrusted(configs: &BTreeMap<Option<String>, CiliumSettings>) -> bool {
+    !configs.is_empty() && !configs.keys().flatten().any(|namespace| TRUSTED_NAMESPACES.contains(&namespace.as_str()))
+}
+
+/// Returns whether the CRD of [`CILIUM_KIND`] exists, or the `previous` result if API discovery fails. Logs what a new
+/// result means for `configs`.
+async fn discover_crd(
+    client: &Client,
+    configs: &BTreeMap<Option<String>, CiliumSettings>,
+    previous: Option<bool>,
+) -> Option<bool> {
+    let Ok(Ok(resource)) = timeout(DISCOVERY_TIMEOUT, discover_kind(client, GROUP, CILIUM_KIND)).await else {
+        debug!("cannot discover the resources of API group {GROUP}");
+        return previous;
+    };
+    let has_crd = resource.is_some();
+    if previous != Some(has_crd) {
+        let namespaces: Vec<&String> = configs.keys().flatten().collect();
+        if has_crd {
+            info!(?namespaces, "reading Cilium's settings from ConfigMap {NAME} outside Cilium's usual namespaces");
+        } else {
+            info!(?namespaces, "ignoring ConfigMap {NAME}, because the cluster has no {CILIUM_KIND} CRD");
+        }
+    }
+    Some(has_crd)
+}
+
 /// Combines the settings of the ConfigMaps, which are keyed by namespace.
 ///
 /// A tenant can create a ConfigMap of the same name. Those outside [`TRUSTED_NAMESPACES`] therefore count only if there
-/// is no other, and only for the settings that keep announcer from conflicting with Cilium.
-fn merge(configs: &BTreeMap<Option<String>, CiliumSettings>) -> CiliumSettings {
+/// is no other and the cluster `may_have_cilium`, and only for the settings that keep announcer from conflicting with
+/// Cilium.
+fn merge(configs: &BTreeMap<Option<String>, CiliumSettings>, may_have_cilium: bool) -> CiliumSettings {
     let trusted: Vec<&CiliumSettings> =
         TRUSTED_NAMESPACES.into_iter().filter_map(|namespace| configs.get(&Some(namespace.to_owned()))).collect();
-    let used: Vec<&CiliumSettings> = if trusted.is_empty() { configs.values().collect() } else { trusted.clone() };
+    let used: Vec<&CiliumSettings> =
+        if may_have_cilium && trusted.is_empty() { configs.values().collect() } else { trusted.clone() };
     let uses_xdp = used.iter().any(|config| config.xdp == CiliumXdp::Used);
     CiliumSettings {
         xdp: if uses_xdp { CiliumXdp::Used } else { CiliumXdp::Unused },
@@ -198,10 +244,14 @@ mod tests {
         let empty = read(&ConfigMap::default());
 
         let mut configs = BTreeMap::from([(Some("tenant".to_owned()), full.clone())]);
-        assert_eq!(merge(&configs), CiliumSettings { replaces_kube_proxy: true, ..empty.clone() });
+        assert!(has_only_untrusted(&configs) && !has_only_untrusted(&BTreeMap::new()));
+        assert_eq!(merge(&configs, true), CiliumSettings { replaces_kube_proxy: true, ..empty.clone() });
+        assert_eq!(merge(&configs, false), empty, "the cluster has no Cilium");
         for trusted in [empty, full] {
             configs.insert(Some("kube-system".to_owned()), trusted.clone());
-            assert_eq!(merge(&configs), trusted);
+            assert!(!has_only_untrusted(&configs));
+            assert_eq!(merge(&configs, true), trusted);
+            assert_eq!(merge(&configs, false), trusted);
         }
     }
 }
