@@ -66,6 +66,12 @@ impl Migrate {
             })?
         } else {
             let objects = objects::read(&self.file)?;
+            anyhow::ensure!(
+                self.from.is_configured_in(&objects),
+                "the input contains no {} configuration; check that the command that produced it succeeded, and that \
+                 --from is correct",
+                self.from.name()
+            );
             let state = list::from_objects(&objects);
             (objects, state)
         };

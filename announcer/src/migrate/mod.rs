@@ -111,6 +111,16 @@ impl Provider {
         }
     }
 
+    /// Whether `objects` include any of this load balancer's configuration. kube-vip can run without a ConfigMap, so a
+    /// LoadBalancer Service is enough for it.
+    #[must_use]
+    pub fn is_configured_in(self, objects: &[Value]) -> bool {
+        let mut kinds = self.queries().iter().map(|query| query.kind);
+        kinds.any(|kind| !matches!(kind, "Namespace" | "Lease") && of_kind(objects, kind).next().is_some())
+            || self == Self::KubeVip
+                && of_kind(objects, "Service").any(|service| service["spec"]["type"] == "LoadBalancer")
+    }
+
     /// Returns the load balancer's official product name.
     #[must_use]
     pub fn name(self) -> &'static str {

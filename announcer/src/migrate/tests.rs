@@ -35,6 +35,20 @@ fn migration_configures_bgp_before_stopping_old_speaker() {
 }
 
 #[test]
+fn input_without_objects_of_provider_is_detected() {
+    let providers = [Provider::Cilium, Provider::Metallb, Provider::KubeVip];
+    for (yaml, expected) in [
+        ("{kind: Namespace}\n---\n{kind: Lease}", [false; 3]),
+        ("{kind: CiliumLoadBalancerIPPool}", [true, false, false]),
+        ("{kind: IPAddressPool}", [false, true, false]),
+        ("{kind: Service, spec: {type: LoadBalancer}}", [false, false, true]),
+    ] {
+        assert_eq!(providers.map(|provider| provider.is_configured_in(&objects(yaml))), expected, "{yaml}");
+    }
+    assert!(!providers.iter().any(|provider| provider.is_configured_in(&[])));
+}
+
+#[test]
 fn every_migration_offers_passthrough_mode_even_without_services() {
     for provider in [Provider::Cilium, Provider::Metallb, Provider::KubeVip] {
         let notes = migrate(provider, &[], &Default::default()).notes;
