@@ -24,6 +24,8 @@ const POOL: &str = "IPAddressPool";
 /// The Kubernetes kind of address pools in MetalLB versions before 0.13.
 const OLD_POOL: &str = "AddressPool";
 const NAMESPACE: &str = "metallb-system";
+/// Name of the policy that keeps IPs unannounced if MetalLB has no advertisement for them.
+const SILENT_POLICY: &str = "metallb-unannounced";
 
 pub(super) const QUERIES: [ObjectQuery; 8] = [
     query(POOL),
@@ -54,7 +56,19 @@ pub(super) fn convert(objects: &[Value]) -> Migration {
         }
     }
     migration.bgp = bgp::of_metallb(objects, &mut migration.notes);
-    migration.notes.extend(unsupported(objects, &pools));
+    let has = |kind| of_kind(objects, kind).next().is_some();
+    // MetalLB announces a legacy pool without an advertisement.
+    if has(POOL) && !has("L2Advertisement") && !has(OLD_POOL) && !has(bgp::METALLB[0]) {
+        let spec = L2AnnouncementPolicySpec { load_balancer_ips: false, ..L2AnnouncementPolicySpec::default() };
+        migration.policies.push(L2AnnouncementPolicy::new(SILENT_POLICY, spec));
+        let text = format!(
+            "none found, so MetalLB announces no IPs. announcer would announce all IPs without a policy, so the \
+             L2AnnouncementPolicy {SILENT_POLICY} was generated, which announces none. To announce them, set its \
+             `spec.loadBalancerIPs` to true"
+        );
+        migration.notes.push(Note::new("L2Advertisement", text));
+    }
+    migration.notes.extend(unsupported(objects));
     migration
 }
 
@@ -186,15 +200,8 @@ fn policies(object: &Value, objects: &[Value], notes: &mut Vec<Note>) -> Vec<L2A
     pairs.map(policy).collect()
 }
 
-fn unsupported(objects: &[Value], pools: &[&Value]) -> Vec<Note> {
+fn unsupported(objects: &[Value]) -> Vec<Note> {
     let mut notes = pool_selection::unselected_legacy_pools(objects);
-    let has_l2 = of_kind(objects, "L2Advertisement").next().is_some();
-    let has_bgp = of_kind(objects, bgp::METALLB[0]).next().is_some();
-    if !has_l2 && !pools.is_empty() && !has_bgp {
-        let text = "none found, so no L2AnnouncementPolicy was generated and no IPs would be announced; create a policy \
-             with `spec.loadBalancerIPs: true`";
-        notes.push(Note::new("L2Advertisement", text));
-    }
     let is_old = |object: &&Value| object["data"]["config"].as_str().is_some_and(|text| text.contains("address-pools"));
     for object in of_kind(objects, "ConfigMap").filter(is_old) {
         notes.push(Note::on(

@@ -174,10 +174,19 @@ pub fn migrate(provider: Provider, objects: &[Value], state: &ClusterState) -> M
         if provider == Provider::Cilium { gateways::pin(&mut migration, objects, state, &settings) } else { None };
     let migrated = migrated_state(provider, &migration, state);
     migration.notes.extend(foreign_settings::notes(&migrated, &settings));
+    migration.notes.extend(migrated.policies.is_empty().then(no_policy_note));
     migration.notes.push(dsr_note());
     migration.address_changes = address_changes(&migrated, state, &settings);
     migration.steps = steps(provider, &migration, &settings, objects, after_gateways);
     migration
+}
+
+/// Returns the note for a migration after which no L2AnnouncementPolicy exists.
+fn no_policy_note() -> Note {
+    let text = "none was generated, and without any policy announcer answers ARP and NDP for EVERY load balancer IP, \
+         including those that are now only advertised over BGP or not announced at all. To keep IPs off the LAN, \
+         first create a policy whose `pools` or `serviceSelector` excludes them";
+    Note::new("L2AnnouncementPolicy", text)
 }
 
 /// Returns the note on the setups that break in `dsr` mode. The cluster's objects do not show whether one is in use.

@@ -49,6 +49,20 @@ fn input_without_objects_of_provider_is_detected() {
 }
 
 #[test]
+fn pool_without_l2_advertisement_is_never_announced_silently() {
+    let pool = "{kind: IPAddressPool, metadata: {name: lan}, spec: {addresses: [10.0.0.0/28]}}";
+    let peer = "{kind: BGPPeer, metadata: {name: tor}, spec: {myASN: 1, peerASN: 2, peerAddress: 10.0.0.254}}";
+    let routes = "{kind: BGPAdvertisement, metadata: {name: all}, spec: {}}";
+    for (yaml, announces, has_note) in
+        [(pool.to_owned(), vec![false], false), ([pool, peer, routes].join("\n---\n"), vec![], true)]
+    {
+        let migration = migrate(Provider::Metallb, &objects(&yaml), &Default::default());
+        assert_eq!(Vec::from_iter(migration.policies.iter().map(|policy| policy.spec.load_balancer_ips)), announces);
+        assert_eq!(migration.notes.iter().any(|note| note.about == "L2AnnouncementPolicy"), has_note, "{yaml}");
+    }
+}
+
+#[test]
 fn every_migration_offers_passthrough_mode_even_without_services() {
     for provider in [Provider::Cilium, Provider::Metallb, Provider::KubeVip] {
         let notes = migrate(provider, &[], &Default::default()).notes;

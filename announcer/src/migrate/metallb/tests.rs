@@ -65,6 +65,7 @@ spec: {addresses: [10.0.4.0/24], serviceAllocation: {namespaceSelectors: [{match
     pool last-of-some {"blocks":[{"cidr":"10.0.2.0/24"}],"priority":200,"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"In","values":["lab"]}]}}
     pool first-of-some {"autoAssign":false,"blocks":[{"cidr":"10.0.3.0/24"}],"serviceSelector":{"matchExpressions":[{"key":"app","operator":"In","values":["dns","web"]},{"key":"io.kubernetes.service.namespace","operator":"In","values":["lab","shop"]}]}}
     pool unused {"blocks":[{"cidr":"10.0.4.0/24"}],"priority":200,"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"DoesNotExist"}]}}
+    policy metallb-unannounced {}
     "#);
     let about: Vec<&str> = migration.notes.iter().map(|note| note.about.as_str()).collect();
     assert_eq!(about, ["IPAddressPool first-of-some", "IPAddressPool unused", "L2Advertisement"]);
