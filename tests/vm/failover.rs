@@ -128,7 +128,7 @@ fn start_agents(nodes: &mut Nodes, topology: Topology) -> anyhow::Result<Vec<Str
         // On a bond, an agent starts with tc and switches to XDP in its time slot.
         let mode = wait_until(&format!("{node} uses the best attach mode"), START_TIMEOUT, || {
             let mode = nodes.mode(node, topology.uplink())?;
-            ensure!(mode.contains("native") == topology.supports_xdp(), "the mode is {mode}");
+            ensure!(mode != "none" && mode.contains("native") == topology.supports_xdp(), "the mode is {mode}");
             Ok(Some(mode))
         })?;
         nodes.wait_ready(node)?;
