@@ -32,13 +32,13 @@ const PORT: u16 = 8_443;
 pub(super) fn cases() -> Vec<Case> {
     let case = Case::new(Suite::Lab, "cilium_gateways_and_ingresses_are_served_regardless_of_endpoint_slice", served);
     let survives = |path: &str, body: fn(&mut Scope) -> anyhow::Result<()>| {
-        Case::new(Suite::Lab, format!("cilium_gateway_connections_survive_node_changes_over_{path}"), body).limit(300)
+        Case::new(Suite::Lab, format!("cilium_gateway_connections_survive_failover_with_{path}"), body).limit(300)
     };
     vec![
         case.group("dual-stack").limit(120),
         survives("l2", |scope| failover::over_l2(scope, &[])),
-        survives("l2_without_xdp", |scope| failover::over_l2(scope, &["--attach-mode", "tcx"])).long(),
-        survives("l2_with_tunnels", |scope| failover::over_l2(scope, &["--tunnel", "always"])).long(),
+        survives("l2_and_tc", |scope| failover::over_l2(scope, &["--attach-mode", "tcx"])).long(),
+        survives("l2_and_tunnels", |scope| failover::over_l2(scope, &["--tunnel", "always"])).long(),
         survives("bgp", failover::over_bgp).long(),
         Case::new(Suite::Lab, "explain_finds_node_whose_envoy_does_not_reply", failover::explained).limit(300).long(),
     ]

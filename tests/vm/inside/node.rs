@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct Node {
     itself: Option<lab::Node>,
     pods: Vec<Pod>,
-    /// The BPF links that keep the programs on netkit interfaces attached.
+    /// The BPF links that keep the redirect programs attached to the netkit interfaces.
     redirects: Vec<OwnedFd>,
     agent: Option<Supervised>,
 }
