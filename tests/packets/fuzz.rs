@@ -197,7 +197,13 @@ fn part_of(
     let seeds = all_seeds(lan);
     let (mut seen, mut before) = (VerdictCounts::default(), rig.outcomes()?);
     for n in 1..=frames {
-        let frame = frame(&mut random, &seeds);
+        let mut frame = frame(&mut random, &seeds);
+        // Equal MAC addresses mark a frame that was already delivered to a node-local proxy and counted, so tc does not
+        // count it again. `rows/local_proxy.rs` tests that. The fuzzer keeps the rest of such a frame.
+        if hook == Hook::Ingress && frame[..6] == frame[6..12] {
+            frame[6..12].copy_from_slice(&CLIENT_MAC);
+            frame[..6].copy_from_slice(&OWN);
+        }
         match rig.run(hook, &frame) {
             Ok(ran) => seen.add(&ran.frame, ran.verdict, &frame),
             // For tc, `BPF_PROG_TEST_RUN` rejects frames that end within the IP header.
