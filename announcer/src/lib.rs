@@ -10,7 +10,6 @@ pub mod health_check_node_port;
 pub mod k8s;
 pub mod l2;
 pub mod links;
-pub mod migrate;
 pub mod nat;
 pub mod observe;
 pub mod peers;

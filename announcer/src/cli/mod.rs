@@ -1,22 +1,18 @@
 //! Parses the command line and runs the subcommands.
 
 mod cleanup;
-mod cluster;
 mod connectivity_server;
 mod explain;
-mod migrate;
-mod objects;
 mod packets;
-mod pools;
 mod report;
 mod show;
 mod status;
-mod table;
 mod top;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
+use announcer_kube::cli::{Output, cluster, migrate, pools, table};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::{
     config::{Flags, PathFlags, Settings},
@@ -101,15 +97,6 @@ impl Health {
         println!("{answer}");
         Ok(())
     }
-}
-
-/// Output format.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
-pub enum Output {
-    #[default]
-    Table,
-    Json,
-    Yaml,
 }
 
 /// Parses the command line and runs the subcommand. Errors are printed to standard error.

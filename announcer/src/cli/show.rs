@@ -1,14 +1,12 @@
 //! Queries the running agent and prints the response.
 
-use std::{
-    io::{ErrorKind, Write, stdout},
-    os::fd::AsFd,
-};
+use std::{io::stdout, os::fd::AsFd};
 
+pub(super) use announcer_kube::cli::show::{print, write};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{AgentQuery, Output};
+use super::AgentQuery;
 use crate::observe::control;
 
 /// Requests `path` from the agent's control socket and prints the response. `table` formats the human-readable output.
@@ -19,24 +17,6 @@ pub(super) fn show<T: Serialize + DeserializeOwned>(
 ) -> anyhow::Result<()> {
     let answer = control::request::<T>(&query.paths.load()?.control_socket(), path)?;
     print(query.output, &answer, table)
-}
-
-/// Prints `value` as JSON, as YAML, or as text formatted by `table`.
-pub(super) fn print<T: Serialize>(output: Output, value: &T, table: impl FnOnce(&T) -> String) -> anyhow::Result<()> {
-    let text = match output {
-        Output::Json => serde_json::to_string_pretty(value)?,
-        Output::Yaml => serde_saphyr::to_string(value)?,
-        Output::Table => table(value),
-    };
-    write(&text)
-}
-
-/// Prints `text` to standard output. A broken pipe, as caused by `| head`, is not an error.
-pub(super) fn write(text: &str) -> anyhow::Result<()> {
-    match writeln!(stdout().lock(), "{}", text.trim_end()) {
-        Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error.into()),
-        _ => Ok(()),
-    }
 }
 
 /// Whether the process that reads standard output has disconnected.

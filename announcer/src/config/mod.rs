@@ -13,6 +13,7 @@ use announcer_core::{
     names,
     state::{ForwardingSettings, link_pattern::LinkPattern},
 };
+pub use announcer_kube::DEFAULT_NAMESPACE;
 pub use file::FileSettings;
 pub use flags::{Flags, PathFlags};
 pub use value::{CiliumObjects, ConflictDetection, EnforceForwarding, LogFormat, Reply, Tunnel, UnservedPorts};
@@ -27,8 +28,6 @@ pub const DEFAULT_RUN_DIR: &str = "/run/announcer";
 pub const DEFAULT_BGP_PASSWORDS: &str = "/etc/announcer/bgp";
 /// Default listen address for the metrics and health endpoints.
 pub const DEFAULT_LISTEN: &str = "127.0.0.1:7962";
-/// Default namespace of announcer's Leases.
-pub const DEFAULT_NAMESPACE: &str = "announcer-system";
 /// Default UDP port for traffic between agents.
 pub const DEFAULT_PEER_PORT: u16 = 7962;
 /// Default for `--hold-time`, which is how long the datapath keeps forwarding while the agent is down.

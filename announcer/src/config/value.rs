@@ -6,6 +6,7 @@ use announcer_core::{
     ipam::Classless,
     state::{ForwardingMode, link_pattern::LinkPattern},
 };
+pub use announcer_kube::watch::CiliumObjects;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::Deserialize;
 
@@ -38,17 +39,6 @@ pub enum ConflictDetection {
 pub enum EnforceForwarding {
     Yes,
     No,
-}
-
-/// Whether to use Cilium's pools and policies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum CiliumObjects {
-    /// Ignore Cilium's pools and policies
-    #[default]
-    Ignore,
-    /// Use Cilium's pools and policies in addition to announcer's
-    Read,
 }
 
 /// Whether backend nodes on other L2 segments send replies directly to the client or through the node that announces

@@ -1,9 +1,5 @@
-//! The Kubernetes API: the client, announcer's custom resources, the watches and the writes.
+//! The agent's writes to the Kubernetes API. The client, the custom resources and the watches are in `announcer-kube`.
 
-pub mod client;
-pub mod crd;
-mod request_metrics;
-pub mod watch;
 pub mod write;
 
-pub use request_metrics::RequestCounter;
+pub use announcer_kube::{RequestCounter, client, crd, watch};

@@ -14,7 +14,7 @@ pub mod other_agents;
 pub mod packets;
 mod page;
 pub mod remote_metrics;
-pub mod status;
+pub use announcer_kube::agent_status as status;
 pub mod top;
 pub mod traffic;
 

@@ -1,0 +1,17 @@
+//! The commands and output formats that `announcer` and `kubectl announcer` share.
+
+pub mod cluster;
+pub mod migrate;
+mod objects;
+pub mod pools;
+pub mod show;
+pub mod table;
+
+/// Output format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
+pub enum Output {
+    #[default]
+    Table,
+    Json,
+    Yaml,
+}

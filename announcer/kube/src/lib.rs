@@ -1,0 +1,17 @@
+//! The Kubernetes side of announcer: the client, the custom resources, the watches, and the commands that need only the
+//! API server.
+//!
+//! The agent and the kubectl plugin share this crate, so it must not depend on anything that is specific to Linux.
+
+pub mod agent_status;
+pub mod cli;
+pub mod client;
+pub mod crd;
+pub mod migrate;
+mod request_metrics;
+pub mod watch;
+
+pub use request_metrics::RequestCounter;
+
+/// The namespace in which the manifests install announcer.
+pub const DEFAULT_NAMESPACE: &str = "announcer-system";

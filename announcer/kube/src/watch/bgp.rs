@@ -1,0 +1,91 @@
+//! Watches announcer's and Cilium's BGP resources.
+
+use std::sync::Arc;
+
+use announcer_core::{
+    names,
+    state::event::{Kind, StateEvent, WatchUpdate},
+};
+use kube::{Client, api::DynamicObject};
+use tokio::{sync::mpsc, task::JoinSet};
+
+use super::{
+    cilium::{self, OptionalKind},
+    convert,
+    watcher::Restarts,
+};
+use crate::crd::{
+    bgp::{self, Owner},
+    cilium::GROUP,
+};
+
+/// Watch parameters for a BGP resource that exists as both an announcer CRD and a Cilium CRD. In each array, index 0 is
+/// for announcer and index 1 is for Cilium.
+struct BothKinds<V> {
+    kinds: [Kind; 2],
+    names: [&'static str; 2],
+    read: [fn(&DynamicObject) -> Option<V>; 2],
+    events: [fn(WatchUpdate<String, V>) -> StateEvent; 2],
+}
+
+/// Starts a watch for each BGP resource kind of `owner` (announcer or Cilium). Missing CRDs are tolerated.
+pub(super) fn watch(
+    tasks: &mut JoinSet<()>,
+    owner: Owner,
+    client: &Client,
+    restarts: &Restarts,
+    sender: &mpsc::Sender<StateEvent>,
+) {
+    let connection = || (client.clone(), Arc::clone(restarts), sender.clone());
+    let clusters = BothKinds {
+        kinds: [Kind::BgpClusterConfigs, Kind::CiliumBgpClusterConfigs],
+        names: ["BGPClusterConfig", "CiliumBGPClusterConfig"],
+        read: [|object| Some(bgp::cluster_config(object)); 2],
+        events: [StateEvent::BgpClusterConfigs, StateEvent::CiliumBgpClusterConfigs],
+    };
+    clusters.spawn(tasks, owner, connection());
+    let peers = BothKinds {
+        kinds: [Kind::BgpPeerConfigs, Kind::CiliumBgpPeerConfigs],
+        names: ["BGPPeerConfig", "CiliumBGPPeerConfig"],
+        read: [
+            |object| Some(bgp::peer_config(object, Owner::Announcer)),
+            |object| Some(bgp::peer_config(object, Owner::Cilium)),
+        ],
+        events: [StateEvent::BgpPeerConfigs, StateEvent::CiliumBgpPeerConfigs],
+    };
+    peers.spawn(tasks, owner, connection());
+    let advertisements = BothKinds {
+        kinds: [Kind::BgpAdvertisements, Kind::CiliumBgpAdvertisements],
+        names: ["BGPServiceAdvertisement", "CiliumBGPAdvertisement"],
+        read: [
+            |object| Some(bgp::advertisement(object, Owner::Announcer)),
+            |object| Some(bgp::advertisement(object, Owner::Cilium)),
+        ],
+        events: [StateEvent::BgpAdvertisements, StateEvent::CiliumBgpAdvertisements],
+    };
+    advertisements.spawn(tasks, owner, connection());
+}
+
+impl<V: Send + 'static> BothKinds<V> {
+    fn spawn(
+        self,
+        tasks: &mut JoinSet<()>,
+        owner: Owner,
+        (client, restarts, sender): (Client, Restarts, mpsc::Sender<StateEvent>),
+    ) {
+        let (index, group, id): (usize, _, fn(&DynamicObject) -> String) = match owner {
+            Owner::Announcer => (0, names::GROUP, convert::name),
+            Owner::Cilium => (1, GROUP, cilium::id),
+        };
+        let kind = OptionalKind {
+            kind: self.kinds[index],
+            group,
+            name: self.names[index],
+            id,
+            read: self.read[index],
+            event: self.events[index],
+            remedy: None,
+        };
+        tasks.spawn(kind.watch(client, restarts, sender));
+    }
+}

@@ -1,0 +1,147 @@
+//! Watches the API server and sends the changes as [`StateEvent`]s.
+//!
+//! Each resource kind has its own task. An interrupted watch resumes from its last resource version, or relists. The
+//! last known objects remain in effect in the meantime.
+
+mod bgp;
+mod cilium;
+mod cilium_config;
+mod cluster;
+mod convert;
+mod endpoint_slices;
+pub mod errors;
+mod leases;
+pub mod list;
+pub mod nodes;
+mod pools;
+mod services;
+mod watcher;
+
+use std::sync::Arc;
+
+use announcer_core::state::{
+    event::{Kind, StateEvent},
+    liveness::HEARTBEAT_INTERVAL,
+};
+use kube::{Api, api::DynamicObject};
+use tokio::{
+    sync::{mpsc, watch},
+    task::JoinSet,
+};
+
+use self::watcher::{WatchSpec, run};
+use super::client::ApiServer;
+use crate::crd::bgp::Owner;
+
+/// Whether to use Cilium's pools and policies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum CiliumObjects {
+    /// Ignore Cilium's pools and policies
+    #[default]
+    Ignore,
+    /// Use Cilium's pools and policies in addition to announcer's
+    Read,
+}
+
+/// Starts a watch task for each resource kind. The tasks stop when `sender` is closed or the returned set is dropped.
+///
+/// Unless `cilium_objects` is `Read`, Cilium's resources are not watched and are reported as empty lists.
+#[must_use]
+pub fn watch(
+    api: &ApiServer,
+    namespace: &str,
+    cilium_objects: CiliumObjects,
+    sender: mpsc::Sender<StateEvent>,
+) -> JoinSet<()> {
+    let client = &api.client;
+    // The Lease watch detects a dead connection, because heartbeats arrive regularly. It then restarts the other
+    // watches too.
+    let (restarts, _) = watch::channel(0_u64);
+    let restarts = Arc::new(restarts);
+    let mut tasks = JoinSet::new();
+    tasks.spawn(run(
+        WatchSpec {
+            kind: Kind::Services,
+            api: Api::all(client.clone()),
+            id: convert::object_name,
+            read: services::read,
+            event: StateEvent::Services,
+            max_silence: None,
+        },
+        Arc::clone(&restarts),
+        sender.clone(),
+    ));
+    tasks.spawn(run(
+        WatchSpec {
+            kind: Kind::EndpointSlices,
+            api: Api::all(client.clone()),
+            id: convert::object_name,
+            read: endpoint_slices::read,
+            event: StateEvent::EndpointSlices,
+            max_silence: None,
+        },
+        Arc::clone(&restarts),
+        sender.clone(),
+    ));
+    tasks.spawn(run(
+        WatchSpec {
+            kind: Kind::Nodes,
+            api: Api::all(client.clone()),
+            id: convert::name,
+            read: nodes::read,
+            event: StateEvent::Nodes,
+            max_silence: None,
+        },
+        Arc::clone(&restarts),
+        sender.clone(),
+    ));
+    tasks.spawn(run(
+        WatchSpec {
+            kind: Kind::Pools,
+            api: Api::<DynamicObject>::all_with(client.clone(), &pools::pools()),
+            id: convert::name,
+            read: |object| Some(pools::read_pool(object)),
+            event: StateEvent::Pools,
+            max_silence: None,
+        },
+        Arc::clone(&restarts),
+        sender.clone(),
+    ));
+    tasks.spawn(run(
+        WatchSpec {
+            kind: Kind::Policies,
+            api: Api::<DynamicObject>::all_with(client.clone(), &pools::policies()),
+            id: convert::name,
+            read: |object| Some(pools::read_policy(object)),
+            event: StateEvent::Policies,
+            max_silence: None,
+        },
+        Arc::clone(&restarts),
+        sender.clone(),
+    ));
+    match cilium_objects {
+        CiliumObjects::Read => {
+            tasks.spawn(cilium::POOLS.watch(client.clone(), Arc::clone(&restarts), sender.clone()));
+            tasks.spawn(cilium::POLICIES.watch(client.clone(), Arc::clone(&restarts), sender.clone()));
+            bgp::watch(&mut tasks, Owner::Cilium, client, &restarts, &sender);
+        }
+        CiliumObjects::Ignore => drop(tasks.spawn(cilium::report_none(sender.clone()))),
+    }
+    bgp::watch(&mut tasks, Owner::Announcer, client, &restarts, &sender);
+    tasks.spawn(run(
+        WatchSpec {
+            kind: Kind::Leases,
+            api: Api::namespaced(client.clone(), namespace),
+            id: convert::name,
+            read: leases::read,
+            event: StateEvent::Leases,
+            max_silence: Some(2 * HEARTBEAT_INTERVAL),
+        },
+        restarts,
+        sender.clone(),
+    ));
+    tasks.spawn(cilium_config::run(client.clone(), sender.clone()));
+    tasks.spawn(cluster::run(client.clone(), api.addresses.clone(), sender));
+    tasks
+}

@@ -1,0 +1,3 @@
+//! `kubectl announcer`.
+
+fn main() {}
