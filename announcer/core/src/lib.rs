@@ -19,6 +19,7 @@ pub mod dhcp;
 pub mod election;
 pub mod explain;
 pub mod forwarding;
+pub mod health;
 pub mod health_check_node_port;
 pub mod ipam;
 pub mod names;

@@ -6,7 +6,10 @@ use announcer_core::state::{
     ClusterState, Moment,
     event::{Kind, LinkTable, StateEvent, WatchUpdate},
 };
-use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::{
+    api::core::v1::{Node, Service},
+    jiff::Timestamp,
+};
 use kube::Resource;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -71,6 +74,16 @@ pub async fn read(api: &ApiServer, namespace: &str, optional: &[Kind]) -> Result
             Err(ReadError::TimedOut { missing: missing.map(|kind| kind.name()).collect::<Vec<_>>().join(", ") })
         }
     }
+}
+
+/// Dates the node reports in a state from [`read`], and returns the `now` for [`announcer_core::health::assess`].
+///
+/// `server_time` is the API server's current time, from the `Date` header of a response. A renewal that lies in the
+/// future counts as equally far in the past, so that a fast clock cannot keep the report of a dead node fresh.
+pub fn set_lease_ages(state: &mut ClusterState, server_time: Timestamp) -> Moment {
+    announcer_core::health::set_lease_ages(state, |renew_time| {
+        Some(server_time.duration_since(renew_time.parse().ok()?).unsigned_abs())
+    })
 }
 
 /// Builds a cluster state from the Services and Nodes in `objects`, such as manifests read from files. Other kinds are
