@@ -1,3 +1,6 @@
 //! `kubectl announcer`.
 
+#[expect(dead_code, reason = "no command uses the module yet")]
+mod agents;
+
 fn main() {}
