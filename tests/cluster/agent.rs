@@ -33,6 +33,24 @@ pub struct Agent {
     run_dir: PathBuf,
 }
 
+/// The environment that `kubectl exec` finds in an agent's container.
+#[derive(Debug, Clone)]
+pub(super) struct Container {
+    pub(super) namespace: Namespace,
+    pub(super) log: PathBuf,
+    kubeconfig: PathBuf,
+    run_dir: PathBuf,
+}
+
+impl Container {
+    /// Builds an `announcer` command with the agent's API credentials and control socket.
+    pub(super) fn command(&self) -> anyhow::Result<Command> {
+        let mut command = command(&self.namespace, Build::Usual)?;
+        command.env("KUBECONFIG", &self.kubeconfig).env("ANNOUNCER_RUN_DIR", &self.run_dir);
+        Ok(command)
+    }
+}
+
 /// Which build of announcer runs as an agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Build {
@@ -181,9 +199,16 @@ impl Agent {
 
     /// Runs `announcer <arguments>` with the agent's API credentials, like `kubectl exec` in its pod.
     pub fn exec(&self, arguments: &[&str]) -> anyhow::Result<Output> {
-        let mut command = command(&self.namespace, Build::Usual)?;
-        command.args(arguments).env("KUBECONFIG", &self.kubeconfig).env("ANNOUNCER_RUN_DIR", &self.run_dir);
-        command.output().context("running announcer")
+        self.container().command()?.args(arguments).output().context("running announcer")
+    }
+
+    pub(super) fn container(&self) -> Container {
+        Container {
+            namespace: self.namespace.clone(),
+            log: self.log_path().to_owned(),
+            kubeconfig: self.kubeconfig.clone(),
+            run_dir: self.run_dir.clone(),
+        }
     }
 
     /// Runs `announcer <arguments>` like [`Self::exec`], but with the file `hosts` mounted at /etc/hosts.

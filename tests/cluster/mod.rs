@@ -2,6 +2,8 @@
 
 pub(crate) mod agent;
 pub mod envoy;
+mod kubelet;
+pub(crate) mod plugin;
 mod power;
 
 use std::{
@@ -15,6 +17,7 @@ pub(crate) use agent::set_clock;
 pub use agent::{Agent, Build};
 use announcer_core::names;
 use anyhow::{Context, ensure};
+pub use plugin::Plugin;
 pub use power::Carrier;
 use serde_json::{Value, json};
 

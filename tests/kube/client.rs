@@ -21,6 +21,7 @@ pub enum Kind {
     Namespace,
     ConfigMap,
     Node,
+    Pod,
     Service,
     EndpointSlice,
     Lease,
@@ -34,10 +35,11 @@ pub enum Kind {
 }
 
 impl Kind {
-    const ALL: [Self; 13] = [
+    const ALL: [Self; 14] = [
         Self::Namespace,
         Self::ConfigMap,
         Self::Node,
+        Self::Pod,
         Self::Service,
         Self::EndpointSlice,
         Self::Lease,
@@ -55,6 +57,7 @@ impl Kind {
             Self::Namespace => ("", "v1", "Namespace", "namespaces"),
             Self::ConfigMap => ("", "v1", "ConfigMap", "configmaps"),
             Self::Node => ("", "v1", "Node", "nodes"),
+            Self::Pod => ("", "v1", "Pod", "pods"),
             Self::Service => ("", "v1", "Service", "services"),
             Self::EndpointSlice => ("discovery.k8s.io", "v1", "EndpointSlice", "endpointslices"),
             Self::Lease => ("coordination.k8s.io", "v1", "Lease", "leases"),

@@ -358,6 +358,8 @@ fn set_up_apiserver(
             "--endpoint-reconciler-type=none",
             // With the default of one hour, the number of Events would not reach a steady state in a soak test.
             "--event-ttl=5m",
+            // The stand-in for the kubelet implements exec over WebSocket, but not over SPDY.
+            "--feature-gates=TranslateStreamCloseWebsocketRequests=false",
         ][..],
         Components::Cluster => &[
             "--authorization-mode=Node,RBAC",

@@ -13,6 +13,8 @@ use crate::tally::Tally;
 use crate::toolchain;
 use crate::workspace::{Profile, Workspace};
 
+const TEST_PACKAGES: [&str; 3] = ["announcer", "announcer-tests", "kubectl-announcer"];
+
 /// Builds the eBPF object and prints its path (`cargo xtask build-ebpf`).
 ///
 /// # Errors
@@ -27,36 +29,37 @@ pub(crate) fn ebpf(workspace: &Workspace, log: bool) -> Result<()> {
     Ok(())
 }
 
-/// Builds the agent and prints its path (`cargo xtask build`).
+/// Builds the agent and the kubectl plugin, and prints the agent's path (`cargo xtask build`).
 ///
 /// # Errors
 /// Fails if the build tools cannot be installed or compilation fails.
 pub(crate) fn agent(workspace: &Workspace, profile: Profile) -> Result<()> {
     setup::run(workspace, &[Need::Build])?;
-    cargo_build(workspace, profile, &["announcer"])?;
+    cargo_build(workspace, profile, &["announcer", "kubectl-announcer"])?;
     println!("{}", workspace.binary(profile, "announcer").display());
     Ok(())
 }
 
-/// Builds the agent and the test runner in one cargo invocation, so that they share compiled dependencies.
+/// Builds the agent, the kubectl plugin and the test runner in one cargo invocation, so that they share compiled
+/// dependencies.
 ///
 /// # Errors
 /// Fails if compilation fails.
 pub(crate) fn for_tests(workspace: &Workspace, profile: Profile) -> Result<()> {
-    cargo_build(workspace, profile, &["announcer", "announcer-tests"])
+    cargo_build(workspace, profile, &TEST_PACKAGES)
 }
 
 /// Builds `announcer-next`, an agent with a different BPF map layout, for the upgrade tests. Call this before
 /// [`for_tests`], which rebuilds `announcer`.
 ///
-/// The test package is included in the build only so that cargo enables the same dependency features as in a normal
+/// The other packages are included in the build only so that cargo enables the same dependency features as in a normal
 /// test build. As a result, only the crates that depend on the layout are compiled twice.
 ///
 /// # Errors
 /// Fails if compilation fails or the binary cannot be renamed.
 pub(crate) fn next_layout(workspace: &Workspace) -> Result<()> {
     let mut command = workspace.cargo();
-    command.args(["build", "--locked", "--package", "announcer", "--package", "announcer-tests"]);
+    command.args(["build", "--locked"]).args(TEST_PACKAGES.iter().flat_map(|package| ["--package", package]));
     command.args(["--bin", "announcer", "--features", "announcer/next-layout"]);
     progress::step("building announcer for the upgrade tests", &mut command)?;
     let (built, next) =
