@@ -84,20 +84,15 @@ pub async fn connect(kubeconfig: Option<PathBuf>, count: RequestCounter) -> Resu
     build_client(config, kubeconfig, count).await
 }
 
-/// Creates a client for CLI commands. Like kubectl, tries `kubeconfig`, the files in KUBECONFIG, the pod's
-/// ServiceAccount, and `~/.kube/config`.
+/// Creates a client for CLI commands. `kubeconfig` is the file from which `config` was loaded, if one was named.
 ///
 /// # Errors
-/// Fails if no cluster configuration is found, or if the configuration is invalid.
-pub async fn connect_like_kubectl(kubeconfig: Option<PathBuf>) -> Result<ApiServer, ConnectError> {
-    let uncounted: RequestCounter = Arc::new(|_, _| {});
-    let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    if kubeconfig.is_some() || (is_set("KUBERNETES_SERVICE_HOST") && !is_set("KUBECONFIG")) {
-        return connect(kubeconfig, uncounted).await;
-    }
-    let config = Config::from_kubeconfig(&KubeConfigOptions::default()).await;
-    let config = config.map_err(|error| ConnectError::NoCluster { reason: with_causes(&error) })?;
-    build_client(config, kubeconfig, uncounted).await
+/// Fails if the credentials or TLS settings in `config` are invalid.
+pub async fn connect_with(config: Config, kubeconfig: Option<PathBuf>) -> Result<ApiServer, ConnectError> {
+    build_client(config, kubeconfig, Arc::new(|_, _| {})).await.map_err(|error| match error {
+        ConnectError::NotInCluster { reason } => ConnectError::NoCluster { reason },
+        error => error,
+    })
 }
 
 async fn build_client(

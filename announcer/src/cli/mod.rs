@@ -49,7 +49,12 @@ enum Command {
     /// Capture load balancer packets on this node to a pcapng file, annotated with the datapath's verdicts
     Capture(packets::Capture),
     /// Show IP pools, allocated and free IPs, and why Services are pending
-    Pools(pools::Pools),
+    Pools {
+        #[command(flatten)]
+        pools: pools::Pools,
+        #[command(flatten)]
+        access: cluster::ClusterAccess,
+    },
     /// Print this node's state, settings and metrics for a bug report; contains no secrets
     Report(report::ReportQuery),
     /// Convert another load balancer's configuration and print the migration steps
@@ -115,9 +120,9 @@ pub fn run() -> ExitCode {
             show::show(&query, path::SERVICES, |services: &Vec<_>| table::services(services)).map(success)
         }
         Command::Health(health) => health.run().map(success),
-        Command::Pools(pools) => {
+        Command::Pools { pools, access } => {
             error_code = pools.error_code();
-            pools.run()
+            cluster::block_on(pools.run(&access))
         }
         Command::Explain(explain) => {
             error_code = ExitCode::from(explain::FAILED);
@@ -142,7 +147,7 @@ pub fn run() -> ExitCode {
         }
     };
     outcome.unwrap_or_else(|error| {
-        eprintln!("announcer: {}", message(&error));
+        eprintln!("announcer: {}", announcer_kube::cli::show::error_message(&error));
         error_code
     })
 }
@@ -159,38 +164,13 @@ fn command() -> clap::Command {
     without_empty_variables(Cli::command())
 }
 
-/// Formats an error with its causes, omitting causes that the message already includes.
-fn message(error: &anyhow::Error) -> String {
-    error.chain().fold(String::new(), |text, cause| {
-        let cause = cause.to_string();
-        match (text.is_empty(), text.contains(&cause)) {
-            (true, _) => cause,
-            (_, true) => text,
-            _ => format!("{text}: {cause}"),
-        }
-    })
-}
-
 #[cfg(test)]
 mod tests {
-    use anyhow::Context;
-
     use super::*;
 
     #[test]
     fn clap_definition_is_valid() {
         Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn error_message_does_not_repeat_cause() {
-        let error = || std::io::Error::other("no such device");
-        assert_eq!(
-            message(&Err::<(), _>(error()).context("cannot attach").unwrap_err()),
-            "cannot attach: no such device"
-        );
-        let named = Err::<(), _>(error()).context("cannot attach (no such device): plug it in").unwrap_err();
-        assert_eq!(message(&named), "cannot attach (no such device): plug it in");
     }
 
     /// Extracts the announcer commands from a Markdown document, without comments, pipes and redirections.

@@ -1,12 +1,9 @@
 //! `announcer status`: a one-screen summary of the cluster, as seen by this node's agent.
 
-use std::{
-    io::{IsTerminal, stdout},
-    process::ExitCode,
-    time::Duration,
-};
+use std::{process::ExitCode, time::Duration};
 
 use announcer_core::problem::Severity;
+use announcer_kube::cli::style;
 use anyhow::bail;
 
 use super::{AgentQuery, Output, show, table};
@@ -40,9 +37,8 @@ impl StatusQuery {
             if let Some(other) = self.node.as_ref().filter(|node| !node.is_empty() && **node != status.node) {
                 bail!("this agent runs on node {}; use `kubectl announcer status --node {other}`", status.node);
             }
-            if self.watch && self.agent.output == Output::Table && stdout().is_terminal() {
-                // Clears the terminal, as `watch` does.
-                show::write("\x1b[H\x1b[2J")?;
+            if self.watch && self.agent.output == Output::Table {
+                style::clear_screen();
             }
             show::print(self.agent.output, &status, format)?;
             if !self.watch || show::is_abandoned() {

@@ -68,7 +68,7 @@ impl TopQuery {
                 let [columns, rows] = terminal_size();
                 // Reserve rows for the header, the notes, and the cursor.
                 top.vips.truncate(rows.saturating_sub(5).max(1));
-                show::write(&screen(&self.table(&top, columns < WIDE), columns))?;
+                announcer_kube::cli::style::draw(&screen(&self.table(&top, columns < WIDE), columns))?;
             } else {
                 show::print(self.agent.output, &top, |top| self.table(top, false))?;
             }

@@ -5,6 +5,7 @@ pub mod migrate;
 mod objects;
 pub mod pools;
 pub mod show;
+pub mod style;
 pub mod table;
 
 /// Output format.

@@ -1,6 +1,6 @@
 //! Prints the result of a command in the requested output format.
 
-use std::io::{ErrorKind, Write, stdout};
+use std::io::{ErrorKind, Write};
 
 use serde::Serialize;
 
@@ -16,10 +16,42 @@ pub fn print<T: Serialize>(output: Output, value: &T, table: impl FnOnce(&T) -> 
     write(&text)
 }
 
-/// Prints `text` to standard output. A broken pipe, as caused by `| head`, is not an error.
+/// Prints `text` to standard output, without colour unless that is a terminal. A broken pipe, as caused by `| head`, is
+/// not an error.
 pub fn write(text: &str) -> anyhow::Result<()> {
-    match writeln!(stdout().lock(), "{}", text.trim_end()) {
+    match writeln!(anstream::stdout().lock(), "{}", text.trim_end()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error.into()),
         _ => Ok(()),
+    }
+}
+
+/// Formats an error with its causes, omitting causes that the message already includes.
+#[must_use]
+pub fn error_message(error: &anyhow::Error) -> String {
+    error.chain().fold(String::new(), |text, cause| {
+        let cause = cause.to_string();
+        match (text.is_empty(), text.contains(&cause)) {
+            (true, _) => cause,
+            (_, true) => text,
+            _ => format!("{text}: {cause}"),
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::Context;
+
+    use super::*;
+
+    #[test]
+    fn error_message_does_not_repeat_cause() {
+        let error = || std::io::Error::other("no such device");
+        assert_eq!(
+            error_message(&Err::<(), _>(error()).context("cannot attach").unwrap_err()),
+            "cannot attach: no such device"
+        );
+        let named = Err::<(), _>(error()).context("cannot attach (no such device): plug it in").unwrap_err();
+        assert_eq!(error_message(&named), "cannot attach (no such device): plug it in");
     }
 }

@@ -9,6 +9,7 @@ use announcer_core::{
 };
 use comfy_table::{Table, presets};
 
+use super::style;
 use crate::agent_status::{ConditionStatus, LinkStatus, PortStatus, ServiceMode, ServiceStatus, Status, VipStatus};
 
 /// Creates a table in kubectl's style: no borders, and two spaces between columns.
@@ -22,8 +23,9 @@ pub fn table(header: &[&str]) -> Table {
     table
 }
 
+/// Formats `table` so that it fits the terminal.
 pub fn text(table: &Table) -> String {
-    table.lines().map(|line| line.trim_end().to_owned() + "\n").collect()
+    style::fit(table, style::width())
 }
 
 pub fn list<T: Display>(items: impl IntoIterator<Item = T>) -> String {

@@ -15,7 +15,7 @@ use kube::{CustomResourceExt, ResourceExt};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{super::objects, PoolReport, PoolsQuery, list, show, table, text, with_notes};
+use super::{super::objects, ClusterAccess, Output, PoolReport, list, show, table, text, with_notes};
 use crate::crd::LoadBalancerIPPool;
 
 /// Exit code if any Service's IPs would change. `diff` and `kubectl diff` use the same code to report differences.
@@ -34,8 +34,6 @@ pub(super) struct Diff {
     /// Name of a pool to delete; can be repeated
     #[arg(long, value_name = "POOL")]
     delete: Vec<String>,
-    #[command(flatten)]
-    query: PoolsQuery,
 }
 
 /// The output of `announcer pools diff`. The JSON field names are a stable interface.
@@ -57,12 +55,12 @@ pub(super) struct AddressChange {
 }
 
 impl Diff {
-    pub(super) fn run(&self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(&self, access: &ClusterAccess, output: Output) -> anyhow::Result<ExitCode> {
         let pools = pools(objects::read(&self.file)?)?;
         ensure!(!pools.is_empty() || self.file.is_empty(), "no LoadBalancerIPPool found in the input files");
-        let state = self.query.cluster.with_api(async |api| self.query.cluster.state(&api, &[]).await)?;
+        let state = access.state(&access.connect().await?, &[]).await?;
         let report = compare(&state, &pools, &self.delete)?;
-        show::print(self.query.output, &report, format_report)?;
+        show::print(output, &report, format_report)?;
         Ok(if report.services.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(DIFFERENT) })
     }
 }

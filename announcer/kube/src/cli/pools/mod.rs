@@ -23,27 +23,18 @@ use super::{
 use crate::crd::FamilyCounts;
 
 #[derive(Debug, clap::Args)]
-#[command(args_conflicts_with_subcommands = true)]
 pub struct Pools {
     #[command(subcommand)]
     command: Option<Command>,
-    #[command(flatten)]
-    query: PoolsQuery,
+    /// Output format
+    #[arg(long, short, global = true, value_enum, default_value_t)]
+    output: Output,
 }
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
     /// Preview which Services would gain, lose or change an IP if the pools were changed
     Diff(diff::Diff),
-}
-
-#[derive(Debug, clap::Args)]
-struct PoolsQuery {
-    #[command(flatten)]
-    cluster: ClusterAccess,
-    /// Output format
-    #[arg(long, short, value_enum, default_value_t)]
-    output: Output,
 }
 
 /// The output of `announcer pools`. The JSON field names are a stable interface.
@@ -84,13 +75,13 @@ struct Pending {
 }
 
 impl Pools {
-    pub fn run(&self) -> anyhow::Result<ExitCode> {
+    pub async fn run(self, access: &ClusterAccess) -> anyhow::Result<ExitCode> {
         if let Some(Command::Diff(diff)) = &self.command {
-            return diff.run();
+            return diff.run(access, self.output).await;
         }
-        let state = self.query.cluster.with_api(async |api| self.query.cluster.state(&api, &[]).await)?;
+        let state = access.state(&access.connect().await?, &[]).await?;
         let report = Report::new(Preview::new(&state, &IpamSettings::new(&state, jiff::Timestamp::now().as_second())));
-        show::print(self.query.output, &report, format_report)?;
+        show::print(self.output, &report, format_report)?;
         Ok(ExitCode::SUCCESS)
     }
 
