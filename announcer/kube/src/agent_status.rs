@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use announcer_core::{
     problem::Problem,
-    state::{AttachMode, ConflictingHost, ForwardingMode, ForwardingSettings, Liveness, Mac, NodeState},
+    state::{AttachMode, Condition, ConflictingHost, ForwardingMode, ForwardingSettings, Liveness, Mac, NodeState},
 };
 use serde::{Deserialize, Serialize};
 
@@ -68,6 +68,14 @@ pub struct Status {
     /// Whether a router monitors this node with BFD. `None` if BFD is disabled or no BGP session is established.
     #[serde(default)]
     pub bfd: Option<bool>,
+}
+
+impl Status {
+    /// Whether `status --node --check` succeeds: the node has no problems other than advisory ones.
+    #[must_use]
+    pub fn passes_node_check(&self) -> bool {
+        self.problems.iter().all(|problem| problem.kind.is_advisory())
+    }
 }
 
 /// A BGP session configured for this node.
@@ -196,6 +204,16 @@ pub enum ServiceMode {
     None,
 }
 
+impl std::fmt::Display for ServiceMode {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Dsr => "dsr",
+            Self::Passthrough => "passthrough",
+            Self::None => "none",
+        })
+    }
+}
+
 /// The status of one Service frontend (IP address, port and protocol).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -230,4 +248,11 @@ pub struct ConditionStatus {
     pub status: bool,
     pub reason: String,
     pub message: String,
+}
+
+impl From<&Condition> for ConditionStatus {
+    fn from(condition: &Condition) -> Self {
+        let Condition { kind, status, reason, message, .. } = condition.clone();
+        Self { kind, status, reason, message }
+    }
 }

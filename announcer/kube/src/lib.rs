@@ -9,6 +9,7 @@ pub mod client;
 pub mod crd;
 pub mod migrate;
 mod request_metrics;
+pub mod view;
 pub mod watch;
 
 pub use request_metrics::RequestCounter;

@@ -2,6 +2,10 @@
 
 #[expect(dead_code, reason = "no command uses the module yet")]
 mod agents;
+mod completion;
+mod status;
+mod version;
+mod views;
 
 use std::process::ExitCode;
 
@@ -22,15 +26,35 @@ struct Cli {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
+    /// Show the cluster's health: findings by severity, the Services that they affect, and the nodes
+    Status(status::Args),
+    /// List the Services with their health, IPs, endpoints and the nodes that announce them
+    #[command(visible_alias = "svc")]
+    Services(views::Selection),
+    /// List the load balancer IPs and the nodes that announce each
+    Vips(views::Selection),
+    /// List the BGP sessions of all nodes
+    Bgp(views::Bgp),
     /// Show IP pools, allocated and free IPs, and why Services are pending
     Pools(pools::Pools),
     /// Convert another load balancer's configuration and print the migration steps
-    Migrate(migrate::Migrate),
+    Migrate(Box<migrate::Migrate>),
+    /// Show the versions of the plugin and the agents
+    Version(version::Args),
+    /// Print a shell completion script; for example, `source <(kubectl announcer completions bash)`
+    #[command(alias = "completion")]
+    Completions(completion::Args),
 }
 
 impl Command {
     async fn run(self, access: &ClusterAccess) -> anyhow::Result<ExitCode> {
         match self {
+            Self::Status(args) => args.run(access).await,
+            Self::Services(args) => args.services(access).await,
+            Self::Vips(args) => args.vips(access).await,
+            Self::Bgp(args) => args.run(access).await,
+            Self::Version(args) => args.run(access).await,
+            Self::Completions(args) => args.run(),
             Self::Pools(args) => args.run(access).await,
             Self::Migrate(args) => tokio::task::spawn_blocking(move || args.run()).await?,
         }
@@ -47,6 +71,9 @@ impl Command {
 
 #[tokio::main]
 async fn main() -> ExitCode {
+    if let Some(words) = completion::requested_words(std::env::args_os()) {
+        return completion::complete(&words).await.unwrap_or(ExitCode::FAILURE);
+    }
     let Cli { command, access } = Cli::parse();
     let error_code = command.error_code();
     command.run(&access).await.unwrap_or_else(|error| {

@@ -184,16 +184,7 @@ impl Agent {
             addresses,
             forwarding: self.service_modes.get(name).cloned().unwrap_or_else(none),
             ports: backends.into_iter().map(|(frontend, backend)| self.port(frontend, backend)).collect(),
-            conditions: service
-                .conditions
-                .iter()
-                .map(|condition| ConditionStatus {
-                    kind: condition.kind.clone(),
-                    status: condition.status,
-                    reason: condition.reason.clone(),
-                    message: condition.message.clone(),
-                })
-                .collect(),
+            conditions: service.conditions.iter().map(ConditionStatus::from).collect(),
         }
     }
 

@@ -43,7 +43,7 @@ impl StatusQuery {
             show::print(self.agent.output, &status, format)?;
             if !self.watch || show::is_abandoned() {
                 let is_broken = if self.node.is_some() {
-                    status.problems.iter().any(|problem| !problem.kind.is_advisory())
+                    !status.passes_node_check()
                 } else {
                     status.cluster_problems.iter().any(|problem| problem.severity == Severity::Error)
                 };

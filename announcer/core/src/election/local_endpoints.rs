@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::exposure::exposed_nodes;
-use crate::state::{ClusterState, Endpoint, Family, Protocol, Service, TrafficPolicy, VipLease};
+use crate::state::{CiliumXdp, ClusterState, Endpoint, Family, ObjectName, Protocol, Service, TrafficPolicy, VipLease};
 
 /// Returns the nodes that can serve `vip`, or `None` if any node can.
 ///
@@ -91,6 +91,16 @@ pub(crate) fn uses_passthrough(
     state.passthrough(service).is_some()
         || !endpoints.is_empty() && (cilium_first || has_sctp)
         || by_port.values().any(|endpoints| service.is_beyond_datapath(endpoints, runs_announcer))
+}
+
+impl ClusterState {
+    /// Whether kube-proxy or Cilium forwards the traffic of any port of the Service `name`.
+    #[must_use]
+    pub fn is_passthrough_service(&self, name: &ObjectName) -> bool {
+        let endpoints: Vec<_> = self.endpoints.get(name).into_iter().flatten().collect();
+        let cilium_first = self.cilium.xdp == CiliumXdp::Used;
+        self.services.get(name).is_some_and(|service| uses_passthrough(self, service, &endpoints, cilium_first))
+    }
 }
 
 /// Whether any Service that uses `vip` is in passthrough mode. See [`uses_passthrough`].

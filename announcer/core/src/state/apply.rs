@@ -225,7 +225,8 @@ impl ClusterState {
     }
 
     fn insert_slice(&mut self, name: ObjectName, mut slice: SliceEndpoints) {
-        for endpoint in slice.endpoints.iter_mut().filter(|endpoint| endpoint.node.as_ref() != Some(&self.node_name)) {
+        let is_remote = |node: &Option<String>| !self.node_name.is_empty() && node.as_ref() != Some(&self.node_name);
+        for endpoint in slice.endpoints.iter_mut().filter(|endpoint| is_remote(&endpoint.node)) {
             endpoint.pod = None;
         }
         self.inputs

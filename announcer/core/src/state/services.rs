@@ -244,7 +244,7 @@ pub struct Endpoint {
     pub port: u16,
     /// The name of the endpoint's node, or `None` if the endpoint is outside the cluster.
     pub node: Option<String>,
-    /// The pod's name. It is stored only for endpoints on this node.
+    /// The pod's name. An agent stores it only for endpoints on its own node.
     pub pod: Option<Box<str>>,
     pub ready: bool,
     pub serving: bool,

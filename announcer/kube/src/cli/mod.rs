@@ -4,6 +4,7 @@ pub mod cluster;
 pub mod migrate;
 mod objects;
 pub mod pools;
+pub mod render;
 pub mod show;
 pub mod style;
 pub mod table;
@@ -12,6 +13,7 @@ pub mod table;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum Output {
     #[default]
+    #[value(alias = "wide")]
     Table,
     Json,
     Yaml,

@@ -8,20 +8,30 @@ use super::Output;
 
 /// Prints `value` as JSON, as YAML, or as text formatted by `table`.
 pub fn print<T: Serialize>(output: Output, value: &T, table: impl FnOnce(&T) -> String) -> anyhow::Result<()> {
-    let text = match output {
+    write(&format(output, value, table)?)
+}
+
+/// Returns `value` as JSON, as YAML, or as text formatted by `table`.
+pub fn format<T: Serialize>(output: Output, value: &T, table: impl FnOnce(&T) -> String) -> anyhow::Result<String> {
+    Ok(match output {
         Output::Json => serde_json::to_string_pretty(value)?,
         Output::Yaml => serde_saphyr::to_string(value)?,
         Output::Table => table(value),
-    };
-    write(&text)
+    })
 }
 
 /// Prints `text` to standard output, without colour unless that is a terminal. A broken pipe, as caused by `| head`, is
 /// not an error.
 pub fn write(text: &str) -> anyhow::Result<()> {
+    write_if_open(text).map(drop)
+}
+
+/// Prints `text` as [`write()`] does. Returns false if the reader has closed the pipe.
+pub fn write_if_open(text: &str) -> anyhow::Result<bool> {
     match writeln!(anstream::stdout().lock(), "{}", text.trim_end()) {
-        Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error.into()),
-        _ => Ok(()),
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
+        Err(error) => Err(error.into()),
     }
 }
 

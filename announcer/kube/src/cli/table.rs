@@ -7,18 +7,16 @@ use announcer_core::{
     names::{CONDITION_ADDRESS_CONFLICT, CONDITION_SETTINGS_IGNORED},
     state::{AttachMode, Liveness, NodeState},
 };
-use comfy_table::{Table, presets};
+use comfy_table::Table;
 
 use super::style;
-use crate::agent_status::{ConditionStatus, LinkStatus, PortStatus, ServiceMode, ServiceStatus, Status, VipStatus};
+use crate::agent_status::{ConditionStatus, LinkStatus, PortStatus, ServiceStatus, Status, VipStatus};
 
-/// Creates a table in kubectl's style: no borders, and two spaces between columns.
+/// Creates a table, which [`text`] formats.
 pub fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
-    table.load_style(presets::NOTHING);
-    table.set_header(header.iter().copied());
-    for column in table.column_iter_mut() {
-        column.set_padding((0, 2));
+    if !header.is_empty() {
+        table.set_header(header.iter().copied());
     }
     table
 }
@@ -31,6 +29,11 @@ pub fn text(table: &Table) -> String {
 pub fn list<T: Display>(items: impl IntoIterator<Item = T>) -> String {
     let items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
     if items.is_empty() { "-".to_owned() } else { items.join(", ") }
+}
+
+/// Formats a number with the singular or the plural of its unit.
+pub fn count(count: usize, one: &str, many: &str) -> String {
+    format!("{count} {}", if count == 1 { one } else { many })
 }
 
 fn yes_or_no(value: bool) -> &'static str {
@@ -54,7 +57,6 @@ fn mode(link: &LinkStatus) -> String {
 
 /// Formats the cluster status, as seen by one agent.
 pub fn status(status: &Status) -> String {
-    let count = |count: usize, one: &str, many: &str| format!("{count} {}", if count == 1 { one } else { many });
     let mut out = format!(
         "{}, {}, {} with {}. Allocator: {}\n",
         count(status.nodes.len(), "node", "nodes"),
@@ -215,11 +217,7 @@ pub fn services(services: &[ServiceStatus]) -> String {
     let mut notes = String::new();
     for service in services {
         let name = format!("{}/{}", service.namespace, service.name);
-        let mode = match service.forwarding.mode {
-            ServiceMode::Dsr => "dsr",
-            ServiceMode::Passthrough => "passthrough",
-            ServiceMode::None => "none",
-        };
+        let mode = &service.forwarding.mode.to_string();
         if service.ports.is_empty() {
             rows.add_row([&name, &list(&service.addresses), "-", mode, "-", "-", "-", "-"]);
         }
@@ -254,7 +252,7 @@ fn port_row(name: &str, mode: &str, port: &PortStatus) -> [String; 8] {
 }
 
 /// Formats a duration with at most two units, such as `2d 3h` or `5m 7s`.
-fn duration(seconds: u64) -> String {
+pub fn duration(seconds: u64) -> String {
     let units = [(seconds / 86_400, "d"), (seconds / 3_600 % 24, "h"), (seconds / 60 % 60, "m"), (seconds % 60, "s")];
     let shown: Vec<_> = units.iter().skip_while(|(value, _)| *value == 0).take(2).collect();
     if shown.is_empty() {

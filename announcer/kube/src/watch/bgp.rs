@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use announcer_core::{
     names,
-    state::event::{Kind, StateEvent, WatchUpdate},
+    state::{
+        BgpAdvertisement, BgpClusterConfig, BgpPeerConfig,
+        event::{Kind, StateEvent, WatchUpdate},
+    },
 };
 use kube::{Client, api::DynamicObject};
 use tokio::{sync::mpsc, task::JoinSet};
@@ -36,14 +39,22 @@ pub(super) fn watch(
     restarts: &Restarts,
     sender: &mpsc::Sender<StateEvent>,
 ) {
-    let connection = || (client.clone(), Arc::clone(restarts), sender.clone());
+    let (clusters, peers, advertisements) = kinds(owner);
+    tasks.spawn(clusters.watch(client.clone(), Arc::clone(restarts), sender.clone()));
+    tasks.spawn(peers.watch(client.clone(), Arc::clone(restarts), sender.clone()));
+    tasks.spawn(advertisements.watch(client.clone(), Arc::clone(restarts), sender.clone()));
+}
+
+/// Returns the BGP resource kinds of `owner`.
+pub(super) fn kinds(
+    owner: Owner,
+) -> (OptionalKind<BgpClusterConfig>, OptionalKind<BgpPeerConfig>, OptionalKind<BgpAdvertisement>) {
     let clusters = BothKinds {
         kinds: [Kind::BgpClusterConfigs, Kind::CiliumBgpClusterConfigs],
         names: ["BGPClusterConfig", "CiliumBGPClusterConfig"],
         read: [|object| Some(bgp::cluster_config(object)); 2],
         events: [StateEvent::BgpClusterConfigs, StateEvent::CiliumBgpClusterConfigs],
     };
-    clusters.spawn(tasks, owner, connection());
     let peers = BothKinds {
         kinds: [Kind::BgpPeerConfigs, Kind::CiliumBgpPeerConfigs],
         names: ["BGPPeerConfig", "CiliumBGPPeerConfig"],
@@ -53,7 +64,6 @@ pub(super) fn watch(
         ],
         events: [StateEvent::BgpPeerConfigs, StateEvent::CiliumBgpPeerConfigs],
     };
-    peers.spawn(tasks, owner, connection());
     let advertisements = BothKinds {
         kinds: [Kind::BgpAdvertisements, Kind::CiliumBgpAdvertisements],
         names: ["BGPServiceAdvertisement", "CiliumBGPAdvertisement"],
@@ -63,21 +73,16 @@ pub(super) fn watch(
         ],
         events: [StateEvent::BgpAdvertisements, StateEvent::CiliumBgpAdvertisements],
     };
-    advertisements.spawn(tasks, owner, connection());
+    (clusters.of(owner), peers.of(owner), advertisements.of(owner))
 }
 
-impl<V: Send + 'static> BothKinds<V> {
-    fn spawn(
-        self,
-        tasks: &mut JoinSet<()>,
-        owner: Owner,
-        (client, restarts, sender): (Client, Restarts, mpsc::Sender<StateEvent>),
-    ) {
+impl<V> BothKinds<V> {
+    fn of(self, owner: Owner) -> OptionalKind<V> {
         let (index, group, id): (usize, _, fn(&DynamicObject) -> String) = match owner {
             Owner::Announcer => (0, names::GROUP, convert::name),
             Owner::Cilium => (1, GROUP, cilium::id),
         };
-        let kind = OptionalKind {
+        OptionalKind {
             kind: self.kinds[index],
             group,
             name: self.names[index],
@@ -85,7 +90,6 @@ impl<V: Send + 'static> BothKinds<V> {
             read: self.read[index],
             event: self.events[index],
             remedy: None,
-        };
-        tasks.spawn(kind.watch(client, restarts, sender));
+        }
     }
 }

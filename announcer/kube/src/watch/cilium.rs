@@ -15,15 +15,8 @@ use kube::{
 };
 use tokio::{sync::mpsc, time::sleep};
 
-use super::{
-    errors,
-    list::ReadError,
-    watcher::{Restarts, WatchSpec, run},
-};
-use crate::crd::{
-    bgp::{self, Owner},
-    cilium::{self, GROUP, POLICY, POOL},
-};
+use super::watcher::{Restarts, WatchSpec, run};
+use crate::crd::cilium::{self, GROUP, POLICY, POOL};
 
 /// Interval between checks for a missing CRD.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
@@ -34,16 +27,21 @@ const INSTALL: &str = "install Cilium's CRDs, or run without --cilium-objects";
 /// Reports an empty list for each Cilium resource kind. Used when Cilium's resources are not watched, so that the
 /// agent's initial sync does not wait for them.
 pub(super) async fn report_none(sender: mpsc::Sender<StateEvent>) {
-    for event in [
+    for event in empty_lists() {
+        // Sending fails only when the agent is shutting down.
+        let _closed = sender.send(event).await;
+    }
+}
+
+/// Returns an empty list for each Cilium resource kind.
+pub(super) fn empty_lists() -> [StateEvent; 5] {
+    [
         StateEvent::CiliumPools(WatchUpdate::Replace(vec![])),
         StateEvent::CiliumPolicies(WatchUpdate::Replace(vec![])),
         StateEvent::CiliumBgpClusterConfigs(WatchUpdate::Replace(vec![])),
         StateEvent::CiliumBgpPeerConfigs(WatchUpdate::Replace(vec![])),
         StateEvent::CiliumBgpAdvertisements(WatchUpdate::Replace(vec![])),
-    ] {
-        // Sending fails only when the agent is shutting down.
-        let _closed = sender.send(event).await;
-    }
+    ]
 }
 
 /// Watch parameters for a resource kind whose CRD may not be installed.
@@ -129,42 +127,6 @@ pub(super) const POLICIES: OptionalKind<Policy> = OptionalKind {
     event: StateEvent::CiliumPolicies,
     remedy: Some(INSTALL),
 };
-
-/// Lists the objects of all Cilium kinds once, for commands that run without an agent.
-///
-/// # Errors
-/// Fails if a discovery or list request fails.
-pub(super) async fn read(client: &Client) -> Result<[StateEvent; 5], ReadError> {
-    let peer = |object: &_| bgp::peer_config(object, Owner::Cilium);
-    let advertisement = |object: &_| bgp::advertisement(object, Owner::Cilium);
-    Ok([
-        StateEvent::CiliumPools(list(client, Kind::CiliumPools, POOL, cilium::pool).await?),
-        StateEvent::CiliumPolicies(list(client, Kind::CiliumPolicies, POLICY, cilium::policy).await?),
-        StateEvent::CiliumBgpClusterConfigs(
-            list(client, Kind::CiliumBgpClusterConfigs, "CiliumBGPClusterConfig", bgp::cluster_config).await?,
-        ),
-        StateEvent::CiliumBgpPeerConfigs(list(client, Kind::CiliumBgpPeerConfigs, "CiliumBGPPeerConfig", peer).await?),
-        StateEvent::CiliumBgpAdvertisements(
-            list(client, Kind::CiliumBgpAdvertisements, "CiliumBGPAdvertisement", advertisement).await?,
-        ),
-    ])
-}
-
-async fn list<V>(
-    client: &Client,
-    kind: Kind,
-    name: &str,
-    read: impl Fn(&DynamicObject) -> V,
-) -> Result<WatchUpdate<String, V>, ReadError> {
-    let request = async {
-        let Some(resource) = cilium::discover_kind(client, GROUP, name).await? else { return Ok(vec![]) };
-        Ok(Api::all_with(client.clone(), &resource).list(&Default::default()).await?.items)
-    };
-    let objects = request.await.map_err(|error: kube::Error| {
-        ReadError::Failed(errors::describe_request_error(kind, &error).unwrap_or_else(|| error.to_string()))
-    })?;
-    Ok(WatchUpdate::Replace(objects.iter().map(|object| (id(object), read(object))).collect()))
-}
 
 pub(super) fn id(object: &DynamicObject) -> String {
     format!("{CILIUM_PREFIX}{}", super::convert::name(object))

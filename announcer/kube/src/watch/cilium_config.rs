@@ -7,6 +7,7 @@ use futures::StreamExt;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{
     Api, Client,
+    api::ListParams,
     runtime::watcher::{self, Config, Event, watcher},
 };
 use tokio::{
@@ -15,7 +16,10 @@ use tokio::{
 };
 use tracing::{debug, info, warn};
 
-use super::errors;
+use super::{
+    errors,
+    request::{self, ReadError},
+};
 use crate::crd::cilium::{GROUP, discover_kind};
 
 /// Name of Cilium's ConfigMap, which may be in any namespace.
@@ -109,6 +113,20 @@ pub(super) async fn run(client: Client, sender: mpsc::Sender<StateEvent>) {
             }
         }
     }
+}
+
+/// Reads Cilium's settings without watching them. As for an agent, they are unreadable if access is forbidden.
+pub(super) async fn read_once(client: &Client) -> Result<CiliumSettings, ReadError> {
+    let named = ListParams::default().fields(&format!("metadata.name={NAME}"));
+    let configs = match request::list(&Api::<ConfigMap>::all(client.clone()), "ConfigMap cilium-config", named).await {
+        Err(ReadError::Forbidden { .. }) => {
+            return Ok(CiliumSettings { xdp: CiliumXdp::Unreadable, ..CiliumSettings::default() });
+        }
+        configs => configs?,
+    };
+    let configs = configs.iter().map(|config| (config.metadata.namespace.clone(), read(config))).collect();
+    let has_crd = if has_only_untrusted(&configs) { discover_crd(client, &configs, None).await } else { None };
+    Ok(merge(&configs, has_crd != Some(false)))
 }
 
 /// Whether there are ConfigMaps, and all of them are outside [`TRUSTED_NAMESPACES`].

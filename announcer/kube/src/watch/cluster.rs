@@ -7,11 +7,21 @@ use k8s_openapi::api::core::v1::Namespace;
 use kube::{Api, Client};
 use tokio::{sync::mpsc, time::timeout};
 
-use super::errors;
+use super::{
+    errors,
+    request::{self, ReadError},
+};
 
 const NAMESPACE: &str = "kube-system";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Reads the cluster's identity without retrying.
+pub(super) async fn read(client: &Client) -> Result<StateEvent, ReadError> {
+    let namespace =
+        request::send("namespace kube-system", Api::<Namespace>::all(client.clone()).get(NAMESPACE)).await?;
+    Ok(StateEvent::Cluster(namespace.metadata.uid.unwrap_or_default()))
+}
 
 pub(super) async fn run(client: Client, addresses: BTreeSet<IpAddr>, sender: mpsc::Sender<StateEvent>) {
     if sender.send(StateEvent::ApiServer(addresses)).await.is_err() {

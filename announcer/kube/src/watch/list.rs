@@ -1,78 +1,139 @@
 //! Reads the cluster's state once, for commands that need no agent.
 
-use std::time::Duration;
+use std::fmt::Debug;
 
 use announcer_core::state::{
     ClusterState, Moment,
     event::{Kind, LinkTable, StateEvent, WatchUpdate},
 };
+use futures::{
+    FutureExt,
+    future::{BoxFuture, join_all},
+};
 use k8s_openapi::{
     api::core::v1::{Node, Service},
     jiff::Timestamp,
 };
-use kube::Resource;
+use kube::{
+    Api, Client, Resource,
+    api::{DynamicObject, ListParams},
+};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::{sync::mpsc, time::timeout};
 
-use super::{cilium, convert, nodes, services, watch};
-use crate::{client::ApiServer, watch::CiliumObjects};
+pub use super::request::ReadError;
+use super::{
+    bgp,
+    cilium::{self, OptionalKind},
+    cilium_config, cluster, convert, endpoint_slices, leases, nodes, pools, request, services,
+};
+use crate::{
+    client::ApiServer,
+    crd::{bgp::Owner, cilium::discover_kind},
+};
 
-/// Timeout for listing all resources, which can take several seconds in a large cluster.
-const LIST_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Why the cluster's state could not be read.
-#[derive(Debug, thiserror::Error)]
-pub enum ReadError {
-    #[error("{0}")]
-    Failed(String),
-    #[error("timed out listing {missing} after {} s; try again", LIST_TIMEOUT.as_secs())]
-    TimedOut { missing: String },
-}
-
-/// Reads the cluster state as an agent sees it, but without local interfaces and routes.
+/// Reads the cluster state as an agent sees it, but without local interfaces and routes. Sends no watch requests.
 ///
-/// `namespace` is the namespace of announcer's Leases. If a kind in `optional` cannot be listed, it is treated as
-/// having no objects.
+/// `namespace` is the namespace of announcer's Leases. If a kind in `optional` has no CRD or is forbidden, it is treated
+/// as having no objects.
 ///
 /// # Errors
-/// Fails if a required kind cannot be listed, or if listing times out.
+/// Fails if a required kind cannot be listed.
 pub async fn read(api: &ApiServer, namespace: &str, optional: &[Kind]) -> Result<ClusterState, ReadError> {
-    let (sender, mut events) = mpsc::channel(64);
-    let _watches = watch(api, namespace, CiliumObjects::Ignore, sender);
-    let mut state = ClusterState::default();
-    let now = Moment::default();
+    let lister = Lister { client: &api.client, optional };
+    let client = || api.client.clone();
+    let custom = |resource| Api::<DynamicObject>::all_with(client(), &resource);
+    let (name, object_name) = (convert::name, convert::object_name);
+    // The order decides which error is reported. A missing CRD comes first, because no role would help.
+    let requests = [
+        lister.list(Kind::Pools, custom(pools::pools()), name, |one| Some(pools::read_pool(one)), StateEvent::Pools),
+        lister.list(
+            Kind::Policies,
+            custom(pools::policies()),
+            name,
+            |one| Some(pools::read_policy(one)),
+            StateEvent::Policies,
+        ),
+        lister.list(Kind::Services, Api::all(client()), object_name, services::read, StateEvent::Services),
+        lister.list(
+            Kind::EndpointSlices,
+            Api::all(client()),
+            convert::object_name,
+            endpoint_slices::read,
+            StateEvent::EndpointSlices,
+        ),
+        lister.list(Kind::Nodes, Api::all(client()), convert::name, nodes::read, StateEvent::Nodes),
+        lister.list(
+            Kind::Leases,
+            Api::namespaced(client(), namespace),
+            convert::name,
+            leases::read,
+            StateEvent::Leases,
+        ),
+        cluster::read(&api.client).boxed(),
+        cilium_config::read_once(&api.client).map(|settings| settings.map(StateEvent::Cilium)).boxed(),
+    ];
+    let (events, bgp_events) = tokio::join!(join_all(requests), lister.bgp(Owner::Announcer));
+    let (mut state, now) = (ClusterState::default(), Moment::default());
     state.apply(StateEvent::Links(LinkTable::default()), now);
-    let listing = async {
-        while !(state.is_complete() && state.knows_bgp()) {
-            match events.recv().await {
-                Some(StateEvent::WatchError(kind, Some(error))) => match kind {
-                    Kind::Pools if optional.contains(&kind) => {
-                        state.apply(StateEvent::Pools(WatchUpdate::Replace(vec![])), now)
-                    }
-                    Kind::Policies if optional.contains(&kind) => {
-                        state.apply(StateEvent::Policies(WatchUpdate::Replace(vec![])), now)
-                    }
-                    _ => return Err(ReadError::Failed(error)),
-                },
-                Some(event) => state.apply(event, now),
-                None => break,
+    state.apply(StateEvent::ApiServer(api.addresses.clone()), now);
+    for event in events {
+        state.apply(event?, now);
+    }
+    let mut events = bgp_events?;
+    if state.allocator_report().is_some_and(|report| report.cilium_objects) {
+        events.push(lister.if_installed(cilium::POOLS).await?);
+        events.push(lister.if_installed(cilium::POLICIES).await?);
+        events.extend(lister.bgp(Owner::Cilium).await?);
+    } else {
+        events.extend(cilium::empty_lists());
+    }
+    for event in events {
+        state.apply(event, now);
+    }
+    Ok(state)
+}
+
+/// Lists objects, and converts them as the watches do.
+#[derive(Clone, Copy)]
+struct Lister<'l> {
+    client: &'l Client,
+    optional: &'l [Kind],
+}
+
+impl<'l> Lister<'l> {
+    fn list<K: Clone + DeserializeOwned + Debug + Send + Sync + 'static, I: 'static, V: 'static>(
+        self,
+        kind: Kind,
+        api: Api<K>,
+        id: fn(&K) -> I,
+        read: fn(&K) -> Option<V>,
+        event: fn(WatchUpdate<I, V>) -> StateEvent,
+    ) -> BoxFuture<'l, Result<StateEvent, ReadError>> {
+        Box::pin(async move {
+            let objects = match request::list(&api, kind.name(), ListParams::default()).await {
+                Err(ReadError::NotInstalled { .. } | ReadError::Forbidden { .. }) if self.optional.contains(&kind) => {
+                    Vec::new()
+                }
+                objects => objects?,
             };
+            Ok(event(WatchUpdate::Replace(objects.iter().filter_map(|one| Some((id(one), read(one)?))).collect())))
+        })
+    }
+
+    async fn if_installed<V: 'static>(self, spec: OptionalKind<V>) -> Result<StateEvent, ReadError> {
+        let OptionalKind { kind, group, name, id, read, event, .. } = spec;
+        match request::send(kind.name(), discover_kind(self.client, group, name)).await? {
+            Some(resource) => self.list(kind, Api::all_with(self.client.clone(), &resource), id, read, event).await,
+            None => Ok(event(WatchUpdate::Replace(Vec::new()))),
         }
-        if state.allocator_report().is_some_and(|report| report.cilium_objects) {
-            for event in cilium::read(&api.client).await? {
-                state.apply(event, now);
-            }
-        }
-        Ok(())
-    };
-    match timeout(LIST_TIMEOUT, listing).await {
-        Ok(outcome) => outcome.map(|()| state),
-        Err(_) => {
-            let kinds = Kind::ALL.iter().chain(&Kind::BGP);
-            let missing = kinds.filter(|kind| !state.inputs.listed_kinds.contains(kind));
-            Err(ReadError::TimedOut { missing: missing.map(|kind| kind.name()).collect::<Vec<_>>().join(", ") })
-        }
+    }
+
+    async fn bgp(self, owner: Owner) -> Result<Vec<StateEvent>, ReadError> {
+        let (clusters, peers, advertisements) = bgp::kinds(owner);
+        let events =
+            tokio::try_join!(self.if_installed(clusters), self.if_installed(peers), self.if_installed(advertisements))?;
+        Ok(vec![events.0, events.1, events.2])
     }
 }
 

@@ -14,6 +14,7 @@ mod leases;
 pub mod list;
 pub mod nodes;
 mod pools;
+pub mod request;
 mod services;
 mod watcher;
 

@@ -58,7 +58,7 @@ impl Diff {
     pub(super) async fn run(&self, access: &ClusterAccess, output: Output) -> anyhow::Result<ExitCode> {
         let pools = pools(objects::read(&self.file)?)?;
         ensure!(!pools.is_empty() || self.file.is_empty(), "no LoadBalancerIPPool found in the input files");
-        let state = access.state(&access.connect().await?, &[]).await?;
+        let (state, _) = super::read(access).await?;
         let report = compare(&state, &pools, &self.delete)?;
         show::print(output, &report, format_report)?;
         Ok(if report.services.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(DIFFERENT) })

@@ -10,17 +10,21 @@ use announcer_core::{
         preview::{AddressPreview, Preview, ServicePreview},
     },
     names,
-    state::ObjectName,
+    state::{ClusterState, ObjectName},
 };
 use serde::Serialize;
 
 use super::{
     Output,
     cluster::ClusterAccess,
-    show,
+    render, show, style,
     table::{list, table, text, with_notes},
 };
-use crate::crd::FamilyCounts;
+use crate::{
+    crd::FamilyCounts,
+    view::DataAge,
+    watch::{list::set_lease_ages, request::server_time},
+};
 
 #[derive(Debug, clap::Args)]
 pub struct Pools {
@@ -47,15 +51,23 @@ struct Report {
     pending: Vec<Pending>,
 }
 
-#[derive(Debug, PartialEq, Serialize)]
-struct PoolReport {
-    name: String,
+#[derive(Debug, Serialize)]
+struct DatedReport {
+    #[serde(flatten)]
+    report: Report,
+    data: DataAge,
+}
+
+/// An IP pool and its usage.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct PoolReport {
+    pub name: String,
     /// Whether IPs can be allocated from the pool.
-    ready: bool,
-    reason: String,
-    message: String,
-    ipv4: FamilyCounts,
-    ipv6: FamilyCounts,
+    pub ready: bool,
+    pub reason: String,
+    pub message: String,
+    pub ipv4: FamilyCounts,
+    pub ipv6: FamilyCounts,
 }
 
 #[derive(Debug, PartialEq, Serialize)]
@@ -79,9 +91,11 @@ impl Pools {
         if let Some(Command::Diff(diff)) = &self.command {
             return diff.run(access, self.output).await;
         }
-        let state = access.state(&access.connect().await?, &[]).await?;
-        let report = Report::new(Preview::new(&state, &IpamSettings::new(&state, jiff::Timestamp::now().as_second())));
-        show::print(self.output, &report, format_report)?;
+        let (mut state, read_at) = read(access).await?;
+        let now = set_lease_ages(&mut state, read_at);
+        let report = Report::new(Preview::new(&state, &IpamSettings::new(&state, read_at.as_second())));
+        let dated = DatedReport { report, data: DataAge::new(&state, now, read_at) };
+        show::print(self.output, &dated, |dated| format_report(&dated.report) + "\n" + &render::data_age(&dated.data))?;
         Ok(ExitCode::SUCCESS)
     }
 
@@ -90,6 +104,13 @@ impl Pools {
     pub fn error_code(&self) -> ExitCode {
         if self.command.is_some() { ExitCode::from(diff::FAILED) } else { ExitCode::FAILURE }
     }
+}
+
+/// Returns the cluster state and the API server's time.
+async fn read(access: &ClusterAccess) -> anyhow::Result<(ClusterState, jiff::Timestamp)> {
+    let api = access.connect().await?;
+    let state = style::progress("Reading the cluster state", access.state(&api, &[])).await?;
+    Ok((state, server_time(&api.client).await?))
 }
 
 impl Report {
@@ -112,7 +133,7 @@ impl Report {
 }
 
 impl PoolReport {
-    fn new((name, status): (String, PoolStatus)) -> Self {
+    pub(crate) fn new((name, status): (String, PoolStatus)) -> Self {
         let ready = status.conditions.into_iter().find(|condition| condition.kind == names::CONDITION_READY);
         Self {
             name,

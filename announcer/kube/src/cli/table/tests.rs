@@ -4,7 +4,7 @@ use announcer_core::{
 };
 
 use super::*;
-use crate::agent_status::{BgpSessionStatus, ForwardingStatus, MapStatus, NodeStatus, NodeWeight};
+use crate::agent_status::{BgpSessionStatus, ForwardingStatus, MapStatus, NodeStatus, NodeWeight, ServiceMode};
 
 fn known() -> Status {
     Status {

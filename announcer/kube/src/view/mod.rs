@@ -1,0 +1,192 @@
+//! A view of the whole cluster that is built from API objects only.
+//!
+//! It needs no running agent and only read access. Health comes from [`announcer_core::health`]. The JSON field names
+//! are a stable interface.
+
+mod build;
+mod pods;
+#[cfg(test)]
+mod tests;
+
+use std::net::IpAddr;
+
+use announcer_core::{
+    health::{Finding, Verdict},
+    problem::Severity,
+    state::{ConflictingHost, ForwardingMode, ForwardingSettings, NodeState, ObjectName},
+};
+use jiff::Timestamp;
+use serde::Serialize;
+
+pub use self::pods::PodView;
+pub use crate::cli::pools::PoolReport;
+use crate::{
+    agent_status::{ConditionStatus, ForwardingStatus},
+    client::ApiServer,
+    watch::{list, list::ReadError, request},
+};
+
+/// Reads the cluster with `list` requests.
+///
+/// # Errors
+/// Fails if announcer is not installed in `announcer_namespace`, if a request is forbidden, or if the API server is
+/// unreachable.
+pub async fn read(api: &ApiServer, announcer_namespace: &str) -> Result<ClusterView, ReadError> {
+    let (state, pods) = tokio::join!(list::read(api, announcer_namespace, &[]), pods::read(api, announcer_namespace));
+    let (state, pods) = (state?, pods?);
+    if state.heartbeats.is_empty() && pods.is_empty() {
+        return Err(ReadError::NoAgents { namespace: announcer_namespace.to_owned() });
+    }
+    Ok(ClusterView::new(state, &pods, request::server_time(&api.client).await?))
+}
+
+/// The state and health of announcer in one cluster.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ClusterView {
+    /// The worst verdict of any Service. An error that affects no Service makes it at least Degraded, and stale data
+    /// makes it Unknown.
+    pub health: Verdict,
+    pub data: DataAge,
+    /// All findings, errors first.
+    pub findings: Vec<Finding>,
+    /// The node whose agent holds the allocator Lease.
+    pub allocator: Option<String>,
+    pub forwarding: ForwardingSettings,
+    pub services: Vec<ServiceView>,
+    pub vips: Vec<VipView>,
+    pub nodes: Vec<NodeView>,
+    /// The IP pools, in the order in which the allocator tries them.
+    pub pools: Vec<PoolReport>,
+    pub bgp_sessions: Vec<BgpSessionView>,
+}
+
+impl ClusterView {
+    /// Whether `status --check` succeeds: the data is current, and no finding is an error.
+    #[must_use]
+    pub fn passes_check(&self) -> bool {
+        !self.data.stale && self.findings.iter().all(|finding| finding.problem.severity != Severity::Error)
+    }
+}
+
+/// How old the agents' reports are, by the API server's clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DataAge {
+    /// The API server's time at which the objects were read.
+    pub read_at: Timestamp,
+    /// The age of the newest report. `None` if no agent has reported.
+    pub newest_report_seconds: Option<u64>,
+    /// The age of the oldest report.
+    pub oldest_report_seconds: Option<u64>,
+    /// Whether no agent has a current report.
+    pub stale: bool,
+}
+
+/// A Service that announcer manages.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ServiceView {
+    pub namespace: String,
+    pub name: String,
+    pub health: Verdict,
+    /// The findings that affect the Service, most severe first.
+    pub findings: Vec<Finding>,
+    pub addresses: Vec<IpAddr>,
+    /// Each port as `80/TCP`.
+    pub ports: Vec<String>,
+    pub forwarding: ForwardingStatus,
+    /// The leaders of the Service's VIPs, without duplicates.
+    pub leaders: Vec<String>,
+    /// The nodes that advertise one of the Service's VIPs over BGP.
+    pub routed_by: Vec<String>,
+    pub endpoints: Vec<EndpointView>,
+    pub conditions: Vec<ConditionStatus>,
+}
+
+impl ServiceView {
+    /// Returns the Service's namespace and name.
+    #[must_use]
+    pub fn object_name(&self) -> ObjectName {
+        ObjectName { namespace: self.namespace.clone(), name: self.name.clone() }
+    }
+}
+
+/// A pod or an external address behind a Service. A dual-stack pod is one endpoint.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct EndpointView {
+    pub addresses: Vec<IpAddr>,
+    pub pod: Option<String>,
+    pub node: Option<String>,
+    /// Whether the EndpointSlice lists the endpoint as ready, and its node is not known to have failed.
+    pub ready: bool,
+    pub terminating: bool,
+}
+
+/// A load balancer IP.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct VipView {
+    pub address: IpAddr,
+    /// The worst verdict of the Services that use the VIP.
+    pub health: Verdict,
+    /// `passthrough` if any of those Services is in that mode.
+    pub mode: ForwardingMode,
+    /// The holder of the VIP's Lease.
+    pub leader: Option<String>,
+    pub term: u64,
+    pub pool: Option<String>,
+    /// `namespace/name` of each Service that uses the VIP.
+    pub services: Vec<String>,
+    /// The nodes that advertise the VIP over an established BGP session.
+    pub routed_by: Vec<String>,
+    /// Another host on the network that also uses the VIP.
+    pub conflict: Option<ConflictingHost>,
+}
+
+/// A node that has a heartbeat Lease or an agent pod.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct NodeView {
+    pub name: String,
+    /// `None` if the node's agent has never reported.
+    pub state: Option<NodeState>,
+    /// Whether the node is known to be ready for traffic. False if its report is stale.
+    pub ready: bool,
+    pub leaving: bool,
+    /// The agent's version; empty if it has never reported.
+    pub version: String,
+    pub report_age_seconds: Option<u64>,
+    /// Number of VIP Leases that the node holds.
+    pub vips_led: usize,
+    /// The names of the interfaces that announcer uses.
+    pub interfaces: Vec<String>,
+    pub pod: Option<PodView>,
+}
+
+/// One node's session with one BGP peer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct BgpSessionView {
+    pub node: String,
+    /// Session name, in the form `BGPClusterConfig/instance/peer`.
+    pub name: String,
+    /// The peer's address, or how the node discovers it.
+    pub peer: Option<String>,
+    pub peer_asn: Option<u32>,
+    pub local_asn: Option<u32>,
+    pub state: SessionState,
+    /// Why the session is down, and how to fix it.
+    pub error: Option<String>,
+}
+
+/// The state of a BGP session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum SessionState {
+    Established,
+    Down,
+    /// The node's report is stale.
+    Unknown,
+}

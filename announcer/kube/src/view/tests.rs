@@ -1,0 +1,77 @@
+use announcer_core::{
+    problem::{ObjectKind, ProblemKind},
+    state::{ClusterState, Heartbeat, Node, NodeReport},
+};
+use jiff::SignedDuration;
+use serde_json::json;
+
+use super::*;
+use crate::cli::{render, style};
+
+/// A time that is far from the clock of the machine that runs the tests.
+const READ_AT: Timestamp = Timestamp::constant(1_000_000_000, 0);
+
+/// Returns a cluster of ready nodes with one established BGP session each. `ages` are the ages of their reports in
+/// seconds.
+fn cluster(ages: &[(&str, i64)]) -> ClusterState {
+    let mut state = ClusterState::default();
+    for (name, age) in ages {
+        let bgp_sessions = [("lan/main/router".to_owned(), None)].into();
+        let report = NodeReport { ready: true, version: "1.0.0".to_owned(), bgp_sessions, ..NodeReport::default() };
+        let renew_time = (READ_AT - SignedDuration::from_secs(*age)).to_string();
+        state.heartbeats.insert((*name).to_owned(), Heartbeat { renew_time, report, ..Heartbeat::default() });
+        state.nodes.insert((*name).to_owned(), Node { ready: true, ..Node::default() });
+    }
+    state
+}
+
+fn pod(spec: serde_json::Value, status: serde_json::Value) -> PodView {
+    let pod = json!({"metadata": {"name": "announcer-x", "namespace": "lb"}, "spec": spec, "status": status});
+    PodView::of(&serde_json::from_value(pod).unwrap()).unwrap()
+}
+
+#[test]
+fn current_reports_pass_check_by_server_clock() {
+    let view = ClusterView::new(cluster(&[("n1", 2), ("n2", 9)]), &[], READ_AT);
+    assert!(view.passes_check() && view.health == Verdict::Healthy, "{view:?}");
+    assert_eq!((view.data.newest_report_seconds, view.data.oldest_report_seconds), (Some(2), Some(9)));
+}
+
+#[test]
+fn stale_reports_mean_unknown_and_fail_check() {
+    let view = ClusterView::new(cluster(&[("n1", 60), ("n2", 600)]), &[], READ_AT);
+    assert!(view.data.stale && !view.passes_check() && view.health == Verdict::Unknown, "{view:?}");
+    assert!(view.nodes.iter().all(|node| !node.ready));
+    assert!(view.bgp_sessions.iter().all(|session| session.state == SessionState::Unknown));
+}
+
+#[test]
+fn dead_node_is_not_ready_despite_its_last_report() {
+    let view = ClusterView::new(cluster(&[("n1", 2), ("n2", 600)]), &[], READ_AT);
+    assert_eq!(view.nodes.iter().map(|node| node.ready).collect::<Vec<_>>(), [true, false]);
+    assert!(!view.data.stale && !view.passes_check());
+    insta::assert_snapshot!(style::plain(&render::bgp(&view.bgp_sessions, false)), @r"
+    NODE  SESSION          PEER  STATE
+    n1    lan/main/router  -     Established
+    n2    lan/main/router  -     Unknown
+    ");
+}
+
+#[test]
+fn agent_that_never_reported_is_found_by_its_pod() {
+    let waiting = json!({"waiting": {"reason": "CrashLoopBackOff"}});
+    let container =
+        json!({"name": "a", "image": "", "imageID": "", "ready": false, "restartCount": 7, "state": waiting});
+    let crashing = pod(json!({"containers": [], "nodeName": "n2"}), json!({"containerStatuses": [container]}));
+    let terms = json!([{"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["n2"]}]}]);
+    let affinity =
+        json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}});
+    let unscheduled = pod(json!({"containers": [], "affinity": affinity}), json!({"phase": "Pending"}));
+    for (pod, status) in [(crashing, "CrashLoopBackOff"), (unscheduled, "Pending")] {
+        let view = ClusterView::new(cluster(&[("n1", 2)]), &[pod], READ_AT);
+        let [Finding { problem, .. }] = &view.findings[..] else { panic!("{view:?}") };
+        assert_eq!((problem.kind, &problem.object), (ProblemKind::AgentDown, &ObjectKind::Node.named("n2")));
+        assert!(problem.message.contains(status) && !view.passes_check() && !view.nodes[1].ready, "{view:?}");
+        assert_eq!(view.health, Verdict::Degraded);
+    }
+}
