@@ -4,6 +4,9 @@ kind: Role
 metadata:
   name: announcer-operator
 rules:
+  - apiGroups: [coordination.k8s.io]
+    resources: [leases]
+    verbs: [list]
   - apiGroups: [""]
     resources: [pods]
     verbs: [get, list]
@@ -30,4 +33,30 @@ rules:
     verbs: [list]
   - apiGroups: [""]
     resources: [events]
+    verbs: [list]
+  # The remaining rules are those of deploy/viewers.
+  - apiGroups: [""]
+    resources: [services, nodes]
+    verbs: [list]
+  - apiGroups: [discovery.k8s.io]
+    resources: [endpointslices]
+    verbs: [list]
+  # The UID of this namespace identifies the cluster.
+  - apiGroups: [""]
+    resources: [namespaces]
+    resourceNames: [kube-system]
+    verbs: [get]
+  # Cilium's settings affect the forwarding mode.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [cilium-config]
+    verbs: [list]
+  # For agents that run with --cilium-objects.
+  - apiGroups: [cilium.io]
+    resources:
+      - ciliumloadbalancerippools
+      - ciliuml2announcementpolicies
+      - ciliumbgpclusterconfigs
+      - ciliumbgppeerconfigs
+      - ciliumbgpadvertisements
     verbs: [list]

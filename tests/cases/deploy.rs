@@ -40,7 +40,7 @@ fn directory(name: &str) -> String {
 
 fn accepted(scope: &mut Scope) -> anyhow::Result<()> {
     let cluster = cluster(scope)?;
-    for name in ["base", "overlays/talos", "overlays/cilium-coexistence", "cleanup", "operators"] {
+    for name in ["base", "overlays/talos", "overlays/cilium-coexistence", "cleanup", "operators", "viewers"] {
         let output =
             cluster.control.kubectl(&["apply", "--server-side", "--dry-run=server", "-k", &directory(name)])?;
         let errors = String::from_utf8_lossy(&output.stderr);

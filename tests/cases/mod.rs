@@ -46,6 +46,7 @@ mod path_mtu_and_icmp;
 mod peers;
 mod plain_lab;
 mod plugin;
+mod plugin_views;
 mod pools;
 mod requests;
 mod runner;
@@ -115,6 +116,7 @@ pub fn all() -> Vec<Case> {
         top::cases(),
         status::cases(),
         plugin::cases(),
+        plugin_views::cases(),
         not_ours::cases(),
         agents::cases(),
         drain_and_uninstall::cases(),

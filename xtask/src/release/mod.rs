@@ -97,6 +97,7 @@ fn write_files(workspace: &Workspace, options: &Options, files: &Path, profile: 
     {
         write(name, manifests(workspace, overlay, &options.image)?.as_bytes())?;
     }
+    write("viewers.yaml", manifests(workspace, "viewers", &options.image)?.as_bytes())?;
     write("operators.yaml", manifests(workspace, "operators", &options.image)?.as_bytes())?;
     write(&format!("announcer-chart-{VERSION}.tgz"), &chart(workspace, options)?)?;
     let plugin = plugin(workspace)?;

@@ -1,0 +1,141 @@
+//! Tests the commands of `kubectl announcer` that need only the roles in deploy/viewers.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use serde_json::{Value, json};
+
+use crate::{
+    cluster::{Cluster, Plugin, SYSTEM},
+    kube::Kind,
+    lab::Shape,
+    pages::{Terminal, blocks::VIEWERS_ROLE},
+    runner::{Case, Scope, Suite},
+    wait::wait_for,
+};
+
+const TIMEOUT: Duration = Duration::from_secs(40);
+
+pub(super) fn cases() -> Vec<Case> {
+    vec![Case::new(Suite::Lab, "plugin_views_work_with_viewer_role_and_without_agents", views).limit(180)]
+}
+
+fn views(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = Cluster::new(scope.run, Shape { nodes: 2, clients: 1 })?;
+    let pods = cluster.add_pods(&[1])?;
+    let vip = cluster.serve("web", &pods)?;
+    cluster.wait_served(vip)?;
+    let mut plugin = Plugin::new(&cluster)?;
+    ensure_fails(&plugin, &["status", "--announcer-namespace", "elsewhere"], "elsewhere")?;
+
+    cluster.control.kubectl_checked(&["--namespace", SYSTEM, "create", "serviceaccount", "viewer"])?;
+    plugin.kubeconfig = cluster.control.kubeconfig_of((SYSTEM, "viewer"), "viewer")?;
+    ensure_fails(&plugin, &["status", "--wait"], "deploy/viewers")?;
+    let account = format!("--serviceaccount={SYSTEM}:viewer");
+    Terminal::new(&cluster)?.run(&VIEWERS_ROLE.text()?.replace("--group my-team", &account))?;
+    wait_for("the roles take effect", TIMEOUT, || Ok(plugin.run(&["status"])?.status.success()))?;
+
+    healthy(&plugin, &vip.to_string(), &cluster.leader(vip)?)?;
+    conventions(&plugin)?;
+    unreachable_service(&cluster, &plugin, &pods)?;
+    crashing_agent(&cluster, &plugin)?;
+    stopped_agents(&mut cluster, &plugin)
+}
+
+fn stdout(plugin: &Plugin, arguments: &[&str]) -> anyhow::Result<String> {
+    let output = plugin.run(arguments)?;
+    ensure!(output.status.success(), "{arguments:?}: {output:?}");
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+fn ensure_fails(plugin: &Plugin, arguments: &[&str], fact: &str) -> anyhow::Result<()> {
+    let output = plugin.run(arguments)?;
+    let text = String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned();
+    ensure!(output.status.code() == Some(1) && text.contains(fact), "{arguments:?} does not report {fact}: {output:?}");
+    Ok(())
+}
+
+fn items(plugin: &Plugin, arguments: &[&str]) -> anyhow::Result<Vec<Value>> {
+    plugin.json(arguments)?["items"].as_array().cloned().context("no items")
+}
+
+fn healthy(plugin: &Plugin, vip: &str, leader: &str) -> anyhow::Result<()> {
+    stdout(plugin, &["status", "--wait", "--timeout", "40s"])?;
+    let status = plugin.json(&["status"])?;
+    ensure!(status["health"] == "healthy" && status["data"]["stale"] == false, "{status}");
+    let service = &items(plugin, &["services", "svc/web", "-A"])?[0];
+    ensure!(service["addresses"] == json!([vip]) && service["leaders"] == json!([leader]), "{service}");
+    ensure!(service["endpoints"][0]["node"] == "n1" && service["forwarding"]["mode"] == "dsr", "{service}");
+    ensure!(items(plugin, &["vips", vip])?[0]["leader"] == leader);
+    ensure!(plugin.json(&["pools"])?["addresses"][0]["address"] == vip);
+    ensure!(items(plugin, &["bgp"])?.is_empty());
+    let versions = plugin.json(&["version"])?;
+    let version = versions["clientVersion"].as_str().context("no client version")?;
+    ensure!(versions["agentVersions"][version] == json!(["n1", "n2"]), "{versions}");
+    ensure_fails(plugin, &["status", "--node", "n1"], "pods/exec")
+}
+
+fn conventions(plugin: &Plugin) -> anyhow::Result<()> {
+    ensure!(items(plugin, &["-n", "other", "services"])?.is_empty());
+    ensure!(items(plugin, &["vips", "-n", "other", "-A"])?.len() == 1);
+    ensure_fails(plugin, &["services", "svc/missing"], "missing")?;
+    ensure_fails(plugin, &["--context", "absent", "status"], "absent")?;
+    ensure_fails(plugin, &["pools", "--context", "absent"], "absent")?;
+    ensure!(stdout(plugin, &["status", "-o", "wide"])?.contains("announcer-n2"));
+    ensure!(stdout(plugin, &["__complete", "bgp", "--node", ""])? == "n1\nn2\n:4\n");
+    let has_colour = |variables: &[(&str, &str)]| {
+        let output = plugin.command(&["status"])?.env_remove("NO_COLOR").envs(variables.iter().copied()).output()?;
+        anyhow::Ok(output.stdout.contains(&0x1b))
+    };
+    let forced = ("CLICOLOR_FORCE", "1");
+    ensure!(has_colour(&[forced])? && !has_colour(&[])? && !has_colour(&[forced, ("NO_COLOR", "1")])?);
+    Ok(())
+}
+
+fn unreachable_service(cluster: &Cluster, plugin: &Plugin, pods: &[usize]) -> anyhow::Result<()> {
+    cluster.serve("empty", &[])?;
+    wait_for("only the Service without endpoints is unreachable", TIMEOUT, || {
+        let services = items(plugin, &["services"])?;
+        Ok(services.iter().map(|service| &service["health"]).eq(["unreachable", "healthy"].map(Value::from).iter()))
+    })?;
+    ensure_fails(plugin, &["status", "--check"], "/empty")?;
+    ensure_fails(plugin, &["status", "--wait", "--timeout", "1s"], "")?;
+    cluster.set_pods("empty", pods)?;
+    stdout(plugin, &["status", "--wait", "--timeout", "40s"]).map(drop)
+}
+
+/// The agent of node n9 has never written a report.
+fn crashing_agent(cluster: &Cluster, plugin: &Plugin) -> anyhow::Result<()> {
+    cluster.api().apply(&json!({
+        "kind": "Pod",
+        "metadata": {"name": "announcer-n9", "namespace": SYSTEM, "labels": {"app.kubernetes.io/name": "announcer"}},
+        "spec": {"nodeName": "n9", "containers": [{"name": "announcer", "image": "announcer"}]},
+    }))?;
+    let container = json!({"name": "announcer", "image": "announcer", "imageID": "", "ready": false, "restartCount": 3,
+        "state": {"waiting": {"reason": "CrashLoopBackOff"}}});
+    let status = json!({"status": {"phase": "Running", "containerStatuses": [container]}});
+    cluster.api().merge(Kind::Pod, (Some(SYSTEM), "announcer-n9"), status, true)?;
+    ensure_fails(plugin, &["status", "--check"], "CrashLoopBackOff")
+}
+
+/// The pods of the killed agents stay Ready, as on nodes that have lost power.
+fn stopped_agents(cluster: &mut Cluster, plugin: &Plugin) -> anyhow::Result<()> {
+    for node in ["n1", "n2"] {
+        cluster.agent(node)?.kill();
+        // Backdating the Lease saves waiting for the heartbeat timeout.
+        let renewed = json!({"spec": {"renewTime": "2020-01-01T00:00:00.000000Z"}});
+        cluster.api().merge(Kind::Lease, (Some(SYSTEM), &format!("node-{node}")), renewed, false)?;
+    }
+    let status = plugin.json(&["status"])?;
+    ensure!(status["health"] == "unknown" && status["data"]["stale"] == true, "{status}");
+    ensure!(status["nodes"].as_array().context("no nodes")?.iter().all(|node| node["ready"] == false), "{status}");
+    ensure_fails(plugin, &["status", "--check"], "Unknown")?;
+    for command in ["services", "vips"] {
+        let items = items(plugin, &[command])?;
+        ensure!(items.len() == 2 && items.iter().all(|item| item["health"] == "unknown"), "{items:?}");
+    }
+    for command in ["pools", "bgp"] {
+        ensure!(plugin.json(&[command])?["data"]["stale"] == true, "{command} does not mark its data as stale");
+    }
+    Ok(())
+}
