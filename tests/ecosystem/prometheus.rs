@@ -232,12 +232,19 @@ fn alerts(monitored: &mut Monitored) -> anyhow::Result<()> {
     api.apply(&json!({"kind": "L2AnnouncementPolicy", "metadata": {"name": "none"}, "spec": {
         "loadBalancerIPs": true, "serviceSelector": {"matchLabels": {"none": "such"}}}}))?;
     fires(monitored, "AnnouncerAddressWithoutLeader")?;
+    fires(monitored, "AnnouncerServiceUnreachable")?;
     // A VIP that is advertised over BGP needs no leader.
     let lab = &monitored.cluster.lab;
     let router = Router::frr(lab, &lab.lan, &bgp::frr("")?)?;
     bgp::advertise(api, json!({"peerAddress": GATEWAY.to_string()}), json!({}))?;
     monitored.wait_fires("AnnouncerAddressWithoutLeader", false)?;
+    monitored.wait_fires("AnnouncerServiceUnreachable", false)?;
+    monitored.wait_fires("AnnouncerBGPSessionDown", false)?;
     drop(router);
+    fires(monitored, "AnnouncerBGPSessionDown")?;
+    fires(monitored, "AnnouncerServiceUnreachable")?;
+    let blamed = r#"announcer_service_unhealthy{service="web",health="unreachable",reason="BgpSessionDown"}"#;
+    wait_for("an agent blames the BGP session", FIRES_WITHIN, || Ok(monitored.query(blamed)?.get(0).is_some()))?;
     fires(monitored, "AnnouncerAddressWithoutLeader")?;
     api.delete(Kind::BgpCluster, None, "lab")?;
     api.delete(Kind::Policy, None, "none")?;

@@ -3,12 +3,11 @@
 use std::{collections::BTreeSet, fs, path::Path};
 
 /// The crate's top-level modules, in dependency order. A module may import only modules that are listed after it.
-const ORDER: [&str; 16] = [
+const ORDER: [&str; 15] = [
     "controller",
     "explain",
-    "health",
-    "cluster_problems",
     "ipam",
+    "health",
     "bgp",
     "forwarding",
     "election",

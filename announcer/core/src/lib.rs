@@ -4,7 +4,8 @@
 //! ([`ipam`]), each VIP's leader ([`election`]), the contents of the datapath's maps ([`forwarding`]), and the routes
 //! to advertise ([`bgp`]). The [`controller`] decides when and in which order they run.
 //!
-//! Imports go one way: `controller`, `ipam`, `bgp`, `forwarding`, `election`, `state`. A test enforces the order.
+//! Imports go one way: `controller`, `ipam`, `health`, `bgp`, `forwarding`, `election`, `state`. A test enforces the
+//! order.
 //!
 //! The crate has no clock, I/O or randomness; time is an argument. The same state gives the same plan on every node, so
 //! nodes agree without coordination. It does not depend on tokio, kube or aya.
@@ -13,7 +14,6 @@
 
 pub mod address_conflict;
 pub mod bgp;
-pub mod cluster_problems;
 pub mod controller;
 pub mod dhcp;
 pub mod election;

@@ -136,6 +136,8 @@ pub const CONDITION_IPAM: &str = "announcer.dev/IPAMRequestSatisfied";
 pub const CONDITION_ADDRESS_CONFLICT: &str = "announcer.dev/AddressConflict";
 /// Service condition that reports which nodes announce the Service's addresses, or why none does.
 pub const CONDITION_ANNOUNCED: &str = "announcer.dev/Announced";
+/// The Service condition that is present while the Service has an IP address that no client can reach.
+pub const CONDITION_UNREACHABLE: &str = "announcer.dev/Unreachable";
 /// Service condition that is present while an annotation or label of another load balancer has no effect.
 pub const CONDITION_SETTINGS_IGNORED: &str = "announcer.dev/SettingsIgnored";
 /// Pool condition that reports whether the pool's blocks overlap each other or an older pool.

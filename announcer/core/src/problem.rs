@@ -33,6 +33,8 @@ pub enum ProblemKind {
     WatchFailed,
     /// This node does not receive its own heartbeat updates from the API server, so its cluster state may be stale.
     HeartbeatOverdue,
+    /// No agent has renewed its heartbeat Lease recently, so the health of the Services is unknown.
+    ReportsStale,
     /// A node is unreachable.
     NodeDown,
     /// A node's agent is not responding, but its datapath is still forwarding.
@@ -61,10 +63,26 @@ pub enum ProblemKind {
     ForwardingRefused,
     /// The allocator cannot write to the API server.
     AllocatorFailed,
-    /// A Service condition reports an allocation failure, an announcement failure or an address conflict.
+    /// A Service's request for an IP address cannot be satisfied.
     ServiceConditionFailed,
+    /// A Service's loadBalancerClass looks like announcer's, but no agent serves it.
+    UnknownClass,
+    /// Another host, or an interface of a node, also uses a VIP.
+    AddressConflict,
     /// No node announces a VIP.
     VipNotAnnounced,
+    /// A VIP is outside the node subnets and is not advertised over BGP, so it needs a static route.
+    OutsideNodeSubnets,
+    /// A Service has not been assigned an IP address yet.
+    AddressPending,
+    /// A Service has an annotation with announcer's prefix that announcer does not know.
+    UnknownAnnotation,
+    /// Two nodes cannot reach each other, although a third node reaches both.
+    NodesPartitioned,
+    /// A node steadily drops packets for a VIP because of a fault in the cluster.
+    PacketsDropped,
+    /// A node steadily drops packets for a VIP, for reasons that clients can cause. This is advisory.
+    ClientPacketsDropped,
     /// Another load balancer controller overwrites the status of a Service.
     CompetingAllocator,
     /// A node firewall rule matches the VIP of a Service in dsr mode, so external clients bypass the rule.
@@ -119,12 +137,13 @@ pub enum ProblemKind {
 }
 
 impl ProblemKind {
-    /// The severity of problems of this kind.
+    /// The severity of problems of this kind. A finding that causes an outage is an error regardless of its kind.
     #[must_use]
     pub fn severity(self) -> Severity {
         match self {
             Self::WatchFailed
             | Self::HeartbeatOverdue
+            | Self::ReportsStale
             | Self::NodeDown
             | Self::AgentDown
             | Self::NodeNotReady
@@ -140,6 +159,8 @@ impl ProblemKind {
             | Self::ForwardingRefused
             | Self::AllocatorFailed
             | Self::ServiceConditionFailed
+            | Self::UnknownClass
+            | Self::AddressConflict
             | Self::VipNotAnnounced => Severity::Error,
             _ => Severity::Warning,
         }
@@ -149,7 +170,7 @@ impl ProblemKind {
     /// never fail `status --check`, and are not counted in the metrics.
     #[must_use]
     pub fn is_advisory(self) -> bool {
-        self == Self::HypervisorFirewall
+        matches!(self, Self::HypervisorFirewall | Self::ClientPacketsDropped)
     }
 }
 

@@ -70,6 +70,8 @@ reasons! {
     NoNode: "None of the nodes that the policy selects can announce IP addresses.",
     NoOverlap: "The pool does not overlap an older pool.",
     NoPool: "No pool has addresses of the required IP family or type.",
+    NoReadyEndpoints: "The Service has no endpoint that accepts connections.",
+    NodeUnreachable: "The nodes that have the Service's pods, or that can announce its IP address, are down or unreachable.",
     NotAnnounced: "No node announces the Service's address. See the condition's message for details.",
     NothingToAnnounce: "The policy announces nothing because neither loadBalancerIPs nor externalIPs is enabled.",
     OtherClass: "announcer does not handle the Service's loadBalancerClass.",

@@ -35,6 +35,9 @@ pub struct Status {
     /// Number of problems omitted from `cluster_problems`.
     #[serde(default)]
     pub omitted_cluster_problems: usize,
+    /// Number of Services with each health verdict.
+    #[serde(default)]
+    pub services_by_health: std::collections::BTreeMap<announcer_core::health::Verdict, usize>,
     /// Why this agent cannot communicate with its peers, or `None` if it can.
     pub peering_error: Option<String>,
     /// Whether traffic to other nodes on the same L2 segment is tunnelled, usually because of a hypervisor firewall.

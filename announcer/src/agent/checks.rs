@@ -4,7 +4,7 @@
 use announcer_core::{
     forwarding::{bypassed_rules, tunnels},
     problem::{ObjectKind, ProblemKind},
-    state::Liveness,
+    state::{Liveness, Moment},
 };
 use announcer_ebpf::abi;
 
@@ -53,8 +53,22 @@ impl Agent {
         let filtered = self.nat.filtered_destinations();
         let bypassed = bypassed_rules::warnings(self.controller.state(), self.controller.forwarding(), &filtered);
         self.problems.set_each(ProblemKind::FirewallRuleBypassed, bypassed);
+        self.check_drops(now);
         // Retry interfaces on which attaching failed.
         self.attach(now);
+    }
+
+    /// Reports the VIPs whose drop counters grow steadily.
+    fn check_drops(&mut self, now: Moment) {
+        if !self.drops.is_due(now) {
+            return;
+        }
+        let Ok(counters) = self.datapath.counters() else { return };
+        let dropped = counters.vips.iter().map(|(vip, counters)| (*vip, counters.dropped));
+        let problems = self.drops.sample(&self.settings.node_name, &counters.outcomes, dropped, now);
+        for kind in [ProblemKind::PacketsDropped, ProblemKind::ClientPacketsDropped] {
+            self.problems.replace(kind, problems.iter().filter(|problem| problem.kind == kind).cloned());
+        }
     }
 
     /// Scans the flow table, and reports nearly full BPF maps, strict reverse path filtering and asymmetric routing as

@@ -81,6 +81,9 @@ impl Agent {
                         self.controller.set_attached(&link.name, Some(mode), now);
                     }
                     let attached = self.datapath.attachment(&link.name);
+                    // In DSR mode, Cilium preserves the client's source IP, so there is nothing to warn about.
+                    let uses_dsr = self.controller.state().cilium.uses_dsr;
+                    let attached = attached.filter(|attached| !(uses_dsr && attached.is_after_cilium()));
                     let occupant = attached.and_then(|attached| describe_occupant(&link.name, attached));
                     self.problems.set_for(ProblemKind::ForeignXdpProgram, &interface, occupant);
                     self.problems.set_for(ProblemKind::AttachFailed, &interface, None::<String>);

@@ -66,7 +66,7 @@ impl Problems {
     /// Returns the most severe problems, to be published in this node's heartbeat Lease, and the number of problems
     /// that were omitted.
     ///
-    /// Advisory problems are not published, because every agent computes them itself.
+    /// Advisory problems are not published, because every agent computes them itself or clients can cause them.
     pub(super) fn for_report(&self) -> (Vec<Problem>, usize) {
         let mut problems: Vec<Problem> = self.iter().filter(|problem| !problem.kind.is_advisory()).cloned().collect();
         let omitted = truncate(&mut problems, MAX_REPORTED);

@@ -9,9 +9,10 @@ use announcer_core::{
     election::Reason,
     forwarding::{node_services::node_services, reply_links::reply_links},
     health_check_node_port,
-    problem::ProblemKind,
+    problem::{ObjectKind, ProblemKind},
     state::Moment,
 };
+use announcer_node::map_sync::Refusal;
 use tracing::{error, info, warn};
 
 use super::tick::Agent;
@@ -86,7 +87,11 @@ impl Agent {
                  on the old table may break"
             );
         }
-        self.problems.set(ProblemKind::MapFull, applied.refused.iter().map(ToString::to_string));
+        let refused = applied.refused.iter().map(|refusal @ Refusal::Full { service, .. }| {
+            let node = || ObjectKind::Node.named(&self.settings.node_name);
+            (service.as_ref().map_or_else(node, |name| ObjectKind::Service.named(name)), refusal.to_string())
+        });
+        self.problems.set_each(ProblemKind::MapFull, refused);
         for event in self.capacity_refusals.update(self.controller.state(), applied.refused) {
             self.allocator.publish_event(&event);
         }

@@ -7,11 +7,10 @@ use std::{
 
 use announcer_core::{
     bgp::{BgpAnnouncement, announcement},
-    cluster_problems::{self, cluster_problems, watch_problems},
     controller::Maps,
     election::{Reason, VipDecision},
     forwarding::{Backend, Frontend, tunnels},
-    names,
+    health::{self, Health, Verdict, watch_problems},
     problem::{ObjectKind, Problem, ProblemKind, Severity},
     state::{ConflictingHost, ForwardingMode, HypervisorFirewall, Link, Liveness, ObjectName, Service},
 };
@@ -30,6 +29,10 @@ use crate::{
         },
     },
 };
+
+/// Maximum number of `announcer_service_unhealthy` series. Every agent exports them, so an outage of a large cluster
+/// would otherwise create millions.
+const MAX_UNHEALTHY_SERIES: usize = 200;
 
 impl Agent {
     /// Answers `query`. It is not an error if the client has already disconnected.
@@ -62,7 +65,10 @@ impl Agent {
         let not_ready = |why| Problem::new(ProblemKind::NodeNotReady, ObjectKind::Node.named(&state.node_name), why);
         problems.extend(self.controller.missing_for_readiness().map(not_ready));
         problems.sort();
-        let (cluster_problems, omitted_cluster_problems) = cluster_problems::summary(state, now);
+        let health = health::assess(state, now);
+        let (cluster_problems, omitted) = health.summary();
+        let omitted_by_nodes = state.heartbeats.values().map(|heartbeat| heartbeat.report.omitted_problems);
+        let omitted_cluster_problems = omitted_by_nodes.fold(omitted, usize::saturating_add);
         Status {
             node: self.settings.node_name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -77,6 +83,7 @@ impl Agent {
             problems,
             cluster_problems,
             omitted_cluster_problems,
+            services_by_health: count_verdicts(&health),
             peering_error: state.peering.error.clone(),
             tunnels: self.controller.forwarding().uses_tunnels,
             refused_between_nodes: Some(tunnels::refused(state, now))
@@ -202,14 +209,8 @@ impl Agent {
 
     /// Returns the Services that have an IP address from announcer or are waiting for one.
     fn served_services(&self) -> impl Iterator<Item = (&ObjectName, &Service)> {
-        let claimed: BTreeSet<&ObjectName> =
-            self.controller.state().served_vip_leases().flat_map(|(_, lease)| &lease.services).collect();
-        self.controller.state().services.iter().filter(move |(name, service)| {
-            claimed.contains(name)
-                || service.load_balancer
-                    && (service.class.as_deref() == Some(names::CLASS)
-                        || service.conditions.iter().any(|condition| condition.kind == names::CONDITION_IPAM))
-        })
+        let state = self.controller.state();
+        health::managed_services(state).into_keys().filter_map(|name| state.services.get_key_value(name))
     }
 
     /// Returns the total number of endpoints of all Services that announcer manages.
@@ -256,7 +257,13 @@ impl Agent {
                 dropped: vip.dropped,
             })
             .collect();
+        let health = health::assess(self.controller.state(), self.clock.now());
+        let unhealthy = health.unhealthy().take(MAX_UNHEALTHY_SERIES);
         Readings {
+            services_by_health: count_verdicts(&health),
+            unhealthy: unhealthy
+                .map(|(name, verdict, finding)| (name.clone(), verdict, finding.problem.kind))
+                .collect(),
             links: self.links(),
             maps: self.maps(&counters),
             bgp: self.bgp_status(),
@@ -266,7 +273,7 @@ impl Agent {
             vips_without_leader: self.vips_without_leader(),
             services: self.served_services().count(),
             services_waiting: self.served_services().filter(|(_, service)| service.ingress.is_empty()).count(),
-            problems: self.problem_counts(),
+            problems: count_problems(&health),
             pools: self.pool_readings(),
             endpoints: self.endpoint_count(),
             passthrough: self.service_modes.in_passthrough().cloned().collect(),
@@ -283,15 +290,10 @@ impl Agent {
         }
     }
 
-    fn problem_counts(&self) -> [(&'static str, usize); 2] {
-        let mut problems = cluster_problems(self.controller.state(), self.clock.now());
-        problems.retain(|problem| !problem.kind.is_advisory());
-        [("error", Severity::Error), ("warning", Severity::Warning)]
-            .map(|(name, severity)| (name, problems.iter().filter(|problem| problem.severity == severity).count()))
-    }
-
     fn pool_readings(&self) -> Vec<PoolReading> {
-        let pools = self.controller.state().pools.iter().filter_map(|(name, pool)| Some((name, pool.counts?)));
+        // A DHCP pool has no known size, so it would always look exhausted.
+        let pools = self.controller.state().pools.iter().filter(|(_, pool)| pool.dhcp.is_none());
+        let pools = pools.filter_map(|(name, pool)| Some((name, pool.counts?)));
         let families = pools.flat_map(|(name, counts)| {
             [("ipv4", counts.v4), ("ipv6", counts.v6)].map(|(family, [total, available, used])| {
                 (total > 0).then(|| PoolReading { pool: name.clone(), family, used, available })
@@ -333,4 +335,15 @@ impl Agent {
         };
         self.controller.state().links.values().map(status).collect()
     }
+}
+
+fn count_verdicts(health: &Health) -> BTreeMap<Verdict, usize> {
+    let count = |verdict| health.services.values().filter(|service| service.verdict == verdict).count();
+    Verdict::ALL.map(|verdict| (verdict, count(verdict))).into()
+}
+
+fn count_problems(health: &Health) -> [(&'static str, usize); 2] {
+    let problems = || health.findings.iter().map(|finding| &finding.problem).filter(|one| !one.kind.is_advisory());
+    [("error", Severity::Error), ("warning", Severity::Warning)]
+        .map(|(name, severity)| (name, problems().filter(|problem| problem.severity == severity).count()))
 }

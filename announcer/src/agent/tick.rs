@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use announcer_core::{
     controller::{self, Controller},
+    health::drops::DropMonitor,
     state::{Moment, StateEvent},
 };
 use tracing::{debug, info};
@@ -68,6 +69,7 @@ pub(super) struct Agent {
     /// Value of the [`abi::Outcome::ReplyByOtherLink`] counter at the last flow table scan. It counts replies that left
     /// through a different interface than the one on which the request arrived.
     pub(super) replies_by_other_links: Option<u64>,
+    pub(super) drops: DropMonitor,
     pub(super) next_verification: Moment,
     pub(super) bfd: BfdWatch,
 }
@@ -115,6 +117,7 @@ impl Agent {
             metrics: Arc::clone(&observer.metrics),
             packet_capture: None,
             replies_by_other_links: None,
+            drops: DropMonitor::default(),
             next_verification: now,
             bfd: BfdWatch::default(),
             settings,

@@ -8,6 +8,8 @@ use std::{
 };
 
 use announcer_core::election::Reason;
+use announcer_core::health::Verdict;
+use announcer_core::problem::ProblemKind;
 use announcer_core::state::NodeState;
 use announcer_core::state::{AttachMode, ConflictingHost, ObjectName};
 use announcer_ebpf::abi::Outcome;
@@ -42,6 +44,9 @@ pub struct Readings {
     pub services_waiting: usize,
     /// Number of problems in `announcer status`, by severity.
     pub problems: [(&'static str, usize); 2],
+    pub services_by_health: BTreeMap<Verdict, usize>,
+    /// The Services that are not healthy, each with the kind of its most severe finding.
+    pub unhealthy: Vec<(ObjectName, Verdict, ProblemKind)>,
     pub pools: Vec<PoolReading>,
     pub endpoints: usize,
     /// Services whose traffic is forwarded by kube-proxy or Cilium instead of the datapath.
@@ -344,6 +349,23 @@ impl Collector for ReadingsCollector {
             let labels = Labels([("severity", severity.to_owned())]);
             ConstGauge::new(i64::try_from(count).unwrap_or(i64::MAX)).encode(metric.encode_family(&labels)?)?;
         }
+        let help = "Number of Services by health (healthy, degraded, unreachable or unknown)";
+        let mut metric = encoder.encode_descriptor("services_by_health", help, None, MetricType::Gauge)?;
+        for (verdict, count) in &readings.services_by_health {
+            let labels = Labels([("health", verdict.name().to_owned())]);
+            ConstGauge::new(i64::try_from(*count).unwrap_or(i64::MAX)).encode(metric.encode_family(&labels)?)?;
+        }
+        let help = "Services that are not healthy, with the most severe finding (always 1); limited to the worst 200";
+        let mut metric = encoder.encode_descriptor("service_unhealthy", help, None, MetricType::Gauge)?;
+        for (ObjectName { namespace, name }, verdict, kind) in &readings.unhealthy {
+            let labels = Labels([
+                ("service_namespace", namespace.clone()),
+                ("service", name.clone()),
+                ("health", verdict.name().to_owned()),
+                ("reason", format!("{kind:?}")),
+            ]);
+            ConstGauge::new(1_i64).encode(metric.encode_family(&labels)?)?;
+        }
         let help = "Number of IPs in a pool, by IP family and state (used or free)";
         let mut metric = encoder.encode_descriptor("pool_addresses", help, None, MetricType::Gauge)?;
         for pool in &readings.pools {
@@ -440,6 +462,12 @@ pub(crate) mod tests {
             services: 2,
             services_waiting: 1,
             problems: [("error", 1), ("warning", 0)],
+            services_by_health: [(Verdict::Unreachable, 1)].into(),
+            unhealthy: vec![(
+                ObjectName { namespace: "shop".to_owned(), name: "web".to_owned() },
+                Verdict::Unreachable,
+                ProblemKind::NodeDown,
+            )],
             pools: vec![PoolReading { pool: "lan".to_owned(), family: "ipv4", used: 3, available: 27 }],
             endpoints: 3,
             passthrough: vec![ObjectName { namespace: "shop".to_owned(), name: "web".to_owned() }],

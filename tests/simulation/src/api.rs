@@ -257,6 +257,7 @@ impl ApiServer {
                     status.conflict.clone(),
                     status.announced.clone(),
                     status.ignored.clone(),
+                    status.unreachable.clone(),
                 ];
                 let unix_time = Some((BOOT_TIME + now).as_secs() as i64);
                 let stamp = |old: Condition| Condition { last_transition: old.last_transition.or(unix_time), ..old };

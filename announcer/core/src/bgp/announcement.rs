@@ -16,7 +16,8 @@ use crate::{
     },
     names,
     state::{
-        AdvertisedServices, BgpPeerConfig, CiliumXdp, ClusterState, Family, Liveness, NodeReport, ObjectName, Service,
+        AdvertisedServices, BgpPeerConfig, CiliumXdp, ClusterState, Family, Liveness, NodeReport, ObjectName, Selector,
+        Service,
     },
 };
 
@@ -35,26 +36,7 @@ pub enum BgpAnnouncement {
 /// Services that share the VIP.
 #[must_use]
 pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<ObjectName>) -> BgpAnnouncement {
-    if state.bgp.clusters.is_empty() {
-        return BgpAnnouncement::Unwanted;
-    }
-    let services: Vec<_> = services.iter().filter_map(|name| state.services.get_key_value(name)).collect();
-    let mut sessions = BTreeMap::new();
-    for (object, cluster) in &state.bgp.clusters {
-        if state.cilium.speaks_bgp && names::cilium_name(object).is_some() {
-            continue;
-        }
-        let (default, selector) = (BgpPeerConfig::default(), &cluster.node_selector);
-        if cluster.addresses_on_link {
-            sessions.insert(format!("{object}/{HOST_LINK}"), (None, entries(state, &default, vip, &services)));
-        }
-        for peer in &cluster.peers {
-            let entries =
-                state.bgp_peer_config(object, peer, &default).map(|config| entries(state, config, vip, &services));
-            sessions.insert(format!("{object}/{}", peer.name), (Some(selector), entries.unwrap_or_default()));
-        }
-    }
-    sessions.retain(|_, (_, entries)| !entries.is_empty());
+    let sessions = sessions(state, vip, services);
     if sessions.is_empty() {
         return BgpAnnouncement::Unwanted;
     }
@@ -115,6 +97,40 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
     BgpAnnouncement::Failing(failing.unwrap_or_else(|| {
         "no node has an Established BGP session yet; if this persists, run `announcer status`".to_owned()
     }))
+}
+
+/// A session's node selector, which is `None` for the host's routing daemon, and the entries that select a VIP for it.
+type SessionEntries<'s> = (Option<&'s Selector>, Vec<(&'s AdvertisedServices, &'s ObjectName)>);
+
+/// Returns the sessions over which `vip` is to be advertised, by name.
+fn sessions<'s>(
+    state: &'s ClusterState,
+    vip: IpAddr,
+    services: &BTreeSet<ObjectName>,
+) -> BTreeMap<String, SessionEntries<'s>> {
+    let services: Vec<_> = services.iter().filter_map(|name| state.services.get_key_value(name)).collect();
+    let mut sessions = BTreeMap::new();
+    for (object, cluster) in &state.bgp.clusters {
+        if state.cilium.speaks_bgp && names::cilium_name(object).is_some() {
+            continue;
+        }
+        let (default, selector) = (BgpPeerConfig::default(), &cluster.node_selector);
+        if cluster.addresses_on_link {
+            sessions.insert(format!("{object}/{HOST_LINK}"), (None, entries(state, &default, vip, &services)));
+        }
+        for peer in &cluster.peers {
+            let entries =
+                state.bgp_peer_config(object, peer, &default).map(|config| entries(state, config, vip, &services));
+            sessions.insert(format!("{object}/{}", peer.name), (Some(selector), entries.unwrap_or_default()));
+        }
+    }
+    sessions.retain(|_, (_, entries)| !entries.is_empty());
+    sessions
+}
+
+/// Returns the names of the sessions over which `vip` is to be advertised.
+pub(crate) fn session_names(state: &ClusterState, vip: IpAddr, services: &BTreeSet<ObjectName>) -> Vec<String> {
+    sessions(state, vip, services).into_keys().collect()
 }
 
 /// Returns the error message for a BGP session that cannot carry routes of the given address family.

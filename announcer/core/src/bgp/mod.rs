@@ -21,8 +21,8 @@ use std::{
 use ipnet::IpNet;
 
 pub use self::aggregates::AggregateFilter;
-pub(crate) use self::announcement::reports;
 pub use self::announcement::{BgpAnnouncement, announcement, missing_family};
+pub(crate) use self::announcement::{reports, session_names};
 use self::routes::{Advertisers, ServedAddresses};
 use crate::{
     election::eligibility::{Ineligible, is_last_resort, may_lead},

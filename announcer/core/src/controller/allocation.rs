@@ -10,6 +10,7 @@ use std::{
 use super::{Controller, Settings};
 use crate::{
     election::{announceable::AnnounceableCheck, eligibility::may_lead},
+    health::conditions::HealthConditions,
     ipam::{self, IpamPlan, IpamSettings},
     state::{ChangeSet, ClusterState, Moment},
 };
@@ -59,6 +60,7 @@ pub(super) struct AllocationSchedule {
     /// When the status of Services and policies must be updated to show the current VIP leaders. `None` if it is up to
     /// date.
     leaders_due: Option<Moment>,
+    health: HealthConditions,
 }
 
 impl AllocationSchedule {
@@ -89,6 +91,7 @@ impl AllocationSchedule {
             is_up_to_date: is_done,
             leaderless,
             leaders: self.leaders,
+            health: std::mem::take(&mut self.health),
             ..Self::default()
         };
     }
@@ -153,18 +156,21 @@ impl Controller {
         });
         self.allocation.set_leaderless(vips.filter(|(_, first, second)| *first || *second).collect());
         self.allocation.set_leaders(leaders_hash(&self.state, now), now);
-        self.allocation.next_check = self.allocation.due(now, is_writing);
+        self.allocation.is_up_to_date &= !self.allocation.health.update(&self.state, now);
+        let (due, next_assessment) = (self.allocation.due(now, is_writing), self.allocation.health.next_assessment());
+        self.allocation.next_check = Some(due.map_or(next_assessment, |due| due.min(next_assessment)));
         if !self.is_allocation_due(now) {
             return Allocation::Unchanged;
         }
         let Settings { classless, ref classes, conflict_detection, .. } = self.settings;
         let settings = IpamSettings { classless, classes: classes.clone(), conflict_detection, unix_time };
         let announceable = AnnounceableCheck::new(&self.state, now, &self.election_settings());
-        let plan = ipam::plan_and_check(&self.state, &settings, Some(&announceable));
+        let plan = ipam::plan_and_check(&self.state, &settings, Some(&announceable), &self.allocation.health);
         let changes_in = plan.recheck_at.and_then(|at| u64::try_from(at - unix_time).ok()).map(Duration::from_secs);
         let recheck_in = announceable.is_unsettled().then_some(RECHECK_INTERVAL).into_iter().chain(changes_in).min();
         self.allocation.planned(now, plan.is_done());
         self.allocation.recheck_at = recheck_in.map(|after| Moment(now.0 + after));
+        self.allocation.next_check = Some(next_assessment);
         Allocation::Plan(plan)
     }
 

@@ -3,6 +3,7 @@
 use super::Controller;
 use crate::{
     forwarding::tunnels,
+    health,
     state::{
         AdvertisedPrefix, AttachMode, ChangeSet, ClusterState, Kind, Link, LinkReport, Moment, NodeAnnouncement,
         NodeReport,
@@ -35,6 +36,7 @@ impl Controller {
             hypervisor_firewall: tunnels::own(&self.state),
             tunnels: self.forwarding.uses_tunnels,
             reachability: self.election.reachability.clone(),
+            dead_nodes: health::dead_nodes(&self.state, &self.election.reachability, now),
             ..from_driver
         };
         if self.state.set_own_report(&report) {

@@ -7,7 +7,6 @@ use super::{
     *,
 };
 use crate::{
-    cluster_problems::cluster_problems,
     election::local_endpoints::{is_passthrough_vip, serving_nodes},
     health_check_node_port,
     problem::ProblemKind,
@@ -148,9 +147,12 @@ fn cilium_gateway_honors_local_traffic_policy_only_with_ready_endpoints() {
 #[test]
 fn cilium_gateway_without_endpoints_is_not_reported_as_problem() {
     let about_service = |label| {
-        let problems = cluster_problems(&labelled(label, vec![]).0, Moment::default());
-        problems
+        let mut state = labelled(label, vec![]).0;
+        state.services.get_mut(&web()).unwrap().external_ips = vec![VIP];
+        crate::health::assess(&state, Moment::default())
+            .findings
             .iter()
+            .map(|finding| &finding.problem)
             .filter(|problem| problem.kind == ProblemKind::NoEndpoints && problem.object.name == "shop/web")
             .count()
     };

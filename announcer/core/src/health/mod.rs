@@ -1,48 +1,64 @@
 //! Decides whether clients can reach each Service, and why not.
+//!
+//! [`assess`] is the only judge of reachability. Conditions, `status`, metrics and the plugin render its result. No
+//! election and no forwarding plan reads it; the crate's import order enforces that.
+//!
+//! A finding names the root cause. If a node is down and has a Service's only pod, the one finding is the node's.
 
+mod bgp_sessions;
+mod cluster;
+pub mod conditions;
+pub mod drops;
+mod findings;
 mod lease_ages;
+mod nodes;
 mod result;
+mod services;
+mod settings;
+#[cfg(test)]
+mod tests;
+pub(crate) mod vips;
 
 pub use self::{
+    cluster::watch_problems,
     lease_ages::set_lease_ages,
+    nodes::dead_nodes,
     result::{Finding, Health, ServiceHealth, Verdict},
+    services::managed_services,
 };
+use self::{findings::Findings, nodes::Nodes, services::ServiceCheck, vips::VipCheck};
 use crate::{
-    cluster_problems::cluster_problems,
-    names,
-    problem::{ObjectKind, Problem, ProblemKind},
-    state::{ClusterState, Moment},
+    election::{ElectionSettings, announceable::AnnounceableCheck},
+    state::{CiliumXdp, ClusterState, Moment},
 };
 
 /// Assesses the cluster and each Service that announcer manages.
 ///
 /// `state` is either an agent's, or was read from the API server only and has an empty `node_name`. In the second
-/// case, `now` must come from [`set_lease_ages`].
+/// case, `now` must come from [`set_lease_ages`]. If the data is stale, no Service is healthy, and there is an error.
 #[must_use]
 pub fn assess(state: &ClusterState, now: Moment) -> Health {
-    let mut problems = cluster_problems(state, now);
-    let is_stale = !state.heartbeats.keys().any(|node| state.is_alive(node, now));
-    if is_stale {
-        let message = "no agent has renewed its heartbeat Lease recently; check announcer's pods";
-        problems.insert(0, Problem::new(ProblemKind::HeartbeatOverdue, ObjectKind::Cluster, message));
-    }
-    let findings = problems.into_iter().map(|problem| Finding { problem, services: Vec::new() }).collect();
-    let mut health = Health { findings, ..Health::default() };
-    for (name, service) in &state.services {
-        if service.conditions.iter().all(|condition| condition.kind != names::CONDITION_IPAM) {
-            continue;
+    let mut findings = Findings::default();
+    let mut nodes = Nodes::new(state, now);
+    let stale: Vec<_> = cluster::staleness(state, &nodes, now).into_iter().map(|one| findings.add(one)).collect();
+    cluster::add_findings(state, now, &mut findings);
+    let services = managed_services(state);
+    if !nodes.has_evidence() {
+        for name in services.keys() {
+            findings.conclude(name, false, stale.iter().map(|id| (*id, Verdict::Unknown)).collect());
         }
-        let (object, mut findings) = (ObjectKind::Service.named(name), Vec::new());
-        for (index, finding) in health.findings.iter_mut().enumerate() {
-            if is_stale && index == 0 || finding.problem.object == object {
-                finding.services.push(name.clone());
-                findings.push(index);
-            }
-        }
-        let known = if findings.is_empty() { Verdict::Healthy } else { Verdict::Unreachable };
-        health
-            .services
-            .insert(name.clone(), ServiceHealth { verdict: if is_stale { Verdict::Unknown } else { known }, findings });
+        return findings.into_health();
     }
-    health
+    nodes.add_findings(&mut findings);
+    let settings = ElectionSettings { cilium_first: state.cilium.xdp == CiliumXdp::Used, ..Default::default() };
+    let announceable = AnnounceableCheck::new(state, now, &settings);
+    let vips = VipCheck::new(state, &announceable);
+    for problem in vips.sessions.problems() {
+        findings.add(problem.clone());
+    }
+    let check = ServiceCheck { state, nodes: &nodes, vips: &vips, stale: &stale };
+    for (name, addresses) in &services {
+        check.assess(name, addresses, &mut findings);
+    }
+    findings.into_health()
 }

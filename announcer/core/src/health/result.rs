@@ -4,10 +4,14 @@ use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize, Serializer};
 
+use super::findings::name_some;
 use crate::{
-    problem::{Problem, Severity},
+    problem::{ObjectKind, Problem, Severity, truncate},
     state::ObjectName,
 };
+
+/// Maximum number of problems in a [summary](Health::summary) per combination of severity and object kind.
+const MAX_PER_GROUP: usize = 20;
 
 /// Whether clients can reach a Service. Verdicts sort from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
@@ -77,6 +81,31 @@ impl Health {
     pub fn findings_of<'h>(&'h self, service: &ObjectName) -> impl Iterator<Item = &'h Finding> + use<'h> {
         let indexes = self.services.get(service).into_iter().flat_map(|health| &health.findings);
         indexes.filter_map(|index| self.findings.get(*index))
+    }
+
+    /// Returns the findings as a short list of problems whose messages name the affected Services, and the number of
+    /// findings that were omitted.
+    #[must_use]
+    pub fn summary(&self) -> (Vec<Problem>, usize) {
+        let mut groups = BTreeMap::<(Severity, ObjectKind), Vec<Problem>>::new();
+        for Finding { problem, services } in &self.findings {
+            let mut problem = problem.clone();
+            if !services.is_empty() && problem.object.kind != ObjectKind::Service {
+                problem.message += &format!(". Affects {}", name_some(services.iter()));
+            }
+            groups.entry((problem.severity, problem.object.kind)).or_default().push(problem);
+        }
+        let omitted = groups.values_mut().map(|group| truncate(group, MAX_PER_GROUP)).sum();
+        (groups.into_values().flatten().collect(), omitted)
+    }
+
+    /// Returns the Services that are not healthy, worst first, each with its verdict and its most severe finding.
+    pub fn unhealthy(&self) -> impl Iterator<Item = (&ObjectName, Verdict, &Finding)> {
+        Verdict::ALL.into_iter().rev().flat_map(move |verdict| {
+            let services = self.services.iter().filter(move |(_, health)| health.verdict == verdict);
+            services
+                .filter_map(move |(name, health)| Some((name, verdict, self.findings.get(*health.findings.first()?)?)))
+        })
     }
 
     /// Whether any finding is an error. If so, `status --check` fails. Stale data and an unreachable Service are

@@ -4,8 +4,11 @@ use std::net::IpAddr;
 
 use super::{conflict::AddressConflicts, ownership::NamedService, refusal::cut, reserved::ReservedAddresses};
 use crate::{
-    bgp::{BgpAnnouncement, announcement},
     election::announceable::{Announceable, AnnounceableCheck},
+    health::{
+        conditions::HealthConditions,
+        vips::{Layer2, Route, VipCheck},
+    },
     names,
     state::{ClusterState, Condition, Service},
     status_reason::StatusReason,
@@ -24,7 +27,7 @@ pub(super) enum ProbeVerdict {
     Taken,
 }
 
-/// The inputs for computing a Service's `Announced`, `AddressConflict` and `SettingsIgnored` conditions.
+/// The inputs for computing a Service's `Announced`, `Unreachable`, `AddressConflict` and `SettingsIgnored` conditions.
 pub(super) struct AddressConditions<'a, 's> {
     state: &'a ClusterState,
     conflicts: AddressConflicts,
@@ -33,16 +36,29 @@ pub(super) struct AddressConditions<'a, 's> {
     /// The check that determines whether a node can announce an address. `None` in a dry run of the allocator, because
     /// a dry run does not update the `Announced` condition.
     announceable: Option<&'a AnnounceableCheck<'s>>,
+    /// `None` in a dry run of the allocator.
+    vips: Option<VipCheck<'a, 's>>,
+    health: &'a HealthConditions,
 }
 
 impl<'a, 's> AddressConditions<'a, 's> {
     pub(super) fn new(
-        state: &'a ClusterState,
+        state: &'s ClusterState,
         reserved: &'a ReservedAddresses<'a>,
         announceable: Option<&'a AnnounceableCheck<'s>>,
+        health: &'a HealthConditions,
         conflict_detection: bool,
     ) -> Self {
-        Self { state, conflicts: AddressConflicts::new(state), reserved, conflict_detection, announceable }
+        let vips = announceable.map(|check| VipCheck::new(state, check));
+        Self {
+            state,
+            conflicts: AddressConflicts::new(state),
+            reserved,
+            conflict_detection,
+            announceable,
+            vips,
+            health,
+        }
     }
 
     /// Decides whether the newly assigned `ip` may be published in the Service's status.
@@ -74,30 +90,54 @@ impl<'a, 's> AddressConditions<'a, 's> {
         super::ignored_settings::condition(self.state, named)
     }
 
+    /// Returns the `Unreachable` condition, or `None` if the Service has not been unreachable for long enough.
+    pub(super) fn unreachable(&self, (name, service): NamedService<'_>) -> Option<Condition> {
+        let current = unreachable_condition(service);
+        let (reason, message) = match self.health.change(name) {
+            Some(change) => change.map(|(reason, message)| (reason.name().to_owned(), message.clone()))?,
+            None => current.map(|old| (old.reason.clone(), old.message.clone()))?,
+        };
+        Some(Condition {
+            kind: names::CONDITION_UNREACHABLE.to_owned(),
+            status: true,
+            reason,
+            message,
+            observed_generation: (service.generation > 0).then_some(service.generation),
+            last_transition: current.and_then(|old| old.last_transition),
+        })
+    }
+
     /// Returns the `Announced` condition, which reports the nodes that announce the addresses, or why no node does.
     /// Returns `None` if the Service has no addresses or the result is not known yet.
-    pub(super) fn announced(&self, named @ (_, service): NamedService<'_>, addresses: &[IpAddr]) -> Option<Condition> {
+    pub(super) fn announced(&self, (name, service): NamedService<'_>, addresses: &[IpAddr]) -> Option<Condition> {
         let current = announced_condition(service);
-        let check = match self.announceable {
+        let check = match &self.vips {
             _ if addresses.is_empty() => return None,
             None => return current.cloned(),
             Some(check) => check,
         };
         let (mut reasons, mut leaders, mut is_known, mut is_routed) = (Vec::new(), Vec::new(), true, false);
         for ip in addresses {
-            let by_bgp = announcement(self.state, *ip, &[named.0.clone()].into());
-            match (self.check(check, named, *ip), by_bgp) {
-                (Announceable::Yes, _) => match check.leader(*ip) {
-                    Some(leader) => leaders.push(format!("{leader} announces {ip}")),
-                    // Skip the status write during the short gap of a failover.
-                    None => is_known = false,
-                },
-                (_, BgpAnnouncement::By(_)) => is_routed = true,
-                (Announceable::No(_), BgpAnnouncement::Failing(reason)) => {
-                    reasons.push(format!("{ip} is not announced: {reason}"))
+            let vip = check.check(*ip, name);
+            if vip.lacks_route() {
+                // Skip the status write while a session may only be reconnecting.
+                if current.is_some_and(|old| old.status) && !self.health.is_unrouted(name) {
+                    is_known = false;
+                } else {
+                    reasons.extend(
+                        vip.route_problems.first().map(|why| format!("{ip} is not announced: {}", why.message)),
+                    );
                 }
-                (Announceable::No(reason), BgpAnnouncement::Unwanted) => reasons.push(reason),
-                (Announceable::Unknown, _) => is_known = false,
+                continue;
+            }
+            match vip.layer2 {
+                Layer2::Leader(leader) => leaders.push(format!("{leader} announces {ip}")),
+                // Skip the status write during the short gap of a failover.
+                Layer2::Pending if vip.route != Route::Advertised || current.is_some_and(|old| old.status) => {
+                    is_known = false
+                }
+                Layer2::Failed(problem) if vip.route != Route::Advertised => reasons.push(problem.message),
+                Layer2::Pending | Layer2::Failed(_) => is_routed = true,
             }
         }
         if reasons.is_empty() && !is_known {
@@ -132,6 +172,11 @@ impl<'a, 's> AddressConditions<'a, 's> {
         services.insert(name.clone());
         check.check(ip, &services)
     }
+}
+
+/// The Service's current `Unreachable` condition.
+pub(super) fn unreachable_condition(service: &Service) -> Option<&Condition> {
+    service.conditions.iter().find(|condition| condition.kind == names::CONDITION_UNREACHABLE)
 }
 
 /// The Service's current `Announced` condition.
@@ -169,7 +214,7 @@ mod tests {
         for _ in 0..6 {
             let before = state.clone();
             let check = AnnounceableCheck::new(&before, Moment(Duration::from_secs(100)), &ElectionSettings::default());
-            let plan = plan_and_check(&before, settings, Some(&check));
+            let plan = plan_and_check(&before, settings, Some(&check), &Default::default());
             for step in plan.releases.iter().chain(&plan.grants) {
                 run(state, &step.writes);
                 writes += step.writes.iter().filter(|write| matches!(write, Write::SetService { .. })).count();

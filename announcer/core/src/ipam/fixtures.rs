@@ -132,6 +132,7 @@ pub(super) fn write(state: &mut ClusterState, write: &Write, version: &mut u64) 
             object.conditions.extend(status.conflict.clone());
             object.conditions.extend(status.announced.clone());
             object.conditions.extend(status.ignored.clone());
+            object.conditions.extend(status.unreachable.clone());
         }
         Write::ClearService { service, uid, addresses } => {
             let object = state.services.get_mut(service).filter(|object| object.uid == *uid).ok_or("gone")?;

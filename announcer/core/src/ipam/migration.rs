@@ -94,6 +94,7 @@ fn leaving_status(
         conflict: conditions.conflict(claim.named, &addresses),
         announced: conditions.announced(claim.named, &addresses),
         ignored: conditions.ignored(claim.named),
+        unreachable: conditions.unreachable(claim.named),
         addresses,
     }
 }

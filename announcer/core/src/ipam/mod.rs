@@ -61,6 +61,7 @@ use self::{
 };
 use crate::dhcp::DhcpLeaseRequest;
 use crate::election::announceable::AnnounceableCheck;
+use crate::health::conditions::HealthConditions;
 pub use crate::state::Classless;
 use crate::state::{ClusterState, ObjectName};
 
@@ -112,16 +113,17 @@ impl IpamPlan {
 /// `state` must be complete. A missing Service is treated as deleted, and its addresses are released.
 #[must_use]
 pub fn plan(state: &ClusterState, settings: &IpamSettings) -> IpamPlan {
-    plan_and_check(state, settings, None)
+    plan_and_check(state, settings, None, &HealthConditions::default())
 }
 
 /// Computes the address assignments and API writes, as [`plan`] does. If `announceable` is given, also reports on each
-/// Service whether a node can announce its addresses.
+/// Service whether a node can announce its addresses. `health` affects only the Services' conditions.
 #[must_use]
-pub fn plan_and_check(
-    state: &ClusterState,
+pub fn plan_and_check<'s>(
+    state: &'s ClusterState,
     settings: &IpamSettings,
-    announceable: Option<&AnnounceableCheck<'_>>,
+    announceable: Option<&AnnounceableCheck<'s>>,
+    health: &HealthConditions,
 ) -> IpamPlan {
     let reserved = ReservedAddresses::new(state);
     let pools = Pools::new(state, settings.unix_time);
@@ -138,7 +140,7 @@ pub fn plan_and_check(
     assignments.set_ip_modes(state);
     assignments.check_forwarding_modes(state);
     let Steps { releases, grants, recheck_at } =
-        Steps::new(state, &ownership, &pools, &assignments, announceable, settings);
+        Steps::new(state, &ownership, &pools, &assignments, announceable, health, settings);
     let refusals = assignments.claims.iter().flat_map(|claim| &claim.refusals);
     let recheck_at = refusals
         .filter_map(|refusal| refusal.until)

@@ -156,6 +156,8 @@ pub struct ServiceStatus {
     pub announced: Option<Condition>,
     /// The `SettingsIgnored` condition, present while a setting of another load balancer has no effect.
     pub ignored: Option<Condition>,
+    /// The `Unreachable` condition, present while no client can reach the Service.
+    pub unreachable: Option<Condition>,
 }
 
 impl ServiceStatus {

@@ -7,7 +7,7 @@ use std::{
 
 use super::{
     EventSeverity, EventSubject, IpamSettings, ObjectEvent, ServiceStatus, Step, Write,
-    address_conditions::{AddressConditions, ProbeVerdict, announced_condition},
+    address_conditions::{AddressConditions, ProbeVerdict, announced_condition, unreachable_condition},
     assignments::{Assignments, ReleaseReason, ServiceClaim, status_addresses},
     leases::LeaseWrites,
     migration::Migrations,
@@ -18,6 +18,7 @@ use super::{
 };
 use crate::{
     election::announceable::AnnounceableCheck,
+    health::conditions::HealthConditions,
     names,
     state::{ClusterState, Condition, ObjectName, overwrites::message_with_addresses},
     status_reason::StatusReason,
@@ -32,16 +33,18 @@ pub(super) struct Steps {
 }
 
 impl Steps {
-    pub(super) fn new(
-        state: &ClusterState,
+    pub(super) fn new<'s>(
+        state: &'s ClusterState,
         ownership: &ServiceOwnership<'_>,
         pools: &Pools<'_>,
         assignments: &Assignments<'_, '_>,
-        announceable: Option<&AnnounceableCheck<'_>>,
+        announceable: Option<&AnnounceableCheck<'s>>,
+        health: &HealthConditions,
         settings: &IpamSettings,
     ) -> Self {
         let now = settings.unix_time;
-        let conditions = AddressConditions::new(state, assignments.reserved, announceable, settings.conflict_detection);
+        let conditions =
+            AddressConditions::new(state, assignments.reserved, announceable, health, settings.conflict_detection);
         let migrations = Migrations::new(assignments, &conditions, now);
         let mut lease_writes = LeaseWrites::new(state, ownership, assignments, &migrations, now);
         let mut steps = Self {
@@ -252,6 +255,7 @@ fn final_status(claim: &ServiceClaim<'_>, taken: &[IpAddr], conditions: &Address
         conflict: conditions.conflict(claim.named, &claim.addresses),
         announced: conditions.announced(claim.named, &claim.addresses),
         ignored: conditions.ignored(claim.named),
+        unreachable: conditions.unreachable(claim.named),
         addresses,
     }
 }
@@ -298,7 +302,15 @@ fn interim_status(claim: &ServiceClaim<'_>, new: &[IpAddr]) -> ServiceStatus {
     );
     let addresses = without(&claim.addresses, new);
     let ignored = SETTINGS_IGNORED.current(claim.named.1).cloned();
-    ServiceStatus { addresses, ip_mode: claim.ip_mode, condition, conflict: None, announced: None, ignored }
+    ServiceStatus {
+        addresses,
+        ip_mode: claim.ip_mode,
+        condition,
+        conflict: None,
+        announced: None,
+        ignored,
+        unreachable: None,
+    }
 }
 
 pub(super) fn condition_of(claim: &ServiceClaim<'_>, status: bool, reason: StatusReason, message: String) -> Condition {
@@ -332,6 +344,7 @@ pub(super) fn is_shown((_, service): NamedService<'_>, status: &ServiceStatus) -
         && service.status_annotation.as_ref().is_none_or(|text| status.matches_annotation(text))
         && is_same(ADDRESS_CONFLICT.current(service), &status.conflict)
         && is_same(announced_condition(service), &status.announced)
+        && is_same(unreachable_condition(service), &status.unreachable)
         && is_same(SETTINGS_IGNORED.current(service), &status.ignored)
         && condition(service).is_some_and(|old| is_same_condition(old, &status.condition))
 }

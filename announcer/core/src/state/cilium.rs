@@ -15,6 +15,9 @@ pub struct CiliumSettings {
     /// Whether Cilium uses BPF host routing, with which the packets of pods bypass netfilter on the node.
     #[serde(default)]
     pub has_bpf_host_routing: bool,
+    /// Whether Cilium's load balancer uses DSR (`bpf-lb-mode`), and therefore preserves the client's source IP.
+    #[serde(default)]
+    pub uses_dsr: bool,
     /// The TCP port of the Cilium agent's health endpoint (`agent-health-port`), or `None` for the default.
     #[serde(default)]
     pub health_port: Option<u16>,

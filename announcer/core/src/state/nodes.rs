@@ -199,6 +199,9 @@ pub struct NodeReport {
     /// Whether BFD is enabled but no peer sends BFD packets.
     pub is_bfd_unused: bool,
     pub reachability: Reachability,
+    /// The nodes that this node has declared dead, for readers that have only the API server. Unlike
+    /// [`Reachability::suspects`], it omits nodes that are alive behind a firewall or a partition.
+    pub dead_nodes: BTreeSet<String>,
 }
 
 /// The peers that a node cannot reach. Leader election uses this to keep each VIP on a node that can reach the

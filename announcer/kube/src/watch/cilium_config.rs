@@ -27,6 +27,7 @@ const NAME: &str = "cilium-config";
 /// The namespaces in which Cilium is usually installed, and which tenants are not expected to control.
 const TRUSTED_NAMESPACES: [&str; 3] = ["kube-system", "cilium", "cilium-system"];
 const ACCELERATION: &str = "bpf-lb-acceleration";
+const LOAD_BALANCER_MODE: &str = "bpf-lb-mode";
 const AGENT_HEALTH_PORT: &str = "agent-health-port";
 const BGP_CONTROL_PLANE: &str = "enable-bgp-control-plane";
 const BPF_MASQUERADE: &str = "enable-bpf-masquerade";
@@ -174,6 +175,7 @@ fn merge(configs: &BTreeMap<Option<String>, CiliumSettings>, may_have_cilium: bo
         speaks_bgp: used.iter().any(|config| config.speaks_bgp),
         announces: used.iter().any(|config| config.announces),
         has_bpf_host_routing: trusted.iter().any(|config| config.has_bpf_host_routing),
+        uses_dsr: trusted.iter().any(|config| config.uses_dsr),
         health_port: trusted.iter().find_map(|config| config.health_port),
         proxy_name: trusted.iter().find_map(|config| config.proxy_name.clone()),
     }
@@ -195,6 +197,7 @@ fn read(config: &ConfigMap) -> CiliumSettings {
         speaks_bgp: setting(BGP_CONTROL_PLANE) == "true",
         announces: setting(L2_ANNOUNCEMENTS) == "true",
         has_bpf_host_routing: replaces_kube_proxy && !uses_iptables && setting(HOST_LEGACY_ROUTING) != "true",
+        uses_dsr: setting(LOAD_BALANCER_MODE) == "dsr",
         health_port: setting(AGENT_HEALTH_PORT).parse().ok(),
         proxy_name: Some(setting(PROXY_NAME)).filter(|name| !name.is_empty()).map(str::to_owned),
     }

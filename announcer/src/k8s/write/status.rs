@@ -154,6 +154,7 @@ fn service_status(service: &ObjectName, uid: &str, status: &ServiceStatus, now: 
         .chain(&status.conflict)
         .chain(&status.announced)
         .chain(&status.ignored)
+        .chain(&status.unreachable)
         .map(|condition| condition_json(condition, now))
         .collect();
     let summary = status.annotation(&format!("{:.0}", transition_time(status.summary(), now)));
@@ -173,6 +174,7 @@ fn service_cleared(uid: &str, addresses: bool) -> Value {
         names::CONDITION_ADDRESS_CONFLICT,
         names::CONDITION_ANNOUNCED,
         names::CONDITION_SETTINGS_IGNORED,
+        names::CONDITION_UNREACHABLE,
     ];
     let mut status = json!({"conditions": ours.map(|kind| json!({"$patch": "delete", "type": kind}))});
     if addresses {
@@ -272,6 +274,7 @@ mod tests {
             conflict: None,
             announced: None,
             ignored: None,
+            unreachable: None,
         };
         let value = service_status(&name, "u1", &status, Timestamp::now());
         assert_eq!(value["metadata"]["uid"], "u1");

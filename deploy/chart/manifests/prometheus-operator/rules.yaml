@@ -16,6 +16,20 @@ spec:
             description: >-
               If the node is down, its VIPs fail over. If only the agent is down, the datapath keeps forwarding for 10
               minutes (--hold-time). See `kubectl -n announcer-system get pods -o wide`.
+        - alert: AnnouncerServiceUnreachable
+          expr: max by (service_namespace, service) (announcer_service_unhealthy{health="unreachable"}) > 0
+          for: 2m
+          labels: {severity: critical}
+          annotations:
+            summary: Clients cannot reach Service {{ $labels.service_namespace }}/{{ $labels.service }}.
+            description: "`kubectl announcer status` shows the cause and the remedy."
+        - alert: AnnouncerBGPSessionDown
+          expr: min by (instance, session) (announcer_bgp_session_up) == 0
+          for: 2m
+          labels: {severity: warning}
+          annotations:
+            summary: BGP session {{ $labels.session }} of {{ $labels.instance }} is not Established.
+            description: The node advertises no routes to that peer. `kubectl announcer status` shows the last error.
         - alert: AnnouncerAddressWithoutLeader
           expr: max by (reason) (announcer_vips_without_leader) > 0
           for: 1m

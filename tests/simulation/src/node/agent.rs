@@ -307,10 +307,13 @@ impl Agent {
         self.act(files);
         self.detector.set_targets(ProbeTargets::of(&self.controller, self.keys));
         self.run_detector(output);
+        let mut report = NodeReport::default();
         if let Some(plan) = bgp::plan(self.controller.state(), self.controller.forwarding(), false, now) {
+            // The modelled router ends a session only if the node fails, which its peers detect by themselves.
+            report.bgp_sessions = plan.sessions.keys().map(|name| (name.clone(), None)).collect();
             self.routes = plan.sessions.into_values().next().map(|session| session.routes);
         }
-        let announcement = self.controller.update_report(NodeReport::default(), self.unix_time(), now);
+        let announcement = self.controller.update_report(report, self.unix_time(), now);
         if let Some(peers) = &mut self.peers {
             peers.set_announcement(serde_json::to_vec(&announcement).unwrap_or_default());
             self.peers_due = Some(now);

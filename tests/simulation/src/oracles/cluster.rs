@@ -28,6 +28,7 @@ impl World {
         let healed_for =
             if self.faults.0.is_empty() { self.now - self.observations.changed_at } else { Duration::ZERO };
         self.count_moves(healed_for);
+        self.check_health(healed_for);
         if let Some(details) = self.divergence(healed_for) {
             self.violate(Oracle::NotConverged, details);
         }

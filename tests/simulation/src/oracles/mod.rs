@@ -6,6 +6,7 @@
 
 mod binding;
 mod cluster;
+mod health;
 mod traffic;
 
 use std::{
@@ -55,6 +56,10 @@ pub(crate) enum Oracle {
     NotConverged,
     /// Leaders changed more often than the faults justify.
     Flapping,
+    /// No connection to a Service has succeeded for 30 s, and no agent reports the Service as unhealthy.
+    OutageNotReported,
+    /// After all faults have ended, an agent has a finding, or a Service is marked as unreachable.
+    FalseFinding,
     DuplicateAddress,
     TooManyHops,
     BusyLoop,
@@ -93,6 +98,8 @@ pub(crate) struct Observations {
     /// The most recent holder of each VIP's Lease, used to count leader changes.
     holders: BTreeMap<IpAddr, String>,
     moves: usize,
+    /// For each Service whose last new connection failed, the time since which all of them have failed.
+    failing_since: BTreeMap<usize, Duration>,
     /// The VIPs that had two leaders at the last check.
     overlapping: BTreeSet<IpAddr>,
 }
@@ -103,6 +110,8 @@ struct NodeHistory {
     has_agent: bool,
     /// The last time at which the node's agent was not running or had not programmed the BPF maps yet.
     agentless_at: Duration,
+    /// The last time at which the node lacked the clients' network or the API server.
+    uninformed_at: Duration,
     /// The last time at which the node was healthy, as defined by [`World::is_healthy`].
     healthy_at: Duration,
     unhealthy_at: Duration,
@@ -179,7 +188,11 @@ impl World {
             let is_recovering = self.now < self.observations.recovered_at;
             let is_impaired =
                 (0..self.nodes.len()).any(|node| self.observations.nodes[node].unhealthy_at + FAILOVER > self.now);
+            let is_uninformed = self.is_uninformed(node);
             let history = &mut self.observations.nodes[node];
+            if is_uninformed {
+                history.uninformed_at = self.now;
+            }
             if !has_agent {
                 history.agentless_at = self.now;
             }

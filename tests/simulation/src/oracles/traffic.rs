@@ -57,6 +57,7 @@ impl World {
     /// Checks that the SYN of a new connection reached a pod, unless a recent or active fault excuses the failure, and
     /// records any violation.
     pub(crate) fn check_new_flow(&mut self, service: usize, path: &Path) {
+        self.record_connection(service, matches!(path.end, End::Pod(_)));
         if matches!(path.end, End::Pod(_)) || !self.must_forward(service) {
             return;
         }
@@ -175,7 +176,7 @@ impl World {
             && (self.schedule.keyless || !(0..self.nodes.len()).any(knows_all))
     }
 
-    fn has_ready_pod(&self, service: usize, is_on: impl Fn(NodeId) -> bool) -> bool {
+    pub(super) fn has_ready_pod(&self, service: usize, is_on: impl Fn(NodeId) -> bool) -> bool {
         self.kubernetes.pods.iter().any(|pod| pod.service == service && pod.is_ready && is_on(pod.node))
     }
 }

@@ -1,0 +1,69 @@
+//! The state of each BGP session across all nodes. It is computed once, so that checking a VIP does not visit every
+//! node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::findings::name_some;
+use crate::{
+    bgp::{missing_family, reports},
+    problem::{ObjectKind, Problem, ProblemKind},
+    state::{ClusterState, Family, Moment},
+};
+
+#[derive(Debug, Default)]
+struct Session {
+    /// The address families whose routes at least one node can advertise.
+    carried: BTreeSet<Family>,
+    /// The session's problems. A problem with a family affects only that family's routes.
+    problems: Vec<(Option<Family>, Problem)>,
+}
+
+#[derive(Debug)]
+pub(crate) struct BgpSessions<'s>(BTreeMap<&'s str, Session>);
+
+impl<'s> BgpSessions<'s> {
+    pub(super) fn new(state: &'s ClusterState, now: Moment) -> Self {
+        let mut sessions = BTreeMap::<&str, Session>::new();
+        let mut down = BTreeMap::<&str, (&String, Vec<&String>)>::new();
+        let mut lacking = BTreeSet::new();
+        for (node, report) in reports(state).filter(|(node, _)| state.is_alive(node, now)) {
+            for (name, error) in &report.bgp_sessions {
+                if let Some(error) = error {
+                    down.entry(name).or_insert((error, Vec::new())).1.push(node);
+                    continue;
+                }
+                let missing = report.bgp_missing_families.get(name).copied();
+                lacking.extend(missing.map(|family| (name.as_str(), family)));
+                let carried = [Family::V4, Family::V6].into_iter().filter(|family| Some(*family) != missing);
+                sessions.entry(name).or_default().carried.extend(carried);
+            }
+        }
+        let mut add = |name: &'s str, family, kind, message| {
+            let problem = Problem::new(kind, ObjectKind::BgpSession.named(name), message);
+            sessions.entry(name).or_default().problems.push((family, problem));
+        };
+        for (name, (error, nodes)) in down {
+            let message = format!("BGP session {name} is not Established on {}: {error}", name_some(nodes.iter()));
+            add(name, None, ProblemKind::BgpSessionDown, message);
+        }
+        for (name, family) in lacking {
+            add(name, Some(family), ProblemKind::BgpFamilyMissing, missing_family(name, family));
+        }
+        Self(sessions)
+    }
+
+    pub(super) fn problems(&self) -> impl Iterator<Item = &Problem> {
+        self.0.values().flat_map(|session| &session.problems).map(|(_, problem)| problem)
+    }
+
+    /// Whether any node can advertise routes of `family` over the session `name`.
+    pub(super) fn carries(&self, name: &str, family: Family) -> bool {
+        self.0.get(name).is_some_and(|session| session.carried.contains(&family))
+    }
+
+    /// Returns the problems that keep some or all nodes from advertising routes of `family` over the session `name`.
+    pub(super) fn problems_of(&self, name: &str, family: Family) -> impl Iterator<Item = &Problem> + use<'_> {
+        let problems = self.0.get(name).into_iter().flat_map(|session| &session.problems);
+        problems.filter(move |(only, _)| only.is_none_or(|only| only == family)).map(|(_, problem)| problem)
+    }
+}

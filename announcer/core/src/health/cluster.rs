@@ -1,0 +1,68 @@
+//! Findings about the cluster as a whole: the age of the data, the peer protocol and the pools.
+
+use std::time::Duration;
+
+use super::{findings::Findings, nodes::Nodes};
+use crate::{
+    forwarding::tunnels,
+    names,
+    problem::{ObjectKind, Problem, ProblemKind},
+    state::{ClusterState, Moment},
+};
+
+/// How long the API server may be late in sending back this node's own heartbeat Lease update before a problem is
+/// reported.
+const HEARTBEAT_OVERDUE: Duration = Duration::from_secs(10);
+
+/// Returns one problem for each failing API watch.
+pub fn watch_problems(state: &ClusterState) -> impl Iterator<Item = Problem> {
+    state.inputs.watch_errors.iter().map(|(kind, error)| {
+        Problem::new(ProblemKind::WatchFailed, ObjectKind::ApiServer, format!("cannot watch {kind}: {error}"))
+    })
+}
+
+/// Returns the reasons why `state` may be outdated. While there is one, no Service counts as healthy.
+pub(super) fn staleness(state: &ClusterState, nodes: &Nodes<'_>, now: Moment) -> Vec<Problem> {
+    let mut problems: Vec<Problem> = watch_problems(state).collect();
+    // A watch takes a long time to notice that its packets are being dropped.
+    if problems.is_empty() && now.since(state.judgement_time(now)) > HEARTBEAT_OVERDUE {
+        let node = &state.node_name;
+        let message = format!(
+            "node {node} is not receiving updates of its own heartbeat Lease from the API server, so its view of \
+             the cluster may be stale; check the agent's log on that node"
+        );
+        problems.push(Problem::new(ProblemKind::HeartbeatOverdue, ObjectKind::ApiServer, message));
+    }
+    if problems.is_empty() && !nodes.has_evidence() {
+        let message = "no agent has renewed its heartbeat Lease recently, so the health of the Services is unknown; \
+                       check `kubectl -n announcer-system get pods -o wide`";
+        problems.push(Problem::new(ProblemKind::ReportsStale, ObjectKind::Cluster, message));
+    }
+    problems
+}
+
+/// Adds the findings that affect no Service directly.
+pub(super) fn add_findings(state: &ClusterState, now: Moment, findings: &mut Findings) {
+    let mut problems = Vec::from_iter(tunnels::firewall_warning(state, now));
+    let peering = state.peering.error.iter();
+    problems.extend(peering.map(|error| Problem::new(ProblemKind::PeeringFailed, ObjectKind::Cluster, error)));
+    for (name, pool) in &state.pools {
+        let mut add = |kind, message: &str| problems.push(Problem::new(kind, ObjectKind::Pool.named(name), message));
+        if let Some(ready) = pool.conditions.iter().find(|one| one.kind == names::CONDITION_READY && !one.status) {
+            add(ProblemKind::PoolNotReady, &ready.message);
+        }
+        // A DHCP pool counts only the addresses that it has leased, so it always looks full.
+        let counts = pool.counts.filter(|_| pool.dhcp.is_none()).unwrap_or_default();
+        for (family, [total, available, _]) in [("IPv4", counts.v4), ("IPv6", counts.v6)] {
+            if total > 0 && available == 0 {
+                let message = format!(
+                    "all {total} {family} addresses of the pool are in use; add a range to the pool's spec.blocks"
+                );
+                add(ProblemKind::PoolExhausted, &message);
+            }
+        }
+    }
+    for problem in problems {
+        findings.add(problem);
+    }
+}

@@ -1,0 +1,135 @@
+//! Decides when a verdict has lasted long enough to be written to a Service's conditions.
+//!
+//! | Change | Written after |
+//! | --- | --- |
+//! | `Unreachable` is set, or its cause changes | [`SET_AFTER`] |
+//! | `Unreachable` is removed | [`CLEAR_AFTER`] |
+//! | `Announced` becomes false because BGP sessions are down | [`CLEAR_AFTER`] |
+//!
+//! An Unknown verdict changes nothing, unless the Service's IP address merely cannot be verified.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use super::{Health, Verdict, assess};
+use crate::{
+    names,
+    problem::{ObjectKind, ProblemKind, Severity},
+    state::{ClusterState, Moment, ObjectName},
+    status_reason::StatusReason,
+};
+
+/// How long a Service must be unreachable before its status shows it.
+pub const SET_AFTER: Duration = Duration::from_secs(30);
+/// How long a Service must be reachable before its status shows it.
+pub const CLEAR_AFTER: Duration = Duration::from_secs(5);
+/// Interval between assessments in a small cluster.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// Each Service lengthens the interval by this much, which limits the share of CPU time in a large cluster.
+const INTERVAL_PER_SERVICE: Duration = Duration::from_millis(1);
+/// Maximum number of `Unreachable` conditions that one assessment changes.
+const MAX_CHANGES: usize = 250;
+/// Maximum length of a condition's message, in characters.
+const MAX_MESSAGE_CHARS: usize = 1_000;
+
+/// The reason and the message of an `Unreachable` condition.
+pub type Cause = (StatusReason, String);
+
+/// The allocator's timers for the conditions that depend on health.
+#[derive(Debug, Clone, Default)]
+pub struct HealthConditions {
+    next_assessment: Moment,
+    /// Since when each Service's `Unreachable` condition has differed from its verdict.
+    outdated_since: BTreeMap<ObjectName, Moment>,
+    /// The `Unreachable` conditions to write. `None` removes the condition.
+    changes: BTreeMap<ObjectName, Option<Cause>>,
+    /// Since when each Service has had an error that may mean a lost BGP route.
+    unrouted_since: BTreeMap<ObjectName, Moment>,
+    unrouted: BTreeSet<ObjectName>,
+}
+
+impl HealthConditions {
+    /// Returns when [`Self::update`] must be called next.
+    #[must_use]
+    pub fn next_assessment(&self) -> Moment {
+        self.next_assessment
+    }
+
+    /// Assesses `state` if that is due. Returns whether any Service's conditions must be recomputed.
+    pub fn update(&mut self, state: &ClusterState, now: Moment) -> bool {
+        if now < self.next_assessment {
+            return false;
+        }
+        let health = assess(state, now);
+        let services = u32::try_from(health.services.len()).unwrap_or(u32::MAX);
+        self.next_assessment = Moment(now.0 + INTERVAL + INTERVAL_PER_SERVICE * services);
+        let old = (std::mem::take(&mut self.changes), std::mem::take(&mut self.unrouted));
+        self.update_unreachable(state, &health, now);
+        self.update_unrouted(&health, now);
+        !self.changes.is_empty() && self.changes != old.0 || self.unrouted != old.1
+    }
+
+    /// Returns the new `Unreachable` condition of a Service, `Some(None)` if the condition must be removed, or `None`
+    /// if it must stay as it is.
+    pub(crate) fn change(&self, name: &ObjectName) -> Option<Option<&Cause>> {
+        self.changes.get(name).map(Option::as_ref)
+    }
+
+    /// Whether a Service has lacked a BGP route for long enough to show it.
+    pub(crate) fn is_unrouted(&self, name: &ObjectName) -> bool {
+        self.unrouted.contains(name)
+    }
+
+    fn update_unreachable(&mut self, state: &ClusterState, health: &Health, now: Moment) {
+        let before = std::mem::take(&mut self.outdated_since);
+        for (name, service) in &health.services {
+            let problem = health.findings_of(name).next().map(|finding| &finding.problem);
+            let wanted = match (service.verdict, problem) {
+                (Verdict::Unknown, Some(problem)) if problem.kind != ProblemKind::OutsideNodeSubnets => continue,
+                (Verdict::Unreachable, Some(problem)) => reason(problem.kind).map(|reason| {
+                    let text = format!("{}: {}", problem.object, problem.message);
+                    (reason, text.chars().filter(|c| !c.is_control()).take(MAX_MESSAGE_CHARS).collect::<String>())
+                }),
+                _ => None,
+            };
+            let mut conditions = state.services.get(name).into_iter().flat_map(|service| &service.conditions);
+            let shown = conditions.find(|condition| condition.kind == names::CONDITION_UNREACHABLE);
+            let shown = shown.map(|condition| (condition.reason.as_str(), &condition.message));
+            if shown == wanted.as_ref().map(|(reason, message)| (reason.name(), message)) {
+                continue;
+            }
+            let since = before.get(name).copied().unwrap_or(now);
+            self.outdated_since.insert(name.clone(), since);
+            let delay = if wanted.is_some() { SET_AFTER } else { CLEAR_AFTER };
+            if now.since(since) >= delay && self.changes.len() < MAX_CHANGES {
+                self.changes.insert(name.clone(), wanted);
+            }
+        }
+    }
+
+    fn update_unrouted(&mut self, health: &Health, now: Moment) {
+        let errors = health.findings.iter().filter(|finding| {
+            let problem = &finding.problem;
+            problem.severity == Severity::Error
+                && (problem.object.kind == ObjectKind::BgpSession || problem.kind == ProblemKind::VipNotAnnounced)
+        });
+        let since = |name: &ObjectName| (name.clone(), self.unrouted_since.get(name).copied().unwrap_or(now));
+        self.unrouted_since = errors.flat_map(|finding| &finding.services).map(since).collect();
+        let confirmed = self.unrouted_since.iter().filter(|(_, since)| now.since(**since) >= CLEAR_AFTER);
+        self.unrouted = confirmed.map(|(name, _)| name.clone()).collect();
+    }
+}
+
+/// Returns the reason of the `Unreachable` condition, or `None` if the Service has no IP address, which
+/// `IPAMRequestSatisfied` already shows.
+fn reason(kind: ProblemKind) -> Option<StatusReason> {
+    Some(match kind {
+        ProblemKind::ServiceConditionFailed | ProblemKind::UnknownClass | ProblemKind::AddressConflict => return None,
+        ProblemKind::NoEndpoints => StatusReason::NoReadyEndpoints,
+        ProblemKind::BgpSessionDown | ProblemKind::BgpFamilyMissing => StatusReason::BGPSessionFailing,
+        ProblemKind::VipNotAnnounced => StatusReason::NotAnnounced,
+        _ => StatusReason::NodeUnreachable,
+    })
+}

@@ -1,0 +1,124 @@
+//! Turns a node's drop counters into a few findings whose text does not change while the counters grow.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::Duration,
+};
+
+use announcer_ebpf::abi::Outcome;
+
+use crate::{
+    problem::{ObjectKind, Problem, ProblemKind},
+    state::Moment,
+};
+
+/// Interval between samples of the counters.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of consecutive samples in which a counter must grow to start a finding, or stay the same to end it.
+const STEADY_SAMPLES: u8 = 3;
+/// Maximum number of VIPs with a finding.
+const MAX_VIPS: usize = 3;
+/// The drops that show a fault in the cluster. A client can cause any other drop, or another finding covers it.
+const FAULTS: [Outcome; 3] = [Outcome::DropNodeUnreachable, Outcome::DropUnknownService, Outcome::DropReplyMalformed];
+
+/// Whether a counter grows steadily.
+#[derive(Debug, Clone, Copy)]
+struct Trend {
+    count: u64,
+    is_growing: bool,
+    /// Number of consecutive samples that contradict `is_growing`.
+    contradicting: u8,
+}
+
+impl Trend {
+    fn next(last: Option<Self>, count: u64) -> Self {
+        let Some(last) = last else { return Self { count, is_growing: false, contradicting: 0 } };
+        let contradicting = if (count > last.count) == last.is_growing { 0 } else { last.contradicting + 1 };
+        let is_growing = last.is_growing != (contradicting == STEADY_SAMPLES);
+        Self { count, is_growing, contradicting: contradicting % STEADY_SAMPLES }
+    }
+}
+
+/// Tracks the drop counters of one node.
+#[derive(Debug, Default)]
+pub struct DropMonitor {
+    next_sample: Moment,
+    faults: [Option<Trend>; FAULTS.len()],
+    vips: BTreeMap<IpAddr, Trend>,
+}
+
+impl DropMonitor {
+    /// Whether [`Self::sample`] should be called now.
+    #[must_use]
+    pub fn is_due(&self, now: Moment) -> bool {
+        now >= self.next_sample
+    }
+
+    /// Records the packet counts per outcome and the drop counts per VIP, and returns the current problems of `node`.
+    ///
+    /// The problems have the kind `PacketsDropped` while the node drops packets because of a fault. Otherwise, clients
+    /// may be the cause, and the kind is the advisory `ClientPacketsDropped`, which never leaves the node.
+    pub fn sample(
+        &mut self,
+        node: &str,
+        outcomes: &[(Outcome, u64)],
+        dropped: impl Iterator<Item = (IpAddr, u64)>,
+        now: Moment,
+    ) -> Vec<Problem> {
+        self.next_sample = Moment(now.0 + SAMPLE_INTERVAL);
+        let mut causes = BTreeSet::new();
+        for (trend, fault) in self.faults.iter_mut().zip(FAULTS) {
+            let count = outcomes.iter().find(|(outcome, _)| *outcome == fault).map_or(0, |(_, count)| *count);
+            let next = *trend.insert(Trend::next(*trend, count));
+            causes.extend(next.is_growing.then(|| fault.name()));
+        }
+        self.vips = dropped.map(|(vip, count)| (vip, Trend::next(self.vips.get(&vip).copied(), count))).collect();
+        let (kind, cause) = if causes.is_empty() {
+            (ProblemKind::ClientPacketsDropped, "closed ports and source ranges are the usual causes".to_owned())
+        } else {
+            (ProblemKind::PacketsDropped, format!("the node counts {}", Vec::from_iter(causes).join(" and ")))
+        };
+        let growing = self.vips.iter().filter(|(_, trend)| trend.is_growing).take(MAX_VIPS);
+        let problem = |(vip, _): (&IpAddr, _)| {
+            let message = format!("node {node} keeps dropping packets for {vip}; {cause}; see `announcer monitor`");
+            Problem::new(kind, ObjectKind::Vip.named(vip), message)
+        };
+        growing.map(problem).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Feeds `counts` to the counters of `outcome` and of 50 VIPs, and returns the problems after each sample.
+    fn run(outcome: Outcome, counts: &[u64]) -> Vec<Vec<Problem>> {
+        let mut monitor = DropMonitor::default();
+        let sample = |count: &u64| {
+            let vips = (0..50).map(|n| (IpAddr::from([192, 0, 2, n]), *count));
+            monitor.sample("n1", &[(outcome, *count)], vips, Moment::default())
+        };
+        counts.iter().map(sample).collect()
+    }
+
+    #[test]
+    fn steady_drops_give_bounded_findings_that_do_not_change() {
+        let problems = run(Outcome::DropNodeUnreachable, &[5, 6, 7, 8, 8, 900, 900, 900, 900]);
+        assert_eq!(problems.iter().map(Vec::len).collect::<Vec<_>>(), [0, 0, 0, 3, 3, 3, 3, 3, 0]);
+        assert_eq!((problems[3][0].kind, &problems[3]), (ProblemKind::PacketsDropped, &problems[7]));
+    }
+
+    #[test]
+    fn bursts_of_drops_give_no_finding() {
+        assert!(run(Outcome::DropNodeUnreachable, &[0, 900, 999, 999, 2_000, 2_000]).concat().is_empty());
+    }
+
+    #[test]
+    fn drops_that_clients_can_cause_are_only_advisory() {
+        for outcome in [Outcome::DropNoService, Outcome::DropSourceRange, Outcome::DropMalformed, Outcome::DropTtl] {
+            let problems = run(outcome, &[1, 2, 3, 4, 5]).concat();
+            assert!(!problems.is_empty() && problems.iter().all(|problem| problem.kind.is_advisory()));
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Collects findings, so that each fault is listed once, with all Services that it affects.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+};
+
+use super::{Finding, Health, ServiceHealth, Verdict};
+use crate::{
+    problem::{Object, Problem, ProblemKind, Severity},
+    state::ObjectName,
+};
+
+/// Maximum number of objects that a message names. Further objects are only counted.
+const MAX_NAMED: usize = 3;
+
+/// Identifies a finding until the findings are sorted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct FindingId(usize);
+
+/// A finding, and what it means for one Service. `Unreachable` means that an IP address or a port does not work.
+pub(super) type Effect = (FindingId, Verdict);
+
+#[derive(Debug, Default)]
+pub(super) struct Findings {
+    /// Each finding, with the names of the other objects that have the same fault.
+    all: Vec<(Finding, BTreeSet<String>)>,
+    by_cause: BTreeMap<(ProblemKind, Option<Object>, String), FindingId>,
+    services: BTreeMap<ObjectName, (Verdict, Vec<Effect>)>,
+}
+
+impl Findings {
+    /// Adds `problem`, unless an equal one has been added.
+    pub(super) fn add(&mut self, problem: Problem) -> FindingId {
+        self.insert((problem.kind, Some(problem.object.clone()), problem.message.clone()), problem)
+    }
+
+    /// Adds `problem`, or merges it with one that differs only in the object's name. A missing policy is one fault,
+    /// however many VIPs it leaves unannounced.
+    pub(super) fn add_shared(&mut self, problem: Problem) -> FindingId {
+        let name = problem.object.name.clone();
+        let id = self.insert((problem.kind, None, problem.message.replacen(&name, "", 1)), problem);
+        let (first, others) = &mut self.all[id.0];
+        others.extend((first.problem.object.name != name).then_some(name));
+        id
+    }
+
+    fn insert(&mut self, cause: (ProblemKind, Option<Object>, String), problem: Problem) -> FindingId {
+        *self.by_cause.entry(cause).or_insert_with(|| {
+            self.all.push((Finding { problem, services: Vec::new() }, BTreeSet::new()));
+            FindingId(self.all.len() - 1)
+        })
+    }
+
+    /// Makes a finding an error, because it has caused an outage.
+    pub(super) fn escalate(&mut self, id: FindingId) {
+        self.all[id.0].0.problem.severity = Severity::Error;
+    }
+
+    /// Records a Service's verdict. `is_unreachable` is true if none of its IP addresses and ports works.
+    pub(super) fn conclude(&mut self, name: &ObjectName, is_unreachable: bool, mut effects: Vec<Effect>) {
+        effects.sort_by_key(|(id, effect)| (*id, Reverse(*effect)));
+        effects.dedup_by_key(|(id, _)| *id);
+        let mut verdict = Verdict::Healthy;
+        for &(id, effect) in &effects {
+            let is_partial = effect == Verdict::Unreachable && !is_unreachable;
+            verdict = verdict.max(if is_partial { Verdict::Degraded } else { effect });
+            self.all[id.0].0.services.push(name.clone());
+            if effect == Verdict::Unreachable && is_unreachable {
+                self.escalate(id);
+            }
+        }
+        self.services.insert(name.clone(), (verdict, effects));
+    }
+
+    pub(super) fn into_health(self) -> Health {
+        let mut sorted: Vec<_> = self.all.into_iter().enumerate().collect();
+        sorted.sort_by(|(_, (a, _)), (_, (b, _))| a.problem.cmp(&b.problem));
+        let mut index_of = vec![0; sorted.len()];
+        let mut findings = Vec::with_capacity(sorted.len());
+        for (id, (mut finding, others)) in sorted {
+            if !others.is_empty() {
+                finding.problem.message += &format!(" (the same applies to {})", name_some(others.iter()));
+            }
+            index_of[id] = findings.len();
+            findings.push(finding);
+        }
+        let services = self.services.into_iter().map(|(name, (verdict, mut effects))| {
+            effects.sort_by_key(|(id, effect)| (Reverse(*effect), index_of[id.0]));
+            (name, ServiceHealth { verdict, findings: effects.iter().map(|(id, _)| index_of[id.0]).collect() })
+        });
+        Health { services: services.collect(), findings }
+    }
+}
+
+/// Formats a list as `a, b, c and 4 more`.
+pub(super) fn name_some(items: impl ExactSizeIterator<Item = impl Display>) -> String {
+    let more = items.len().saturating_sub(MAX_NAMED);
+    let named = items.take(MAX_NAMED).map(|item| item.to_string()).collect::<Vec<_>>().join(", ");
+    if more == 0 { named } else { format!("{named} and {more} more") }
+}

@@ -1,0 +1,226 @@
+//! The health of the nodes, and the findings in their reports.
+//!
+//! An agent has its own probes. A reader of the API server has the Leases' ages, and the verdicts of the agents'
+//! probes in [`NodeReport::dead_nodes`].
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    Verdict,
+    findings::{Effect, FindingId, Findings, name_some},
+};
+use crate::{
+    election::local_endpoints::is_passthrough_vip,
+    problem::{Object, ObjectKind, Problem, ProblemKind, Severity},
+    state::{CiliumXdp, ClusterState, Moment, NodeReport, ProxyState, Reachability},
+};
+
+const LIST_PODS: &str = "`kubectl -n announcer-system get pods -o wide`";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Presence {
+    /// The node's report is current.
+    Reporting,
+    /// The datapath forwards traffic without its agent.
+    AgentDown,
+    /// The heartbeat Lease has expired, but nothing shows whether the datapath still forwards traffic.
+    Silent,
+    Down,
+}
+
+#[derive(Debug)]
+pub(super) struct Nodes<'s> {
+    state: &'s ClusterState,
+    presence: BTreeMap<&'s str, Presence>,
+    /// The findings of each node, and their effect on the traffic that depends on the node.
+    faults: BTreeMap<&'s str, Vec<Effect>>,
+    /// The finding of each node whose service proxy is not ready.
+    proxies: BTreeMap<&'s str, FindingId>,
+    /// The finding of each node that is partitioned from some of its peers.
+    partitions: BTreeMap<&'s str, FindingId>,
+    /// The findings that nodes have reported about a Service or a VIP.
+    reported: BTreeMap<&'s Object, Vec<FindingId>>,
+}
+
+impl<'s> Nodes<'s> {
+    pub(super) fn new(state: &'s ClusterState, now: Moment) -> Self {
+        let presence = if state.node_name.is_empty() { from_leases(state, now) } else { from_probes(state, now) };
+        let (faults, proxies, partitions, reported) = Default::default();
+        Self { state, presence, faults, proxies, partitions, reported }
+    }
+
+    /// Whether any agent is known to be running.
+    pub(super) fn has_evidence(&self) -> bool {
+        self.presence.values().any(|presence| *presence == Presence::Reporting)
+    }
+
+    /// Returns the findings that affect traffic to or through `node`.
+    pub(super) fn faults(&self, node: &str) -> &[Effect] {
+        self.faults.get(node).map_or(&[], Vec::as_slice)
+    }
+
+    /// Whether `node` is down, is not ready, or lacks its agent.
+    pub(super) fn has_outage(&self, node: &str) -> bool {
+        let known = self.presence.get(node).zip(self.state.heartbeats.get(node));
+        known.is_some_and(|(presence, heartbeat)| outage(node, *presence, &heartbeat.report).is_some())
+    }
+
+    pub(super) fn unready_proxy(&self, node: &str) -> Option<FindingId> {
+        self.proxies.get(node).copied()
+    }
+
+    /// Returns the finding for a partition that keeps `from` from reaching `to`.
+    pub(super) fn partition(&self, from: &str, to: &str) -> Option<FindingId> {
+        let id = self.partitions.get(from)?;
+        self.state.heartbeats.get(from)?.report.reachability.partitioned_from.contains(to).then_some(*id)
+    }
+
+    pub(super) fn reported_about(&self, object: &Object) -> impl Iterator<Item = Effect> {
+        self.reported.get(object).into_iter().flatten().map(|id| (*id, Verdict::Degraded))
+    }
+
+    pub(super) fn add_findings(&mut self, findings: &mut Findings) {
+        let state = self.state;
+        let mut has_passthrough = None;
+        for (node, heartbeat) in &state.heartbeats {
+            let (node, report) = (node.as_str(), &heartbeat.report);
+            let presence = self.presence[node];
+            let mut add = |kind, message| findings.add(Problem::new(kind, ObjectKind::Node.named(node), message));
+            if let Some((kind, effect, message)) = outage(node, presence, report) {
+                self.faults.entry(node).or_default().push((add(kind, message), effect));
+                continue;
+            }
+            if report.proxy != ProxyState::Ready && *has_passthrough.get_or_insert_with(|| has_passthrough_vip(state)) {
+                let message = "kube-proxy or Cilium is not ready, so the node takes over no VIP in passthrough mode \
+                               while another node can; check that proxy's pod on the node";
+                self.proxies.insert(node, add(ProblemKind::ProxyNotReady, message.to_owned()));
+            }
+            let peers = report.reachability.partitioned_from.iter().map(String::as_str);
+            let peers: Vec<&str> = peers.filter(|peer| self.presence.get(peer) != Some(&Presence::Down)).collect();
+            if !peers.is_empty() {
+                let message = format!(
+                    "node cannot reach {}, although another node can; check the switches and firewalls between them",
+                    name_some(peers.iter())
+                );
+                self.partitions.insert(node, add(ProblemKind::NodesPartitioned, message));
+            }
+            for problem in &report.problems {
+                self.add_reported(node, problem, findings);
+            }
+        }
+    }
+
+    fn add_reported(&mut self, node: &'s str, problem: &'s Problem, findings: &mut Findings) {
+        // A node's own problems are warnings for the cluster. If they make the node unready, that is a separate error.
+        let warning = Problem { severity: Severity::Warning, ..problem.clone() };
+        match (problem.kind, problem.object.kind) {
+            // The report has the state of every session, whereas its list of problems is truncated.
+            (ProblemKind::BgpSessionDown | ProblemKind::BgpFamilyMissing, _) => {}
+            (ProblemKind::HeartbeatMissing, _) => {
+                if self.presence.get(problem.object.name.as_str()) == Some(&Presence::Reporting) {
+                    findings.add(warning);
+                }
+            }
+            (_, ObjectKind::Service | ObjectKind::Vip) => {
+                self.reported.entry(&problem.object).or_default().push(findings.add(warning));
+            }
+            _ => {
+                let id = findings.add_shared(Problem { object: ObjectKind::Node.named(node), ..warning });
+                if impairs_forwarding(problem.kind) {
+                    self.faults.entry(node).or_default().push((id, Verdict::Degraded));
+                }
+            }
+        }
+    }
+}
+
+/// Returns the nodes that this agent has declared dead, for [`NodeReport::dead_nodes`].
+///
+/// Only nodes in `reachability` are listed, so that the list has the same delay and the same maximum length.
+#[must_use]
+pub fn dead_nodes(state: &ClusterState, reachability: &Reachability, now: Moment) -> BTreeSet<String> {
+    let suspects = reachability.suspects.difference(&reachability.partitioned_from);
+    suspects.filter(|node| !state.is_alive(node, now)).cloned().collect()
+}
+
+/// Describes the fault that keeps a node from working normally, and its effect on the traffic that needs the node.
+fn outage(node: &str, presence: Presence, report: &NodeReport) -> Option<(ProblemKind, Verdict, String)> {
+    Some(match presence {
+        Presence::Down => {
+            let message = format!(
+                "node is unreachable, so it serves neither its pods nor VIPs; if the node is up, check {LIST_PODS}"
+            );
+            (ProblemKind::NodeDown, Verdict::Unreachable, message)
+        }
+        Presence::Silent => {
+            let message = format!(
+                "agent is not renewing its heartbeat Lease, so the node's state is unknown; check {LIST_PODS}, and \
+                 the node's clock"
+            );
+            (ProblemKind::AgentDown, Verdict::Unknown, message)
+        }
+        _ if report.leaving => return None,
+        Presence::AgentDown => {
+            let message = format!(
+                "agent is not responding; the node keeps forwarding with its last configuration until --hold-time \
+                 expires; check {LIST_PODS}"
+            );
+            (ProblemKind::AgentDown, Verdict::Degraded, message)
+        }
+        Presence::Reporting if report.ready => return None,
+        Presence::Reporting => {
+            let cause = report.problems.iter().find(|problem| problem.severity == Severity::Error);
+            let cause = cause.map(|problem| format!(" ({})", problem.message)).unwrap_or_default();
+            let message =
+                format!("datapath is not ready{cause}; run `kubectl announcer status --node {node}` for details");
+            // While an agent starts, the datapath of its predecessor may still be forwarding.
+            let effect = if report.links.iter().any(|link| link.up) { Verdict::Unknown } else { Verdict::Unreachable };
+            (ProblemKind::NodeNotReady, effect, message)
+        }
+    })
+}
+
+fn from_probes(state: &ClusterState, now: Moment) -> BTreeMap<&str, Presence> {
+    let presence = |node: &str| {
+        if !state.is_alive(node, now) {
+            Presence::Down
+        } else if !state.is_agent_present(node) || state.datapath_of(node).agent_absent {
+            Presence::AgentDown
+        } else {
+            Presence::Reporting
+        }
+    };
+    state.heartbeats.keys().map(|node| (node.as_str(), presence(node))).collect()
+}
+
+fn from_leases(state: &ClusterState, now: Moment) -> BTreeMap<&str, Presence> {
+    let current = || state.heartbeats.iter().filter(|(node, _)| state.is_alive(node, now));
+    let others = current().count().saturating_sub(1);
+    let mut votes = BTreeMap::<&str, usize>::new();
+    for node in current().flat_map(|(_, heartbeat)| &heartbeat.report.dead_nodes) {
+        *votes.entry(node).or_default() += 1;
+    }
+    let presence = |node: &str| {
+        let votes = votes.get(node).copied().unwrap_or(0);
+        if state.is_alive(node, now) {
+            // It takes a majority, because an isolated node declares all others dead.
+            if 2 * votes > others { Presence::Down } else { Presence::Reporting }
+        } else if votes > 0 || state.nodes.get(node).is_none_or(|object| !object.ready) {
+            Presence::Down
+        } else {
+            Presence::Silent
+        }
+    };
+    state.heartbeats.keys().map(|node| (node.as_str(), presence(node))).collect()
+}
+
+/// Whether a problem of this kind on a node breaks some of the connections that use the node.
+fn impairs_forwarding(kind: ProblemKind) -> bool {
+    use ProblemKind::{EgressAttachFailed, MapUpdateFailed, NatRulesFailed, TunnelRequired};
+    matches!(kind, EgressAttachFailed | MapUpdateFailed | NatRulesFailed | TunnelRequired)
+}
+
+fn has_passthrough_vip(state: &ClusterState) -> bool {
+    let is_accelerated = state.cilium.xdp == CiliumXdp::Used;
+    state.served_vip_leases().any(|(vip, lease)| is_passthrough_vip(state, *vip, lease, is_accelerated))
+}

@@ -1,0 +1,234 @@
+//! Follows each Service's traffic from its IP addresses to its endpoints.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use super::{
+    Verdict,
+    findings::{Effect, FindingId, Findings},
+    nodes::Nodes,
+    settings,
+    vips::{Layer2, Route, VipCheck, VipHealth, not_announced},
+};
+use crate::{
+    names,
+    problem::{ObjectKind, Problem, ProblemKind},
+    state::{ClusterState, Condition, Endpoint, Family, ObjectName, Service, TrafficPolicy},
+    status_reason::StatusReason,
+};
+
+/// Returns the Services that have or request an IP address from announcer, each with the VIPs whose Leases list it.
+#[must_use]
+pub fn managed_services(state: &ClusterState) -> BTreeMap<&ObjectName, Vec<IpAddr>> {
+    let is_requested = |service: &Service| {
+        service.class.as_deref() == Some(names::CLASS)
+            || condition(service, names::CONDITION_IPAM).is_some()
+            || settings::mistyped_class(state, service).is_some()
+    };
+    let requesting = state.services.iter().filter(|(_, service)| service.load_balancer && is_requested(service));
+    let mut services: BTreeMap<_, Vec<IpAddr>> = requesting.map(|(name, _)| (name, Vec::new())).collect();
+    for (vip, lease) in state.served_vip_leases() {
+        for name in lease.services.iter().filter(|name| state.services.contains_key(name)) {
+            services.entry(name).or_default().push(*vip);
+        }
+    }
+    services
+}
+
+pub(super) struct ServiceCheck<'a, 's> {
+    pub(super) state: &'s ClusterState,
+    pub(super) nodes: &'a Nodes<'s>,
+    pub(super) vips: &'a VipCheck<'a, 's>,
+    /// The findings that make the whole state doubtful.
+    pub(super) stale: &'a [FindingId],
+}
+
+/// The assessment of one Service, while it is in progress.
+struct Subject<'a> {
+    name: &'a ObjectName,
+    service: &'a Service,
+    findings: &'a mut Findings,
+    effects: Vec<Effect>,
+}
+
+impl Subject<'_> {
+    fn add(&mut self, kind: ProblemKind, message: impl Into<String>, effect: Verdict) {
+        let id = self.findings.add(Problem::new(kind, ObjectKind::Service.named(self.name), message));
+        self.effects.push((id, effect));
+    }
+
+    fn add_shared(&mut self, problem: Problem, effect: Verdict) {
+        let id = match problem.object.kind {
+            ObjectKind::Vip => self.findings.add_shared(problem),
+            _ => self.findings.add(problem),
+        };
+        if effect == Verdict::Unreachable {
+            self.findings.escalate(id);
+        }
+        self.effects.push((id, effect));
+    }
+}
+
+impl ServiceCheck<'_, '_> {
+    /// Assesses one Service. `leased` are the VIPs whose Leases list it.
+    pub(super) fn assess(&self, name: &ObjectName, leased: &[IpAddr], findings: &mut Findings) {
+        let Some(service) = self.state.services.get(name).filter(|service| !service.deleting) else { return };
+        let mut effects: Vec<Effect> = self.stale.iter().map(|id| (*id, Verdict::Unknown)).collect();
+        effects.extend(self.nodes.reported_about(&ObjectKind::Service.named(name)));
+        let mut subject = Subject { name, service, findings, effects };
+        for message in settings::mistyped_annotations(service) {
+            subject.add(ProblemKind::UnknownAnnotation, message, Verdict::Degraded);
+        }
+        let is_published = |vip: &IpAddr| {
+            service.ingress.iter().any(|ingress| ingress.ip == *vip) || service.external_ips.contains(vip)
+        };
+        let (published, unpublished): (Vec<IpAddr>, Vec<IpAddr>) = leased.iter().copied().partition(is_published);
+        let is_refused = self.check_allocation(&mut subject, &published, &unpublished);
+        let mut is_unreachable = is_refused || !published.is_empty();
+        for vip in published {
+            is_unreachable &= !self.check_vip(&mut subject, vip);
+        }
+        subject.findings.conclude(name, is_unreachable, subject.effects);
+    }
+
+    /// Checks that the Service has the IP addresses that it requests. Returns whether a request has been refused.
+    fn check_allocation(&self, subject: &mut Subject<'_>, published: &[IpAddr], unpublished: &[IpAddr]) -> bool {
+        let service = subject.service;
+        let mut is_refused = false;
+        for conflict in unpublished.iter().filter_map(|vip| self.vips.conflict(*vip)) {
+            subject.add_shared(conflict, Verdict::Unreachable);
+            is_refused = true;
+        }
+        let has_conflict = is_refused || published.iter().any(|vip| self.vips.conflict(*vip).is_some());
+        // Only the allocator detects a VIP that is also configured on a node.
+        if let Some(on_node) = condition(service, names::CONDITION_ADDRESS_CONFLICT).filter(|one| one.status)
+            && !has_conflict
+        {
+            subject.add(ProblemKind::AddressConflict, &on_node.message, Verdict::Degraded);
+        }
+        if let Some(message) = settings::mistyped_class(self.state, service) {
+            subject.add(ProblemKind::UnknownClass, message, Verdict::Unreachable);
+            return true;
+        }
+        if let Some(refusal) = condition(service, names::CONDITION_IPAM).filter(|one| !one.status) {
+            if !has_conflict || refusal.reason != StatusReason::AddressInUse.name() {
+                subject.add(ProblemKind::ServiceConditionFailed, &refusal.message, Verdict::Unreachable);
+            }
+            return true;
+        }
+        if published.is_empty() && !is_refused {
+            let message = "Service has no IP address yet; if this persists, check the allocator's log";
+            subject.add(ProblemKind::AddressPending, message, Verdict::Unknown);
+        }
+        is_refused
+    }
+
+    /// Checks one IP address of the Service. Returns false if it is certain that none of its ports works.
+    fn check_vip(&self, subject: &mut Subject<'_>, vip: IpAddr) -> bool {
+        let health = self.vips.check(vip, subject.name);
+        subject.effects.extend(self.nodes.reported_about(&ObjectKind::Vip.named(vip)));
+        if let Some(conflict) = self.vips.conflict(vip) {
+            subject.add_shared(conflict, Verdict::Degraded);
+        }
+        let entry = match health.layer2 {
+            Layer2::Leader(leader) if health.route != Route::Advertised => Some(leader),
+            _ => None,
+        };
+        let has_endpoint = self.check_endpoints(subject, Family::of(vip), entry);
+        // With this policy, a VIP can lack a leader only because it lacks an endpoint.
+        if !has_endpoint && subject.service.traffic_policy == TrafficPolicy::Local {
+            return false;
+        }
+        self.check_announcement(subject, vip, health) && has_endpoint
+    }
+
+    /// Returns false if no packets for `vip` reach the cluster.
+    fn check_announcement(&self, subject: &mut Subject<'_>, vip: IpAddr, health: VipHealth<'_>) -> bool {
+        let lacks_route = health.lacks_route();
+        for problem in health.route_problems {
+            subject.add_shared(problem, if lacks_route { Verdict::Unreachable } else { Verdict::Degraded });
+        }
+        if lacks_route || health.route == Route::Advertised {
+            return !lacks_route;
+        }
+        // If no node has taken over from a failed leader, that leader's fault is the cause.
+        let leader = self.state.leader(vip).0;
+        let faults = leader.map(|leader| self.nodes.faults(leader)).unwrap_or_default();
+        let is_explained = leader.is_some_and(|leader| self.nodes.has_outage(leader));
+        subject.effects.extend(faults);
+        if !is_explained && (leader.is_none() || matches!(health.layer2, Layer2::Failed(_))) {
+            let problem = match health.layer2 {
+                Layer2::Failed(problem) => problem,
+                _ => not_announced(vip, format!("no node announces {vip} yet; if this persists, check the nodes")),
+            };
+            subject.add_shared(problem, Verdict::Unreachable);
+            return false;
+        }
+        if health.is_outside {
+            subject.add_shared(self.vips.outside_subnets(vip), Verdict::Unknown);
+        }
+        if self.state.passthrough(subject.service).is_some() {
+            let proxy = leader.and_then(|leader| self.nodes.unready_proxy(leader));
+            subject.effects.extend(proxy.map(|id| (id, Verdict::Degraded)));
+        }
+        faults.iter().all(|(_, effect)| *effect != Verdict::Unreachable)
+    }
+
+    /// Returns false if no port has an endpoint of `family` that packets can reach. `entry` is the node that receives
+    /// all packets, if there is only one.
+    fn check_endpoints(&self, subject: &mut Subject<'_>, family: Family, entry: Option<&str>) -> bool {
+        let (name, service) = (subject.name, subject.service);
+        // Cilium serves a Gateway on every node, whatever its placeholder endpoint says.
+        if service.is_cilium_proxy() {
+            return true;
+        }
+        let all = self.state.endpoints.get(name).map(Vec::as_slice).unwrap_or_default();
+        let (mut is_served, mut unserved) = (service.ports.is_empty(), Vec::new());
+        for port in &service.ports {
+            let endpoints = all.iter().filter(|endpoint| {
+                (Family::of(endpoint.ip), &endpoint.port_name, endpoint.protocol) == (family, &port.name, port.protocol)
+            });
+            let first = subject.effects.len();
+            let mut has_endpoint = false;
+            for endpoint in endpoints {
+                has_endpoint |= self.check_endpoint(subject, endpoint, entry);
+            }
+            let effects = &mut subject.effects[first..];
+            if has_endpoint {
+                let lost = effects.iter_mut().filter(|(_, effect)| *effect == Verdict::Unreachable);
+                lost.for_each(|(_, effect)| *effect = Verdict::Degraded);
+            } else if effects.is_empty() {
+                unserved.push(format!("{}/{}", port.port, port.protocol));
+            }
+            is_served |= has_endpoint;
+        }
+        if !unserved.is_empty() {
+            let what = if all.iter().any(|endpoint| service.can_use(endpoint)) {
+                format!("{family} endpoints for port {}", unserved.join(", "))
+            } else {
+                "endpoints".to_owned()
+            };
+            let message = format!("Service has no ready {what}; run `announcer explain {name}` for details");
+            subject.add(ProblemKind::NoEndpoints, message, Verdict::Unreachable);
+        }
+        is_served
+    }
+
+    /// Records the faults on the path to `endpoint`, and returns whether it may receive new connections.
+    fn check_endpoint(&self, subject: &mut Subject<'_>, endpoint: &Endpoint, entry: Option<&str>) -> bool {
+        let is_usable = subject.service.can_use(endpoint);
+        let Some(node) = &endpoint.node else { return is_usable };
+        let partition = entry.and_then(|entry| self.nodes.partition(entry, node)).filter(|_| is_usable);
+        let faults = self.nodes.faults(node).iter().copied().chain(partition.map(|id| (id, Verdict::Unreachable)));
+        let mut is_reachable = true;
+        // Kubernetes marks the pods of a failed node as not ready. The cause is still the node.
+        for (id, effect) in faults.filter(|(_, effect)| is_usable || *effect == Verdict::Unreachable) {
+            is_reachable &= effect != Verdict::Unreachable;
+            subject.effects.push((id, effect));
+        }
+        is_usable && is_reachable
+    }
+}
+
+fn condition<'s>(service: &'s Service, kind: &str) -> Option<&'s Condition> {
+    service.conditions.iter().find(|condition| condition.kind == kind)
+}

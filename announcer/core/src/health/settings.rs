@@ -1,0 +1,39 @@
+//! Finds mistyped classes and annotations, which would otherwise be ignored without a message.
+
+use crate::{
+    names,
+    state::{ClusterState, Service},
+};
+
+/// Describes the Service's `loadBalancerClass` if it is meant for announcer but no agent serves it.
+pub(super) fn mistyped_class(state: &ClusterState, service: &Service) -> Option<String> {
+    let class = service.class.as_ref().filter(|class| class.starts_with("announcer") && *class != names::CLASS)?;
+    let is_served = state.heartbeats.values().any(|heartbeat| heartbeat.report.classes.contains(class));
+    (service.load_balancer && service.ingress.is_empty() && !is_served).then(|| {
+        format!(
+            "announcer does not serve the loadBalancerClass {class}; re-create the Service with {}, which covers BGP \
+             too, or add the class to --classes",
+            names::CLASS
+        )
+    })
+}
+
+/// Describes each annotation of the Service that has announcer's prefix but no meaning.
+pub(super) fn mistyped_annotations(service: &Service) -> impl Iterator<Item = String> {
+    let is_ours = |key: &&str| key.strip_prefix(names::GROUP).is_some_and(|rest| rest.starts_with('/'));
+    let single = [
+        names::IPS_ANNOTATION,
+        names::POOL_ANNOTATION,
+        names::FORWARDING_ANNOTATION,
+        names::IP_MODE_ANNOTATION,
+        names::DHCP_MAC_ANNOTATION,
+    ];
+    let known = move || {
+        let sharing = names::SHARING_KEY_ANNOTATIONS.into_iter().chain(names::SHARING_NAMESPACES_ANNOTATIONS);
+        single.into_iter().chain(sharing.filter(|key| key.starts_with(names::GROUP)))
+    };
+    let keys = service.annotations.keys().map(String::as_str).filter(is_ours);
+    keys.filter(move |key| known().all(|known| known != *key)).map(move |key| {
+        format!("annotation {key} is unknown and has no effect; use one of {}", known().collect::<Vec<_>>().join(", "))
+    })
+}

@@ -1,0 +1,291 @@
+use std::{net::IpAddr, time::Duration};
+
+use super::{conditions::HealthConditions, *};
+use crate::{
+    names,
+    problem::{ObjectKind, Problem, ProblemKind, ProblemKind::*, Severity},
+    state::{
+        AdvertisedServices, BgpAdvertisement, BgpClusterConfig, BgpPeer, BgpPeerAddress, Condition, ConflictingHost,
+        DatapathHealth, DhcpServer, Endpoint, Family, Heartbeat, Ingress, LinkReport, Liveness, Mac, Node, NodeReport,
+        ObjectName, Policy, Pool, PoolCounts, Protocol, Selector, Service, ServicePort, VipLease,
+    },
+    status_reason::StatusReason,
+};
+
+const NOW: Moment = Moment(Duration::from_secs(1_000));
+const LAN: u8 = 0;
+const ELSEWHERE: u8 = 64;
+
+fn name(n: usize) -> ObjectName {
+    ObjectName { namespace: "shop".to_owned(), name: format!("s{n}") }
+}
+
+fn vip(network: u8, n: usize) -> IpAddr {
+    [10, network, 1 + (n / 256) as u8, n as u8].into()
+}
+
+fn endpoint(node: &str) -> Endpoint {
+    Endpoint {
+        port_name: String::new(),
+        protocol: Protocol::Tcp,
+        ip: [10, 244, 0, 1].into(),
+        port: 80,
+        node: Some(node.to_owned()),
+        pod: None,
+        ready: true,
+        serving: true,
+        terminating: false,
+    }
+}
+
+/// Returns a cluster without an agent's own data. n1 is the leader of every VIP, and n2 has every pod.
+fn cluster(nodes: u8, services: usize, network: u8) -> ClusterState {
+    let mut state = ClusterState::default();
+    for n in 1..=nodes {
+        let addresses = vec![format!("10.0.0.{n}/16").parse().unwrap()];
+        let mac = Mac([2, 0, 0, 0, 0, n]);
+        let link = LinkReport { name: "eth0".to_owned(), mac, addresses, up: true, mtu: 1_500, prefixes: Vec::new() };
+        let report = NodeReport { ready: true, links: vec![link], ..NodeReport::default() };
+        let heartbeat = Heartbeat { observed: NOW, renew_time: "0".to_owned(), report, ..Heartbeat::default() };
+        state.heartbeats.insert(format!("n{n}"), heartbeat);
+        state.nodes.insert(format!("n{n}"), Node { ready: true, ..Node::default() });
+    }
+    for n in 0..services {
+        let service = Service {
+            load_balancer: true,
+            class: Some(names::CLASS.to_owned()),
+            ports: vec![ServicePort { name: String::new(), protocol: Protocol::Tcp, port: 80, node_port: None }],
+            ingress: vec![Ingress { ip: vip(network, n), ip_mode: None }],
+            ..Service::default()
+        };
+        state.services.insert(name(n), service);
+        state.endpoints.insert(name(n), vec![endpoint("n2")]);
+        let lease = VipLease { services: [name(n)].into(), holder: Some("n1".into()), term: 1, ..VipLease::default() };
+        state.vip_leases.insert(vip(network, n), lease);
+    }
+    state
+}
+
+fn report<'s>(state: &'s mut ClusterState, node: &str) -> &'s mut NodeReport {
+    &mut state.heartbeats.get_mut(node).unwrap().report
+}
+
+fn first_service(state: &mut ClusterState) -> &mut Service {
+    state.services.get_mut(&name(0)).unwrap()
+}
+
+/// Advertises all VIPs over one session, which is down on the nodes in `down`.
+fn peer(state: &mut ClusterState, down: &[&str]) {
+    let address = BgpPeerAddress::DefaultGateway(Family::V4);
+    let peer = BgpPeer { name: "router".to_owned(), local_asn: 64_513, asn: None, address, config: None };
+    state.bgp.clusters.insert("lab".to_owned(), BgpClusterConfig { peers: vec![peer], ..Default::default() });
+    let all = AdvertisedServices { selector: Some(Selector::default()), load_balancer_ips: true, ..Default::default() };
+    state.bgp.advertisements.insert("all".to_owned(), BgpAdvertisement { services: vec![all], ..Default::default() });
+    for (node, heartbeat) in &mut state.heartbeats {
+        let error = down.contains(&node.as_str()).then(|| "connection refused".to_owned());
+        heartbeat.report.bgp_sessions = [("lab/router".to_owned(), error)].into();
+    }
+}
+
+/// Asserts the first Service's verdict, and the kind and the number of Services of every finding.
+#[track_caller]
+fn expect(state: &ClusterState, now: Moment, verdict: Verdict, findings: &[(ProblemKind, usize)]) -> Health {
+    let health = assess(state, now);
+    let found: Vec<_> = health.findings.iter().map(|finding| (finding.problem.kind, finding.services.len())).collect();
+    assert_eq!((health.services[&name(0)].verdict, &found[..]), (verdict, findings), "{:#?}", health.findings);
+    assert!(verdict != Verdict::Unreachable || health.has_errors());
+    health
+}
+
+/// Dates the Leases. Each `renew_time` is the Lease's age in seconds.
+fn age(state: &mut ClusterState, ages: &[(&str, u64)]) -> Moment {
+    for (node, age) in ages {
+        state.heartbeats.get_mut(*node).unwrap().renew_time = age.to_string();
+    }
+    set_lease_ages(state, |text| text.parse().ok().map(Duration::from_secs))
+}
+
+#[test]
+fn healthy_cluster_has_no_findings() {
+    let mut state = cluster(3, 2, LAN);
+    expect(&state, NOW, Verdict::Healthy, &[]);
+    let counts = Some(PoolCounts { v4: [4, 0, 4], v6: [0; 3] });
+    state.pools.insert("lan".to_owned(), Pool { counts, dhcp: Some(DhcpServer::default()), ..Pool::default() });
+    expect(&state, NOW, Verdict::Healthy, &[]);
+    state.pools.get_mut("lan").unwrap().dhcp = None;
+    expect(&state, NOW, Verdict::Healthy, &[(PoolExhausted, 0)]);
+}
+
+#[test]
+fn lost_bgp_session_is_one_finding_that_leader_does_not_hide() {
+    let mut state = cluster(3, 5, ELSEWHERE);
+    peer(&mut state, &[]);
+    expect(&state, NOW, Verdict::Healthy, &[]);
+    peer(&mut state, &["n2"]);
+    assert!(!expect(&state, NOW, Verdict::Degraded, &[(BgpSessionDown, 5)]).has_errors());
+    peer(&mut state, &["n1", "n2", "n3"]);
+    expect(&state, NOW, Verdict::Unreachable, &[(BgpSessionDown, 5)]);
+    let mut on_lan = cluster(3, 5, LAN);
+    peer(&mut on_lan, &["n1", "n2", "n3"]);
+    expect(&on_lan, NOW, Verdict::Degraded, &[(BgpSessionDown, 5)]);
+}
+
+#[test]
+fn pool_outside_node_subnets_is_one_finding() {
+    let health = expect(&cluster(3, 5, ELSEWHERE), NOW, Verdict::Unknown, &[(OutsideNodeSubnets, 5)]);
+    assert!(health.findings[0].problem.message.contains("10.0.0.0/16"));
+}
+
+#[test]
+fn missing_policy_is_one_finding() {
+    let mut state = cluster(3, 5, LAN);
+    state.policies.insert("none".to_owned(), Policy { external_ips: true, ..Policy::default() });
+    expect(&state, NOW, Verdict::Unreachable, &[(VipNotAnnounced, 5)]);
+}
+
+#[test]
+fn dead_node_is_blamed_for_its_pods_before_and_after_kubernetes_notices() {
+    let mut state = cluster(3, 2, LAN);
+    state.node_name = "n3".to_owned();
+    state.datapaths.insert("n2".to_owned(), DatapathHealth { liveness: Liveness::Dead, ..Default::default() });
+    state.endpoints.get_mut(&name(1)).unwrap().push(endpoint("n1"));
+    let health = expect(&state, NOW, Verdict::Unreachable, &[(NodeDown, 2)]);
+    assert_eq!(health.services[&name(1)].verdict, Verdict::Degraded);
+    assert!(health.summary().0[0].message.contains("shop/s0"));
+    state.endpoints.insert(name(0), vec![Endpoint { ready: false, serving: false, ..endpoint("n2") }]);
+    expect(&state, NOW, Verdict::Unreachable, &[(NodeDown, 2)]);
+}
+
+#[test]
+fn dead_agent_degrades_services_on_its_node() {
+    let mut state = cluster(3, 1, LAN);
+    state.node_name = "n3".to_owned();
+    let datapath = DatapathHealth { liveness: Liveness::Alive, agent_absent: true, ..Default::default() };
+    state.datapaths.insert("n2".to_owned(), datapath);
+    assert!(expect(&state, NOW, Verdict::Degraded, &[(AgentDown, 1)]).has_errors());
+    report(&mut state, "n2").leaving = true;
+    expect(&state, NOW, Verdict::Healthy, &[]);
+}
+
+#[test]
+fn api_objects_show_dead_node_only_if_majority_reports_it() {
+    let mut state = cluster(3, 1, LAN);
+    let now = age(&mut state, &[]);
+    report(&mut state, "n3").dead_nodes = ["n1".to_owned(), "n2".to_owned()].into();
+    expect(&state, now, Verdict::Healthy, &[]);
+    report(&mut state, "n1").dead_nodes = ["n2".to_owned()].into();
+    expect(&state, now, Verdict::Unreachable, &[(NodeDown, 1)]);
+}
+
+#[test]
+fn stale_reports_give_unknown() {
+    let mut state = cluster(3, 1, LAN);
+    let now = age(&mut state, &[("n2", 26)]);
+    expect(&state, now, Verdict::Unknown, &[(AgentDown, 1)]);
+    let now = age(&mut state, &[("n1", 26), ("n3", 9_000)]);
+    assert!(expect(&state, now, Verdict::Unknown, &[(ReportsStale, 1)]).has_errors());
+
+    let mut on_agent = cluster(1, 1, LAN);
+    on_agent.node_name = "n1".to_owned();
+    let health = assess(&on_agent, Moment(NOW.0 + Duration::from_secs(26)));
+    assert_eq!(health.findings_of(&name(0)).map(|finding| finding.problem.kind).last(), Some(HeartbeatOverdue));
+}
+
+#[test]
+fn address_conflict_is_one_finding() {
+    let mut state = cluster(3, 1, LAN);
+    let host = ConflictingHost { mac: Mac([2; 6]), node: "n1".to_owned(), link: "eth0".to_owned() };
+    state.vip_leases.get_mut(&vip(LAN, 0)).unwrap().conflict = Some(host);
+    first_service(&mut state).conditions = vec![condition(names::CONDITION_ADDRESS_CONFLICT, true, "AddressInUse", "")];
+    expect(&state, NOW, Verdict::Degraded, &[(AddressConflict, 1)]);
+    state.vip_leases.get_mut(&vip(LAN, 0)).unwrap().holder = None;
+    expect(&state, NOW, Verdict::Unreachable, &[(AddressConflict, 1)]);
+    first_service(&mut state).ingress.clear();
+    first_service(&mut state).conditions.push(condition(names::CONDITION_IPAM, false, "AddressInUse", ""));
+    expect(&state, NOW, Verdict::Unreachable, &[(AddressConflict, 1)]);
+}
+
+#[test]
+fn mistyped_annotation_and_class_are_reported() {
+    let mut state = cluster(3, 1, LAN);
+    first_service(&mut state).annotations.insert(names::IPS_ANNOTATION.to_owned(), String::new());
+    expect(&state, NOW, Verdict::Healthy, &[]);
+    first_service(&mut state).annotations.insert("announcer.dev/ip".to_owned(), String::new());
+    expect(&state, NOW, Verdict::Degraded, &[(UnknownAnnotation, 1)]);
+    state.vip_leases.clear();
+    let class = Some("announcer.dev/bgp".to_owned());
+    *first_service(&mut state) = Service { load_balancer: true, class, ..Service::default() };
+    expect(&state, NOW, Verdict::Unreachable, &[(UnknownClass, 1)]);
+    first_service(&mut state).class = Some(names::CILIUM_CLASSES[0].to_owned());
+    assert_eq!(assess(&state, NOW), Health::default());
+}
+
+#[test]
+fn port_without_endpoint_degrades_service_but_not_gateway() {
+    let mut state = cluster(3, 1, LAN);
+    let port = ServicePort { name: "dns".to_owned(), protocol: Protocol::Udp, port: 53, node_port: None };
+    first_service(&mut state).ports.push(port);
+    expect(&state, NOW, Verdict::Degraded, &[(NoEndpoints, 1)]);
+    state.endpoints.clear();
+    expect(&state, NOW, Verdict::Unreachable, &[(NoEndpoints, 1)]);
+    first_service(&mut state).labels.insert(names::CILIUM_GATEWAY_LABEL.to_owned(), "web".to_owned());
+    expect(&state, NOW, Verdict::Healthy, &[]);
+}
+
+#[test]
+fn reported_problems_are_merged_and_name_their_services() {
+    let mut state = cluster(3, 2, LAN);
+    for node in ["n1", "n2", "n3"] {
+        report(&mut state, node).problems = vec![
+            Problem::new(MapFull, ObjectKind::Service.named(name(0)), "full"),
+            Problem::new(ClockSkew, ObjectKind::Node.named(node), "late"),
+        ];
+    }
+    let health = expect(&state, NOW, Verdict::Degraded, &[(MapFull, 1), (ClockSkew, 0)]);
+    assert!(health.findings.iter().all(|finding| finding.problem.severity == Severity::Warning));
+    assert!(health.findings[1].problem.message.contains("n3"));
+}
+
+#[test]
+fn large_outage_has_few_findings() {
+    let mut state = cluster(200, 10_000, ELSEWHERE);
+    peer(&mut state, &["n7"]);
+    let now = age(&mut state, &[("n2", 60)]);
+    report(&mut state, "n1").dead_nodes = ["n2".to_owned()].into();
+    expect(&state, now, Verdict::Unreachable, &[(NodeDown, 10_000), (BgpSessionDown, 10_000)]);
+}
+
+fn condition(kind: &str, status: bool, reason: &str, message: &str) -> Condition {
+    let (kind, reason, message) = (kind.to_owned(), reason.to_owned(), message.to_owned());
+    Condition { kind, status, reason, message, observed_generation: None, last_transition: None }
+}
+
+/// Runs the timers for `seconds`, applies their changes to the first Service, and returns the number of writes.
+fn run(timers: &mut HealthConditions, state: &mut ClusterState, now: &mut Moment, seconds: u64) -> usize {
+    let mut writes = 0;
+    for _ in 0..seconds {
+        now.0 += Duration::from_secs(1);
+        state.heartbeats.values_mut().for_each(|heartbeat| heartbeat.observed = *now);
+        if let (true, Some(change)) = (timers.update(state, *now), timers.change(&name(0))) {
+            let new = change.map(|(reason, text)| condition(names::CONDITION_UNREACHABLE, true, reason.name(), text));
+            first_service(state).conditions = Vec::from_iter(new);
+            writes += 1;
+        }
+    }
+    writes
+}
+
+#[test]
+fn condition_ignores_brief_outages_and_is_written_once_for_long_one() {
+    let (mut timers, mut state, mut now) = (HealthConditions::default(), cluster(2, 1, LAN), NOW);
+    for (is_down, seconds, writes) in [(true, 25, 0), (false, 10, 0), (true, 25, 0), (true, 300, 1)] {
+        report(&mut state, "n1").dead_nodes = is_down.then(|| "n2".to_owned()).into_iter().collect();
+        assert_eq!(run(&mut timers, &mut state, &mut now, seconds), writes);
+    }
+    assert_eq!(first_service(&mut state).conditions[0].reason, StatusReason::NodeUnreachable.name());
+    let mut successor = HealthConditions::default();
+    assert_eq!(run(&mut successor, &mut state, &mut now, 60), 0, "a new allocator keeps the condition");
+    report(&mut state, "n1").dead_nodes.clear();
+    assert_eq!(run(&mut successor, &mut state, &mut now, 60), 1);
+    assert_eq!(first_service(&mut state).conditions, []);
+}

@@ -1,0 +1,138 @@
+//! Decides whether packets for a VIP reach the cluster, by ARP and NDP or by BGP. The `Announced` condition and the
+//! Service's verdict both come from here.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use ipnet::IpNet;
+
+use super::{bgp_sessions::BgpSessions, findings::name_some};
+use crate::{
+    address_conflict::describe_conflict,
+    bgp::{BgpAnnouncement, announcement, session_names},
+    election::{
+        announceable::{Announceable, AnnounceableCheck},
+        exposure::exposed_nodes,
+    },
+    problem::{ObjectKind, Problem, ProblemKind},
+    state::{ClusterState, Family, LinkReport, ObjectName},
+};
+
+/// The result of announcing a VIP by ARP or NDP.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Layer2<'s> {
+    Leader(&'s str),
+    /// A failover is in progress, or the nodes are starting.
+    Pending,
+    /// No node can announce the VIP.
+    Failed(Problem),
+}
+
+/// The result of advertising a VIP over BGP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Route {
+    Unwanted,
+    Advertised,
+    Lost,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct VipHealth<'s> {
+    pub(crate) layer2: Layer2<'s>,
+    pub(crate) route: Route,
+    /// Why some or all nodes do not advertise the VIP. Never empty if the route is lost.
+    pub(crate) route_problems: Vec<Problem>,
+    /// Whether the VIP is outside all node subnets, so that clients need a route to it.
+    pub(crate) is_outside: bool,
+}
+
+impl VipHealth<'_> {
+    /// Whether the VIP has lost the BGP route that clients need. A leader does not help outside the node subnets,
+    /// because no client sends ARP requests for such a VIP.
+    pub(crate) fn lacks_route(&self) -> bool {
+        self.route == Route::Lost && (self.is_outside || matches!(self.layer2, Layer2::Failed(_)))
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct VipCheck<'c, 's> {
+    state: &'s ClusterState,
+    announceable: &'c AnnounceableCheck<'s>,
+    pub(super) sessions: BgpSessions<'s>,
+    subnets: BTreeSet<IpNet>,
+}
+
+impl<'c, 's> VipCheck<'c, 's> {
+    pub(crate) fn new(state: &'s ClusterState, announceable: &'c AnnounceableCheck<'s>) -> Self {
+        let links = state.heartbeats.values().flat_map(|heartbeat| &heartbeat.report.links);
+        let subnets = links.flat_map(LinkReport::networks).collect();
+        Self { state, announceable, sessions: BgpSessions::new(state, announceable.now()), subnets }
+    }
+
+    /// Checks `vip` for the Service `name`. The VIP does not have to be allocated to that Service yet.
+    pub(crate) fn check(&self, vip: IpAddr, name: &ObjectName) -> VipHealth<'s> {
+        let lease = self.state.served_vip_lease(vip);
+        let mut services = lease.map(|lease| lease.services.clone()).unwrap_or_default();
+        services.insert(name.clone());
+        let (route, route_problems) = self.route(vip, &services);
+        let is_withheld = lease.is_some_and(|lease| lease.holder.is_none());
+        let layer2 = match self.conflict(vip).filter(|_| is_withheld) {
+            Some(conflict) => Layer2::Failed(conflict),
+            None => match self.announceable.check(vip, &services) {
+                Announceable::Yes => self.announceable.leader(vip).map_or(Layer2::Pending, Layer2::Leader),
+                Announceable::Unknown => Layer2::Pending,
+                Announceable::No(why) => Layer2::Failed(not_announced(vip, why)),
+            },
+        };
+        let is_outside = self.subnets_like(vip).next().is_some() && !self.subnets.iter().any(|net| net.contains(&vip));
+        VipHealth { layer2, route, route_problems, is_outside }
+    }
+
+    /// Returns the address conflict that the VIP's Lease records.
+    pub(super) fn conflict(&self, vip: IpAddr) -> Option<Problem> {
+        let lease = self.state.served_vip_lease(vip)?;
+        let message = describe_conflict(vip, lease.conflict.as_ref()?, lease.holder.is_some());
+        Some(Problem::new(ProblemKind::AddressConflict, ObjectKind::Vip.named(vip), message))
+    }
+
+    /// Describes a VIP that is outside the node subnets and that no BGP advertisement selects.
+    pub(super) fn outside_subnets(&self, vip: IpAddr) -> Problem {
+        let subnets: Vec<&IpNet> = self.subnets_like(vip).collect();
+        let message = format!(
+            "{vip} is outside the node subnets ({}) and is not advertised over BGP, so clients reach it only if their \
+             router has a static route to it; use a pool within these subnets, or select the Service in a \
+             BGPServiceAdvertisement",
+            name_some(subnets.iter())
+        );
+        Problem::new(ProblemKind::OutsideNodeSubnets, ObjectKind::Vip.named(vip), message)
+    }
+
+    fn subnets_like(&self, vip: IpAddr) -> impl Iterator<Item = &IpNet> {
+        self.subnets.iter().filter(move |net| net.addr().is_ipv4() == vip.is_ipv4())
+    }
+
+    fn route(&self, vip: IpAddr, services: &BTreeSet<ObjectName>) -> (Route, Vec<Problem>) {
+        let (names, family) = (session_names(self.state, vip, services), Family::of(vip));
+        if names.is_empty() {
+            return (Route::Unwanted, Vec::new());
+        }
+        let mut problems: Vec<Problem> =
+            names.iter().flat_map(|name| self.sessions.problems_of(name, family)).cloned().collect();
+        let lost = |why: &str| not_announced(vip, why.to_owned());
+        if !names.iter().any(|name| self.sessions.carries(name, family)) {
+            if problems.is_empty() {
+                problems.push(lost("no node has an Established BGP session yet; check the BGPClusterConfig's status"));
+            }
+            return (Route::Lost, problems);
+        }
+        // Only a Service that is restricted to some nodes needs the costly check of each node.
+        let is_restricted = self.state.served_vip_lease(vip).and_then(|lease| exposed_nodes(self.state, lease));
+        match is_restricted.map(|_| announcement(self.state, vip, services)) {
+            Some(BgpAnnouncement::Failing(why)) => (Route::Lost, vec![lost(&why)]),
+            _ => (Route::Advertised, problems),
+        }
+    }
+}
+
+pub(super) fn not_announced(vip: IpAddr, message: String) -> Problem {
+    Problem::new(ProblemKind::VipNotAnnounced, ObjectKind::Vip.named(vip), message)
+}
