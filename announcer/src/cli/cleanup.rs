@@ -91,7 +91,10 @@ impl Cleanup {
         match remove_host_link() {
             Ok(existed) => removed.link = existed.then_some(HOST_LINK),
             Err(error) => {
-                removed.notes.push(format!("{}: run `ip link del {HOST_LINK}`", super::message(&error)));
+                removed.notes.push(format!(
+                    "{}: run `ip link del {HOST_LINK}`",
+                    announcer_kube::cli::show::error_message(&error)
+                ));
             }
         }
         remove_run_dir(&paths, &mut removed.cleaned);
@@ -103,7 +106,7 @@ impl Cleanup {
                 Ok(false) => {}
                 Err(error) => removed.notes.push(format!(
                     "cannot delete the heartbeat Lease ({}): run `kubectl -n {} delete lease {lease}`",
-                    super::message(&error),
+                    announcer_kube::cli::show::error_message(&error),
                     self.namespace()
                 )),
             }
@@ -163,7 +166,7 @@ impl Cleanup {
                 if !self.wait {
                     return Err(error);
                 }
-                let why = super::message(&error);
+                let why = announcer_kube::cli::show::error_message(&error);
                 if why != said {
                     eprintln!(
                         "cannot delete the heartbeat Lease {lease} through the API server {}: {why}; retrying",
