@@ -51,7 +51,7 @@ fn stdout(plugin: &Plugin, arguments: &[&str]) -> anyhow::Result<String> {
 fn ensure_fails(plugin: &Plugin, arguments: &[&str], fact: &str) -> anyhow::Result<()> {
     let output = plugin.run(arguments)?;
     let text = String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned();
-    ensure!(output.status.code() == Some(1) && text.contains(fact), "{arguments:?} does not report {fact}: {output:?}");
+    ensure!(!output.status.success() && text.contains(fact), "{arguments:?} does not report {fact}: {output:?}");
     Ok(())
 }
 

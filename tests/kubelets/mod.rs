@@ -171,7 +171,7 @@ fn power_failed(scope: &mut Scope) -> anyhow::Result<()> {
     // The agent pod on the failed node is still in phase Running.
     let status = connectivity::announcer(kubernetes)?.args(["status", "--output", "json"]).output()?;
     let status: serde_json::Value = serde_json::from_slice(&status.stdout)?;
-    let mut problems = status["clusterProblems"].as_array().into_iter().flatten();
+    let mut problems = status["findings"].as_array().into_iter().flatten().map(|finding| &finding["problem"]);
     ensure!(
         problems.any(|one| {
             matches!(one["kind"].as_str(), Some("NodeDown" | "AgentDown")) && one["object"]["name"] == *leader

@@ -81,42 +81,42 @@ pub(super) fn agent_unresponsive(scope: &mut Scope) -> anyhow::Result<()> {
     let kubernetes = Kubernetes::of(scope)?;
     kubernetes.wait_for_peers()?;
     let operator = Operator::new(kubernetes)?;
-    operator.expect(&CHECK, 0, "3 nodes")?;
+    operator.expect(&CHECK, 0, "3 of 3 ready")?;
     let pods = kubernetes.get(&["pods", "--namespace", SYSTEM, "--selector", AGENTS])?;
     let node = pods["items"][0]["spec"]["nodeName"].as_str().context("no agent is running")?;
     let agent = Pid::from_raw(manifests::agent(kubernetes, kubernetes.cluster.node(node)?)?.cast_signed());
     kill(agent, Signal::SIGSTOP)?;
     let reported = operator
-        .expect(&CHECK, 1, &format!("node {node} "))
+        .expect(&CHECK, 1, &format!("node {node}"))
         .and_then(|()| operator.expect(&["status", "--check", "--output", "json"], 1, "AgentDown"));
     // The kubelet may already have killed the agent.
     let _ = kill(agent, Signal::SIGCONT);
     reported?;
-    operator.expect(&CHECK, 0, "3 nodes")
+    operator.expect(&CHECK, 0, "3 of 3 ready")
 }
 
 pub(super) fn api_server_unreachable(scope: &mut Scope) -> anyhow::Result<()> {
     let kubernetes = Kubernetes::of(scope)?;
     let operator = Operator::new(kubernetes)?;
-    operator.expect(&CHECK, 0, "3 nodes")?;
+    operator.expect(&CHECK, 0, "3 of 3 ready")?;
 
     // First, silently drop only the agents' traffic to the API server.
     let nodes = &kubernetes.cluster.lab.nodes;
     nodes.iter().try_for_each(late::cut)?;
-    let reported = operator.expect(&CHECK, 1, "API server");
+    let reported = operator.expect(&CHECK, 1, "Unknown");
     nodes.iter().try_for_each(late::restore)?;
     reported?;
-    operator.expect(&CHECK, 0, "3 nodes")?;
+    operator.expect(&CHECK, 0, "3 of 3 ready")?;
 
     // Then stop the API server, so that the status is available only on a node.
     let agent = manifests::agent(kubernetes, kubernetes.cluster.lab.node(1))?;
     let vip = kubernetes.vip()?;
     kubernetes.cluster.control.stop_apiserver();
-    let reported = operator.expect(&CHECK, 2, "ask on a node").and_then(|()| on_a_node(agent));
+    let reported = operator.expect(&CHECK, 2, "docs/troubleshooting.md").and_then(|()| on_a_node(agent));
     let served = kubernetes.cluster.wait_served(vip);
     kubernetes.cluster.control.start_apiserver(&kubernetes.cluster.lab)?;
     reported.and(served)?;
-    operator.expect(&CHECK, 0, "3 nodes")
+    operator.expect(&CHECK, 0, "3 of 3 ready")
 }
 
 /// Runs the command that docs/troubleshooting.md tells operators to run directly on a node, and checks that it reports

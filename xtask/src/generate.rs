@@ -10,9 +10,10 @@ use crate::workspace::Workspace;
 /// # Errors
 /// Fails if the agent does not compile or a file cannot be written.
 pub(crate) fn write(workspace: &Workspace) -> Result<()> {
-    for (label, selection) in
-        [("writing deploy/crds", ["--test", "crds"]), ("writing docs/reference", ["--lib", "reference::"])]
-    {
+    for (label, selection) in [
+        ("writing deploy/crds", &["--test", "crds"][..]),
+        ("writing docs/reference", &["--lib", "--bin", "kubectl-announcer", "reference::"]),
+    ] {
         let mut command = workspace.cargo();
         command.args(["test", "--locked", "--workspace"]).args(selection).env("ANNOUNCER_GENERATE", "1");
         progress::step(label, &mut command)?;

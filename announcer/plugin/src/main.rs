@@ -3,6 +3,8 @@
 #[expect(dead_code, reason = "no command uses the module yet")]
 mod agents;
 mod completion;
+#[cfg(test)]
+mod reference;
 mod status;
 mod version;
 mod views;
@@ -63,6 +65,7 @@ impl Command {
     /// Returns the exit code for a command that could not run. Commands whose exit code 1 reports a result use 2.
     fn error_code(&self) -> ExitCode {
         match self {
+            Self::Status(_) => ExitCode::from(2),
             Self::Pools(args) => args.error_code(),
             _ => ExitCode::FAILURE,
         }

@@ -173,53 +173,6 @@ mod tests {
         Cli::command().debug_assert();
     }
 
-    /// Extracts the announcer commands from a Markdown document, without comments, pipes and redirections.
-    fn commands_of(text: &str) -> Vec<Vec<&str>> {
-        let mut is_block = false;
-        let code = text.lines().flat_map(|line| {
-            is_block ^= line.starts_with("```");
-            let is_code = is_block || line.starts_with("    ");
-            // Outside code blocks, use the inline code spans.
-            let (skipped, step) = if is_code { (0, 1) } else { (1, 2) };
-            line.split('`').skip(skipped).step_by(step)
-        });
-        let commands = code.filter_map(|line| {
-            let (before, rest) = line.split_once("announcer ")?;
-            let is_command = before.trim().is_empty() || before.ends_with("kubectl ") || before.ends_with("-- ");
-            let words = rest.split_whitespace();
-            is_command.then(|| words.take_while(|word| !word.starts_with(['#', '>', '|', '<'])).collect::<Vec<_>>())
-        });
-        commands.filter(|command| command.first().is_some_and(|word| word.starts_with(char::is_lowercase))).collect()
-    }
-
-    #[test]
-    fn commands_in_documentation_are_accepted_by_cli_parser() {
-        let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        let mut tried = 0;
-        let directories = ["docs", "docs/getting-started", "docs/concepts", "docs/guides"];
-        let entries = directories.iter().flat_map(|directory| std::fs::read_dir(root.join(directory)).unwrap());
-        let pages = entries.map(|entry| entry.unwrap().path()).filter(|path| path.extension() == Some("md".as_ref()));
-        for page in pages.chain([root.join("README.md")]) {
-            let (document, text) = (page.display(), std::fs::read_to_string(&page).unwrap());
-            for command in commands_of(&text) {
-                // These two commands exist only in the kubectl plugin.
-                if matches!(command[..], ["connectivity" | "ui", ..]) || command.contains(&"…") {
-                    continue;
-                }
-                // A bare subcommand is a mention, so its required arguments may be missing.
-                let help = (command.len() == 1).then_some("--help");
-                let parsed = Cli::try_parse_from(["announcer"].iter().chain(&command).chain(&help));
-                if let Err(error) = parsed
-                    && error.use_stderr()
-                {
-                    panic!("{document}: announcer {}: {error}", command.join(" "));
-                }
-                tried += 1;
-            }
-        }
-        assert!(tried > 20, "only {tried} commands were found");
-    }
-
     #[test]
     fn query_commands_accept_output_flag() {
         for command in ["status", "vips", "top", "services", "pools", "monitor", "cleanup"] {

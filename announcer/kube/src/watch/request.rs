@@ -28,7 +28,7 @@ pub enum ReadError {
     Forbidden { what: String, message: String },
     #[error("the API server rejected the credentials (401); log in again, or renew the kubeconfig")]
     Unauthorized,
-    #[error("cannot read {what} from the API server: {reason}; check the connection with `kubectl version`")]
+    #[error("cannot read {what} from the API server: {reason}; if it is down, see docs/troubleshooting.md")]
     Failed { what: String, reason: String },
 }
 
