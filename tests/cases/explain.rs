@@ -100,12 +100,12 @@ pub(super) fn expect_of(
 }
 
 /// Returns whether a JSON finding matches `expected`, which has the form `step/Reason word...`. The step is optional,
-/// and the message must contain each word.
+/// and the finding must contain each word.
 fn is_expected(finding: &Value, expected: &str) -> bool {
     let mut words = expected.split(' ');
     let kind = words.next().unwrap_or_default();
     let (step, reason) = kind.split_once('/').map_or((None, kind), |(step, reason)| (Some(step), reason));
-    let text = finding["text"].as_str().unwrap_or_default();
+    let text = finding.to_string();
     step.is_none_or(|step| finding["step"] == step)
         && finding["reason"] == reason
         && words.all(|fact| text.contains(fact))
@@ -165,28 +165,27 @@ impl<'a> Dropping<'a> {
     }
 }
 
-/// Checks that `announcer explain` on the VIP's leader traces synthetic packets to every pod, skips the LAN probes, and
-/// has no side effects.
-fn traces_synthetic_packets(cluster: &Cluster, leader: &str) -> anyhow::Result<Duration> {
+/// Checks that `announcer explain` traces synthetic packets to every pod without side effects. `target` must be a port
+/// to which no test connection can be opened.
+fn traces_synthetic_packets(cluster: &Cluster, leader: &str, target: &str) -> anyhow::Result<Duration> {
     let mut before = traces(cluster)?;
     wait_for("all packets have arrived", Duration::from_secs(10), || {
         let now = traces(cluster)?;
         Ok::<_, anyhow::Error>(std::mem::replace(&mut before, now) == before)
     })?;
     let begun = Instant::now();
-    let output = cluster.agents[leader].exec(&["explain", "default/web:80", "--output", "json"])?;
+    let output = cluster.agents[leader].exec(&["explain", target, "--output", "json"])?;
     let took = begun.elapsed();
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    ensure!(output.status.code() == Some(INCONCLUSIVE) && said.contains("LocalNodeIsLeader"), "{output:?}");
+    ensure!(output.status.code() == Some(INCONCLUSIVE) && said.contains("UntestableProtocol"), "{output:?}");
     for pod in &cluster.pods {
         ensure!(said.contains(&format!("{}:", pod.address)), "no packet reached {}: {said}", pod.address);
     }
     let after = traces(cluster)?;
     ensure!(before == after, "before: {before:#?}\nafter: {after:#?}");
-    let own = cluster.node(leader)?.address;
     let report: Value = serde_json::from_str(&said)?;
     let (findings, traced) =
-        (report["findings"].as_array().context("no findings")?, format!("datapath/Delivered {own}"));
+        (report["findings"].as_array().context("no findings")?, format!("datapath/Delivered {leader}"));
     ensure!(findings.iter().any(|finding| is_expected(finding, &traced)), "{said}");
     let clients: Vec<IpAddr> = cluster.lab.nodes.iter().map(|node| node.address.into()).collect();
     let left = flows_of(cluster, &clients)?;
@@ -204,18 +203,16 @@ fn faults(scope: &mut Scope) -> anyhow::Result<()> {
     let works = || expect(cluster, observer, &[&at_80], WORKS, "connection/Connected");
 
     works()?;
-    // The test connections are reported: one for each pod on another node.
+    // The leader cannot probe its own VIP, so its agent relays the probes to other nodes.
+    expect(cluster, leader, &[&at_80], WORKS, &format!("connection/Connected {vip}"))?;
     let opened = format!("testConnection/TestConnectionsOpened {observer} {vip} {}", cluster.node(observer)?.address);
     expect(cluster, observer, &[&at_80], WORKS, &opened)?;
-    expect(cluster, observer, &[&at_80], WORKS, &format!("testConnection/LocalPodsConnected {observer}"))?;
-    // The default output is a one-line summary, with the test connections on stderr.
-    wait_for("explain prints a summary, and an Event names the leader", Duration::from_secs(40), || {
-        let plain = cluster.agents[observer].exec(&["explain", &at_80])?;
-        let (summary, notes) = (String::from_utf8_lossy(&plain.stdout), String::from_utf8_lossy(&plain.stderr));
-        ensure!(
-            summary.lines().count() == 1 && notes.contains(&cluster.node(observer)?.address.to_string()),
-            "{plain:?}"
-        );
+    expect(cluster, observer, &[&at_80], WORKS, &format!("pods/LocalPodsConnected {observer}"))?;
+    wait_for("only --all prints the test connections, and an Event names the leader", Duration::from_secs(40), || {
+        for (arguments, is_listed) in [(&["explain", &at_80][..], false), (&["explain", &at_80, "--all"], true)] {
+            let printed = String::from_utf8(cluster.agents[observer].exec(arguments)?.stdout)?;
+            ensure!(printed.contains(&vip) && printed.contains("source port") == is_listed, "{printed}");
+        }
         let events = cluster.events_about("web")?;
         let names_leader = |event: String| event.contains(leader.as_str()) && event.contains(&vip);
         ensure!(
@@ -225,7 +222,6 @@ fn faults(scope: &mut Scope) -> anyhow::Result<()> {
         Ok(true)
     })?;
     expect(cluster, observer, &["default/web:80", "--all"], WORKS, &format!("neighbours/Resolved {vip} {leader}"))?;
-    let took = traces_synthetic_packets(cluster, leader)?;
     let outside = cluster.announcer(&["explain", &at_80])?;
     ensure!(outside.status.code() == Some(INCONCLUSIVE), "from outside the cluster: {outside:?}");
 
@@ -258,16 +254,16 @@ fn faults(scope: &mut Scope) -> anyhow::Result<()> {
             port["port"] = 9.into();
         }
         cluster.api().apply(&slice)?;
-        expect(cluster, observer, &[&at_80], BROKEN, &format!("connection/ConnectionRefused {on}"))?;
+        expect(cluster, observer, &[&at_80], BROKEN, &format!("pods/ConnectionRefused {on} WrongTargetPort"))?;
         if on == third {
             expect(cluster, observer, &[&format!("{vip}:53")], BROKEN, "connection/ConnectionRefused 53")?;
         }
     }
-    // Connections to local pods do not cross the LAN, so the result is inconclusive.
+    // A node cannot reach its own pods over the LAN, so another node opens the connections.
     let own = cluster.pods.iter().position(|pod| pod.node == *observer).context("no pod on that node")?;
     cluster.set_pods("web", &[own])?;
     for port in [80, 53] {
-        expect(cluster, observer, &[&format!("{vip}:{port}")], INCONCLUSIVE, "connection/OnlyLocalPods")?;
+        expect(cluster, observer, &[&format!("{vip}:{port}")], WORKS, &format!("connection/Connected {third}"))?;
     }
     // One of two pods on a node is gone but still listed as ready.
     let mut slice = objects::slice("web", &cluster.pods.iter().map(|pod| (pod, State::Ready)).collect::<Vec<_>>());
@@ -292,11 +288,16 @@ fn faults(scope: &mut Scope) -> anyhow::Result<()> {
     http3["spec"]["ports"][1]["port"] = 80.into();
     cluster.api().apply(&http3)?;
     expect(cluster, observer, &[&vip], WORKS, &format!("connection/AllPortsConnected {vip}:80."))?;
+    http3["spec"]["ports"][1]["port"] = 443.into();
+    cluster.api().apply(&http3)?;
+    let at_443 = format!("{vip}:443");
+    expect(cluster, observer, &[&at_443], INCONCLUSIVE, "connection/UntestableProtocol")?;
+    let took = traces_synthetic_packets(cluster, leader, &at_443)?;
     cluster.api().apply(&usual)?;
 
     // A host firewall blocks the pods.
     let rule = Dropping::new(&cluster.node(third)?.namespace, "ip", "tcp dport != 6443 ct state new")?;
-    let unanswered = format!("connection/BlockedByPolicy {third} CNI");
+    let unanswered = format!("connection/NoReplyFromPod {third} NodeFirewall");
     expect(cluster, observer, &[&at_80], BROKEN, &unanswered)?;
     rule.remove()?;
     works()?;
@@ -315,7 +316,7 @@ fn faults(scope: &mut Scope) -> anyhow::Result<()> {
     // No policy selects the Service.
     let selecting = |color: &str| json!({"spec": {"serviceSelector": {"matchLabels": {"color": color}}}});
     cluster.api().merge(Kind::Policy, (None, "all"), selecting("blue"), false)?;
-    expect(cluster, observer, &[&at_80], BROKEN, "announcement/NotAnnounced L2AnnouncementPolicy")?;
+    expect(cluster, observer, &[&at_80], BROKEN, "health/Unreachable L2AnnouncementPolicy")?;
     cluster.api().merge(Kind::Policy, (None, "all"), json!({"spec": {"serviceSelector": null}}), false)?;
     works()?;
     expect(cluster, observer, &["web.nowhere.invalid"], BROKEN, "target/DnsNotFound")?;
@@ -343,7 +344,7 @@ fn hanging_agent(scope: &mut Scope) -> anyhow::Result<()> {
         let (output, took) = answer.ok().context("the thread that ran explain panicked")?;
         let output = output?;
         let said = String::from_utf8_lossy(&output.stdout);
-        ensure!(output.status.code() == Some(INCONCLUSIVE) && said.contains("TraceFailed"), "{output:?}");
+        ensure!(output.status.code() == Some(INCONCLUSIVE) && said.contains("AgentUnresponsive"), "{output:?}");
         // The command waits for the hung agent only once.
         ensure!(took < Duration::from_secs(24), "explain took {took:?}");
     }
@@ -360,7 +361,7 @@ fn one_node(scope: &mut Scope) -> anyhow::Result<()> {
     let mut slice = objects::slice("web", &[(&cluster.pods[0], State::Ready)]);
     slice["ports"][0]["port"] = 9.into();
     cluster.api().apply(&slice)?;
-    expect(cluster, "n1", &[&at_80], BROKEN, "connection/ConnectionRefused n1")?;
+    expect(cluster, "n1", &[&at_80], BROKEN, "pods/ConnectionRefused n1")?;
     ensure!(open_programs(cluster, "n1")? == with_copy, "the second trace loaded another copy of the datapath");
     wait_for("the idle copy of the datapath is unloaded", Duration::from_secs(30), || {
         Ok::<_, anyhow::Error>(open_programs(cluster, "n1")? == without_copy)

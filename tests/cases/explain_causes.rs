@@ -116,11 +116,11 @@ fn in_objects(scope: &mut Scope) -> anyhow::Result<()> {
     let gateway = json!({"labels": {"gateway.networking.k8s.io/gateway-name": "home"}});
     let cluster_ip = json!({"type": "ClusterIP", "loadBalancerClass": null, "allocateLoadBalancerNodePorts": null});
     api.apply(&service("cilium-gateway-home", gateway, cluster_ip))?;
-    expect_of("cilium-gateway-home", "address/NotLoadBalancer GatewayClass")?;
+    expect_of("cilium-gateway-home", "address/GatewayNotLoadBalancer GatewayClass")?;
 
     let policy = |spec: Value| api.merge(Kind::Policy, (None, "all"), json!({"spec": spec}), false);
     policy(json!({"loadBalancerIPs": false}))?;
-    expect_of("web", "announcement/NotAnnounced loadBalancerIPs")?;
+    expect_of("web", "health/Unreachable loadBalancerIPs")?;
     // The IP is still advertised over BGP, by the nodes' own routing daemons.
     let all = json!({"advertisements": [{"advertisementType": "Service"}]});
     api.apply(&json!({"kind": "BGPServiceAdvertisement", "metadata": {"name": "all"}, "spec": all}))?;
@@ -129,9 +129,9 @@ fn in_objects(scope: &mut Scope) -> anyhow::Result<()> {
     api.delete(Kind::BgpCluster, None, "all")?;
     api.delete(Kind::BgpAdvertisement, None, "all")?;
     policy(json!({"loadBalancerIPs": true, "nodeSelector": {"matchLabels": {"role": "egde"}}}))?;
-    expect_of("web", "announcement/NotAnnounced n1 nodeSelector")?;
+    expect_of("web", "health/Unreachable n1 nodeSelector")?;
     policy(json!({"nodeSelector": null, "interfaces": ["^enp.*"]}))?;
-    expect_of("web", "announcement/NotAnnounced interface")?;
+    expect_of("web", "health/Unreachable interface")?;
     policy(json!({"interfaces": null}))?;
 
     // No endpoints.
@@ -145,7 +145,7 @@ fn in_objects(scope: &mut Scope) -> anyhow::Result<()> {
     let mut slice = objects::slice("local", &[(&cluster.pods[0], State::Ready)]);
     slice["endpoints"][0]["nodeName"] = "n9".into();
     api.apply(&slice)?;
-    expect_of("local", "NotAnnounced externalTrafficPolicy")?;
+    expect_of("local", "health/Unreachable externalTrafficPolicy")?;
 
     // Wrong client or target.
     for from in [cluster.pods[0].address, cluster.lab.node(2).address] {
@@ -200,13 +200,13 @@ fn on_nodes(scope: &mut Scope) -> anyhow::Result<()> {
     on_third.ip(&["link del storage".to_owned()])?;
     // rp_filter is still strict, but must not be blamed for this fault.
     let rule = Dropping::new(on_third, "ip", "tcp dport != 6443 ct state new")?;
-    expect(BROKEN, "connection/BlockedByPolicy CNI")?;
+    expect(BROKEN, "connection/NoReplyFromPod NodeFirewall")?;
     rule.remove()?;
     on_third.sysctl("ipv4/conf/eth0/rp_filter", "0")?;
 
     // The agent hangs while its datapath keeps forwarding.
     cluster.agents[third].hold(true)?;
-    let unseen = expect(INCONCLUSIVE, &format!("datapath/TraceFailed {third} {vip}"));
+    let unseen = expect(INCONCLUSIVE, &format!("nodes/AgentUnresponsive {third}"));
     cluster.agents[third].hold(false)?;
     unseen?;
 
@@ -214,7 +214,7 @@ fn on_nodes(scope: &mut Scope) -> anyhow::Result<()> {
     let client: &Namespace = cluster.lab.client();
     client.ip(&[format!("addr add {vip}/32 dev eth0")])?;
     let mac = wire::own_mac(client)?;
-    let found = expect(BROKEN, &format!("neighbours/AddressConflict {mac}"));
+    let found = expect(BROKEN, &format!("AddressConflict {mac}"));
     client.ip(&[format!("addr del {vip}/32 dev eth0")])?;
     found
 }

@@ -72,7 +72,7 @@ fn clients(scope: &mut Scope) -> anyhow::Result<()> {
     };
     std::fs::write(&file, format!("{}{}", policy("inside", "Ingress"), policy("outwards", "Egress")))?;
     kubectl(&["apply", "--filename", &file.display().to_string()])?;
-    expect_for(1, BROKEN, &format!("client/BlockedByPolicy {third} inside"))?;
+    expect_for(1, BROKEN, &format!("client/NoReplyFromPod {third} inside"))?;
     expect(cluster, observer, &["default/web:80"], WORKS, "connection/Connected NetworkPolicy inside")?;
     kubectl(&["delete", "networkpolicies", "--all"])?;
     rule.remove()?;
@@ -182,7 +182,7 @@ fn others(scope: &mut Scope) -> anyhow::Result<()> {
     expect_one(cluster, &format!("neighbours/StrictArpDisabled {too}"))?;
     // The node has only the load balancer IP, as with kube-vip.
     machine.ip(&["link del kube-ipvs0".to_owned(), format!("addr add {vip}/32 dev eth0")])?;
-    expect_one(cluster, &format!("neighbours/OtherLoadBalancer {too}"))?;
+    expect_one(cluster, &format!("neighbours/OtherNodeAnswers OtherLoadBalancer {too}"))?;
     machine.ip(&[format!("addr del {vip}/32 dev eth0")])?;
     cluster.api().delete(Kind::Node, None, "n9")?;
 

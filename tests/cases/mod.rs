@@ -27,6 +27,8 @@ mod endpoint_changes;
 mod explain;
 mod explain_causes;
 mod explain_lan;
+mod explain_plugin;
+mod explain_remedies;
 mod failure_detector;
 mod footprint;
 mod gitops;
@@ -112,6 +114,8 @@ pub fn all() -> Vec<Case> {
         explain::cases(),
         explain_lan::cases(),
         explain_causes::cases(),
+        explain_plugin::cases(),
+        explain_remedies::cases(),
         monitor::cases(),
         top::cases(),
         status::cases(),

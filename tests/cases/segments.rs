@@ -100,15 +100,19 @@ fn half_seen(scope: &mut Scope) -> anyhow::Result<()> {
     let leader = routed.cluster.leader(routed.to.ip())?;
     let asker = if leader == "n1" { "n2" } else { "n1" };
     let to = routed.to.to_string();
-    let router = &routed.cluster.lab.lan;
+    let router = &routed.cluster.lab.lan.clone();
     // The router is also the LAN's bridge. Keep conntrack from seeing the bridged requests.
     if std::path::Path::new("/proc/sys/net/bridge").exists() {
         router.sysctl("bridge/bridge-nf-call-iptables", "0")?;
     }
     let rule = Dropping::new(router, "ip", "ct state invalid")?;
-    let half = "connection/StatefulFirewall n3";
+    let half = "connection/ReplyDropped n3 StatefulFirewall ReplyThroughLeader";
     expect(&routed.cluster, asker, &[&to], BROKEN, half)?;
+    routed.cluster.restart_agents(&["--reply", "leader"])?;
+    let client = routed.cluster.lab.client();
+    wait_for("the remedy works", WAIT_TIMEOUT, || fetch(client, routed.to, FETCH_TIMEOUT).map(|_| true))?;
     rule.remove()?;
+    routed.cluster.restart_agents(&[])?;
     expect(&routed.cluster, asker, &[&to], WORKS, "connection/Connected")
 }
 

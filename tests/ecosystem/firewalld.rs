@@ -102,8 +102,7 @@ pub(super) fn both_modes(scope: &mut Scope) -> anyhow::Result<()> {
         wait_for(&format!("explain names firewalld and the annotation for {vip}"), WAIT_TIMEOUT, || {
             let output = cluster.agents["n1"].exec(&["explain", "--output", "json", &vip.to_string()])?;
             let report: Value = serde_json::from_slice(&output.stdout)?;
-            let mut findings = report["findings"].as_array().into_iter().flatten();
-            let text = findings.find(|finding| finding["verdict"] == "failed").and_then(|first| first["text"].as_str());
+            let text = report["summary"].as_str().filter(|_| report["passed"] == false);
             let has_remedy = |text: &str| text.contains("firewalld") && text.contains(names::FORWARDING_ANNOTATION);
             ensure!(text.is_some_and(has_remedy), "{report}");
             Ok(true)

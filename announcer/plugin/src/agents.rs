@@ -137,6 +137,11 @@ impl Agents {
         &self.pods
     }
 
+    /// Returns the namespace of the pods.
+    pub(crate) fn namespace(&self) -> &str {
+        &self.namespace
+    }
+
     /// Returns the agents' container image.
     pub(crate) fn image(&self) -> &str {
         &self.image

@@ -3,6 +3,7 @@
 #[expect(dead_code, reason = "no command uses the module yet")]
 mod agents;
 mod completion;
+mod explain;
 #[cfg(test)]
 mod reference;
 mod status;
@@ -37,6 +38,8 @@ enum Command {
     Vips(views::Selection),
     /// List the BGP sessions of all nodes
     Bgp(views::Bgp),
+    /// Check each step between a client and a pod, and report the cause of a failure or its candidates
+    Explain(explain::Args),
     /// Show IP pools, allocated and free IPs, and why Services are pending
     Pools(pools::Pools),
     /// Convert another load balancer's configuration and print the migration steps
@@ -57,6 +60,7 @@ impl Command {
             Self::Bgp(args) => args.run(access).await,
             Self::Version(args) => args.run(access).await,
             Self::Completions(args) => args.run(),
+            Self::Explain(args) => args.run(access).await,
             Self::Pools(args) => args.run(access).await,
             Self::Migrate(args) => tokio::task::spawn_blocking(move || args.run()).await?,
         }
@@ -66,6 +70,7 @@ impl Command {
     fn error_code(&self) -> ExitCode {
         match self {
             Self::Status(_) => ExitCode::from(2),
+            Self::Explain(_) => ExitCode::from(announcer_core::explain::Report::ERROR),
             Self::Pools(args) => args.error_code(),
             _ => ExitCode::FAILURE,
         }

@@ -41,8 +41,7 @@ enum Command {
     Services(AgentQuery),
     /// Check the health of the local agent, for liveness and readiness probes; exits with 0 if healthy
     Health(Health),
-    /// Diagnose why a Service is unreachable: report the first failing step between a client and a pod, and how to fix
-    /// it
+    /// Check each step between a client and a pod, and report the cause of a failure or its candidates
     Explain(explain::Explain),
     /// Print load balancer packets on this node, and what the datapath did with each
     Monitor(packets::Monitor),
@@ -125,7 +124,7 @@ pub fn run() -> ExitCode {
             cluster::block_on(pools.run(&access))
         }
         Command::Explain(explain) => {
-            error_code = ExitCode::from(explain::FAILED);
+            error_code = ExitCode::from(announcer_core::explain::Report::ERROR);
             explain.run()
         }
         Command::Monitor(monitor) => monitor.run().map(success),

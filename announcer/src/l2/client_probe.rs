@@ -1,5 +1,5 @@
-//! Blocking probes that test a VIP like a LAN client: ARP or NDP resolution, and TCP or DNS connectivity. Used by CLI
-//! commands.
+//! Blocking probes that test a VIP like a LAN client: ARP or NDP resolution, and TCP or DNS connectivity. Used by
+//! `explain`.
 //!
 //! An ordinary connection from a node never reaches the LAN, because kube-proxy or Cilium translates it locally. So
 //! this module builds the first packet itself and sends it to the leader's MAC address. The kernel has no socket for
@@ -47,7 +47,7 @@ pub fn interfaces() -> Vec<Interface> {
 }
 
 /// The kind of test request to send to a port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Request {
     /// A TCP SYN.
     Tcp,
@@ -94,16 +94,33 @@ const IPV6: u16 = 0x86dd;
 /// # Errors
 /// Fails if the interface does not exist or the process lacks `CAP_NET_RAW`.
 pub fn who_has(interface: &Interface, vip: IpAddr, host: Option<Mac>) -> io::Result<BTreeSet<Mac>> {
-    let ether_type = if vip.is_ipv4() { ARP } else { IPV6 };
+    resolve(interface, vip, &super::probe(vip, interface.mac, host), false)
+}
+
+/// Probes `address` with ARP or NDP until a host replies. The frames are padded to a payload of `size` bytes.
+///
+/// # Errors
+/// Fails if `size` exceeds the interface's MTU, or the process lacks `CAP_NET_RAW`.
+pub fn first_answer(interface: &Interface, address: IpAddr, size: usize) -> io::Result<BTreeSet<Mac>> {
+    let mut request = super::probe(address, interface.mac, None);
+    request.resize(request.len().max(ETHERNET + size.min(u16::MAX.into())), 0);
+    resolve(interface, address, &request, true)
+}
+
+fn resolve(interface: &Interface, address: IpAddr, request: &[u8], is_one_enough: bool) -> io::Result<BTreeSet<Mac>> {
+    let ether_type = if address.is_ipv4() { ARP } else { IPV6 };
     let socket = packet_socket::open_blocking(ether_type, interface.index, &[EVERYTHING])?;
     let mut answers = BTreeSet::new();
     // Repeat the probe to tolerate packet loss.
     for _ in 0..3 {
-        socket.send(&super::probe(vip, interface.mac, host))?;
+        socket.send(request)?;
         receive(&socket, PROBE_WINDOW, |frame| {
-            answers.extend(answer_for(vip, frame));
-            ControlFlow::Continue(())
+            answers.extend(answer_for(address, frame));
+            if is_one_enough && !answers.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
+        if is_one_enough && !answers.is_empty() {
+            break;
+        }
     }
     answers.remove(&interface.mac);
     Ok(answers)
@@ -135,17 +152,13 @@ fn mac(bytes: &[u8], at: usize) -> Option<Mac> {
 /// The result has an entry for each source port that received a reply. The value is true if the connection was refused.
 ///
 /// # Errors
-/// Fails if the interface does not exist or has no address in the VIP's IP family, or if the process lacks
-/// `CAP_NET_RAW`.
+/// Fails if the interface does not exist or the process lacks `CAP_NET_RAW`.
 pub fn connect(
-    interface: &Interface,
+    (interface, own): (&Interface, IpAddr),
     (vip, port, request): (IpAddr, u16, Request),
     leader: Mac,
     own_ports: &BTreeSet<u16>,
 ) -> io::Result<BTreeMap<u16, bool>> {
-    let own = own_address(interface, vip).ok_or_else(|| {
-        io::Error::other(format!("interface {} has no address of the same IP family as {vip}", interface.name))
-    })?;
     let ether_type = if vip.is_ipv4() { IPV4 } else { IPV6 };
     let socket = packet_socket::open_blocking(ether_type, interface.index, &from(vip))?;
     let mut answers = BTreeMap::new();
@@ -162,17 +175,6 @@ pub fn connect(
         }
     }
     Ok(answers)
-}
-
-/// Selects the source IP for connections to `vip`, preferring an address in the same subnet.
-#[must_use]
-pub fn own_address(interface: &Interface, vip: IpAddr) -> Option<IpAddr> {
-    let usable = |net: &&IpNet| match net {
-        IpNet::V4(_) => vip.is_ipv4(),
-        IpNet::V6(net) => vip.is_ipv6() && !net.addr().is_unicast_link_local(),
-    };
-    let addresses = || interface.addresses.iter().filter(usable);
-    addresses().find(|net| net.contains(&vip)).or_else(|| addresses().next()).map(IpNet::addr)
 }
 
 /// Parses a reply from the VIP's port. Returns the local port and whether the connection was refused.
@@ -388,14 +390,5 @@ mod tests {
                 assert_eq!(answer(other, vip, 80, &back), None);
             }
         }
-    }
-
-    #[test]
-    fn source_ip_in_vip_subnet_is_preferred() {
-        let addresses = ["198.51.100.7/24", "192.0.2.7/24", "fe80::7/64"].map(|text| text.parse().unwrap()).to_vec();
-        let interface = Interface { name: "eth0".to_owned(), index: 2, mac: CLIENT, addresses };
-        assert_eq!(own_address(&interface, ip("192.0.2.9")), Some(ip("192.0.2.7")));
-        assert_eq!(own_address(&interface, ip("203.0.113.9")), Some(ip("198.51.100.7")));
-        assert_eq!(own_address(&interface, ip("2001:db8::9")), None);
     }
 }

@@ -6,7 +6,10 @@ use announcer_core::explain::connections::Observation;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Mutex, time::Instant};
 
-use super::{Observer, Query, other_agents};
+use super::{
+    Observer, Query, other_agents,
+    probe::{Probe, ProbeResult, has_no_route},
+};
 use crate::{
     datapath::{DryRun, LoadedCopies, Tried},
     links,
@@ -30,6 +33,8 @@ pub enum DiagnosticRequest {
     Try(Frames),
     /// Report the state of a client's connections.
     Connections(Connections),
+    /// Send a probe from the node.
+    Probe(Probe),
 }
 
 /// Selects a client's connections to a VIP.
@@ -52,6 +57,8 @@ pub enum DiagnosticResponse {
     Tried(Vec<Tried>),
     /// The state of the client's connections that the request selected.
     Observed(Observation),
+    /// The result of the probe.
+    Probed(ProbeResult),
 }
 
 /// How long the datapath copies used for a dry run stay loaded, so that later requests can reuse them.
@@ -103,7 +110,12 @@ pub(super) async fn handle(observer: &Observer, diagnostic: DiagnosticRequest) -
             let observed = observer.query(|to| Query::Connections(connections, to)).await;
             let connections_seen = observed.map_err(|error| error.to_string())??;
             let reply_link = links::link_to(connections.client).await;
-            Ok(DiagnosticResponse::Observed(Observation { connections: connections_seen, reply_link }))
+            let no_route = has_no_route(connections.client);
+            Ok(DiagnosticResponse::Observed(Observation { connections: connections_seen, reply_link, no_route }))
+        }
+        DiagnosticRequest::Probe(probe) => {
+            let result = tokio::task::spawn_blocking(move || probe.run()).await.map_err(|error| error.to_string())?;
+            result.map(DiagnosticResponse::Probed).map_err(|error| error.to_string())
         }
     }
 }

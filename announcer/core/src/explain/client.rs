@@ -8,7 +8,7 @@ use crate::state::{Family, ObjectName, Service};
 impl Chain<'_> {
     pub(super) fn admits(&mut self, name: &ObjectName, service: &Service, addresses: &[IpAddr]) -> Result<(), Failed> {
         if let Some(error) = service.source_range_errors().iter().find(|error| error.denies_all()) {
-            return self.broken(Step::Client, cause!(ClientDenied, "{name} denies all clients: {error}."));
+            return self.broken(Step::Client, cause!(InvalidSourceRanges, "{name} denies all clients: {error}."));
         }
         let Some(client) = self.query.client else { return Ok(()) };
         if let Some(who) = self.inside(client) {
@@ -21,22 +21,17 @@ impl Chain<'_> {
             return self.broken(Step::Client, text);
         }
         if !service.admits(client) {
-            let remedy =
-                if service.has_deny_list() { "remove the client from the deny list in" } else { "add the client to" };
+            let how = if service.has_deny_list() { "is in the deny list in" } else { "is not in" };
             let text = cause!(
                 ClientDenied,
-                "{name} does not allow traffic from {client}: {remedy} \
-                 `spec.loadBalancerSourceRanges`."
+                "{name} does not allow traffic from {client}, which {how} `spec.loadBalancerSourceRanges`."
             );
             return self.broken(Step::Client, text);
         }
         if addresses.iter().all(|address| address.is_ipv4() != client.is_ipv4()) {
             let (own, theirs) = (Family::of(client), Family::of(addresses[0]));
-            let text = cause!(
-                ClientFamilyMismatch,
-                "{client} is an {own} client, but {name} has only {theirs} addresses. Add {own} to \
-                 `spec.ipFamilies`."
-            );
+            let text =
+                cause!(ClientFamilyMismatch, "{client} is an {own} client, but {name} has only {theirs} addresses.");
             return self.broken(Step::Client, text);
         }
         self.passed(Step::Client, format!("{name} allows traffic from {client}."));

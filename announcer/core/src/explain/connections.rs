@@ -8,9 +8,14 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{Finding, Message, Path, Step, Verdict, envoy, forwarding_mode, join};
-use crate::problem::{ObjectKind, ProblemKind};
-use crate::state::{ClusterState, Endpoint, LinkReport, Protocol, Service};
+use super::{
+    Finding, Path, Place, Step, Suspect, Verdict,
+    backends::{self, NodeProbes},
+    forwarding_mode, join,
+    stalled::stalled,
+    vantage::link_of,
+};
+use crate::state::{ClusterState, Endpoint, Protocol, Service};
 
 /// How far a connection has progressed, as seen by the node that hosts its pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -38,6 +43,9 @@ pub struct Observation {
     pub connections: BTreeMap<u16, Connection>,
     /// The interface through which the node routes replies to the client.
     pub reply_link: Option<String>,
+    /// Whether the kernel reported that it has no usable route to the client.
+    #[serde(default)]
+    pub no_route: bool,
 }
 
 /// A client's connections, keyed by the backend node that reported them. Nodes that did not respond are omitted.
@@ -61,9 +69,11 @@ pub enum Target {
 pub type TestConnection = (u16, Target);
 
 /// The result of a test connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConnectResult {
     Accepted,
+    /// The kernel has no usable route to the destination.
+    NoRoute,
     Refused,
     TimedOut,
 }
@@ -114,96 +124,105 @@ pub fn judge(
     path: &Path,
     (local_node, client): (&str, IpAddr),
     endings: &[(TestConnection, ConnectResult)],
-    observed: &ObservationsByNode,
+    (observed, probes): (&ObservationsByNode, &NodeProbes),
 ) -> Option<Finding> {
     let Path { vip, service, leader, .. } = path;
-    let port = &path.port;
+    let port = path.port.port;
     let of =
         |wanted: ConnectResult| endings.iter().filter(move |(_, ending)| *ending == wanted).map(|(trial, _)| trial);
-    let is_known = |(_, target): &&TestConnection| !matches!(target, Target::Unknown(_));
-    let nodes =
-        |ending| of(ending).filter(is_known).map(|(_, target)| node_of(state, path, target)).collect::<BTreeSet<_>>();
-    let broken = |text: Message| Some(Finding::broken(Step::Connection, text));
-    let (accepting, refusing) = (nodes(ConnectResult::Accepted), nodes(ConnectResult::Refused));
-    if of(ConnectResult::Refused).next().is_some() {
-        if state.services.get(service).is_some_and(Service::is_cilium_proxy) {
-            return broken(envoy::refused(path, &on(&refusing)));
-        }
-        return broken(refused(path, &refusing));
-    }
-    let is_answered = of(ConnectResult::Accepted).next().is_some();
-    for (client_port, target) in of(ConnectResult::TimedOut) {
+    let broken = |text| Some(Finding::broken(Step::Connection, text));
+    let place = |node| Place { path, node, client: Some(client) };
+    if let Some((_, target)) = of(ConnectResult::Refused).next() {
         let node = node_of(state, path, target);
-        let pod = match target {
-            Target::Pod(pod) => pod.ip(),
-            Target::Node(_) => {
-                return broken(cause!(
-                    NodeUnreachable,
-                    "{local_node} gets no response from the pods of {service} on {node}, or from the agent on that \
-                     node. Check the route from {node} to {client}, and any firewall between the nodes."
-                ));
-            }
-            Target::Proxy(_) => path.vip,
-            Target::Passthrough => {
-                return broken(cause!(
-                    PassthroughTimeout,
-                    "The connection to {vip} timed out. Traffic for {service} is forwarded by kube-proxy or \
-                     Cilium on {leader}, not by announcer. Check the forwarding rules on that node, and that the \
-                     pods accept connections."
-                ));
-            }
-            // This connection may have gone to a local pod, which cannot reply over the LAN.
-            Target::Unknown(_) if is_answered || !has_pods_elsewhere(state, path, local_node) => continue,
-            Target::Unknown(_) => {
-                return broken(cause!(
-                    LeaderUnresponsive,
-                    "Connections from {local_node} to {vip} timed out, and the agent on the leader {leader} is \
-                     not responding. Check that the agent is running, and look for errors in its log."
-                ));
-            }
-        };
-        // The node's agent exited after the trace.
-        let Some(observed) = observed.get(node) else { continue };
-        return broken(match observed.connections.get(client_port).map(|connection| connection.progress) {
-            None => cause!(
-                RequestDropped,
-                "Packets from {local_node} to {vip} do not reach {node}, which runs pods of {service}. Check \
-                 whether a switch or firewall is dropping the packets."
+        return broken(match target {
+            _ if state.services.get(service).is_some_and(Service::is_cilium_proxy) => symptom!(
+                ProxyRefused,
+                place(node),
+                [Suspect::Envoy, Suspect::RejectRule],
+                "Connections to port {port} of {service} are refused on {node}."
             ),
-            Some(Progress::Delivered) if accepting.contains(node) => cause!(
-                PodUnresponsive,
-                "Pod {pod} of {service} on {node} is Ready but does not respond, although other pods on that node \
-                 do. Check that the pod is listening on the target port."
-            ),
-            Some(progress) => lost(state, path, (node, observed), client, progress),
+            Target::Pod(pod) => backends::refused(place(node), &format!("Pod {pod}")),
+            _ => backends::refused(place(node), "A pod or the proxy"),
         });
     }
-    if !is_answered {
-        return None;
+    let is_answered = of(ConnectResult::Accepted).next().is_some();
+    let mut ready = state.endpoints.get(service).into_iter().flatten().filter(|endpoint| endpoint.ready);
+    let has_own_pods = ready.any(|endpoint| endpoint.node.as_deref() == Some(local_node));
+    let mut timeouts = of(ConnectResult::TimedOut).filter_map(|(client_port, target)| {
+        let node = node_of(state, path, target);
+        let text = match (target, observed.get(node)) {
+            // The connection may have gone to a pod on the probing node, which cannot reply over the LAN.
+            (Target::Passthrough | Target::Unknown(_), _) if has_own_pods => return None,
+            (Target::Passthrough, _) => symptom!(
+                PassthroughTimeout,
+                place(node),
+                path.policy_suspect().into_iter().chain([
+                    Suspect::NodeFirewall,
+                    Suspect::ServiceProxy,
+                    Suspect::PodFirewall,
+                    Suspect::SwitchFilter
+                ]),
+                "A connection from {local_node} to {vip} timed out. kube-proxy or Cilium on {leader} forwards this \
+                 Service, so announcer cannot see how far it got."
+            ),
+            (Target::Node(_) | Target::Unknown(_), _) | (_, None) => symptom!(
+                ConnectionTimedOut,
+                place(node),
+                [Suspect::AgentStopped, Suspect::NodeDisconnected, Suspect::NodeFirewall, Suspect::ReplyRoute],
+                "A connection from {local_node} to {service} through {node} timed out, and the agent on {node} did \
+                 not report how far it got."
+            ),
+            (_, Some(observed)) => match observed.connections.get(client_port) {
+                None => symptom!(
+                    RequestDropped,
+                    place(node),
+                    [Suspect::SwitchFilter, Suspect::NodeFirewall],
+                    "Packets from {local_node} to {vip}, whose leader is {leader}, do not reach the datapath on \
+                     {node}, which runs pods of {service}."
+                ),
+                Some(connection) => {
+                    let direct = probes.get(node).into_iter().flat_map(|probe| probe.pods.iter().flatten());
+                    let mut silent = direct.filter(|(_, result)| *result == ConnectResult::TimedOut);
+                    match silent.find(|(pod, _)| *target == Target::Pod(*pod)) {
+                        Some((pod, _)) if connection.progress == Progress::Delivered => {
+                            backends::unresponsive(place(node), *pod)
+                        }
+                        _ => stalled(state, place(node), observed, connection.progress),
+                    }
+                }
+            },
+        };
+        // A policy that admits the real clients need not admit a node's test connection.
+        let has_policy = path.network_policies.as_ref().is_some_and(|names| !names.is_empty());
+        let is_excused = has_policy && text.candidates.iter().any(|one| one.suspect == Suspect::NetworkPolicy);
+        Some(Finding::new(Step::Connection, if is_excused { Verdict::Unknown } else { Verdict::Failed }, text))
+    });
+    if let Some(first) = timeouts.next() {
+        let is_failed = |finding: &Finding| finding.verdict == Verdict::Failed;
+        return Some(if is_failed(&first) { first } else { timeouts.find(is_failed).unwrap_or(first) });
     }
-    let verb = if port.protocol == Protocol::Tcp { "accept connections to" } else { "answer DNS requests to" };
-    Some(Finding::passed(
-        Step::Connection,
-        cause!(
-            Connected,
-            "Pods of {service}{} {verb} {vip} port {}. {}",
-            on(&accepting),
-            port.port,
-            remaining_causes([path])
-        ),
-    ))
+    let is_known = |(_, target): &&TestConnection| !matches!(target, Target::Unknown(_) | Target::Passthrough);
+    let accepting = of(ConnectResult::Accepted).filter(is_known).map(|(_, target)| node_of(state, path, target));
+    let verb = if path.port.protocol == Protocol::Tcp { "accept connections" } else { "answer DNS requests" };
+    let text = cause!(
+        Connected,
+        "Pods of {service}{} {verb} from {local_node} to {vip} port {port}.{}",
+        on(&accepting.collect()),
+        untested([path])
+    );
+    is_answered.then(|| Finding::passed(Step::Connection, text))
 }
 
-/// Describes why a client might still be unable to connect, even though the test connections from a node succeeded.
-fn remaining_causes<'p>(paths: impl IntoIterator<Item = &'p Path>) -> String {
+/// Names the NetworkPolicies that may treat a client differently from the node that opened the test connections.
+fn untested<'p>(paths: impl IntoIterator<Item = &'p Path>) -> String {
     let policies: BTreeSet<&String> =
         paths.into_iter().flat_map(|path| path.network_policies.iter().flatten()).collect();
     if policies.is_empty() {
-        return "If a client still gets an error, check the application or the Gateway.".to_owned();
+        return String::new();
     }
     format!(
-        "NetworkPolicy {} may allow traffic from nodes but block external clients. Connect from a client, then \
-         run this command again with `--from CLIENT`.",
+        " NetworkPolicy {} may still block other clients: connect from one, then repeat this command with `--from \
+         CLIENT`.",
         join(policies)
     )
 }
@@ -214,7 +233,7 @@ pub fn all_work(paths: &[&Path]) -> Finding {
     let tried = paths.iter().map(|path| SocketAddr::new(path.vip, path.port.port));
     Finding::passed(
         Step::Connection,
-        cause!(AllPortsConnected, "Pods respond on {}. {}", join(tried), remaining_causes(paths.iter().copied())),
+        cause!(AllPortsConnected, "Pods respond on {}.{}", join(tried), untested(paths.iter().copied())),
     )
 }
 
@@ -223,100 +242,12 @@ fn on(nodes: &BTreeSet<&str>) -> String {
     if nodes.is_empty() { String::new() } else { format!(" on {}", join(nodes)) }
 }
 
-fn has_pods_elsewhere(state: &ClusterState, path: &Path, local_node: &str) -> bool {
-    let mut endpoints = state.endpoints.get(&path.service).into_iter().flatten();
-    endpoints.any(|endpoint| endpoint.ready && endpoint.node.as_deref() != Some(local_node))
-}
-
-fn refused(path: &Path, nodes: &BTreeSet<&str>) -> Message {
-    cause!(
-        ConnectionRefused,
-        "Pods of {}{} refuse connections to port {}. Check that the application listens on the Service's \
-         `targetPort`, and not only on 127.0.0.1.",
-        path.service,
-        on(nodes),
-        path.port.port
-    )
-}
-
 /// Returns the warning message for an interface with strict reverse path filtering (`rp_filter`).
 #[must_use]
 pub fn strict_filter(link: &str) -> String {
     format!(
         "interface {link} has strict rp_filter, which drops packets from clients that this node routes through \
          another interface; run `sysctl -w net.ipv4.conf.{link}.rp_filter=2` on the node"
-    )
-}
-
-/// Returns a warning if strict reverse path filtering (`rp_filter`) on the backend node drops the client's requests.
-/// This happens only for IPv4 with asymmetric routing.
-fn dropping_filter(state: &ClusterState, path: &Path, (node, observed): (&str, &Observation)) -> Option<String> {
-    let report = &state.heartbeats.get(node)?.report;
-    let links = || report.links.iter().filter(|link| link.up);
-    let is_near = |link: &&LinkReport| link.networks().any(|net| net.contains(&path.vip));
-    let request_link = &links().find(is_near).or_else(|| links().next())?.name;
-    let is_strict = report.has_problem(ProblemKind::StrictRpFilter, &ObjectKind::Interface.named(request_link));
-    (path.vip.is_ipv4() && observed.reply_link.as_ref()? != request_link && is_strict)
-        .then(|| strict_filter(request_link))
-}
-
-/// Diagnoses a connection that stalled in state `progress` on its backend node.
-fn lost(
-    state: &ClusterState,
-    path: &Path,
-    (node, observed): (&str, &Observation),
-    client: IpAddr,
-    progress: Progress,
-) -> Message {
-    let Path { vip, leader, service, .. } = path;
-    let report = state.heartbeats.get(node).map(|heartbeat| &heartbeat.report);
-    let links: Vec<_> = report.into_iter().flat_map(|report| &report.links).filter(|link| link.up).collect();
-    let is_delivered = progress == Progress::Delivered;
-    if is_delivered && let Some(filter) = dropping_filter(state, path, (node, observed)) {
-        return cause!(StrictRpFilter, "Packets from {client} do not reach the pods of {service} on {node}: {filter}.");
-    }
-    // If the node has a gateway, replies that leave through another interface are redirected to that gateway.
-    let has_router =
-        report.is_some_and(|report| report.gateways.iter().any(|router| router.is_ipv4() == vip.is_ipv4()));
-    let is_other = |name: &&String| (is_delivered || !has_router) && links.iter().all(|link| link.name != **name);
-    if let Some(other) = observed.reply_link.as_ref().filter(is_other) {
-        return cause!(
-            AsymmetricRoute,
-            "{node} routes replies to {client} through {other}, but the requests arrive on {}, so the replies are \
-             lost. Fix the route to {client} on {node}.",
-            join(links.iter().map(|link| &link.name))
-        );
-    }
-    if is_delivered && state.services.get(service).is_some_and(Service::is_cilium_proxy) {
-        return envoy::unresponsive(path, node);
-    }
-    if is_delivered {
-        let who = match path.network_policies.as_deref() {
-            None => "a NetworkPolicy or the host firewall is probably blocking".to_owned(),
-            Some([]) => "no NetworkPolicy applies, so the host firewall or a CNI-specific policy is probably blocking"
-                .to_owned(),
-            Some(names) => format!("NetworkPolicy {} selects the pods and is probably blocking", names.join(" or ")),
-        };
-        return cause!(
-            BlockedByPolicy,
-            "Requests reach {node}, but the pods of {service} do not reply: {who} {client}. The client's source \
-             IP is preserved, so the rules must allow that IP as well as node and pod IPs. {}",
-            forwarding_mode::unsupported_by_dsr(state)
-        );
-    }
-    if !links.iter().any(|link| link.networks().any(|net| net.contains(vip))) {
-        return cause!(
-            StatefulFirewall,
-            "A stateful router or firewall is probably dropping the replies from {node} because routing is \
-             asymmetric: the requests go through {leader}. Run the agents with `--reply leader` to send replies \
-             along the same path."
-        );
-    }
-    cause!(
-        ReplyDropped,
-        "Pods on {node} reply, but the replies do not reach {client}. A switch or hypervisor is probably dropping \
-         packets from {node} with source IP {vip}. Allow the pool's IPs on every node's switch port (port \
-         security, IP source guard, Proxmox `ipfilter`)."
     )
 }
 
@@ -343,7 +274,8 @@ pub fn of_client(state: &ClusterState, path: &Path, client: IpAddr, observed: &O
     if let Some((node, observed, progress)) =
         observed.iter().find_map(|(node, observed)| Some((node, observed, failed(observed)?)))
     {
-        return Finding::broken(Step::Client, lost(state, path, (node, observed), client, progress));
+        let place = Place { path, node, client: Some(client) };
+        return Finding::broken(Step::Client, stalled(state, place, observed, progress));
     }
     let nodes: Vec<&String> =
         observed.iter().filter(|(_, observed)| !observed.connections.is_empty()).map(|(node, _)| node).collect();
@@ -353,29 +285,15 @@ pub fn of_client(state: &ClusterState, path: &Path, client: IpAddr, observed: &O
             cause!(ClientConnected, "{client} has connections to pods of {service} on {}.", join(nodes)),
         );
     }
-    let links = state.heartbeats.get(leader).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
-    let near: Vec<_> = links.filter(|link| link.networks().any(|net| net.contains(vip))).collect();
-    let is_on_lan = near.iter().any(|link| link.networks().any(|net| net.contains(&client)));
-    let (holder, table) = (
-        if is_on_lan { client.to_string() } else { format!("the router between {client} and {vip}") },
-        if vip.is_ipv4() { "ARP" } else { "neighbour" },
+    let text = symptom!(
+        NoClientTraffic,
+        Place { path, node: leader, client: Some(client) },
+        [Suspect::ClientIdle, Suspect::ClientNeighbourEntry, Suspect::ClientPath, Suspect::ClientNat],
+        "No node has seen a connection from {client} to {vip} in the last two minutes. {leader} announces the IP \
+         with MAC address {}.",
+        join(link_of(state, leader, *vip).map(|link| link.mac))
     );
-    let otherwise = if is_on_lan {
-        ""
-    } else {
-        " If the entry is correct, a firewall on the path is probably dropping the client's packets."
-    };
-    let macs = join(near.iter().map(|link| link.mac));
-    Finding::new(
-        Step::Client,
-        Verdict::Unknown,
-        cause!(
-            NoClientTraffic,
-            "No node has seen a connection from {client} to {vip} in the last two minutes. If {client} did try to \
-             connect, the {table} entry for {vip} on {holder} is probably stale and should be flushed. The correct \
-             MAC address is {macs}.{otherwise}"
-        ),
-    )
+    Finding::new(Step::Client, Verdict::Unknown, text)
 }
 
 /// Reports the test connections that were opened, so that an operator can recognize them in logs and packet captures.
@@ -399,53 +317,17 @@ pub fn opened(local_node: &str, path: &Path, client: IpAddr, trials: &[TestConne
     Finding::passed(Step::TestConnection, text)
 }
 
-/// Numbers of accepted, refused and timed-out test connections that were made to the pod IPs on the local node.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct OwnPods {
-    pub accepted: usize,
-    pub refused: usize,
-    pub silent: usize,
-}
-
-/// Evaluates test connections that were made to the pod IPs on the local node, bypassing the VIP. Returns `None` if the
-/// Service has no local pods.
-#[must_use]
-pub fn own_pods(local_node: &str, path: &Path, pods: OwnPods) -> Option<Finding> {
-    let service = &path.service;
-    let text = match pods {
-        OwnPods { refused: 1.., .. } => refused(path, &[local_node].into()),
-        OwnPods { silent: 1.., .. } => {
-            cause!(
-                PodUnresponsive,
-                "Pods of {service} on {local_node} are Ready but do not respond to connections from that node. \
-                 Check that they are listening on the target port."
-            )
-        }
-        OwnPods { accepted: 1.., .. } => {
-            let text = cause!(
-                LocalPodsConnected,
-                "The pods on {local_node} accept direct connections for port {}. To test them through the load \
-                 balancer IP, run this command on another node.",
-                path.port.port
-            );
-            return Some(Finding::passed(Step::TestConnection, text));
-        }
-        OwnPods { .. } => return None,
-    };
-    Some(Finding::broken(Step::Connection, text))
-}
-
-fn unseen(text: Message) -> Finding {
+fn unseen(text: super::Message) -> Finding {
     Finding::new(Step::Connection, Verdict::Unknown, text)
 }
 
-/// Reports that no test connection was opened because all pods are on the local node.
+/// Reports that no test connection over the LAN was conclusive, because the probing node runs the pods.
 #[must_use]
 pub fn only_own_pods(local_node: &str, path: &Path) -> Finding {
     unseen(cause!(
         OnlyLocalPods,
-        "All pods of {} are on {local_node}, so a test from this node would not take a client's path. Run this \
-         command on another node that does not announce {}.",
+        "{local_node} runs pods of {}, which it cannot reach over the LAN, and no node without such pods can probe {}. \
+         Only a client can test this step.",
         path.service,
         path.vip
     ))
@@ -483,13 +365,13 @@ pub fn cannot_try(path: &Path) -> Finding {
     ))
 }
 
-/// Reports that the Service's source ranges exclude the local node.
+/// Reports that the Service's source ranges exclude every node that could open a test connection.
 #[must_use]
-pub fn not_admitted(local_node: &str, path: &Path) -> Finding {
+pub fn not_admitted(path: &Path) -> Finding {
     unseen(cause!(
         LocalNodeDenied,
-        "`spec.loadBalancerSourceRanges` of {} excludes the IP address of {local_node}, so no test connection was \
-         opened. Test from an allowed client instead.",
+        "`spec.loadBalancerSourceRanges` of {} excludes the nodes, so no test connection was opened. To check whether \
+         it allows a client, use `--from CLIENT`.",
         path.service
     ))
 }

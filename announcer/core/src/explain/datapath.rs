@@ -7,7 +7,7 @@ use std::{
 
 use announcer_ebpf::abi::Outcome;
 
-use super::{Finding, Message, Path, Step, Verdict, join, lan::owner};
+use super::{Finding, Message, Path, Place, Step, Suspect, Verdict, join, lan::owner};
 use crate::state::{ClusterState, Mac};
 
 /// What a node's datapath did with a packet.
@@ -110,10 +110,11 @@ pub fn way(state: &ClusterState, path: &Path, client: IpAddr, hops: &[Hop]) -> F
     for (node, fate) in results() {
         let text = match fate {
             TraceResult::Lost(outcome) => lost(path, node, outcome),
-            TraceResult::Pod(pod) if is_gone(pod) => cause!(
+            TraceResult::Pod(pod) if is_gone(pod) => symptom!(
                 StaleEndpoint,
-                "{node} forwards connections to {pod}, which is no longer an endpoint of {}. The node's agent is \
-                 out of sync with the API server. Check that node with `announcer status --node`.",
+                Place::on(path, node),
+                [Suspect::RecentChange, Suspect::AgentBehind],
+                "{node} forwards connections to {pod}, which is not an endpoint of {}.",
                 path.service
             ),
             _ => continue,
@@ -146,47 +147,42 @@ pub fn way(state: &ClusterState, path: &Path, client: IpAddr, hops: &[Hop]) -> F
     )
 }
 
-/// Explains why the datapath on `node` did not forward a packet, although the cluster state indicates that it should
-/// have.
+/// Describes what the datapath on `node` did with a packet that it should have forwarded.
 fn lost(path: &Path, node: &str, outcome: &str) -> Message {
     let Path { vip, service, .. } = path;
-    let known = Outcome::ALL.iter().find(|known| known.name() == outcome);
-    match known {
+    let place = Place::on(path, node);
+    match Outcome::ALL.iter().find(|known| known.name() == outcome) {
         Some(Outcome::Expired) => cause!(
             HoldTimeExpired,
-            "The agent on {node} has been down for longer than --hold-time, so the node has stopped forwarding. \
-             Check the agent's log, then restart the agent."
+            "The agent on {node} has been down for longer than --hold-time, so the node has stopped forwarding."
         ),
-        Some(Outcome::DropSourceRange) => {
-            cause!(
-                ClientDenied,
-                "{node} is dropping the client's packets to {service}. Check that `spec.loadBalancerSourceRanges` \
-                 allows the client."
-            )
-        }
-        Some(Outcome::DropNodeUnreachable) => cause!(
-            NodeUnreachable,
-            "{node} cannot reach a node that hosts pods of {service}. Run `announcer status` to see which node is \
-             down."
+        Some(
+            Outcome::DropNodeUnreachable
+            | Outcome::DropNoBackend
+            | Outcome::RejectedReset
+            | Outcome::RejectedUnreachable,
+        ) => symptom!(
+            NoUsableBackend,
+            place,
+            [Suspect::BackendNodeDown, Suspect::RecentChange, Suspect::AgentBehind],
+            "{node} has no usable backend for port {} of {service} ({outcome}).",
+            path.port.port
         ),
+        // The source ranges in the cluster state allow the traced client, so a drop means that the node's differ.
         Some(
             Outcome::NotOurs
             | Outcome::ArpSuppressed
             | Outcome::NdpSuppressed
             | Outcome::DropNoService
             | Outcome::DropUnknownService
-            | Outcome::DropNoBackend
-            | Outcome::RejectedReset
-            | Outcome::RejectedUnreachable,
-        ) => cause!(
+            | Outcome::DropSourceRange,
+        ) => symptom!(
             DatapathOutOfSync,
-            "The datapath on {node} is not programmed for {vip} ({outcome}). The node's agent is out of sync with \
-             the API server. Check that node with `announcer status --node`."
+            place,
+            [Suspect::RecentChange, Suspect::AgentBehind],
+            "The datapath on {node} does not serve {vip} as the cluster state specifies ({outcome})."
         ),
-        _ => cause!(
-            PacketDropped,
-            "{node} is dropping packets for {vip} ({outcome}). Inspect them with `kubectl announcer monitor {vip}`."
-        ),
+        _ => cause!(PacketDropped, "The datapath on {node} drops packets for {vip} with the outcome {outcome}."),
     }
 }
 

@@ -8,10 +8,12 @@ use std::{
 use super::{GATEWAY_LABEL, Message, Named, Path, join};
 use crate::state::{ClusterState, Endpoint, Family, ServicePort};
 
+const ETHERNET_MTU: u32 = 1_500;
+
 /// Describes where the Service's ready endpoints are.
 ///
 /// # Errors
-/// Fails if a requested port or IP family has no usable endpoint. The message includes the remedy.
+/// Fails if a requested port or IP family has no usable endpoint.
 pub(super) fn judge(
     state: &ClusterState,
     (name, service): Named<'_>,
@@ -36,22 +38,14 @@ pub(super) fn judge(
                  -n {namespace} get pods --show-labels`."
             )
         } else {
-            cause!(
-                NoEndpoints,
-                "{name} has neither a selector nor an EndpointSlice with endpoints. Add a selector or an \
-                 EndpointSlice."
-            )
+            cause!(NoEndpoints, "{name} has neither a selector nor an EndpointSlice with endpoints.")
         });
     }
     let families: BTreeSet<Family> = addresses.iter().copied().map(Family::of).collect();
     for family in families {
         let of_family = || all.iter().filter(|endpoint| Family::of(endpoint.ip) == family);
         if of_family().next().is_none() {
-            return Err(cause!(
-                EndpointFamilyMismatch,
-                "{name} has an {family} address, but its pods do not. Enable {family} in the pod network, or \
-                 remove {family} from `spec.ipFamilies`."
-            ));
+            return Err(cause!(EndpointFamilyMismatch, "{name} has an {family} address, but its pods do not."));
         }
         for port in ports {
             let has_port =
@@ -60,17 +54,23 @@ pub(super) fn judge(
             if pods.is_empty() {
                 return Err(cause!(
                     NoEndpointForPort,
-                    "No pod serves port {} of {name}. Set `targetPort` to a port number or to the name of a \
-                     container port.",
+                    "No pod serves port {} of {name}: no EndpointSlice has a port for its `targetPort`.",
                     port.port
                 ));
             }
             if !pods.iter().any(|endpoint| endpoint.ready || endpoint.serving) {
+                let nodes = pods.iter().filter_map(|endpoint| endpoint.node.as_ref());
+                let unready: BTreeSet<_> =
+                    nodes.filter(|node| state.nodes.get(*node).is_some_and(|one| !one.ready)).collect();
+                let more = if unready.is_empty() {
+                    format!("`kubectl -n {namespace} describe pods` gives the reason.")
+                } else {
+                    format!("Node {} is NotReady.", join(unready))
+                };
                 let pods: BTreeSet<_> = pods.iter().map(|endpoint| endpoint.ip).collect();
                 return Err(cause!(
                     NoReadyEndpoints,
-                    "{name} has {}, but none is ready. Check the readiness probes with `kubectl -n {namespace} \
-                     describe pods`.",
+                    "{name} has {}, but none is ready. {more}",
                     if pods.len() == 1 { "1 pod".to_owned() } else { format!("{} pods", pods.len()) }
                 ));
             }
@@ -85,8 +85,7 @@ pub(super) fn judge(
     if !missing.is_empty() && missing.len() == by_node.len() {
         return Err(cause!(
             EndpointNodeMissing,
-            "All endpoints of {name} are on nodes that do not exist ({}). Fix or delete the Service's \
-             EndpointSlices.",
+            "All endpoints of {name} are on nodes that do not exist ({}).",
             join(missing)
         ));
     }
@@ -100,7 +99,8 @@ pub(super) fn judge(
     ))
 }
 
-/// Reports a backend node whose MTU is smaller than the leader's. Returns `None` if there is no such node.
+/// Reports a backend node whose MTU is smaller than the leader's, or a leader whose MTU is smaller than both Ethernet's
+/// default and that of every other node. Returns `None` if there is no such node.
 pub(super) fn smaller_mtu(state: &ClusterState, paths: &[Path]) -> Option<Message> {
     // Only compare interfaces in the VIP's subnet: a storage network may use jumbo frames.
     let mtu = |node: &str, vip: &IpAddr| {
@@ -112,11 +112,19 @@ pub(super) fn smaller_mtu(state: &ClusterState, paths: &[Path]) -> Option<Messag
         let endpoints = state.endpoints.get(service).into_iter().flatten().filter(|endpoint| endpoint.ready);
         let nodes: BTreeSet<&str> = endpoints.filter_map(|endpoint| endpoint.node.as_deref()).collect();
         let leaders = mtu(leader, vip)?;
+        let others = state.heartbeats.keys().filter(|node| *node != leader).filter_map(|node| mtu(node, vip)).min();
+        if let Some(others) = others.filter(|others| leaders < ETHERNET_MTU.min(*others)) {
+            return Some(cause!(
+                MtuMismatch,
+                "The leader {leader} has MTU {leaders}, but the other nodes have at least {others}. Larger packets from \
+                 clients are dropped."
+            ));
+        }
         let (node, less) = nodes.iter().find_map(|node| Some((node, mtu(node, vip).filter(|mtu| *mtu < leaders)?)))?;
         Some(cause!(
             MtuMismatch,
-            "{node} has MTU {less}, but the leader {leader} has MTU {leaders}. Large packets are dropped, so \
-             uploads hang while small requests succeed. Set the same MTU on all nodes."
+            "{node} has MTU {less}, but the leader {leader} has MTU {leaders}. Larger packets from clients are \
+             dropped, even if small requests succeed."
         ))
     })
 }

@@ -4,7 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Message, Reason};
+use super::{Advice, Candidate, Message, Reason, Remedy};
+use crate::problem::ProblemKind;
 
 /// A check that `explain` runs on the path from a client to a pod. The variants are listed in execution order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -14,6 +15,8 @@ pub enum Step {
     Target,
     /// Checks that the Service has a load balancer IP.
     Address,
+    /// Reports the Service's health, as `status` does.
+    Health,
     /// Checks that a node announces the load balancer IP.
     Announcement,
     /// Checks that the Service exposes the requested port.
@@ -28,6 +31,10 @@ pub enum Step {
     Firewalls,
     /// Checks that no backend node has a smaller MTU than the VIP's leader.
     Mtu,
+    /// Checks that the leader and the backend nodes are up.
+    Nodes,
+    /// Checks that the pods accept connections from their own nodes.
+    Pods,
     /// Checks that the datapath delivers synthetic packets to a pod.
     Datapath,
     /// Checks that ARP or NDP resolves the VIP to its leader's MAC address.
@@ -50,6 +57,9 @@ impl fmt::Display for Step {
             Self::Endpoints => "endpoints",
             Self::Firewalls => "firewalls",
             Self::Mtu => "MTU",
+            Self::Health => "health",
+            Self::Nodes => "nodes",
+            Self::Pods => "pods",
             Self::Datapath => "datapath",
             Self::Neighbours => "ARP and NDP",
             Self::TestConnection => "test connection",
@@ -63,7 +73,7 @@ impl fmt::Display for Step {
 pub enum Verdict {
     Passed,
     Failed,
-    /// The check could not be run from this host. The message describes how to run it.
+    /// Not observable: the check could not be run, or its result does not show whether clients are affected.
     Unknown,
 }
 
@@ -76,14 +86,65 @@ pub struct Finding {
     /// The machine-readable reason. May be `None` only if the step passed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<Reason>,
-    /// Human-readable message, with the remedy if the step failed.
+    /// What was observed.
     pub text: String,
+    /// The kind of the health problem that the finding reports.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub problem: Option<ProblemKind>,
+    #[serde(flatten)]
+    pub diagnosis: Option<Diagnosis>,
+}
+
+/// What follows from an observation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "diagnosis", rename_all = "camelCase")]
+pub enum Diagnosis {
+    /// The observation is itself the cause of the failure.
+    Cause {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        remedy: Option<Advice>,
+    },
+    /// Several causes produce this observation.
+    Suspected { candidates: Vec<Candidate> },
 }
 
 impl Finding {
     pub(super) fn new(step: Step, verdict: Verdict, text: impl Into<Message>) -> Self {
-        let Message { reason, text } = text.into();
-        Self { step, verdict, reason, text }
+        let Message { reason, text, candidates } = text.into();
+        let diagnosis = if reason.is_some_and(Reason::is_symptom) {
+            Some(Diagnosis::Suspected { candidates })
+        } else {
+            let remedy = reason.and_then(Remedy::of).map(Advice::from);
+            (verdict == Verdict::Failed).then_some(Diagnosis::Cause { remedy })
+        };
+        Self { step, verdict, reason, text, problem: None, diagnosis }
+    }
+
+    /// Returns the lines that follow the text: the remedy, or the candidates and how to tell them apart.
+    #[must_use]
+    pub fn details(&self) -> Vec<String> {
+        match &self.diagnosis {
+            None => Vec::new(),
+            Some(Diagnosis::Cause { remedy }) => remedy.iter().map(|remedy| format!("Fix: {}", remedy.text)).collect(),
+            Some(Diagnosis::Suspected { candidates }) => {
+                let mut lines = vec!["The cause was not observed. Candidates:".to_owned()];
+                for Candidate { text, check, remedy, .. } in candidates {
+                    lines.extend([format!("- {text}"), format!("  To confirm: {check}")]);
+                    lines.extend(remedy.iter().map(|remedy| format!("  If confirmed: {}", remedy.text)));
+                }
+                lines
+            }
+        }
+    }
+
+    /// Whether the finding is about announcer's internals or about `explain` itself. These are shown with `--all`.
+    #[must_use]
+    pub fn is_detail(&self) -> bool {
+        let is_internal = matches!(
+            self.step,
+            Step::Target | Step::Forwarding | Step::Nodes | Step::Pods | Step::Datapath | Step::TestConnection
+        );
+        is_internal && self.verdict == Verdict::Passed
     }
 
     pub(super) fn passed(step: Step, text: impl Into<Message>) -> Self {

@@ -1,11 +1,10 @@
-//! Describes a Service's forwarding mode, and when the other mode is the remedy.
+//! Describes a Service's forwarding mode.
 
 use std::net::IpAddr;
 
 use super::{Finding, Message, Named, Path, Step, Verdict};
 use crate::{
     election::local_endpoints::uses_passthrough,
-    forwarding::bypassed_rules::passthrough_remedy,
     state::{CiliumXdp, ClusterState, Endpoint, Passthrough},
 };
 
@@ -23,22 +22,10 @@ pub(super) fn describe(state: &ClusterState, named @ (name, service): Named<'_>)
             PassthroughMode,
             "Some or all ports of {name} are in passthrough mode; `announcer services` gives the reason."
         ),
-        None => cause!(
-            DsrMode,
-            "{name} is in dsr mode, in which node firewall rules that match its IP have no effect. To apply such \
-             rules, {}.",
-            passthrough_remedy(state)
-        ),
+        None => {
+            cause!(DsrMode, "{name} is in dsr mode, in which node firewall rules that match its IP have no effect.")
+        }
     }
-}
-
-/// Lists the setups in which a pod's replies are lost only in dsr mode, with the remedy.
-pub(super) fn unsupported_by_dsr(state: &ClusterState) -> String {
-    format!(
-        "The symptom is the same if the node runs firewalld, or if the pods reply through another interface (Multus, \
-         a VPN sidecar). In those cases, {}.",
-        passthrough_remedy(state)
-    )
 }
 
 /// Reports that the client's connections cannot be listed. Returns `None` if the Service is in dsr mode.

@@ -5,8 +5,8 @@ use std::{
     net::IpAddr,
 };
 
-use super::{Finding, Message, Path, Reason, Step, Verdict, join, outside};
-use crate::state::{ClusterState, LinkReport, Mac};
+use super::{Finding, Message, Path, Place, Step, Suspect, Verdict, join};
+use crate::state::{ClusterState, Mac};
 
 /// Replies to ARP or NDP probes for a VIP.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,28 +38,22 @@ pub(super) fn owner(state: &ClusterState, mac: Mac) -> Option<(&str, &str)> {
 pub fn neighbours(state: &ClusterState, path: &Path, answers: &NeighbourReplies) -> Finding {
     let Path { vip, leader, .. } = path;
     let broken = |text: Message| Finding::broken(Step::Neighbours, text);
-    let (query, filter) = if vip.is_ipv4() {
-        (
-            "ARP requests",
-            "If the node uses Wi-Fi or a virtual NIC, enable promiscuous mode on that interface, or exclude the \
-             node from the L2AnnouncementPolicy",
-        )
-    } else {
-        (
-            "Neighbor Solicitations",
-            "A bridge or switch is probably filtering multicast. Disable MLD snooping (Proxmox: \
-             `multicast_snooping`), or add an MLD querier",
-        )
-    };
+    let query = if vip.is_ipv4() { "ARP requests" } else { "Neighbor Solicitations" };
+    let (from, place) = (&answers.local_node, Place::on(path, leader));
     if answers.broadcast.is_empty() {
         return broken(if answers.leader_unicast {
-            cause!(BroadcastFiltered, "Only unicast {query} for {vip} reach {leader}. {filter}.")
+            symptom!(
+                BroadcastFiltered,
+                place,
+                [Suspect::BroadcastFilter, Suspect::RecentChange],
+                "{leader} answers only unicast {query} for {vip} from {from}."
+            )
         } else {
-            cause!(
+            symptom!(
                 NoNeighbourReply,
-                "No ARP or NDP reply was received for {vip}, although {leader} announces it. A switch or \
-                 hypervisor is probably dropping the replies from {leader}. Allow the pool's IPs on every node's \
-                 switch port (port security, IP source guard, Proxmox `ipfilter`)."
+                place,
+                [Suspect::SourceFilter, Suspect::SwitchFilter, Suspect::NodeFirewall, Suspect::RecentChange],
+                "{from} gets no reply to {query} for {vip}, although {leader} is its leader."
             )
         });
     }
@@ -71,8 +65,7 @@ pub fn neighbours(state: &ClusterState, path: &Path, answers: &NeighbourReplies)
     if !strangers.is_empty() {
         return broken(cause!(
             AddressConflict,
-            "{vip} is also in use by {}, which is not a cluster node. Remove the IP from that host or from the \
-             pool.",
+            "{vip} is also in use by {}, which is not a cluster node.",
             join(strangers)
         ));
     }
@@ -80,28 +73,29 @@ pub fn neighbours(state: &ClusterState, path: &Path, answers: &NeighbourReplies)
         macs.iter().filter_map(node_of).filter(|node| node != leader).collect()
     };
     let others_here = others(&answers.broadcast);
-    if !others_here.is_empty() {
-        let with_all_addresses: BTreeSet<&str> = &others_here & &others(&answers.to_cluster_ip);
-        let reason = if with_all_addresses.is_empty() { Reason::OtherLoadBalancer } else { Reason::StrictArpDisabled };
-        let (nodes, why) = if with_all_addresses.is_empty() {
-            (
-                others_here,
-                "another load balancer (MetalLB speaker, Cilium L2 announcements or kube-vip) is probably \
-                 announcing the same IP",
-            )
-        } else {
-            (with_all_addresses, "kube-proxy is running in IPVS mode without `strictARP: true`")
-        };
-        let answer = if nodes.len() == 1 { "answers" } else { "answer" };
-        let text = format!("{} also {answer} ARP or NDP for {vip}, whose leader is {leader}: {why}.", join(nodes));
-        return broken(Message { reason: Some(reason), text });
+    let with_all_addresses: BTreeSet<&str> = &others_here & &others(&answers.to_cluster_ip);
+    if !with_all_addresses.is_empty() {
+        return broken(cause!(
+            StrictArpDisabled,
+            "ARP or NDP for {vip}, whose leader is {leader}, is also answered by {}. So are requests for the \
+             ClusterIP, which is what kube-proxy does in IPVS mode without `strictARP: true`.",
+            join(with_all_addresses)
+        ));
+    }
+    if let Some(first) = others_here.first() {
+        return broken(symptom!(
+            OtherNodeAnswers,
+            Place::on(path, first),
+            [Suspect::OtherLoadBalancer, Suspect::AddressOnNode, Suspect::RecentChange],
+            "ARP or NDP for {vip}, whose leader is {leader}, is answered by {}.",
+            join(&others_here)
+        ));
     }
     let owners: BTreeSet<(&str, &str)> = answers.broadcast.iter().filter_map(|mac| owner(state, *mac)).collect();
     if owners.len() > 1 {
         return broken(cause!(
             MultipleInterfaces,
-            "{leader} answers ARP or NDP for {vip} on several interfaces on the same L2 segment ({}). List only \
-             one of these interfaces in the policy's `interfaces`.",
+            "{leader} answers ARP or NDP for {vip} on several interfaces on the same L2 segment ({}).",
             join(owners.iter().map(|(_, link)| link))
         ));
     }
@@ -117,54 +111,28 @@ pub fn conflict(text: &str) -> Finding {
     Finding::broken(Step::Neighbours, cause!(AddressConflict, "{text}"))
 }
 
-/// Returns whether the local node can send ARP or NDP probes for the VIP. The leader cannot probe its own VIP.
-#[must_use]
-pub fn can_probe(local_node: &str, path: &Path) -> bool {
-    local_node != path.leader
-}
-
 fn inconclusive(text: Message) -> Finding {
     Finding::new(Step::Neighbours, Verdict::Unknown, text)
 }
 
-/// Reports that ARP and NDP cannot be checked because the local node is the leader.
+/// Reports that no node can probe the VIP as a client would.
 #[must_use]
-pub fn unseen(state: &ClusterState, local_node: &str, vip: IpAddr) -> Finding {
-    let others = state.heartbeats.iter().filter(|(node, _)| *node != local_node);
-    let links: Vec<&LinkReport> = others.flat_map(|(_, other)| &other.report.links).filter(|link| link.up).collect();
-    let is_outside = outside(state, vip).is_some();
-    let can_probe = links.iter().any(|link| is_outside || link.networks().any(|net| net.contains(&vip)));
-    inconclusive(if can_probe {
-        cause!(
-            LocalNodeIsLeader,
-            "{local_node} announces {vip} itself, so it cannot test ARP or NDP for that IP. Run this command on \
-             another node."
-        )
-    } else {
-        cause!(
-            NoOtherNode,
-            "{local_node} announces {vip} itself, and there is no other node in the subnet from which to test ARP \
-             or NDP. Test from a client instead."
-        )
-    })
-}
-
-/// Reports that the command is not running on a node in the VIP's subnet.
-#[must_use]
-pub fn not_a_node(vip: IpAddr) -> Finding {
-    let text = cause!(
-        NotOnNode,
-        "L2 reachability of {vip} can only be tested from a node in the same subnet. Run `kubectl -n \
-         announcer-system exec ds/announcer -- announcer explain {vip}`."
-    );
-    inconclusive(text)
-}
-
-/// Reports that sending probes failed with a system error.
-#[must_use]
-pub fn probe_failed(local_node: &str, error: &str) -> Finding {
+pub fn no_vantage(Path { leader, vip, .. }: &Path) -> Finding {
     inconclusive(cause!(
-        ProbeFailed,
-        "Cannot send probes from {local_node} ({error}). Run this command as root or in the announcer pod."
+        NoOtherNode,
+        "{leader} announces {vip}, and no other node in its subnet is up, so only a client can test the LAN."
     ))
+}
+
+/// Reports the live checks as not observable. `why` states why no agent can run them.
+#[must_use]
+pub fn without_agent(vip: IpAddr, why: &str) -> Vec<Finding> {
+    let unseen = |step| Finding::new(step, Verdict::Unknown, cause!(NotOnNode, "Not tested for {vip}: {why}."));
+    [Step::Neighbours, Step::Connection].map(unseen).into()
+}
+
+/// Reports that probes could not be sent.
+#[must_use]
+pub fn probe_failed(node: &str, error: &str) -> Finding {
+    inconclusive(cause!(ProbeFailed, "Cannot send probes from {node}: {error}."))
 }

@@ -1,31 +1,45 @@
-//! Checks each step between a client and a pod, and reports the first one that fails, with a remedy.
+//! Checks each step between a client and a pod, and separates what it observed from what it suspects.
 //!
-//! [`explain`] uses only the cluster state. The `announcer explain` command adds live checks: [`datapath`] evaluates
-//! traces of synthetic packets, [`lan`] evaluates ARP and NDP probes, and [`connections`] evaluates test connections.
+//! [`explain`] uses only the cluster state, and starts from the Service's [`health`]. The `announcer explain` command
+//! adds live checks, sent from the nodes that [`vantage`] chooses: [`backends`] evaluates the nodes and pods,
+//! [`datapath`] traces of synthetic packets, [`lan`] ARP and NDP probes, and [`connections`] test connections.
+//!
+//! A finding's text states only an observation. Its [`Diagnosis`] is either a cause, perhaps with a [`Remedy`], or a
+//! list of [`Suspect`]s.
 
 #[macro_use]
 mod reason;
 
+pub mod backends;
 mod client;
 pub mod connections;
 pub mod datapath;
 mod endpoints;
-mod envoy;
 mod finding;
 mod forwarding_mode;
 pub mod lan;
+mod remedy;
+mod report;
+mod service_health;
+mod stalled;
+mod suspect;
 mod target;
 #[cfg(test)]
 mod tests;
+pub mod vantage;
 
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
 
 pub(crate) use self::reason::Message;
+use self::suspect::Place;
 pub use self::{
-    finding::{Finding, Step, Verdict},
+    finding::{Diagnosis, Finding, Step, Verdict},
     reason::Reason,
+    remedy::{Advice, Remedy},
+    report::Report,
+    suspect::{Candidate, Suspect},
 };
 use crate::{
     address_conflict::describe_conflict,
@@ -35,6 +49,7 @@ use crate::{
         announceable::{Announceable, AnnounceableCheck},
     },
     forwarding::tunnels,
+    health::{self, Health},
     ipam::{IpamSettings, preview::Preview},
     names,
     problem::{ObjectKind, ProblemKind},
@@ -97,10 +112,18 @@ pub struct Path {
     pub network_policies: Option<Vec<String>>,
 }
 
+impl Path {
+    /// Returns [`Suspect::NetworkPolicy`], unless it is known that no policy selects the pods.
+    fn policy_suspect(&self) -> Option<Suspect> {
+        self.network_policies.as_ref().is_none_or(|names| !names.is_empty()).then_some(Suspect::NetworkPolicy)
+    }
+}
+
 /// Runs the checks that use only the cluster state. `now` is on the same clock as `state`.
 #[must_use]
 pub fn explain(state: &ClusterState, settings: &IpamSettings, now: Moment, query: &Query) -> Explanation {
-    let mut chain = Chain { state, query, findings: Vec::new(), routed: BTreeSet::new() };
+    let mut chain =
+        Chain { state, query, health: health::assess(state, now), findings: Vec::new(), routed: BTreeSet::new() };
     let paths = chain.follow(settings, now).unwrap_or_default();
     Explanation { findings: chain.findings, paths, routed: chain.routed }
 }
@@ -108,6 +131,7 @@ pub fn explain(state: &ClusterState, settings: &IpamSettings, now: Moment, query
 struct Chain<'a> {
     state: &'a ClusterState,
     query: &'a Query,
+    health: Health,
     findings: Vec<Finding>,
     routed: BTreeSet<IpAddr>,
 }
@@ -184,6 +208,18 @@ impl<'a> Chain<'a> {
         let mut ports: Vec<&ServicePort> = ports.collect();
         // TCP ports first, because they can always be tested.
         ports.sort_by_key(|port| port.protocol != Protocol::Tcp);
+        let endpoints = endpoints::judge(self.state, (name, service), &ports, &addresses);
+        for finding in service_health::render(&self.health, name) {
+            // The endpoints check states which endpoints are missing.
+            if finding.problem == Some(ProblemKind::NoEndpoints) && endpoints.is_err() {
+                continue;
+            }
+            let is_failed = finding.verdict == Verdict::Failed;
+            self.findings.push(finding);
+            if is_failed {
+                return Err(Failed);
+            }
+        }
         let mut paths = Vec::new();
         for vip in &addresses {
             // A VIP that is advertised only over BGP cannot be probed on the LAN.
@@ -202,7 +238,7 @@ impl<'a> Chain<'a> {
         }
         self.admits(name, service, &addresses)?;
         self.passed(Step::Forwarding, forwarding_mode::describe(self.state, (name, service)));
-        match endpoints::judge(self.state, (name, service), &ports, &addresses) {
+        match endpoints {
             Ok(text) => self.passed(Step::Endpoints, text),
             Err(text) => return self.broken(Step::Endpoints, text),
         }
@@ -238,17 +274,16 @@ impl<'a> Chain<'a> {
         now: Moment,
     ) -> Result<Vec<IpAddr>, Failed> {
         if !service.load_balancer && service.external_ips.is_empty() {
-            let of_gateway = service.labels.contains_key(GATEWAY_LABEL) || name.name.starts_with("cilium-gateway-");
-            let remedy = if of_gateway {
-                "set the Service type to LoadBalancer in the GatewayClass parameters (for Cilium, the \
-                 CiliumGatewayClassConfig)"
-            } else {
-                "set `type: LoadBalancer`"
-            };
-            return self.broken(
-                Step::Address,
-                cause!(NotLoadBalancer, "{name} is not of type LoadBalancer, so it is not assigned an IP: {remedy}."),
-            );
+            let text = cause!(NotLoadBalancer, "{name} is not of type LoadBalancer, so it is not assigned an IP.");
+            if service.labels.contains_key(GATEWAY_LABEL) || name.name.starts_with("cilium-gateway-") {
+                // The Gateway's controller would revert a change to the Service.
+                let text = cause!(
+                    GatewayNotLoadBalancer,
+                    "{name} is not of type LoadBalancer. Its type comes from the parameters of its GatewayClass."
+                );
+                return self.broken(Step::Address, text);
+            }
+            return self.broken(Step::Address, text);
         }
         let service_object = ObjectKind::Service.named(name);
         let is_contested = |report: &NodeReport| report.has_problem(ProblemKind::CompetingAllocator, &service_object);
@@ -288,8 +323,7 @@ impl<'a> Chain<'a> {
         if let Some((external, owners)) = service.external_ips.iter().find_map(others) {
             let text = cause!(
                 ExternalIpInUse,
-                "{name} lists {external} in `spec.externalIPs`, but that IP is assigned to {owners}. Remove the \
-                 IP from that field, and use an IP from a pool instead."
+                "{name} lists {external} in `spec.externalIPs`, but that IP is assigned to {owners}."
             );
             return self.broken(Step::Address, text);
         }
@@ -297,17 +331,15 @@ impl<'a> Chain<'a> {
         if let Some(external) = service.external_ips.iter().find(is_foreign) {
             let text = cause!(
                 ExternalIpNotAnnounced,
-                "{name} lists {external} in `spec.externalIPs`, but no policy announces external IPs. Set \
-                 `externalIPs: true` in an L2AnnouncementPolicy, or use an IP from a pool."
+                "{name} lists {external} in `spec.externalIPs`, but no L2AnnouncementPolicy with `externalIPs: \
+                 true` selects it."
             );
             return self.broken(Step::Address, text);
         }
         if let Some(foreign) = all.iter().find(is_foreign) {
             let text = cause!(
                 ForeignAddress,
-                "{foreign} was assigned to {name} by another load balancer (such as k3s ServiceLB, MetalLB or \
-                 Cilium), so announcer does not announce it. To use announcer for this Service, disable the other \
-                 load balancer."
+                "{foreign} is in the status of {name}, but announcer did not assign it and does not announce it."
             );
             return self.broken(Step::Address, text);
         }

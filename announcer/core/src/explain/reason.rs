@@ -2,28 +2,85 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Formats a [`Message`] with a [`Reason`]: `cause!(NoAddress, "{name} has no load balancer IP.")`.
+use super::Candidate;
+
+/// Formats a [`Message`] that states only what was observed: `cause!(NoAddress, "{name} has no load balancer IP.")`.
+///
+/// Does not compile for a reason that has several possible causes.
 macro_rules! cause {
-    ($reason:ident, $($format:tt)+) => {
-        $crate::explain::Message { reason: Some($crate::explain::Reason::$reason), text: format!($($format)+) }
-    };
+    ($reason:ident, $($format:tt)+) => {{
+        const _: () = assert!(!$crate::explain::Reason::$reason.is_symptom(), "a symptom needs candidates");
+        let reason = Some($crate::explain::Reason::$reason);
+        $crate::explain::Message { reason, text: format!($($format)+), candidates: Vec::new() }
+    }};
+}
+
+/// Formats a [`Message`] for an observation that has several possible causes. Takes the reason, the `Place`, the
+/// `Suspect`s with the most likely first, and the text.
+macro_rules! symptom {
+    ($reason:ident, $place:expr, $suspects:expr, $($format:tt)+) => {{
+        const _: () = assert!($crate::explain::Reason::$reason.is_symptom(), "list the reason in `is_symptom`");
+        let candidates = IntoIterator::into_iter($suspects).map(|suspect| suspect.at($place)).collect();
+        let reason = Some($crate::explain::Reason::$reason);
+        $crate::explain::Message { reason, text: format!($($format)+), candidates }
+    }};
 }
 
 /// The text of a finding, and its machine-readable reason. The reason is optional for a check that passed.
 pub(crate) struct Message {
     pub(crate) reason: Option<Reason>,
     pub(crate) text: String,
+    pub(crate) candidates: Vec<Candidate>,
 }
 
 impl From<String> for Message {
     fn from(text: String) -> Self {
-        Self { reason: None, text }
+        Self { reason: None, text, candidates: Vec::new() }
     }
 }
 
-/// Identifies the cause of a finding. Scripts and tests use it instead of the message.
+impl Reason {
+    /// Whether the reason is an observation that several causes can produce. Such a finding lists candidates, and is
+    /// never printed as a cause.
+    #[must_use]
+    pub const fn is_symptom(self) -> bool {
+        matches!(
+            self,
+            Self::NoClientTraffic
+                | Self::DatapathOutOfSync
+                | Self::NoUsableBackend
+                | Self::StaleEndpoint
+                | Self::NodeUnreachable
+                | Self::AgentUnresponsive
+                | Self::LargeFramesLost
+                | Self::BroadcastFiltered
+                | Self::NoNeighbourReply
+                | Self::OtherNodeAnswers
+                | Self::ConnectionRefused
+                | Self::ProxyRefused
+                | Self::ProxyUnresponsive
+                | Self::PassthroughTimeout
+                | Self::ConnectionTimedOut
+                | Self::PodUnresponsive
+                | Self::RequestDropped
+                | Self::NoReplyFromPod
+                | Self::AsymmetricRoute
+                | Self::ReplyDropped
+        )
+    }
+}
+
+/// Identifies what a check observed. Scripts and tests use it instead of the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reason {
+    /// The Service is healthy according to the cluster state.
+    Healthy,
+    /// The Service is reachable, but has a problem, whose kind is in the field `problem`.
+    Degraded,
+    /// The Service is unreachable because of a problem whose kind is in the field `problem`.
+    Unreachable,
+    /// The Service's health is unknown, for example because the agents' reports are stale.
+    HealthUnknown,
     /// The Service does not exist.
     ServiceNotFound,
     /// The IP given to `explain` belongs to a node, not to a Service.
@@ -40,6 +97,8 @@ pub enum Reason {
     PortNotExposed,
     /// The Service is not of type `LoadBalancer`.
     NotLoadBalancer,
+    /// A Gateway's Service is not of type `LoadBalancer`.
+    GatewayNotLoadBalancer,
     /// Another allocator keeps overwriting the Service's status.
     CompetingAllocator,
     /// The Service has no load balancer IP.
@@ -66,6 +125,8 @@ pub enum Reason {
     BgpOnly,
     /// The Service's `loadBalancerSourceRanges` exclude the client.
     ClientDenied,
+    /// The Service's source range settings are invalid, so it denies all clients.
+    InvalidSourceRanges,
     /// The client IP belongs to a node or a pod, so announcer does not handle its traffic.
     InClusterClient,
     /// The Service has no IP of the client's family.
@@ -98,7 +159,7 @@ pub enum Reason {
     HypervisorFirewall,
     /// Nodes tunnel traffic to each other, because hypervisor firewalls would otherwise drop it.
     Tunnelled,
-    /// A backend node has a smaller MTU than the leader.
+    /// The leader or a backend node has a smaller MTU than other nodes.
     MtuMismatch,
     /// The datapath delivers synthetic packets to the pods.
     Delivered,
@@ -112,8 +173,14 @@ pub enum Reason {
     DatapathOutOfSync,
     /// A node's datapath forwards to an endpoint that no longer exists.
     StaleEndpoint,
-    /// A backend node is unreachable.
+    /// The leader or a backend node is unreachable.
     NodeUnreachable,
+    /// The agent on the leader or on a backend node does not respond.
+    AgentUnresponsive,
+    /// A node's datapath has no backend for the port.
+    NoUsableBackend,
+    /// A node receives small frames, but not full-size ones.
+    LargeFramesLost,
     /// A node's datapath drops the packets, and no more specific reason applies.
     PacketDropped,
     /// ARP or NDP resolves the IP to the leader.
@@ -122,23 +189,21 @@ pub enum Reason {
     BroadcastFiltered,
     /// The leader's ARP or NDP replies do not arrive.
     NoNeighbourReply,
-    /// Another load balancer announces the IP from a node.
-    OtherLoadBalancer,
+    /// A node other than the leader also answers ARP or NDP for the IP.
+    OtherNodeAnswers,
     /// kube-proxy in IPVS mode answers ARP for the IP.
     StrictArpDisabled,
     /// The leader answers ARP or NDP on several interfaces in the same L2 segment.
     MultipleInterfaces,
-    /// `explain` runs on the VIP's leader, which cannot probe its own VIP.
-    LocalNodeIsLeader,
     /// The leader is the only node in the VIP's subnet, so no other node can send ARP or NDP probes.
     NoOtherNode,
-    /// `explain` is not running on a node in the VIP's subnet.
+    /// No agent could be reached to run the live checks.
     NotOnNode,
     /// ARP or NDP probes could not be sent.
     ProbeFailed,
     /// Test connections were opened over the LAN.
     TestConnectionsOpened,
-    /// Pods on the local node accepted test connections to their pod IPs.
+    /// Pods accepted test connections from their own nodes.
     LocalPodsConnected,
     /// Pods accepted the test connections.
     Connected,
@@ -152,25 +217,27 @@ pub enum Reason {
     ProxyUnresponsive,
     /// A connection through kube-proxy or Cilium timed out.
     PassthroughTimeout,
-    /// Connections time out and the leader's agent does not respond.
-    LeaderUnresponsive,
+    /// Connections time out, and no agent reported how far they got.
+    ConnectionTimedOut,
     /// A ready pod does not respond.
     PodUnresponsive,
     /// The client's packets do not reach the node that hosts the pod.
     RequestDropped,
     /// Reverse path filtering drops the requests.
     StrictRpFilter,
-    /// A network policy or host firewall drops the requests, or the pods reply through another interface.
-    BlockedByPolicy,
+    /// Requests reach the backend node, but no reply from the pod does.
+    NoReplyFromPod,
+    /// The backend node has no route to the client.
+    NoRouteToClient,
+    /// The backend node has no route to its own pod.
+    NoRouteToPod,
     /// The backend node routes replies through a different interface than the one on which the requests arrive.
     AsymmetricRoute,
-    /// A stateful router or firewall drops DSR replies.
-    StatefulFirewall,
-    /// A switch or hypervisor drops DSR replies.
+    /// The pod replies, but the replies do not reach the client.
     ReplyDropped,
-    /// All pods are on the local node and cannot be tested over the LAN.
+    /// All pods are on the only node that can open test connections over the LAN.
     OnlyLocalPods,
-    /// The Service's `loadBalancerSourceRanges` exclude the node on which `explain` runs.
+    /// The Service's `loadBalancerSourceRanges` exclude every node that could open a test connection.
     LocalNodeDenied,
     /// The port cannot be tested, because it serves neither TCP nor DNS.
     UntestableProtocol,

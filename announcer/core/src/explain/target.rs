@@ -88,11 +88,11 @@ fn by_host<'a>(state: &'a ClusterState, host: &str, addresses: &[IpAddr]) -> Res
     Err(match meant {
         Some((name, service)) => {
             let theirs = join(service.ingress.iter().map(|ingress| ingress.ip));
-            cause!(DnsMismatch, "{leads}, but {name} has {theirs}. Fix the DNS record, or wait for its TTL to expire.")
+            cause!(DnsMismatch, "{leads}, but {name} has {theirs}.")
         }
         None if addresses.is_empty() => {
-            cause!(DnsNotFound, "{leads}. Add a DNS record, or specify the Service by name.")
+            cause!(DnsNotFound, "{leads}.")
         }
-        None => cause!(DnsMismatch, "{leads}, which is not assigned to any Service. Fix the DNS record."),
+        None => cause!(DnsMismatch, "{leads}, which is not assigned to any Service."),
     })
 }

@@ -3,6 +3,7 @@
 mod connections;
 mod datapath;
 mod lan;
+mod nodes;
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
@@ -103,7 +104,7 @@ impl super::Finding {
     fn is(&self, expected: &str) -> bool {
         let mut words = expected.split(' ');
         self.reason.map(|reason| format!("{reason:?}")).as_deref() == words.next()
-            && words.all(|fact| self.text.contains(fact))
+            && words.all(|fact| format!("{self:?}").contains(fact))
     }
 }
 
@@ -298,7 +299,7 @@ fn explain_names_failed_check_and_reason_for_each_misconfiguration() {
             }),
             of_service(),
             Step::Address,
-            "NotLoadBalancer GatewayClass",
+            "GatewayNotLoadBalancer GatewayClass",
         ),
         (
             {

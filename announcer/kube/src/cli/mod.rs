@@ -1,6 +1,7 @@
 //! The commands and output formats that `announcer` and `kubectl announcer` share.
 
 pub mod cluster;
+pub mod explain;
 pub mod migrate;
 mod objects;
 pub mod pools;

@@ -1,10 +1,10 @@
 //! Traces synthetic packets from the leader to the pods, through a copy of each node's datapath.
 
 use std::{
-    cell::RefCell,
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     path::PathBuf,
+    sync::{Mutex, MutexGuard, PoisonError},
     thread,
 };
 
@@ -13,17 +13,18 @@ use announcer_core::{
         Finding, Path,
         connections::{ObservationsByNode, Target},
         datapath::{self, Hop, TraceResult},
+        vantage::link_of,
     },
-    state::{ClusterState, Mac, Protocol, Service},
+    state::{ClusterState, LinkReport, Mac, Protocol, Service},
 };
 
-use super::mac_of;
 use crate::{
     datapath::Tried,
     l2::client_probe::{self, FIRST_PORT, Request},
     observe::{
         control::{self, ControlError, path::DRY_RUN},
         dry_run::{Connections, DiagnosticRequest, DiagnosticResponse, Frames},
+        probe::{Probe, ProbeResult},
     },
 };
 
@@ -37,44 +38,79 @@ const CONNECTIONS: u16 = 64;
 /// node that accepts the flow.
 const MAX_HOPS: usize = 19;
 
+/// The error for a response of an unexpected type.
+pub(super) const OTHER_VERSION: &str = "the agent on that node runs a different version";
+
+/// Returns the MAC address of the interface on which `node` would announce `vip`.
+pub(super) fn mac_of(state: &ClusterState, node: &str, vip: IpAddr) -> Option<Mac> {
+    link_of(state, node, vip).map(|link| link.mac)
+}
+
 /// A client for the agents on all nodes. The local agent relays the requests.
 pub(super) struct Agents {
     socket: PathBuf,
+    local_node: Option<String>,
     /// The error for each agent that did not respond, keyed by node name. To avoid repeated timeouts, these agents are
     /// not queried again.
-    silent: RefCell<BTreeMap<String, String>>,
+    silent: Mutex<BTreeMap<String, String>>,
 }
 
 impl Agents {
     /// Creates a client that sends requests through `socket`, the local agent's control socket.
-    pub(super) fn new(socket: PathBuf) -> Self {
-        Self { socket, silent: RefCell::default() }
+    pub(super) fn new(socket: PathBuf, state: &ClusterState) -> Self {
+        let interfaces = client_probe::interfaces();
+        let is_local = |link: &LinkReport| interfaces.iter().any(|own| own.mac == link.mac && own.name == link.name);
+        let local = state.heartbeats.iter().find(|(_, heartbeat)| heartbeat.report.links.iter().any(is_local));
+        Self { socket, local_node: local.map(|(node, _)| node.clone()), silent: Mutex::default() }
+    }
+
+    /// Returns the node on which the command runs, or `None` if this machine is not a node.
+    pub(super) fn local_node(&self) -> Option<&str> {
+        self.local_node.as_deref()
+    }
+
+    fn silent(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
+        self.silent.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn request(&self, node: &str, request: &DiagnosticRequest) -> Result<DiagnosticResponse, String> {
+        if let Some(error) = self.silent().get(node) {
+            return Err(error.clone());
+        }
+        control::request_with_body(&self.socket, &format!("{DRY_RUN}/{node}"), request).map_err(|error| match error {
+            ControlError::Refused { message, .. } => message,
+            other => other.to_string(),
+        })
+    }
+
+    /// Sends `probe` from `node`.
+    pub(super) fn probe(&self, node: &str, probe: Probe) -> Result<ProbeResult, String> {
+        // Only this probe cannot fail on an agent that responds.
+        let is_infallible = matches!(probe, Probe::Pods(_));
+        match self.request(node, &DiagnosticRequest::Probe(probe)) {
+            Ok(DiagnosticResponse::Probed(result)) => Ok(result),
+            Ok(_) => Err(OTHER_VERSION.to_owned()),
+            Err(error) => {
+                if is_infallible {
+                    self.silent().insert(node.to_owned(), error.clone());
+                }
+                Err(error)
+            }
+        }
     }
 
     /// Sends the requests, keyed by node name, to those nodes' agents in parallel, and returns the responses.
     fn send(&self, requests: BTreeMap<String, DiagnosticRequest>) -> Vec<(String, Result<DiagnosticResponse, String>)> {
-        let socket = &self.socket;
-        let send = |node: &str, diagnostic: &DiagnosticRequest| {
-            control::request_with_body(socket, &format!("{DRY_RUN}/{node}"), diagnostic).map_err(|error| match error {
-                ControlError::Refused { message, .. } => message,
-                other => other.to_string(),
-            })
-        };
-        let (silent, pending): (BTreeMap<_, _>, _) =
-            requests.into_iter().partition(|(node, _)| self.silent.borrow().contains_key(node));
-        let mut responses: Vec<_> = thread::scope(|scope| {
-            let pending: Vec<_> =
-                pending.iter().map(|(node, diagnostic)| (node, scope.spawn(move || send(node, diagnostic)))).collect();
+        thread::scope(|scope| {
+            let pending: Vec<_> = requests
+                .iter()
+                .map(|(node, request)| (node, scope.spawn(move || self.request(node, request))))
+                .collect();
             let answer = |thread: thread::ScopedJoinHandle<'_, _>| {
                 thread.join().unwrap_or_else(|_| Err("the thread that queries the agents panicked".to_owned()))
             };
             pending.into_iter().map(|(node, thread)| (node.clone(), answer(thread))).collect()
-        });
-        let mut known = self.silent.borrow_mut();
-        known
-            .extend(responses.iter().filter_map(|(node, answer)| Some((node.clone(), answer.as_ref().err()?.clone()))));
-        responses.extend(silent.into_keys().map(|node| (node.clone(), Err(known[&node].clone()))));
-        responses
+        })
     }
 }
 
@@ -82,13 +118,13 @@ impl Agents {
 pub(super) struct Followed {
     /// The diagnosis, or `None` if the datapath does not handle this port.
     pub(super) finding: Option<Finding>,
-    /// For each backend, a source port that makes the load balancer send a connection from this node to that backend.
+    /// For each backend, a source port that makes the load balancer send a connection from the probing node there.
     pub(super) ports: BTreeMap<Target, u16>,
 }
 
 /// A synthetic packet that is being traced.
 ///
-/// If the packet's source IP is the local node's, `port` is its source port. If the source IP is the client's, `port`
+/// If the packet's source IP is the probing node's, `port` is its source port. If the source IP is the client's, `port`
 /// is `None`.
 struct InFlight {
     port: Option<u16>,
@@ -97,7 +133,7 @@ struct InFlight {
 
 /// Traces synthetic packets through the datapath, using two source IPs.
 ///
-/// `client` is the IP of the client that cannot reach the Service. `local_node` is this node's IP, or `None` if the
+/// `client` is the IP of the client that cannot reach the Service. `local_node` is the probing node's IP, or `None` if the
 /// Service's source ranges exclude it.
 pub(super) fn follow(
     state: &ClusterState,
@@ -207,7 +243,7 @@ fn try_all(
     agents.send(requests).into_iter().map(move |(node, answer)| {
         let tried = answer.and_then(|answer| match answer {
             DiagnosticResponse::Tried(tried) => Ok(tried),
-            DiagnosticResponse::Observed(_) => Err("the agent on that node runs a different version".to_owned()),
+            _ => Err(OTHER_VERSION.to_owned()),
         });
         let ports = ports.remove(&node).unwrap_or_default();
         (node, ports, tried)

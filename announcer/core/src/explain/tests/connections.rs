@@ -60,11 +60,16 @@ fn explain_derives_failure_reason_from_test_connection_state() {
     let judged = |state: &ClusterState, endings: [ConnectResult; 3], observed: Observation| {
         let endings: Vec<_> = all.iter().cloned().zip(endings).collect();
         let observed = ObservationsByNode::from([("n2".to_owned(), observed)]);
-        judge(state, &path(state), ("n3", ip("192.0.2.3")), &endings, &observed).expect("no finding")
+        judge(state, &path(state), ("n3", ip("192.0.2.3")), &endings, (&observed, &BTreeMap::new()))
+            .expect("no finding")
     };
     let observed = |progress| {
         let connection = connection(progress, 1);
-        Observation { connections: [(8, connection), (9, connection)].into(), reply_link: Some("eth0".into()) }
+        Observation {
+            connections: [(8, connection), (9, connection)].into(),
+            reply_link: Some("eth0".into()),
+            no_route: false,
+        }
     };
     let (yes, no, refused) = (ConnectResult::Accepted, ConnectResult::TimedOut, ConnectResult::Refused);
     let passed = judged(&state, [yes; 3], Observation::default());
@@ -81,24 +86,29 @@ fn explain_derives_failure_reason_from_test_connection_state() {
         (judged(&state, [yes, no, no], Observation::default()), "RequestDropped n3 192.0.2.200 n2"),
         (
             judged(&state, [yes, no, no], observed(Progress::Delivered)),
-            "BlockedByPolicy NetworkPolicy announcer.dev/forwarding",
+            "NoReplyFromPod NetworkPolicy announcer.dev/forwarding",
         ),
-        (judged(&state, [yes, yes, no], observed(Progress::Delivered)), "PodUnresponsive 10.244.2.6 shop/web n2"),
+        (judged(&state, [yes, yes, no], observed(Progress::Delivered)), "NoReplyFromPod shop/web n2"),
+        (
+            judged(&state, [yes, no, no], Observation { no_route: true, ..observed(Progress::Delivered) }),
+            "NoRouteToClient n2 RestoreRoute",
+        ),
         (judged(&state, [yes, no, no], observed(Progress::Answered)), "ReplyDropped n2 192.0.2.200"),
         (judged(&state, [yes, no, no], by_storage(Progress::Answered)), "AsymmetricRoute n2 192.0.2.3 storage"),
         (judged(&with_router, [yes, no, no], by_storage(Progress::Delivered)), "AsymmetricRoute n2 192.0.2.3 storage"),
         (judged(&with_router, [yes, no, no], by_storage(Progress::Answered)), "ReplyDropped n2 192.0.2.200"),
-        (judged(&far, [yes, no, no], observed(Progress::Answered)), "StatefulFirewall --reply"),
+        (judged(&far, [yes, no, no], observed(Progress::Answered)), "ReplyDropped StatefulFirewall --reply"),
     ] {
         assert!(finding.verdict == Verdict::Failed && finding.is(expected), "{expected:?}: {finding:?}");
     }
     for (target, expected) in [
         (Target::Passthrough, "PassthroughTimeout n1 shop/web"),
-        (Target::Node("n2".to_owned()), "NodeUnreachable shop/web n2 n3"),
+        (Target::Node("n2".to_owned()), "ConnectionTimedOut shop/web n2 n3"),
     ] {
         let endings = [((7, target), no)];
         let finding =
-            judge(&state, &path(&state), ("n3", ip("192.0.2.3")), &endings, &ObservationsByNode::new()).unwrap();
+            judge(&state, &path(&state), ("n3", ip("192.0.2.3")), &endings, (&BTreeMap::new(), &BTreeMap::new()))
+                .unwrap();
         assert!(finding.verdict == Verdict::Failed && finding.is(expected), "{expected:?}: {finding:?}");
     }
 }
@@ -112,12 +122,20 @@ fn rp_filter_is_reported_only_for_asymmetric_ipv4_routes() {
             Problem::new(ProblemKind::StrictRpFilter, ObjectKind::Interface.named(strict_interface), "any wording"),
         ];
         let connections = [(8, connection(Progress::Delivered, 1))].into();
-        let observed =
-            [("n2".to_owned(), Observation { connections, reply_link: reply_link.map(str::to_owned) })].into();
+        let observed = [(
+            "n2".to_owned(),
+            Observation { connections, reply_link: reply_link.map(str::to_owned), no_route: false },
+        )]
+        .into();
         let path = Path { vip: ip(vip), ..path(&state) };
-        let finding =
-            judge(&state, &path, ("n3", ip("192.0.2.3")), &[((8, target), ConnectResult::TimedOut)], &observed)
-                .unwrap();
+        let finding = judge(
+            &state,
+            &path,
+            ("n3", ip("192.0.2.3")),
+            &[((8, target), ConnectResult::TimedOut)],
+            (&observed, &BTreeMap::new()),
+        )
+        .unwrap();
         assert!(!finding.text.contains("clock"), "{finding:?}");
         finding
     };
@@ -125,33 +143,33 @@ fn rp_filter_is_reported_only_for_asymmetric_ipv4_routes() {
     let dropped = judged("eth0", v4, pod(2, 5), Some("storage"));
     assert!(dropped.is("StrictRpFilter 192.0.2.3 eth0"), "{dropped:?}");
     for (finding, expected) in [
-        (judged("eth0", v4, pod(2, 5), Some("eth0")), "BlockedByPolicy NetworkPolicy"),
-        (judged("eth0", v4, pod(2, 5), None), "BlockedByPolicy NetworkPolicy"),
+        (judged("eth0", v4, pod(2, 5), Some("eth0")), "NoReplyFromPod NetworkPolicy"),
+        (judged("eth0", v4, pod(2, 5), None), "NoReplyFromPod NetworkPolicy"),
         (judged("eth0", "fd00::200", pod(2, 5), Some("storage")), "AsymmetricRoute storage"),
         (judged("eth1", v4, pod(2, 5), Some("storage")), "AsymmetricRoute storage"),
-        (judged("eth0", v4, Target::Node("n2".to_owned()), None), "NodeUnreachable 192.0.2.3"),
+        (judged("eth0", v4, Target::Node("n2".to_owned()), None), "ConnectionTimedOut 192.0.2.3"),
     ] {
         assert!(finding.is(expected) && !finding.text.contains("rp_filter"), "{expected:?}: {finding:?}");
     }
 }
 
 #[test]
-fn unresponsive_leader_is_reported_only_if_all_connections_time_out() {
+fn unresponsive_leader_is_reported_only_by_node_without_pods() {
     let state = working();
     let judged = |local_node: &str, answered: &[u16]| {
         let ending = |port| if answered.contains(&port) { ConnectResult::Accepted } else { ConnectResult::TimedOut };
         let endings: Vec<_> = (1..=16).map(|port| ((port, Target::Unknown(port)), ending(port))).collect();
-        judge(&state, &path(&state), (local_node, ip("192.0.2.3")), &endings, &ObservationsByNode::new())
+        judge(&state, &path(&state), (local_node, ip("192.0.2.3")), &endings, (&BTreeMap::new(), &BTreeMap::new()))
     };
     // Connections to the local node's pods get no reply.
     let some = judged("n2", &[3, 9]).expect("no finding");
     assert!(some.verdict == Verdict::Passed && some.is("Connected shop/web"), "{some:?}");
-    let none = judged("n2", &[]).expect("no finding");
-    assert!(none.verdict == Verdict::Failed && none.is("LeaderUnresponsive n1"), "{none:?}");
+    let none = judged("n3", &[]).expect("no finding");
+    assert!(none.verdict == Verdict::Failed && none.is("ConnectionTimedOut n1"), "{none:?}");
     let mut own = working();
     own.endpoints.insert(web(), vec![endpoint(2)]);
     let endings = [((1, Target::Unknown(1)), ConnectResult::TimedOut)];
-    assert_eq!(judge(&own, &path(&own), ("n2", ip("192.0.2.2")), &endings, &ObservationsByNode::new()), None);
+    assert_eq!(judge(&own, &path(&own), ("n2", ip("192.0.2.2")), &endings, (&BTreeMap::new(), &BTreeMap::new())), None);
 }
 
 #[test]
@@ -175,7 +193,7 @@ fn explain_derives_failure_reason_from_client_connection_states() {
         (
             judged("192.0.2.77", &[("n1", passed, 1), ("n2", passed, 3), ("n2", lost, 1)]),
             Verdict::Failed,
-            "BlockedByPolicy 192.0.2.77",
+            "NoReplyFromPod 192.0.2.77",
         ),
         (judged("192.0.2.77", &[("n2", Progress::Answered, 1)]), Verdict::Failed, "ReplyDropped n2 192.0.2.200"),
     ] {
@@ -187,7 +205,7 @@ fn explain_derives_failure_reason_from_client_connection_states() {
 fn explain_names_forwarding_mode_and_expects_no_tracked_connections_in_passthrough_mode() {
     let mut state = working();
     for (mode, described, client) in [
-        ("dsr", "DsrMode announcer.dev/forwarding", "NoClientTraffic"),
+        ("dsr", "DsrMode shop/web", "NoClientTraffic"),
         ("passthrough", "PassthroughMode shop/web", "ClientNotTracked n1"),
     ] {
         let annotations = &mut state.services.get_mut(&web()).unwrap().annotations;
@@ -196,4 +214,21 @@ fn explain_names_forwarding_mode_and_expects_no_tracked_connections_in_passthrou
         assert!(findings.iter().any(|finding| finding.is(described)), "{findings:#?}");
         assert!(of_client(&state, &path(&state), ip("192.0.2.77"), &ObservationsByNode::new()).is(client));
     }
+}
+
+#[test]
+fn timeout_is_inconclusive_if_policy_or_local_pod_explains_it() {
+    let state = working();
+    let observed = Observation { connections: [(8, connection(Progress::Delivered, 1))].into(), ..Default::default() };
+    let observed = ObservationsByNode::from([("n2".to_owned(), observed)]);
+    let judged = |from, target, policies: &[&str]| {
+        let path = Path { network_policies: Some(policies.iter().map(ToString::to_string).collect()), ..path(&state) };
+        let endings = [((8, target), ConnectResult::TimedOut)];
+        judge(&state, &path, (from, ip("192.0.2.3")), &endings, (&observed, &BTreeMap::new()))
+    };
+    let with_policy = judged("n3", pod(2, 5), &["clients"]).unwrap();
+    assert!(with_policy.verdict == Verdict::Unknown && with_policy.is("NoReplyFromPod clients"), "{with_policy:?}");
+    let without = judged("n3", pod(2, 5), &[]).unwrap();
+    assert!(without.verdict == Verdict::Failed && !without.is("NoReplyFromPod NetworkPolicy"), "{without:?}");
+    assert_eq!(judged("n2", Target::Passthrough, &[]), None, "Cilium may have selected the pod on n2");
 }

@@ -35,7 +35,7 @@ fn explain_derives_failure_reason_from_arp_replies() {
         (judged(&state, &[], asked_alone), "BroadcastFiltered ARP 192.0.2.200 n1"),
         (judged(&state, &[mac(1), mac(77)], none()), "AddressConflict 02:00:00:00:00:4d"),
         (judged(&state, &[mac(1), mac(2)], ipvs(mac(2))), "StrictArpDisabled n2 192.0.2.200 n1"),
-        (judged(&state, &[mac(1), mac(2)], ipvs(mac(3))), "OtherLoadBalancer n2 192.0.2.200 n1"),
+        (judged(&state, &[mac(1), mac(2)], ipvs(mac(3))), "OtherNodeAnswers n2 192.0.2.200 n1"),
         (
             judged(&state, &[mac(1), mac(44)], NeighbourReplies { without_agent: n4(), ..ipvs(mac(44)) }),
             "StrictArpDisabled n4 192.0.2.200 n1",
@@ -87,15 +87,4 @@ fn explain_accepts_vip_outside_node_subnets_if_advertised_over_bgp() {
     report(&mut state, Some("there is no bridge"));
     let finding = broken(&state, &query());
     assert!(finding.is("BgpFailing 192.0.2.200 n2 bridge"), "{finding:?}");
-}
-
-#[test]
-fn explain_run_on_leader_suggests_testing_from_another_node_if_one_exists() {
-    let finding = |state: &ClusterState, vip: &str| lan::unseen(state, "n1", ip(vip));
-    let mut state = working();
-    for vip in [VIP, "10.77.0.1"] {
-        assert!(finding(&state, vip).is("LocalNodeIsLeader"), "{vip}");
-    }
-    state.heartbeats.retain(|node, _| node == "n1");
-    assert!(finding(&state, VIP).is("NoOtherNode"));
 }

@@ -1,0 +1,148 @@
+//! Evaluates the nodes on a Service's path, and the connections that each backend node opens to its own pods.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
+
+use super::{Finding, Path, Place, Step, Suspect, Verdict, connections::ConnectResult, join};
+use crate::state::{ClusterState, Protocol};
+
+/// Maximum number of pods that one node connects to.
+pub const MAX_PODS_PER_NODE: usize = 8;
+
+/// What was observed of one node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeProbe {
+    /// The results of the node's connections to its own pods, or the error if its agent did not respond.
+    pub pods: Result<Vec<(SocketAddr, ConnectResult)>, String>,
+    /// Whether the node answered ARP or NDP requests for its own IP. `None` if no other node could send them.
+    pub answers: Option<bool>,
+    /// Whether the node answered such requests when they were padded to the MTU.
+    pub answers_full_size: Option<bool>,
+}
+
+/// The observations of the leader and the backend nodes, by node name.
+pub type NodeProbes = BTreeMap<String, NodeProbe>;
+
+/// Returns the leader and the backend nodes that run announcer, each with the TCP endpoints to connect to.
+#[must_use]
+pub fn to_probe(state: &ClusterState, path: &Path) -> BTreeMap<String, Vec<SocketAddr>> {
+    let mut nodes = BTreeMap::from([(path.leader.clone(), Vec::new())]);
+    for endpoint in state.endpoints.get(&path.service).into_iter().flatten().filter(|endpoint| endpoint.ready) {
+        let Some(node) = endpoint.node.as_ref().filter(|node| state.heartbeats.contains_key(*node)) else { continue };
+        let pods = nodes.entry(node.clone()).or_default();
+        if (&endpoint.port_name, endpoint.protocol, path.port.protocol)
+            == (&path.port.name, Protocol::Tcp, Protocol::Tcp)
+            && endpoint.ip.is_ipv4() == path.vip.is_ipv4()
+            && pods.len() < MAX_PODS_PER_NODE
+        {
+            pods.push((endpoint.ip, endpoint.port).into());
+        }
+    }
+    nodes
+}
+
+/// Checks that the leader and the backend nodes are up.
+#[must_use]
+pub fn nodes(state: &ClusterState, path: &Path, probes: &NodeProbes) -> Finding {
+    let service = &path.service;
+    let is_down =
+        |node: &str| probes.get(node).is_some_and(|probe| probe.pods.is_err() && probe.answers == Some(false));
+    let ready = || state.endpoints.get(service).into_iter().flatten().filter(|endpoint| endpoint.ready);
+    if let Some(node) = probes.keys().find(|node| is_down(node)) {
+        let has_other_pods = ready().any(|endpoint| endpoint.node.as_deref().is_none_or(|node| !is_down(node)));
+        let role =
+            if *node == path.leader { format!("announces {}", path.vip) } else { format!("runs pods of {service}") };
+        let text = symptom!(
+            NodeUnreachable,
+            Place::on(path, node),
+            [Suspect::NodeOff, Suspect::NodeDisconnected],
+            "{node}, which {role}, answers neither ARP or NDP requests nor requests to its agent."
+        );
+        // The other nodes stop forwarding to a dead node, so the Service may work without it.
+        let verdict = if has_other_pods && !is_down(&path.leader) { Verdict::Unknown } else { Verdict::Failed };
+        return Finding::new(Step::Nodes, verdict, text);
+    }
+    let silent = probes.iter().find_map(|(node, probe)| Some((node, probe.pods.as_ref().err()?, probe.answers)));
+    let Some((node, why, answers)) = silent else {
+        return Finding::passed(Step::Nodes, format!("The agents on {} respond.", join(probes.keys())));
+    };
+    let (suspects, note): (&[Suspect], _) = match answers {
+        Some(_) => (&[Suspect::AgentStopped, Suspect::NodeFirewall], ", although the node answers ARP or NDP"),
+        None => (&[Suspect::AgentStopped, Suspect::NodeOff, Suspect::NodeDisconnected], ""),
+    };
+    let text = symptom!(
+        AgentUnresponsive,
+        Place::on(path, node),
+        suspects.iter().copied(),
+        "The agent on {node} does not respond{note}: {why}."
+    );
+    Finding::new(Step::Nodes, Verdict::Unknown, text)
+}
+
+/// Checks that each pod accepts a connection from its own node. Returns `None` if no connection was opened.
+///
+/// A timeout is not a failure: a firewall may block the node and still admit clients.
+#[must_use]
+pub fn pods(path: &Path, probes: &NodeProbes) -> Option<Finding> {
+    let service = &path.service;
+    let all = || {
+        probes
+            .iter()
+            .flat_map(|(node, probe)| probe.pods.iter().flatten().map(move |(pod, result)| (node, pod, *result)))
+    };
+    let with = |wanted| all().find(|(.., result)| *result == wanted);
+    if let Some((node, pod, _)) = with(ConnectResult::Refused) {
+        return Some(Finding::broken(Step::Pods, refused(Place::on(path, node), &format!("Pod {pod}"))));
+    }
+    if let Some((node, pod, _)) = with(ConnectResult::NoRoute) {
+        let text = cause!(NoRouteToPod, "{node} has no usable route to {}, its own pod of {service}.", pod.ip());
+        return Some(Finding::broken(Step::Pods, text));
+    }
+    if let Some((node, pod, _)) = with(ConnectResult::TimedOut) {
+        return Some(Finding::new(Step::Pods, Verdict::Unknown, unresponsive(Place::on(path, node), *pod)));
+    }
+    let nodes: BTreeSet<&String> = all().map(|(node, ..)| node).collect();
+    let text = cause!(LocalPodsConnected, "The pods on {} accept connections from their own node.", join(&nodes));
+    (!nodes.is_empty()).then(|| Finding::passed(Step::Pods, text))
+}
+
+/// Describes a refused connection. `who` is the pod, as far as it is known.
+pub(super) fn refused(place: Place<'_>, who: &str) -> super::Message {
+    let Place { path, node, .. } = place;
+    symptom!(
+        ConnectionRefused,
+        place,
+        [Suspect::WrongTargetPort, Suspect::ListensOnLoopback, Suspect::RejectRule],
+        "{who} on {node} refuses connections for port {} of {}.",
+        path.port.port,
+        path.service
+    )
+}
+
+pub(super) fn unresponsive(place: Place<'_>, pod: SocketAddr) -> super::Message {
+    let Place { path, node, .. } = place;
+    symptom!(
+        PodUnresponsive,
+        place,
+        [Suspect::PodFirewall, Suspect::PodGone, Suspect::NodeFirewall].into_iter().chain(path.policy_suspect()),
+        "Pod {pod} of {} is Ready, but does not respond to connections from its own node {node}.",
+        path.service
+    )
+}
+
+/// Reports a node that receives small frames but not full-size ones.
+#[must_use]
+pub fn frame_size(path: &Path, from: &str, probes: &NodeProbes) -> Option<Finding> {
+    let loses_large = |probe: &NodeProbe| (probe.answers, probe.answers_full_size) == (Some(true), Some(false));
+    let (node, _) = probes.iter().find(|(_, probe)| loses_large(probe))?;
+    let text = symptom!(
+        LargeFramesLost,
+        Place::on(path, node),
+        [Suspect::SwitchMtu, Suspect::SwitchFilter],
+        "{node} answers small ARP or NDP requests from {from}, but not requests that are padded to the MTU."
+    );
+    // The port of the probing node may be the one that drops them, and clients do not use that port.
+    Some(Finding::new(Step::Mtu, Verdict::Unknown, text))
+}

@@ -1,0 +1,71 @@
+//! The result of a whole run of `explain`.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Finding, Reason, Verdict};
+
+/// The output of `explain`. The JSON field names are a stable interface.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// True if no check failed.
+    pub passed: bool,
+    /// The first failed check; otherwise the first that was not observable; otherwise the last.
+    pub summary: String,
+    pub findings: Vec<Finding>,
+}
+
+impl Report {
+    /// Exit code if a check failed.
+    pub const FAILED: u8 = 1;
+    /// Exit code if the checks could not start, for example because the API server is unreachable.
+    pub const ERROR: u8 = 2;
+    /// Exit code if no check failed, but some were not observable.
+    pub const INCONCLUSIVE: u8 = 3;
+
+    /// Summarizes `findings`, which are in the order in which the checks ran.
+    #[must_use]
+    pub fn new(findings: Vec<Finding>) -> Self {
+        let with = |verdict| findings.iter().find(|finding| finding.verdict == verdict);
+        let described = |finding: &Finding| [vec![finding.text.clone()], finding.details()].concat().join("\n");
+        let summary = match (with(Verdict::Failed), with(Verdict::Unknown)) {
+            (Some(failed), _) => described(failed),
+            (None, Some(unseen)) => format!("No check failed, but one was inconclusive. {}", described(unseen)),
+            (None, None) => {
+                let degraded = findings.iter().filter(|finding| finding.reason == Some(Reason::Degraded));
+                let mut texts: Vec<&str> = degraded.chain(findings.last()).map(|finding| &*finding.text).collect();
+                texts.dedup();
+                texts.join(" ")
+            }
+        };
+        Self { passed: with(Verdict::Failed).is_none(), summary, findings }
+    }
+
+    /// Returns the command's exit code.
+    #[must_use]
+    pub fn code(&self) -> u8 {
+        match self.passed {
+            false => Self::FAILED,
+            true if self.findings.iter().any(|finding| finding.verdict == Verdict::Unknown) => Self::INCONCLUSIVE,
+            true => 0,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::explain::Step;
+
+    #[test]
+    fn summary_and_exit_code_report_most_severe_finding() {
+        let report = |verdicts: &[Verdict]| {
+            let finding = |verdict: &Verdict| Finding::new(Step::Port, *verdict, format!("{verdict:?}"));
+            let report = Report::new(verdicts.iter().map(finding).collect());
+            (report.code(), report.summary)
+        };
+        assert_eq!(report(&[Verdict::Unknown, Verdict::Failed]), (Report::FAILED, "Failed".to_owned()));
+        assert_eq!(report(&[Verdict::Passed]), (0, "Passed".to_owned()));
+        let (code, summary) = report(&[Verdict::Unknown, Verdict::Passed]);
+        assert!(code == Report::INCONCLUSIVE && summary.ends_with("Unknown"), "{summary}");
+    }
+}

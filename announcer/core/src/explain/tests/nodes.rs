@@ -1,0 +1,59 @@
+//! Tests for the choice of the probing node, and for the checks of nodes and their pods.
+
+use super::{endpoint, ip, query, run_explain, web, with, working};
+use crate::{
+    explain::{
+        Verdict,
+        backends::{self, NodeProbe, NodeProbes},
+        connections::ConnectResult,
+        vantage::vantages,
+    },
+    state::{ClusterState, Moment},
+};
+
+#[test]
+fn probing_node_is_admitted_non_leader_without_pods_in_vip_subnet() {
+    let path = run_explain(&working(), &query()).paths.remove(0);
+    let order = |state: &ClusterState, local| -> Vec<String> {
+        vantages(state, &path, Some(local), Moment::default()).into_iter().map(|one| one.node).collect()
+    };
+    assert_eq!(order(&working(), "n1"), ["n3", "n2"]);
+    assert_eq!(order(&working(), "n2"), ["n3", "n2"], "n2 runs a pod");
+    let only_n2 = with(|service| service.source_ranges = Some(vec!["192.0.2.2/32".parse().unwrap()]));
+    assert_eq!(order(&only_n2, "n3"), ["n2", "n3"]);
+    let mut state = working();
+    state.heartbeats.get_mut("n3").unwrap().report.links[0].addresses = vec!["198.51.100.3/24".parse().unwrap()];
+    assert_eq!(order(&state, "n3"), ["n2"]);
+}
+
+#[test]
+fn silent_node_fails_check_only_if_it_is_down_and_has_all_pods() {
+    let mut state = working();
+    let path = run_explain(&state, &query()).paths.remove(0);
+    let judged = |state: &ClusterState, answers, verdict, expected| {
+        let probe = NodeProbe { pods: Err("timeout".to_owned()), answers, answers_full_size: None };
+        let finding = backends::nodes(state, &path, &[("n2".to_owned(), probe)].into());
+        assert!(finding.verdict == verdict && finding.is(expected), "{finding:?}");
+    };
+    judged(&state, Some(false), Verdict::Unknown, "NodeUnreachable n2");
+    state.endpoints.insert(web(), vec![endpoint(2)]);
+    judged(&state, Some(false), Verdict::Failed, "NodeUnreachable n2 NodeOff");
+    judged(&state, Some(true), Verdict::Unknown, "AgentUnresponsive n2 AgentStopped");
+    judged(&state, None, Verdict::Unknown, "AgentUnresponsive n2 NodeOff");
+}
+
+#[test]
+fn direct_connection_to_pod_yields_cause_or_candidates() {
+    let path = run_explain(&working(), &query()).paths.remove(0);
+    for (result, verdict, expected) in [
+        (ConnectResult::Accepted, Verdict::Passed, "LocalPodsConnected n2"),
+        (ConnectResult::Refused, Verdict::Failed, "ConnectionRefused WrongTargetPort ListensOnLoopback"),
+        (ConnectResult::NoRoute, Verdict::Failed, "NoRouteToPod Cause 10.244.2.5"),
+        (ConnectResult::TimedOut, Verdict::Unknown, "PodUnresponsive Suspected PodFirewall"),
+    ] {
+        let pods = Ok(vec![((ip("10.244.2.5"), 8080).into(), result)]);
+        let probes = NodeProbes::from([("n2".to_owned(), NodeProbe { pods, answers: None, answers_full_size: None })]);
+        let finding = backends::pods(&path, &probes).unwrap();
+        assert!(finding.verdict == verdict && finding.is(expected), "{finding:?}");
+    }
+}

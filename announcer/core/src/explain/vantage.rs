@@ -1,0 +1,73 @@
+//! Chooses the nodes from which a VIP is probed.
+
+use std::net::IpAddr;
+
+use super::Path;
+use crate::state::{ClusterState, LinkReport, Moment};
+
+/// A node that can act as a client on the VIP's LAN.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Vantage {
+    pub node: String,
+    pub interface: String,
+    /// The source IP of its test connections. `None` if it has none that the Service's source ranges allow.
+    pub source: Option<IpAddr>,
+    /// Whether the node runs pods of the Service. A node cannot reach its own pods over the LAN.
+    pub has_pods: bool,
+}
+
+/// Returns the interface on which `node` would announce `vip`.
+#[must_use]
+pub fn link_of<'a>(state: &'a ClusterState, node: &str, vip: IpAddr) -> Option<&'a LinkReport> {
+    let links = || state.heartbeats.get(node).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
+    links().find(|link| link.up && is_near(link, vip)).or_else(|| links().find(|link| link.up))
+}
+
+fn is_near(link: &LinkReport, address: IpAddr) -> bool {
+    link.networks().any(|net| net.contains(&address))
+}
+
+/// Returns the address of `link` in the family of `vip`, preferring one in the same subnet.
+#[must_use]
+pub fn address_of(link: &LinkReport, vip: IpAddr) -> Option<IpAddr> {
+    let is_link_local = |ip: IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    let usable =
+        link.addresses.iter().filter(|net| net.addr().is_ipv4() == vip.is_ipv4() && !is_link_local(net.addr()));
+    usable.min_by_key(|net| !net.contains(&vip)).map(|net| net.addr())
+}
+
+/// Returns the address of `node`, if `vantage` is on the same subnet and can therefore resolve it with ARP or NDP.
+#[must_use]
+pub fn neighbour_address(state: &ClusterState, vantage: &Vantage, node: &str, vip: IpAddr) -> Option<IpAddr> {
+    let own = link_of(state, &vantage.node, vip).filter(|_| vantage.node != node)?;
+    address_of(link_of(state, node, vip)?, vip).filter(|address| is_near(own, *address))
+}
+
+/// Returns the nodes that can probe `path`, best first. `local_node` wins a tie, because it needs no relay.
+///
+/// The leader is never among them: it does not receive its own ARP or NDP requests.
+#[must_use]
+pub fn vantages(state: &ClusterState, path: &Path, local_node: Option<&str>, now: Moment) -> Vec<Vantage> {
+    let leaders = link_of(state, &path.leader, path.vip);
+    // A VIP outside the node subnets is probed from the leader's subnet.
+    let segment = leaders.filter(|link| !is_near(link, path.vip)).and_then(|link| address_of(link, path.vip));
+    let service = state.services.get(&path.service);
+    let vantage = |node: &String| {
+        let link = link_of(state, node, path.vip).filter(|link| is_near(link, segment.unwrap_or(path.vip)))?;
+        let mut endpoints = state.endpoints.get(&path.service).into_iter().flatten();
+        Some(Vantage {
+            node: node.clone(),
+            interface: link.name.clone(),
+            source: address_of(link, path.vip).filter(|own| service.is_none_or(|service| service.admits(*own))),
+            has_pods: service.is_some_and(|service| service.is_cilium_proxy())
+                || endpoints.any(|endpoint| endpoint.ready && endpoint.node.as_ref() == Some(node)),
+        })
+    };
+    let others = state.heartbeats.keys().filter(|node| **node != path.leader && state.is_alive(node, now));
+    let mut found: Vec<Vantage> = others.filter_map(vantage).collect();
+    found.sort_by_key(|one| {
+        let is_ready = state.heartbeats[&one.node].report.ready;
+        (!is_ready, one.source.is_none(), one.has_pods, local_node != Some(&one.node))
+    });
+    found
+}

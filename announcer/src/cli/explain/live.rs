@@ -1,0 +1,254 @@
+//! Runs the checks that need agents: packet traces, ARP or NDP probes and test connections.
+//!
+//! The local agent relays each probe to the node that suits it, so the result does not depend on where the command runs.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    panic::resume_unwind,
+    thread::{self, ScopedJoinHandle},
+};
+
+use announcer_core::{
+    explain::{
+        Finding, Path, Verdict,
+        backends::{self, NodeProbe, NodeProbes},
+        connections::{self, ConnectResult, Target, TestConnection},
+        lan::{self, NeighbourReplies},
+        vantage::{self, Vantage},
+    },
+    state::{ClusterState, Mac, Moment, Protocol},
+};
+use announcer_kube::cli::explain::MAX_PORTS;
+
+use super::{
+    Findings,
+    datapath::{self, Agents, Followed, mac_of},
+};
+use crate::{
+    l2::client_probe::Request,
+    observe::{
+        dry_run::Connections,
+        probe::{Probe, ProbeResult},
+    },
+};
+
+/// Maximum number of nodes that are tried for ARP or NDP probes.
+const MAX_VANTAGES: usize = 3;
+/// Maximum number of nodes whose own address is probed with ARP or NDP.
+const MAX_NODES: usize = 8;
+
+pub(super) struct LiveChecks<'a> {
+    pub(super) state: &'a ClusterState,
+    pub(super) now: Moment,
+    /// The client given with `--from`.
+    pub(super) client: Option<IpAddr>,
+    pub(super) agents: &'a Agents,
+}
+
+fn joined<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| resume_unwind(panic))
+}
+
+impl LiveChecks<'_> {
+    pub(super) fn run(&self, paths: &[Path], findings: &mut Findings<'_>) {
+        if self.agents.local_node().is_none() {
+            let why = "this machine is not a node; `kubectl announcer explain` runs the check in an agent's pod";
+            return findings.add(paths.iter().flat_map(|path| lan::without_agent(path.vip, why)));
+        }
+        let can_try = |path: &&Path| Request::of(&path.port).is_some();
+        let mut probed = BTreeSet::new();
+        for path in paths.iter().take(MAX_PORTS) {
+            if findings.has_failed() {
+                return;
+            }
+            // Probe ARP or NDP once per VIP. Report an untestable port only if the VIP has no testable one.
+            let is_first = probed.insert(path.vip);
+            let is_tried = can_try(&path) || !paths.iter().filter(can_try).any(|other| other.vip == path.vip);
+            self.check_path(path, (is_first, is_tried), findings);
+        }
+        findings.add(paths.get(MAX_PORTS).map(connections::too_many));
+        let tried: Vec<&Path> = paths.iter().filter(can_try).collect();
+        if paths.len() > 1 && !tried.is_empty() && findings.all.iter().all(|one| one.verdict == Verdict::Passed) {
+            findings.add([connections::all_work(&tried)]);
+        }
+        let is_usable = |path: &&Path| {
+            path.port.protocol == Protocol::Tcp && self.client.is_some_and(|ip| ip.is_ipv4() == path.vip.is_ipv4())
+        };
+        if let (Some(client), Some(path), false) = (self.client, paths.iter().find(is_usable), findings.has_failed()) {
+            let observed = self.observed(path, client, (0, u16::MAX), false);
+            findings.add([connections::of_client(self.state, path, client, &observed)]);
+        }
+    }
+
+    fn check_path(&self, path: &Path, (is_first, is_tried): (bool, bool), findings: &mut Findings<'_>) {
+        let Self { state, agents, .. } = *self;
+        let candidates = vantage::vantages(state, path, agents.local_node(), self.now);
+        // An empty probe shows quickly whether a node can run probes at all.
+        let responds = |one: &&Vantage| agents.probe(&one.node, Probe::Pods(Vec::new())).is_ok();
+        let mut responding = candidates.iter().take(MAX_VANTAGES).filter(responds);
+        let first = responding.next();
+        // A second node reaches the pods of the first.
+        let second = first.filter(|first| first.has_pods).and_then(|_| responding.next());
+        let follow = |from: Option<&Vantage>| {
+            datapath::follow(state, path, (self.client, from.and_then(|from| from.source)), agents)
+        };
+        // These checks mostly wait, so they run concurrently.
+        let (probes, followed, neighbours) = thread::scope(|scope| {
+            let followed = scope.spawn(|| follow(first));
+            let neighbours = first.filter(|_| is_first).map(|from| scope.spawn(move || self.neighbours(path, from)));
+            let probes = self.probe_nodes(path, first.filter(|_| is_first));
+            findings.add(is_first.then(|| backends::nodes(state, path, &probes)));
+            (probes, joined(followed), neighbours.map(joined))
+        });
+        // This comes before the trace, whose large requests are lost for the same reason.
+        findings.add(first.and_then(|first| backends::frame_size(path, &first.node, &probes)));
+        let Followed { finding, ports } = followed;
+        // A test connection that follows the clients' path is better evidence than one from the pod's own node.
+        let (pods_now, pods_later) = match backends::pods(path, &probes) {
+            Some(finding) if finding.verdict == Verdict::Unknown => (None, Some(finding)),
+            other => (other, None),
+        };
+        findings.add(pods_now.into_iter().chain(finding).chain(neighbours));
+        findings.add(path.conflict.as_deref().map(lan::conflict));
+        let mut results = Vec::new();
+        match first {
+            _ if findings.has_failed() => return,
+            None => results.push(lan::no_vantage(path)),
+            Some(first) if is_tried => {
+                results.extend(self.connect(path, first, &ports, &probes, findings));
+                if let Some(second) = second.filter(|_| results.iter().all(|one| one.verdict != Verdict::Failed)) {
+                    let more = second.source.map(|_| follow(Some(second)).ports);
+                    results.extend(more.and_then(|ports| self.connect(path, second, &ports, &probes, findings)));
+                }
+                if results.is_empty() {
+                    results.push(connections::only_own_pods(&first.node, path));
+                }
+            }
+            Some(_) => {}
+        }
+        let is_unclear = results.iter().any(|one| one.verdict == Verdict::Unknown);
+        findings.add(pods_later.filter(|_| is_unclear).into_iter().chain(results));
+    }
+
+    /// Probes the leader and the backend nodes. `from` sends ARP or NDP requests for their own addresses.
+    fn probe_nodes(&self, path: &Path, from: Option<&Vantage>) -> NodeProbes {
+        let answers = |node: &str, is_padded: bool| {
+            let from = from?;
+            let address = vantage::neighbour_address(self.state, from, node, path.vip)?;
+            let mtu = |node: &str| vantage::link_of(self.state, node, path.vip).map(|link| link.mtu as usize);
+            let size = if is_padded { mtu(node)?.min(mtu(&from.node)?) } else { 0 };
+            let interface = from.interface.clone();
+            match self.agents.probe(&from.node, Probe::Answers { interface, address, size }) {
+                Ok(ProbeResult::Macs(macs)) => Some(!macs.is_empty()),
+                _ => None,
+            }
+        };
+        let probe = |node: &str, pods, is_resolved: bool| {
+            let pods = self.agents.probe(node, Probe::Pods(pods)).and_then(|result| match result {
+                ProbeResult::Pods(pods) => Ok(pods),
+                _ => Err(datapath::OTHER_VERSION.to_owned()),
+            });
+            let small = is_resolved.then(|| answers(node, false)).flatten();
+            let answers_full_size = small.filter(|small| *small).and_then(|_| answers(node, true));
+            NodeProbe { pods, answers: small, answers_full_size }
+        };
+        thread::scope(|scope| {
+            let nodes = backends::to_probe(self.state, path).into_iter().enumerate();
+            let threads: Vec<_> = nodes
+                .map(|(index, (node, pods))| scope.spawn(move || (node.clone(), probe(&node, pods, index < MAX_NODES))))
+                .collect();
+            threads.into_iter().map(joined).collect()
+        })
+    }
+
+    fn neighbours(&self, path: &Path, from: &Vantage) -> Finding {
+        match self.who_answers(path, from) {
+            Ok(answers) => lan::neighbours(self.state, path, &answers),
+            Err(error) => lan::probe_failed(&from.node, &error),
+        }
+    }
+
+    fn who_answers(&self, path: &Path, from: &Vantage) -> Result<NeighbourReplies, String> {
+        let state = self.state;
+        let who_has = |address, host: Option<Mac>| {
+            let interface = from.interface.clone();
+            match self.agents.probe(&from.node, Probe::WhoHas { interface, address, host })? {
+                ProbeResult::Macs(macs) => Ok(macs),
+                _ => Err(datapath::OTHER_VERSION.to_owned()),
+            }
+        };
+        let leader = mac_of(state, &path.leader, path.vip);
+        let broadcast = who_has(path.vip, None)?;
+        let mut answers = NeighbourReplies { local_node: from.node.clone(), broadcast, ..NeighbourReplies::default() };
+        if answers.broadcast.is_empty() && leader.is_some() {
+            answers.leader_unicast = !who_has(path.vip, leader)?.is_empty();
+        }
+        if answers.broadcast.iter().all(|mac| Some(*mac) == leader) {
+            return Ok(answers);
+        }
+        let is_of_family = |address: &&IpAddr| address.is_ipv4() == path.vip.is_ipv4();
+        let mut cluster_ips = state.services.get(&path.service).into_iter().flat_map(|service| &service.cluster_ips);
+        if let Some(cluster_ip) = cluster_ips.find(is_of_family) {
+            answers.to_cluster_ip = who_has(*cluster_ip, None)?;
+        }
+        // The MAC addresses of nodes without an agent are not in the cluster state.
+        let without_agent = state.nodes.iter().filter(|(name, _)| !state.heartbeats.contains_key(*name));
+        for (name, node) in without_agent.take(MAX_NODES) {
+            if let Some(address) = node.addresses.iter().find(is_of_family) {
+                answers.without_agent.extend(who_has(*address, None)?.into_iter().map(|mac| (mac, name.clone())));
+            }
+        }
+        Ok(answers)
+    }
+
+    /// Opens as many test connections from `from` as are needed to reach every pod on another node. Returns `None` if
+    /// they are inconclusive.
+    fn connect(
+        &self,
+        path: &Path,
+        from: &Vantage,
+        ports: &BTreeMap<Target, u16>,
+        probes: &NodeProbes,
+        findings: &mut Findings<'_>,
+    ) -> Option<Finding> {
+        let Some(request) = Request::of(&path.port) else { return Some(connections::cannot_try(path)) };
+        let Some(client) = from.source else { return Some(connections::not_admitted(path)) };
+        let trials = connections::to_open(self.state, path, &from.node, ports);
+        let source_ports: BTreeSet<u16> = trials.iter().map(|(port, _)| *port).collect();
+        let range = (*source_ports.first()?, *source_ports.last()?);
+        let probe = Probe::Connect {
+            interface: from.interface.clone(),
+            source: client,
+            to: (path.vip, path.port.port, request),
+            leader: mac_of(self.state, &path.leader, path.vip)?,
+            source_ports,
+        };
+        let answers = match self.agents.probe(&from.node, probe) {
+            Ok(ProbeResult::Replies(answers)) => answers,
+            Ok(_) => return Some(lan::probe_failed(&from.node, datapath::OTHER_VERSION)),
+            Err(error) => return Some(lan::probe_failed(&from.node, &error)),
+        };
+        let observed = self.observed(path, client, range, true);
+        findings.add([connections::opened(&from.node, path, client, &trials)]);
+        let ending = |trial: TestConnection| match answers.get(&trial.0) {
+            Some(true) => (trial, ConnectResult::Refused),
+            Some(false) => (trial, ConnectResult::Accepted),
+            None => (trial, ConnectResult::TimedOut),
+        };
+        let endings: Vec<_> = trials.into_iter().map(ending).collect();
+        connections::judge(self.state, path, (&from.node, client), &endings, (&observed, probes))
+    }
+
+    fn observed(
+        &self,
+        path: &Path,
+        client: IpAddr,
+        client_ports: (u16, u16),
+        forget: bool,
+    ) -> connections::ObservationsByNode {
+        let protocol = path.port.protocol.number();
+        let selected = Connections { client, client_ports, vip: path.vip, protocol, forget };
+        datapath::observed(self.state, path, selected, self.agents)
+    }
+}

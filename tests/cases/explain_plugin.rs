@@ -1,0 +1,71 @@
+//! Checks `kubectl announcer explain` on a Service with one pod, as most users run it.
+
+use std::time::Instant;
+
+use anyhow::{Context, ensure};
+
+use super::{
+    explain::{BROKEN, INCONCLUSIVE, WORKS, expect_of, roles},
+    shared_cluster::Served,
+};
+use crate::{
+    cluster::{Cluster, plugin::Plugin},
+    lab::Shape,
+    runner::{Case, Scope, Suite},
+};
+
+pub(super) fn cases() -> Vec<Case> {
+    vec![Case::new(Suite::Lab, "explain_in_plugin_locates_faults_of_only_pod", only_pod).long().limit(300)]
+}
+
+fn only_pod(scope: &mut Scope) -> anyhow::Result<()> {
+    let Served { cluster, vip } = &Served::on(Cluster::new(scope.run, Shape { nodes: 3, clients: 1 })?)?;
+    let [leader, _, backend] = &roles(cluster, *vip)?;
+    cluster.pin_leader(leader)?;
+    let index = cluster.pods.iter().position(|pod| pod.node == *backend).context("no pod on that node")?;
+    cluster.set_pods("web", &[index])?;
+    let (pod, node) = (&cluster.pods[index], &cluster.node(backend)?.namespace);
+    let arguments = ["explain", "svc/web:80", "-n", "default", "-o", "json"];
+    let plugin = Plugin::new(cluster)?;
+    let expect = |code, text: &str| expect_of(&arguments, code, text, || plugin.run(&arguments));
+    expect(WORKS, &format!("connection/Connected {backend}"))?;
+
+    let begun = Instant::now();
+    let output = plugin.run(&["explain", "web", "-n", "default"])?;
+    let (took, printed) = (begun.elapsed(), String::from_utf8_lossy(&output.stdout));
+    ensure!(output.status.success() && printed.contains(&vip.to_string()) && !printed.contains('\x1b'), "{output:?}");
+    eprintln!("{took:.1?}:\n{printed}");
+
+    pod.namespace.text("nft table inet filter { chain input { type filter hook input priority 0 ; drop ; } ; }")?;
+    expect(BROKEN, &format!("connection/PodUnresponsive {} PodFirewall", pod.address))?;
+    eprintln!("{}", String::from_utf8_lossy(&plugin.run(&arguments[..4])?.stdout));
+    pod.namespace.text("nft delete table inet filter")?;
+
+    node.ip(&[format!("route add blackhole {}/32 metric 0 table 7", pod.address), "rule add table 7".to_owned()])?;
+    expect(BROKEN, &format!("pods/NoRouteToPod {backend}"))?;
+    node.ip(&["rule del table 7".to_owned()])?;
+
+    cluster.lab.lan.ip(&[format!("link set {backend} mtu 1300")])?;
+    expect(INCONCLUSIVE, &format!("mtu/LargeFramesLost {backend} SwitchMtu"))?;
+    cluster.lab.lan.ip(&[format!("link set {backend} mtu 1500")])?;
+
+    // The node loses power while its pod is still listed as ready. No other node may be blamed.
+    cluster.lab.lan.ip(&[format!("link set {backend} down")])?;
+    let output = plugin.run(&arguments)?;
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout)?;
+    let summary = report["summary"].as_str().unwrap_or_default();
+    ensure!(report["passed"] == false && summary.contains(backend.as_str()), "{report}");
+    ensure!(!summary.contains(leader.as_str()), "{report}");
+    cluster.lab.lan.ip(&[format!("link set {backend} up")])?;
+    expect(WORKS, "connection/Connected")?;
+
+    // Without exec, the cluster state is still checked.
+    let mut command = plugin.command(&arguments)?;
+    drop(plugin);
+    let output = command.output()?;
+    let printed = String::from_utf8_lossy(&output.stdout);
+    let is_partial = printed.contains("\"health\"") && printed.contains("NotOnNode");
+    ensure!(output.status.code() == Some(INCONCLUSIVE) && is_partial, "{output:?}");
+    scope.note(format!("checked a healthy Service with two ports in {:.1} s", took.as_secs_f64()));
+    Ok(())
+}

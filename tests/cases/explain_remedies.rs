@@ -1,0 +1,139 @@
+//! Checks that every remedy that `explain` can print fixes the fault for which it is printed.
+
+use std::{
+    net::{Ipv4Addr, SocketAddr},
+    time::Duration,
+};
+
+use announcer_core::explain::Remedy;
+use anyhow::{Context, ensure};
+use serde_json::{Value, json};
+
+use super::{
+    explain::roles,
+    shared_cluster::{FETCH_TIMEOUT, Served},
+};
+use crate::{
+    cluster::Cluster,
+    kube::{
+        Kind,
+        objects::{self, NAMESPACE},
+    },
+    lab::{Namespace, Shape, client_address, traffic},
+    runner::{Case, Scope, Suite},
+    wait::wait_for,
+};
+
+const TIMEOUT: Duration = Duration::from_secs(40);
+
+pub(super) fn cases() -> Vec<Case> {
+    vec![Case::new(Suite::Lab, "explain_prints_remedies_that_work", remedies).long().limit(300)]
+}
+
+/// Waits until `explain`, run on `node`, prints `remedy`. `before` runs before each attempt.
+fn wait_printed(
+    (cluster, node): (&Cluster, &str),
+    arguments: &[&str],
+    remedy: Remedy,
+    before: impl Fn() -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    wait_for(&format!("explain prints {remedy:?}"), TIMEOUT, || {
+        before()?;
+        let output = cluster.agents[node].exec(&[&["explain", "--output", "json"], arguments].concat())?;
+        let report: Value = serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
+        let findings = report["findings"].as_array().context("no findings")?;
+        let candidates = findings.iter().filter_map(|finding| finding["candidates"].as_array()).flatten();
+        ensure!(findings.iter().chain(candidates).any(|one| one["remedy"]["name"] == json!(remedy)), "{report}");
+        Ok(true)
+    })
+}
+
+fn remedies(scope: &mut Scope) -> anyhow::Result<()> {
+    let served = Served::on(Cluster::new(scope.run, Shape { nodes: 3, clients: 2 })?)?;
+    let [leader, _, backend] = &roles(&served.cluster, served.vip)?;
+    served.cluster.pin_leader(leader)?;
+    let pod = served.cluster.pods.iter().position(|pod| pod.node == *backend).context("no pod on that node")?;
+    served.cluster.set_pods("web", &[pod])?;
+    served.wait_pods(&[&served.cluster.pods[pod].name])?;
+    for remedy in Remedy::ALL {
+        apply(&served, (leader, backend, pod), *remedy).with_context(|| format!("{remedy:?}"))?;
+    }
+    Ok(())
+}
+
+/// Injects the fault for `remedy`, and checks that a client fails, that `explain` prints the remedy, and that the
+/// client succeeds once the remedy has been applied.
+fn apply(served: &Served, (leader, backend, pod): (&str, &str, usize), remedy: Remedy) -> anyhow::Result<()> {
+    let Served { cluster, vip } = served;
+    let (client, other) = (&cluster.lab.clients[0], &cluster.lab.clients[1]);
+    let (node, address) = (cluster.node(backend)?, client_address(1));
+    let ip = |machine: &Namespace, line: &str| machine.ip(&[line.to_owned()]);
+    let fetch = |from: &Namespace| traffic::fetch(from, served.http(), FETCH_TIMEOUT).map(drop);
+    let verify = |number: u8, request: &dyn Fn() -> anyhow::Result<()>, fix: &dyn Fn() -> anyhow::Result<()>| {
+        let arguments = ["default/web:80", "--from", &client_address(number).to_string()];
+        wait_printed((cluster, leader), &arguments, remedy, || {
+            ensure!(request().is_err(), "the fault does not affect the client");
+            Ok(())
+        })?;
+        fix()?;
+        wait_for("the client succeeds", TIMEOUT, || request().map(|()| true))
+    };
+    let patch = |name, spec| cluster.api().merge(Kind::Service, (Some(NAMESPACE), name), json!({"spec": spec}), false);
+    match remedy {
+        Remedy::SetTypeLoadBalancer => {
+            let mut service = objects::service("plain");
+            service["spec"]["loadBalancerClass"] = Value::Null;
+            service["spec"]["type"] = "ClusterIP".into();
+            service["spec"]["allocateLoadBalancerNodePorts"] = Value::Null;
+            cluster.api().apply(&service)?;
+            cluster.set_pods("plain", &[pod])?;
+            wait_printed((cluster, leader), &["default/plain"], remedy, || Ok(()))?;
+            patch("plain", json!({"type": "LoadBalancer"}))?;
+            let to = SocketAddr::from((cluster.address("plain", TIMEOUT)?, 80));
+            wait_for("the client succeeds", TIMEOUT, || traffic::fetch(client, to, FETCH_TIMEOUT).map(|_| true))
+        }
+        Remedy::AllowClient => {
+            patch("web", json!({"loadBalancerSourceRanges": ["203.0.113.0/24"]}))?;
+            let allowed = json!({"loadBalancerSourceRanges": ["203.0.113.0/24", format!("{address}/32")]});
+            verify(1, &|| fetch(client), &|| patch("web", allowed.clone()).map(drop))?;
+            patch("web", json!({"loadBalancerSourceRanges": null})).map(drop)
+        }
+        Remedy::AlignMtu => {
+            ip(&node.namespace, "link set eth0 mtu 1300")?;
+            // One full-size datagram, because TCP might adapt its segment size.
+            let request = [&b"who"[..], &[b' '; 1_400]].concat();
+            let send = || traffic::udp_request(client, served.dns(), &request, FETCH_TIMEOUT).map(drop);
+            verify(1, &send, &|| ip(&node.namespace, "link set eth0 mtu 1500"))
+        }
+        Remedy::RemoveDuplicateIp => {
+            // A host that has the VIP connects to itself, so it is the client whose failure is certain.
+            let squatter = &cluster.lab.lan;
+            ip(squatter, &format!("addr add {vip}/32 dev br0"))?;
+            let request = || fetch(squatter);
+            verify(1, &request, &|| ip(squatter, &format!("addr del {vip}/32 dev br0")))
+        }
+        Remedy::RestoreRoute => {
+            ip(&node.namespace, &format!("route add blackhole {address}/32"))?;
+            verify(1, &|| fetch(client), &|| ip(&node.namespace, &format!("route del blackhole {address}/32")))
+        }
+        Remedy::LoosenRpFilter => {
+            // Replies that would leave through the other interface are sent to the gateway.
+            cluster.lab.lan.sysctl("ipv4/ip_forward", "1")?;
+            for link in ["all", "br0"] {
+                cluster.lab.lan.sysctl(&format!("ipv4/conf/{link}/rp_filter"), "0")?;
+            }
+            cluster.lab.add_link(node, Ipv4Addr::new(10, 25, 150, 60))?;
+            node.namespace.sysctl("ipv4/conf/eth0/rp_filter", "1")?;
+            ip(&node.namespace, &format!("route add {address}/32 dev eth1"))?;
+            verify(1, &|| fetch(client), &|| node.namespace.sysctl("ipv4/conf/eth0/rp_filter", "2"))?;
+            ip(&node.namespace, "link del eth1")
+        }
+        Remedy::DeleteNeighbourEntry => {
+            ip(other, &format!("neigh replace {vip} dev eth0 lladdr 02:19:96:00:00:99 nud permanent"))?;
+            verify(2, &|| fetch(other), &|| ip(other, &format!("neigh del {vip} dev eth0")))
+        }
+        // These need their own environment. `explain_detects_stateful_router_that_drops_direct_replies` applies the
+        // first, and the firewalld case of the ecosystem suite the second.
+        Remedy::ReplyThroughLeader | Remedy::UsePassthrough => Ok(()),
+    }
+}
