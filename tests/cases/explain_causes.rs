@@ -81,7 +81,7 @@ fn in_objects(scope: &mut Scope) -> anyhow::Result<()> {
     let block = json!({"start": elsewhere.to_string(), "stop": elsewhere.to_string()});
     api.apply(&objects::pool_with("far", block, json!({"serviceSelector": lonely("Exists")})))?;
     cluster.set_pods("one", &[0])?;
-    let outside = format!("announcement/OutsideNodeSubnets {elsewhere}");
+    let outside = format!("health/HealthUnknown OutsideNodeSubnets {elsewhere}");
     expect(cluster, node, &["default/one"], INCONCLUSIVE, &outside)?;
     api.apply(&service("two", labels, json!({})))?;
     expect_of("two", "address/NoAddress OutOfIPs far IPv4")?;

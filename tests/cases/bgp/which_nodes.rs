@@ -63,6 +63,6 @@ pub(super) fn chosen(scope: &mut Scope) -> anyhow::Result<()> {
     api.delete(Kind::BgpAdvertisement, None, "all")?;
     routed.wait_next_hops(vip, &[])?;
     let output = routed.cluster.agents["n1"].exec(&["explain", "--quiet", "--output", "json", &vip.to_string()])?;
-    ensure!(String::from_utf8_lossy(&output.stdout).contains("BgpNotSelected"), "{output:?}");
+    ensure!(String::from_utf8_lossy(&output.stdout).contains("OutsideNodeSubnets"), "{output:?}");
     Ok(())
 }

@@ -17,6 +17,8 @@ pub enum Step {
     Address,
     /// Reports the Service's health, as `status` does.
     Health,
+    /// Checks that the Service has ready endpoints.
+    Endpoints,
     /// Checks that a node announces the load balancer IP.
     Announcement,
     /// Checks that the Service exposes the requested port.
@@ -25,8 +27,6 @@ pub enum Step {
     Client,
     /// Informational: names the Service's forwarding mode.
     Forwarding,
-    /// Checks that the Service has ready endpoints.
-    Endpoints,
     /// Checks that hypervisor firewalls do not block traffic between nodes.
     Firewalls,
     /// Checks that no backend node has a smaller MTU than the VIP's leader.

@@ -30,8 +30,6 @@ pub mod vantage;
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use ipnet::IpNet;
-
 pub(crate) use self::reason::Message;
 use self::suspect::Place;
 pub use self::{
@@ -44,18 +42,14 @@ pub use self::{
 use crate::{
     address_conflict::describe_conflict,
     bgp::{BgpAnnouncement, announcement},
-    election::{
-        ElectionSettings,
-        announceable::{Announceable, AnnounceableCheck},
-    },
+    election::{ElectionSettings, announceable::AnnounceableCheck},
     forwarding::tunnels,
     health::{self, Health},
     ipam::{IpamSettings, preview::Preview},
     names,
     problem::{ObjectKind, ProblemKind},
     state::{
-        ClusterState, Family, LinkReport, Moment, NodeReport, ObjectName, Protocol, Service, ServicePort,
-        overwrites::contested_service,
+        ClusterState, Moment, NodeReport, ObjectName, Protocol, Service, ServicePort, overwrites::contested_service,
     },
 };
 
@@ -220,10 +214,14 @@ impl<'a> Chain<'a> {
                 return Err(Failed);
             }
         }
+        match endpoints {
+            Ok(text) => self.passed(Step::Endpoints, text),
+            Err(text) => return self.broken(Step::Endpoints, text),
+        }
         let mut paths = Vec::new();
         for vip in &addresses {
             // A VIP that is advertised only over BGP cannot be probed on the LAN.
-            let Some(leader) = self.announced(*vip, name, service, now)? else { continue };
+            let Some(leader) = self.announced(*vip, name)? else { continue };
             let conflict = self.state.vip_leases.get(vip).and_then(|lease| lease.conflict.as_ref());
             let conflict = conflict.map(|host| format!("{}.", describe_conflict(*vip, host, true)));
             let path = |port: &&ServicePort| Path {
@@ -238,10 +236,6 @@ impl<'a> Chain<'a> {
         }
         self.admits(name, service, &addresses)?;
         self.passed(Step::Forwarding, forwarding_mode::describe(self.state, (name, service)));
-        match endpoints {
-            Ok(text) => self.passed(Step::Endpoints, text),
-            Err(text) => return self.broken(Step::Endpoints, text),
-        }
         Ok(paths)
     }
 
@@ -353,100 +347,27 @@ impl<'a> Chain<'a> {
         Ok(requested)
     }
 
-    /// Checks that the VIP is announced and returns its leader. Returns `None` if the VIP is advertised only over BGP.
-    fn announced(
-        &mut self,
-        vip: IpAddr,
-        name: &ObjectName,
-        service: &Service,
-        now: Moment,
-    ) -> Result<Option<String>, Failed> {
+    /// Returns the VIP's leader, or `None` if the VIP is advertised only over BGP.
+    fn announced(&mut self, vip: IpAddr, name: &ObjectName) -> Result<Option<String>, Failed> {
         let lease = self.state.vip_leases.get(&vip);
         let leader = self.state.leader(vip).0.map(ToString::to_string);
         let services = lease.map(|lease| lease.services.clone()).unwrap_or_else(|| [name.clone()].into());
-        if let (None, BgpAnnouncement::By(nodes)) = (&leader, announcement(self.state, vip, &services)) {
-            self.passed(Step::Announcement, cause!(BgpAdvertised, "{vip} is advertised over BGP by {}.", join(nodes)));
-            self.routed.insert(vip);
-            return Ok(None);
-        }
-        if let Some(host) = lease.and_then(|lease| lease.conflict.as_ref()).filter(|_| leader.is_none()) {
-            return self
-                .broken(Step::Announcement, cause!(AddressConflict, "{}.", describe_conflict(vip, host, false)));
-        }
-        // Prefer the allocator's condition: it has observed the nodes for longer than this command.
-        if let Some(why) = condition(service, names::CONDITION_ANNOUNCED, false).filter(|_| leader.is_none()) {
-            return self.broken(Step::Announcement, cause!(NotAnnounced, "{}.", why.trim_end_matches('.')));
-        }
-        let check = AnnounceableCheck::new(self.state, now, &ElectionSettings::default());
-        if let Announceable::No(why) = check.check(vip, &services) {
-            return self.broken(Step::Announcement, cause!(NotAnnounced, "{}.", why.trim_end_matches('.')));
-        }
-        match leader {
-            Some(leader) => {
-                let finding = self
-                    .outside(vip, &leader, &services)
-                    .unwrap_or_else(|| Finding::passed(Step::Announcement, format!("{leader} announces {vip}.")));
-                let is_broken = finding.verdict == Verdict::Failed;
-                self.findings.push(finding);
-                if is_broken { Err(Failed) } else { Ok(Some(leader)) }
-            }
-            None => {
-                let text = match check.obstacles_now(vip, &services) {
-                    Some(obstacles) => cause!(NotAnnounced, "{obstacles}."),
-                    None => cause!(
-                        NotAnnounced,
-                        "No node announces {vip} yet. If this persists, check the nodes with \
-                         `announcer status`."
-                    ),
-                };
-                self.broken(Step::Announcement, text)
-            }
-        }
-    }
-
-    /// Checks whether a VIP outside all node subnets is routed to the cluster. Only routes that are advertised over BGP
-    /// can be verified. Returns `None` if the VIP is in a node subnet.
-    fn outside(&self, vip: IpAddr, leader: &str, services: &BTreeSet<ObjectName>) -> Option<Finding> {
-        let networks = outside(self.state, vip)?;
-        let (verdict, text) = match announcement(self.state, vip, services) {
+        let is_routed = match announcement(self.state, vip, &services) {
             BgpAnnouncement::By(nodes) => {
-                (Verdict::Passed, cause!(BgpAdvertised, "{vip} is advertised over BGP by {}.", join(nodes)))
+                let text = cause!(BgpAdvertised, "{vip} is advertised over BGP by {}.", join(nodes));
+                self.passed(Step::Announcement, text);
+                true
             }
-            BgpAnnouncement::Failing(why) => {
-                (Verdict::Failed, cause!(BgpFailing, "{vip} is not advertised over BGP: {why}."))
-            }
-            BgpAnnouncement::Unwanted if !self.state.bgp.clusters.is_empty() => {
-                let text = cause!(
-                    BgpNotSelected,
-                    "{vip} is outside the node subnets ({}) and is not advertised over BGP. \
-                     Unless your router has a static route for it, select the Service and its pool in a \
-                     BGPServiceAdvertisement, and check that the BGPPeerConfig exists and lists {} in `families`.",
-                    join(&networks),
-                    Family::of(vip)
-                );
-                (Verdict::Unknown, text)
-            }
-            BgpAnnouncement::Unwanted => {
-                let text = cause!(
-                    OutsideNodeSubnets,
-                    "{leader} announces {vip}, which is outside the node subnets ({}). Clients can reach this IP \
-                     only if their router has an on-link route to it. Add that route, or use a pool within these \
-                     subnets.",
-                    join(&networks)
-                );
-                (Verdict::Unknown, text)
-            }
+            BgpAnnouncement::Failing(_) | BgpAnnouncement::Unwanted => false,
         };
-        Some(Finding::new(Step::Announcement, verdict, text))
+        match &leader {
+            Some(leader) => self.passed(Step::Announcement, format!("{leader} announces {vip}.")),
+            None if is_routed => _ = self.routed.insert(vip),
+            // The health check has given the reason. It passes if the Service has another IP that works.
+            None => return self.broken(Step::Announcement, cause!(NotAnnounced, "No node announces {vip}.")),
+        }
+        Ok(leader)
     }
-}
-
-/// If the VIP is outside all node subnets of its IP family, returns those subnets. Otherwise, returns `None`.
-fn outside(state: &ClusterState, vip: IpAddr) -> Option<BTreeSet<IpNet>> {
-    let links = state.heartbeats.values().flat_map(|heartbeat| &heartbeat.report.links);
-    let networks = links.flat_map(LinkReport::networks).filter(|net| net.addr().is_ipv4() == vip.is_ipv4());
-    let networks: BTreeSet<IpNet> = networks.collect();
-    (!networks.is_empty() && networks.iter().all(|net| !net.contains(&vip))).then_some(networks)
 }
 
 type Named<'a> = (&'a ObjectName, &'a Service);

@@ -113,14 +113,8 @@ pub enum Reason {
     NotAnnounced,
     /// Another host on the LAN uses the IP.
     AddressConflict,
-    /// The IP is outside the node subnets and needs a static route.
-    OutsideNodeSubnets,
     /// The IP is advertised over BGP.
     BgpAdvertised,
-    /// The IP should be advertised over BGP, but is not.
-    BgpFailing,
-    /// The IP is outside the node subnets and no BGP advertisement selects it.
-    BgpNotSelected,
     /// The IP is advertised only over BGP and cannot be tested from a node.
     BgpOnly,
     /// The Service's `loadBalancerSourceRanges` exclude the client.

@@ -13,8 +13,8 @@ use crate::{
     ipam::{Classless, IpamSettings},
     names,
     state::{
-        Block, ClusterState, Condition, ConflictingHost, Endpoint, Family, Heartbeat, HypervisorFirewall, Ingress,
-        LinkReport, Mac, Moment, Node, NodeReport, ObjectName, Policy, Pool, Protocol, Selector, Service, ServicePort,
+        Block, ClusterState, ConflictingHost, Endpoint, Family, Heartbeat, HypervisorFirewall, Ingress, LinkReport,
+        Mac, Moment, Node, NodeReport, ObjectName, Policy, Pool, Protocol, Selector, Service, ServicePort,
         TrafficPolicy, VipLease,
     },
 };
@@ -124,17 +124,6 @@ fn with(change: impl FnOnce(&mut Service)) -> ClusterState {
     state
 }
 
-fn condition(kind: &str, message: &str) -> Condition {
-    Condition {
-        kind: kind.to_owned(),
-        status: false,
-        reason: String::new(),
-        message: message.to_owned(),
-        observed_generation: None,
-        last_transition: None,
-    }
-}
-
 #[test]
 fn healthy_service_passes_all_explain_checks() {
     for target in [Target::Address(ip(VIP)), Target::Service(web()), Target::Name("web.lan".to_owned(), vec![ip(VIP)])]
@@ -169,6 +158,7 @@ fn explain_without_port_checks_every_service_port_on_shared_ip() {
     let of_mail = Query { port: Some(25), ..query() };
     assert!(broken(&state, &of_mail).is("ExternalIpInUse spec.externalIPs shop/web"));
     state.services.insert(mail.clone(), other);
+    state.vip_leases.get_mut(&ip(VIP)).unwrap().services.insert(mail.clone());
     assert!(broken(&state, &all).is("NoMatchingPods shop/mail"));
     state.endpoints.insert(mail, vec![Endpoint { port_name: "smtp".to_owned(), ..https }]);
     assert_eq!(ports(&state), [25, 80, 443]);
@@ -329,8 +319,8 @@ fn explain_names_failed_check_and_reason_for_each_misconfiguration() {
                 ..lease(|lease| lease.holder = None)
             },
             query(),
-            Step::Announcement,
-            "NotAnnounced L2AnnouncementPolicy",
+            Step::Health,
+            "Unreachable L2AnnouncementPolicy",
         ),
         (
             ClusterState {
@@ -338,8 +328,8 @@ fn explain_names_failed_check_and_reason_for_each_misconfiguration() {
                 ..lease(|lease| lease.holder = None)
             },
             query(),
-            Step::Announcement,
-            "NotAnnounced lan loadBalancerIPs",
+            Step::Health,
+            "Unreachable lan loadBalancerIPs",
         ),
         (
             ClusterState {
@@ -350,8 +340,8 @@ fn explain_names_failed_check_and_reason_for_each_misconfiguration() {
                 ..lease(|lease| lease.holder = None)
             },
             query(),
-            Step::Announcement,
-            "NotAnnounced n1 interface",
+            Step::Health,
+            "Unreachable n1 interface",
         ),
         (
             ClusterState {
@@ -362,19 +352,8 @@ fn explain_names_failed_check_and_reason_for_each_misconfiguration() {
                 ..lease(|lease| lease.holder = None)
             },
             query(),
-            Step::Announcement,
-            "NotAnnounced n1 nodeSelector",
-        ),
-        (
-            {
-                let mut state = lease(|lease| lease.holder = None);
-                let why = "no node can announce it: n1: datapath is not ready";
-                state.services.get_mut(&web()).unwrap().conditions = vec![condition(names::CONDITION_ANNOUNCED, why)];
-                state
-            },
-            query(),
-            Step::Announcement,
-            "NotAnnounced n1 datapath",
+            Step::Health,
+            "Unreachable n1 nodeSelector",
         ),
         (
             {
@@ -383,8 +362,8 @@ fn explain_names_failed_check_and_reason_for_each_misconfiguration() {
                 state
             },
             query(),
-            Step::Announcement,
-            "AddressConflict 192.0.2.200 02:00:00:00:00:63 eth0 n1",
+            Step::Health,
+            "Unreachable AddressConflict 192.0.2.200 02:00:00:00:00:63 eth0 n1",
         ),
         // Packets reach the leader but no pod.
         (working(), Query { port: Some(8080), ..query() }, Step::Port, "PortNotExposed 8080 shop/web 80."),
@@ -414,8 +393,8 @@ fn explain_names_failed_check_and_reason_for_each_misconfiguration() {
                 state
             },
             query(),
-            Step::Announcement,
-            "NotAnnounced n1 externalTrafficPolicy",
+            Step::Health,
+            "Unreachable n1 externalTrafficPolicy",
         ),
         (
             {
