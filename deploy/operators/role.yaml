@@ -14,13 +14,10 @@ rules:
   - apiGroups: [""]
     resources: [pods/log]
     verbs: [get]
+  # An exec over WebSocket is a GET request. kubectl's fallback and newer API servers need `create`.
   - apiGroups: [""]
     resources: [pods/exec]
-    verbs: [create]
-  # For `kubectl announcer ui`.
-  - apiGroups: [""]
-    resources: [pods/portforward]
-    verbs: [create]
+    verbs: [get, create]
 ---
 # For `kubectl announcer report`.
 apiVersion: rbac.authorization.k8s.io/v1

@@ -1,160 +1,143 @@
-//! Tests how `kubectl announcer` combines the responses of the agent pods, and how it cleans up after SIGINT.
+//! Tests the commands of `kubectl announcer` that run in the agent pods.
 //!
-//! A fake kubectl script blocks, so that the signal arrives at a known point. `tests/kubelets` tests the plugin with
-//! the real kubectl.
+//! The plugin, the API server and the agents are real. A stand-in replaces the kubelet; `tests/kubelets` has real ones.
 
 use std::{
+    collections::BTreeSet,
     fs,
-    os::unix::fs::PermissionsExt,
-    path::Path,
-    process::{Command, ExitStatus},
+    process::{Command, Output},
     time::Duration,
 };
 
-use anyhow::ensure;
-use nix::{
-    sys::signal::{Signal, killpg},
-    unistd::Pid,
-};
-use tempfile::TempDir;
+use anyhow::{Context, ensure};
+use nix::sys::signal::Signal;
+use serde_json::Value;
 
+use super::{agents::Load, shared_cluster::Served};
 use crate::{
+    cluster::{Cluster, Plugin, SYSTEM},
     lab::Process,
+    pages::{Terminal, blocks::OPERATORS_ROLE},
     runner::{Case, Scope, Suite},
     wait::wait_for,
 };
 
-const WITHIN: Duration = Duration::from_secs(20);
-
-/// A shell script that replaces kubectl. It logs each invocation to the file `calls`. An invocation that blocks also
-/// appends its PID to the file `waiting`.
-const KUBECTL: &str = r#"#!/bin/sh
-here=$(dirname "$0")
-echo "$*" >>"$here/calls"
-case "$*" in
-    *containerStatuses*) echo "one n1 true"; [ ! -e "$here/crashing" ] || echo "three n3 false" ;;
-    *" logs three "*) echo "this process lacks CAP_BPF" ;;
-    *"get pods"*nodeName=n2*) echo two ;;
-    *"get pods"*) printf 'one\ntwo\n' ;;
-    *"exec one "*" explain"*) echo "Pods accept connections."; echo "n1 connected to its own pods directly" >&2; exit 4 ;;
-    *"exec two "*" explain"*) [ ! -e "$here/firewall" ] || { echo "Pods on n1 do not answer."; exit 1; }; exit 3 ;;
-    "get namespace "*) [ ! -e "$here/namespace" ] || echo "namespace/$3" ;;
-    *" -- announcer "*--help | *" -- announcer monitor "*--count* | *" -- announcer capture "*) echo "asked: $*" ;;
-    *" monitor"* | "create namespace "*) echo $$ >>"$here/waiting"; exec sleep 60 ;;
-esac
-"#;
+const TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(super) fn cases() -> Vec<Case> {
+    let case = |name, run| Case::new(Suite::Lab, name, run).group("plugin").limit(120);
     vec![
-        Case::new(Suite::Lab, "plugin_monitor_stops_kubectl_processes_on_interrupt", monitor),
-        Case::new(Suite::Lab, "plugin_connectivity_test_deletes_only_its_own_namespace", namespace),
-        Case::new(Suite::Lab, "plugin_status_check_fails_if_agent_never_started", crashing),
-        Case::new(Suite::Lab, "plugin_explain_tests_pod_reachability_from_another_node", second_opinion),
-        Case::new(Suite::Lab, "plugin_accepts_options_anywhere_and_writes_files_locally", own_options),
+        case("plugin_live_commands_work_with_operator_role_and_not_without", operator as fn(&mut Scope) -> _),
+        case("plugin_monitor_stops_remote_commands_on_interrupt", interrupt),
+        case("plugin_live_commands_skip_frozen_agent_and_dead_node", dead_node).long(),
     ]
 }
 
-struct Plugin {
-    process: Process,
-    directory: TempDir,
+/// Returns the standard output of a command that must succeed.
+fn stdout(output: Output) -> anyhow::Result<Vec<u8>> {
+    ensure!(output.status.success(), "{}: {}", output.status, String::from_utf8_lossy(&output.stderr));
+    Ok(output.stdout)
 }
 
-impl Plugin {
-    /// Starts the kubectl plugin. `files` names the marker files to create; their presence changes how the fake kubectl
-    /// behaves.
-    fn start(scope: &Scope, arguments: &[&str], files: &[&str]) -> anyhow::Result<Self> {
-        fs::create_dir_all(scope.run.directory())?;
-        let directory = tempfile::tempdir()?;
-        let kubectl = directory.path().join("kubectl");
-        fs::write(&kubectl, KUBECTL)?;
-        fs::set_permissions(&kubectl, fs::Permissions::from_mode(0o755))?;
-        files.iter().try_for_each(|name| fs::write(directory.path().join(name), ""))?;
-        // Background processes inherit an ignored SIGINT, so restore the default handler.
-        let mut command = Command::new("env");
-        command.arg("--default-signal=INT");
-        command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/kubectl-announcer")).args(arguments);
-        command.env("PATH", format!("{}:/usr/bin:/bin", directory.path().display()));
-        Ok(Self { process: Process::start(scope.run, "plugin", command)?, directory })
-    }
-
-    fn lines(&self, file: &str) -> Vec<String> {
-        fs::read_to_string(self.directory.path().join(file)).unwrap_or_default().lines().map(str::to_owned).collect()
-    }
-
-    /// Waits until the number of blocked kubectl calls equals `waiting`, sends SIGINT to the plugin, and returns its
-    /// exit status.
-    fn interrupt(&mut self, waiting: usize) -> anyhow::Result<ExitStatus> {
-        wait_for("kubectl waits", WITHIN, || {
-            let calls = self.lines("waiting");
-            Ok(calls.len() == waiting && state(&self.process.id().to_string()) == Some('S'))
-        })?;
-        killpg(Pid::from_raw(self.process.id().cast_signed()), Signal::SIGINT)?;
-        self.process.wait(WITHIN)
-    }
-
-    fn has_deleted(&self) -> bool {
-        self.lines("calls").iter().any(|call| call.starts_with("delete namespace announcer-connectivity-test"))
-    }
+fn ensure_fails(plugin: &Plugin, arguments: &[&str], fact: &str) -> anyhow::Result<()> {
+    let output = plugin.run(arguments)?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(!output.status.success() && stderr.contains(fact), "{arguments:?} does not report {fact}: {output:?}");
+    Ok(())
 }
 
-/// Returns the process state letter from `/proc`, or `None` if the process does not exist.
-fn state(process: &str) -> Option<char> {
-    fs::read_to_string(format!("/proc/{process}/stat")).ok()?.rsplit_once(") ")?.1.chars().next()
+/// Returns the names of the nodes in the JSON output of `monitor`.
+fn monitored_nodes(output: &[u8]) -> anyhow::Result<Vec<String>> {
+    let node = |line| Ok(serde_json::from_str::<Value>(line)?["node"].as_str().context("no node")?.to_owned());
+    std::str::from_utf8(output)?.lines().map(node).collect()
 }
 
-fn monitor(scope: &mut Scope) -> anyhow::Result<()> {
-    let mut plugin = Plugin::start(scope, &["monitor"], &[])?;
-    plugin.interrupt(2)?;
-    wait_for("no kubectl is left", WITHIN, || {
-        Ok(plugin.lines("waiting").iter().all(|process| matches!(state(process), None | Some('Z'))))
+/// Runs `report`, and returns a function that extracts a file from the archive.
+fn report(cluster: &Cluster, plugin: &Plugin) -> anyhow::Result<impl Fn(&str) -> anyhow::Result<String>> {
+    let archive = cluster.lab.run.directory().join("report.tar.gz");
+    fs::write(&archive, stdout(plugin.run(&["report"])?)?)?;
+    Ok(move |name: &str| {
+        let output = Command::new("tar").arg("-xzOf").arg(&archive).arg(format!("report/{name}")).output()?;
+        Ok(String::from_utf8(stdout(output)?)?)
     })
 }
 
-fn namespace(scope: &mut Scope) -> anyhow::Result<()> {
-    let mut plugin = Plugin::start(scope, &["connectivity", "test"], &[])?;
-    plugin.interrupt(1)?;
-    ensure!(plugin.has_deleted(), "the namespace was not deleted: {:?}", plugin.lines("calls"));
+fn operator(scope: &mut Scope) -> anyhow::Result<()> {
+    let served = Served::of(scope)?;
+    let _load = Load::start(served)?;
+    let (cluster, vip) = (&served.cluster, served.vip.to_string());
+    let mut plugin = Plugin::new(cluster)?;
+    cluster.control.kubectl_checked(&["--namespace", SYSTEM, "create", "serviceaccount", "helper"])?;
+    plugin.kubeconfig = cluster.control.kubeconfig_of((SYSTEM, "helper"), "helper")?;
+    ensure_fails(&plugin, &["top"], "announcer-operator")?;
+    let account = format!("--serviceaccount={SYSTEM}:helper");
+    Terminal::new(cluster)?.run(&OPERATORS_ROLE.text()?.replace("--group my-team", &account))?;
 
-    let mut second = Plugin::start(scope, &["connectivity", "test"], &["namespace"])?;
-    let ended = second.process.wait(WITHIN)?;
-    ensure!(
-        ended.code() == Some(2) && second.process.log().contains("kubectl delete namespace"),
-        "{}",
-        second.process.log()
-    );
-    ensure!(!second.has_deleted(), "the plugin deleted another test's namespace");
-    Ok(())
-}
+    wait_for("top shows the VIP", TIMEOUT, || Ok(plugin.json(&["top", "-i", "1"])?["vips"][0]["address"] == vip))?;
+    ensure_fails(&plugin, &["top", "-i", "1", "--node", "n9"], "n9")?;
 
-/// Runs the plugin and checks its exit code and output.
-fn expect(scope: &Scope, arguments: &[&str], files: &[&str], (code, text): (i32, &str)) -> anyhow::Result<()> {
-    let mut plugin = Plugin::start(scope, arguments, files)?;
-    let (ended, said) = (plugin.process.wait(WITHIN)?, plugin.process.log());
-    ensure!(ended.code() == Some(code) && said.contains(text), "{arguments:?} with {files:?}: {ended}, {said}");
-    Ok(())
-}
+    wait_for("monitor shows packets of all nodes", TIMEOUT, || {
+        let nodes = monitored_nodes(&stdout(plugin.run(&["monitor", &vip, "--duration=1s", "-o", "json"])?)?)?;
+        Ok(nodes.iter().collect::<BTreeSet<_>>() == cluster.agents.keys().collect())
+    })?;
+    let nodes = monitored_nodes(&stdout(plugin.run(&["monitor", "--count", "5", "-o", "json"])?)?)?;
+    ensure!(nodes.len() == 5, "--count does not limit the total of all nodes: {nodes:?}");
+    let nodes = monitored_nodes(&stdout(plugin.run(&["monitor", "--node=n2", "--count", "2", "-o", "json"])?)?)?;
+    ensure!(nodes == ["n2", "n2"], "{nodes:?}");
+    ensure_fails(&plugin, &["monitor", "--outcome", "lost"], "drop_no_backend")?;
 
-fn crashing(scope: &mut Scope) -> anyhow::Result<()> {
-    expect(scope, &["status", "--check"], &[], (0, ""))?;
-    expect(scope, &["status", "--check"], &["crashing"], (1, "on node n3 is not ready. this process lacks CAP_BPF"))
-}
+    let file = cluster.lab.run.directory().join("web.pcapng");
+    stdout(plugin.run(&["capture", &vip, "--count", "20", "--write", &file.display().to_string()])?)?;
+    let (capture, leader) = (fs::read(file)?, cluster.leader(served.vip)?);
+    ensure!(capture.starts_with(&[0x0a, 0x0d, 0x0d, 0x0a]), "the capture is not a pcapng file");
+    ensure!(String::from_utf8_lossy(&capture).contains(&format!(" of {leader}")), "the capture is not from {leader}");
+    ensure_fails(&plugin, &["capture", "192.0.2.1"], "--node")?;
 
-fn second_opinion(scope: &mut Scope) -> anyhow::Result<()> {
-    expect(scope, &["explain", "web"], &[], (0, "Pods accept connections."))?;
-    expect(scope, &["explain", "web"], &["firewall"], (1, "Pods on n1 do not answer."))
-}
-
-fn own_options(scope: &mut Scope) -> anyhow::Result<()> {
-    let in_pod = |command| format!("exec two --container announcer -- announcer {command}\n");
-    for node in [&["--node", "n2"][..], &["--node=n2"]] {
-        let arguments = [&["monitor", "fd00::1"], node, &["--count", "1"]].concat();
-        expect(scope, &arguments, &[], (0, &in_pod("monitor fd00::1 --count 1")))?;
+    let file = report(cluster, &plugin)?;
+    for node in cluster.agents.keys() {
+        ensure!(file(&format!("announcer-{node}.yaml"))?.contains(&format!("node: {node}")), "no state of {node}");
+        ensure!(file(&format!("announcer-{node}.log"))?.contains("BPF maps programmed"), "no log of {node}");
     }
-    let file = scope.run.directory().join("web.pcapng");
-    expect(scope, &["capture", "10.0.0.1", "--write", &file.display().to_string(), "--node", "n2"], &[], (0, ""))?;
-    let written = fs::read_to_string(file)?;
-    ensure!(written.ends_with(&in_pod("capture 10.0.0.1")), "{written}");
-    expect(scope, &["capture", "--help"], &[], (0, "announcer capture --help"))?;
-    expect(scope, &["report", "--help"], &[], (0, "Usage:"))?;
-    expect(scope, &["monitor", "--node"], &[], (2, "--node takes a value"))
+    ensure!(file("pools.yaml")?.contains("lan") && file("objects.yaml")?.contains("kind: LoadBalancerIPPool"));
+    ensure!(file("errors.txt").is_err(), "the report is incomplete: {}", file("errors.txt")?);
+    Ok(())
+}
+
+fn interrupt(scope: &mut Scope) -> anyhow::Result<()> {
+    // No other process on the machine has this argument.
+    let marker = format!("--client={}", std::net::Ipv4Addr::from(0x7f00_0000 | std::process::id()));
+    let commands = || {
+        let lines =
+            fs::read_dir("/proc")?.flatten().filter_map(|it| fs::read_to_string(it.path().join("cmdline")).ok());
+        anyhow::Ok(lines.filter(|line| line.contains(&marker)).count())
+    };
+    let cluster = &Served::of(scope)?.cluster;
+    let plugin = Plugin::new(cluster)?;
+    let mut monitor = Process::start(cluster.lab.run, "monitor", plugin.command(&["monitor", &marker])?)?;
+    wait_for("monitor runs locally and on each node", TIMEOUT, || Ok(commands()? == cluster.agents.len() + 1))?;
+    monitor.signal(Signal::SIGINT)?;
+    monitor.wait(TIMEOUT)?;
+    wait_for("no monitor command is left", TIMEOUT, || Ok(commands()? == 0))
+}
+
+/// The agent on n1 is frozen, and n2 drops all packets to its kubelet. Both Pods remain ready.
+fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {
+    let cluster = &Served::of(scope)?.cluster;
+    let plugin = Plugin::new(cluster)?;
+    let mut running = Process::start(cluster.lab.run, "monitor-n2", plugin.command(&["monitor", "--node", "n2"])?)?;
+    let dead = &cluster.node("n2")?.namespace;
+    wait_for("the monitor is connected", TIMEOUT, || Ok(!dead.text("ss -Htn sport = :10250")?.is_empty()))?;
+    dead.text("nft add table ip dead ; add chain ip dead in { type filter hook input priority 0 ; }")?;
+    dead.text("nft add rule ip dead in tcp dport 10250 drop")?;
+    cluster.agents["n1"].hold(true)?;
+    let checked = (|| {
+        stdout(plugin.run(&["top", "--interval", "1"])?)?;
+        let file = report(cluster, &plugin)?;
+        ensure!(file("announcer-n3.yaml")?.contains("node: n3") && file("errors.txt")?.contains("announcer-n2"));
+        ensure!(!running.wait(TIMEOUT)?.success() && running.log().contains("n2"), "{}", running.log());
+        Ok(())
+    })();
+    cluster.agents["n1"].hold(false)?;
+    dead.text("nft delete table ip dead")?;
+    checked
 }

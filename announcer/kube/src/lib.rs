@@ -9,6 +9,7 @@ pub mod client;
 pub mod crd;
 pub mod migrate;
 mod request_metrics;
+pub mod traffic_rates;
 pub mod view;
 pub mod watch;
 

@@ -1,12 +1,16 @@
 //! `kubectl announcer`: parses the command line and runs the subcommands.
 
-#[expect(dead_code, reason = "no command uses the module yet")]
 mod agents;
+mod capture;
 mod completion;
 mod explain;
+mod monitor;
+mod packet_filter;
 #[cfg(test)]
 mod reference;
+mod report;
 mod status;
+mod top;
 mod version;
 mod views;
 
@@ -49,6 +53,14 @@ enum Command {
     /// Print a shell completion script; for example, `source <(kubectl announcer completions bash)`
     #[command(alias = "completion")]
     Completions(completion::Args),
+    /// Show traffic rates per load balancer IP across all nodes; refreshes continuously on a terminal
+    Top(top::Args),
+    /// Print load balancer packets on all nodes, and what the datapath did with each
+    Monitor(monitor::Args),
+    /// Capture load balancer packets on one node to a pcapng file, annotated with the datapath's verdicts
+    Capture(capture::Args),
+    /// Collect the state and logs of all agents in an archive for a bug report; contains no secrets
+    Report(report::Args),
 }
 
 impl Command {
@@ -61,6 +73,10 @@ impl Command {
             Self::Version(args) => args.run(access).await,
             Self::Completions(args) => args.run(),
             Self::Explain(args) => args.run(access).await,
+            Self::Top(args) => args.run(access).await,
+            Self::Monitor(args) => args.run(access).await,
+            Self::Capture(args) => args.run(access).await,
+            Self::Report(args) => args.run(access).await,
             Self::Pools(args) => args.run(access).await,
             Self::Migrate(args) => tokio::task::spawn_blocking(move || args.run()).await?,
         }

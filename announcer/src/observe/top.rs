@@ -7,89 +7,36 @@ use std::{
 };
 
 use announcer_core::state::Liveness;
+pub use announcer_kube::traffic_rates::{Rate, Rates, Top, VipTraffic};
 use futures::{Stream, stream::try_unfold};
-use serde::{Deserialize, Serialize};
 
 use super::{
     NoResponse, Observer, Query,
-    status::{Status, VipStatus},
+    status::Status,
     traffic::{MAX_VIPS, NodeTraffic, VipCounts},
 };
 
-/// The response for `announcer top`. The JSON field names are a stable interface.
-#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Top {
-    /// Time over which the rates are averaged, in seconds.
-    pub seconds: f64,
-    /// Nodes whose traffic is included in the rates.
-    pub nodes: Vec<String>,
-    /// Nodes whose traffic is missing because their agents did not respond.
-    pub missing_nodes: Vec<String>,
-    /// Traffic per VIP, sorted by address.
-    pub vips: Vec<VipTraffic>,
-}
-
-/// A VIP with its traffic.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct VipTraffic {
-    #[serde(flatten)]
-    pub vip: VipStatus,
-    /// The VIP's traffic rates, summed over all nodes.
-    pub traffic: Rates,
-    /// Traffic rates per node. Nodes without traffic are omitted.
-    pub nodes: BTreeMap<String, Rates>,
-}
-
-/// A VIP's traffic rates, split by the `direction` label of `announcer_vip_packets_total`.
-#[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Rates {
-    /// Rate of client packets that the VIP's leader forwarded to other nodes.
-    pub forwarded: Rate,
-    /// Rate of client packets that were delivered to a pod.
-    pub delivered: Rate,
-    pub replied: Rate,
-    /// Dropped packets per second.
-    pub dropped: f64,
-}
-
-/// Packets and bytes per second.
-#[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
-pub struct Rate {
-    pub packets: f64,
-    pub bytes: f64,
-}
-
-impl Rate {
-    fn between(before: [u64; 2], after: [u64; 2], seconds: f64) -> Self {
+/// Computes a VIP's rates from two readings of its counters.
+fn rates_between(before: &VipCounts, after: &VipCounts, seconds: f64) -> Rates {
+    let rate = |before: [u64; 2], after: [u64; 2]| {
         let [packets, bytes] = [0, 1].map(|at| per_second(before[at], after[at], seconds));
-        Self { packets, bytes }
-    }
-
-    fn plus(self, other: Self) -> Self {
-        Self { packets: tenths(self.packets + other.packets), bytes: tenths(self.bytes + other.bytes) }
+        Rate { packets, bytes }
+    };
+    Rates {
+        forwarded: rate(before.forwarded, after.forwarded),
+        delivered: rate(before.delivered, after.delivered),
+        replied: rate(before.replied, after.replied),
+        dropped: per_second(before.dropped, after.dropped, seconds),
     }
 }
 
-impl Rates {
-    fn between(before: &VipCounts, after: &VipCounts, seconds: f64) -> Self {
-        Self {
-            forwarded: Rate::between(before.forwarded, after.forwarded, seconds),
-            delivered: Rate::between(before.delivered, after.delivered, seconds),
-            replied: Rate::between(before.replied, after.replied, seconds),
-            dropped: per_second(before.dropped, after.dropped, seconds),
-        }
-    }
-
-    fn plus(self, other: &Self) -> Self {
-        Self {
-            forwarded: self.forwarded.plus(other.forwarded),
-            delivered: self.delivered.plus(other.delivered),
-            replied: self.replied.plus(other.replied),
-            dropped: tenths(self.dropped + other.dropped),
-        }
+fn sum(a: Rates, b: &Rates) -> Rates {
+    let rate = |a: Rate, b: Rate| Rate { packets: tenths(a.packets + b.packets), bytes: tenths(a.bytes + b.bytes) };
+    Rates {
+        forwarded: rate(a.forwarded, b.forwarded),
+        delivered: rate(a.delivered, b.delivered),
+        replied: rate(a.replied, b.replied),
+        dropped: tenths(a.dropped + b.dropped),
     }
 }
 
@@ -120,7 +67,7 @@ fn rates(before: &BTreeMap<String, NodeTraffic>, after: &BTreeMap<String, NodeTr
         for (vip, counts) in &now.vips {
             // A VIP missing from the earlier sample had no traffic, unless that sample was truncated to `MAX_VIPS`.
             let left_out = if then.vips.len() < MAX_VIPS { VipCounts::default() } else { *counts };
-            let rates = Rates::between(then.vips.get(vip).unwrap_or(&left_out), counts, seconds);
+            let rates = rates_between(then.vips.get(vip).unwrap_or(&left_out), counts, seconds);
             if rates != Rates::default() {
                 by_vip.entry(*vip).or_default().insert(node.clone(), rates);
             }
@@ -154,7 +101,7 @@ impl Observer {
             let mut by_vip = rates(&before.nodes, &after.nodes);
             let vips = observer.query(Query::Vips).await?.into_iter().map(|vip| {
                 let nodes = by_vip.remove(&vip.address).unwrap_or_default();
-                let traffic = nodes.values().fold(Rates::default(), Rates::plus);
+                let traffic = nodes.values().fold(Rates::default(), sum);
                 VipTraffic { vip, traffic, nodes }
             });
             let seconds = after.at.duration_since(before.at).as_secs_f64();

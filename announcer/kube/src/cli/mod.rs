@@ -9,6 +9,7 @@ pub mod render;
 pub mod show;
 pub mod style;
 pub mod table;
+pub mod top;
 
 /// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]

@@ -3,22 +3,24 @@
 //! The pod of a dead node stays `Running` for minutes, and a connection to it hangs instead of failing. Every wait here
 //! therefore has a timeout.
 
+mod running;
+
 use std::{fmt::Write, time::Duration};
 
-use announcer_kube::{client::ApiServer, watch::errors::with_causes};
+use announcer_kube::{
+    agent_status::VipStatus, cli::cluster::ClusterAccess, client::ApiServer, watch::errors::with_causes,
+};
+use anyhow::Context;
 use futures::{StreamExt, stream::FuturesUnordered};
-use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::Status};
+use k8s_openapi::api::core::v1::Pod;
 use kube::{
     Api,
     api::{AttachParams, AttachedProcess, ListParams, LogParams},
     client::UpgradeConnectionError,
 };
-use tokio::{
-    io::{AsyncRead, AsyncReadExt},
-    sync::mpsc,
-    task::JoinHandle,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
+
+pub(crate) use self::running::Running;
 
 const SELECTOR: &str = "app.kubernetes.io/name=announcer";
 const CONTAINER: &str = "announcer";
@@ -46,13 +48,15 @@ pub(crate) enum AgentError {
     )]
     Forbidden { namespace: String, permission: &'static str },
     #[error(
-        "there is no announcer pod in namespace {namespace}; if it is installed elsewhere, set ANNOUNCER_NAMESPACE"
+        "there is no announcer pod in namespace {namespace}; if it is installed elsewhere, pass --announcer-namespace"
     )]
     NoPods { namespace: String },
     #[error("there is no announcer pod on node {node}; nodes with a pod: {}", nodes.join(", "))]
     NoPodOnNode { node: String, nodes: Vec<String> },
     #[error("pod {} on node {} is not responding: {reason}", pod.name, pod.node)]
     Unresponsive { pod: AgentPod, reason: String },
+    #[error("the command failed on node {node} with exit code {code}: {stderr}")]
+    Failed { node: String, code: u8, stderr: String },
     #[error("no agent is responding; check the pods with `kubectl -n {namespace} get pods -o wide`{details}")]
     NoneResponds { namespace: String, details: String },
 }
@@ -80,6 +84,11 @@ impl AgentPod {
         })
     }
 
+    /// Returns the error message for output from this pod that cannot be parsed.
+    pub(crate) fn incompatible(&self) -> String {
+        format!("cannot parse the response of pod {}; install the plugin version that matches the agents", self.name)
+    }
+
     fn unresponsive(&self, reason: impl Into<String>) -> AgentError {
         AgentError::Unresponsive { pod: self.clone(), reason: reason.into() }
     }
@@ -97,6 +106,19 @@ pub(crate) struct Finished {
     pub(crate) stderr: String,
 }
 
+impl Finished {
+    /// Returns the standard output of a command that ran in `pod`.
+    ///
+    /// # Errors
+    /// Fails if the exit code is not 0.
+    pub(crate) fn success(self, pod: &AgentPod) -> Result<String, AgentError> {
+        match self.code {
+            0 => Ok(self.stdout),
+            code => Err(AgentError::Failed { node: pod.node.clone(), code, stderr: self.stderr.trim().to_owned() }),
+        }
+    }
+}
+
 /// The agent pods of a cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct Agents {
@@ -107,6 +129,14 @@ pub(crate) struct Agents {
 }
 
 impl Agents {
+    /// Connects to the API server and lists the agent pods.
+    ///
+    /// # Errors
+    /// Fails if no cluster is configured, if the pods cannot be listed, or if there are none.
+    pub(crate) async fn connect(access: &ClusterAccess) -> anyhow::Result<Self> {
+        Ok(Self::find(&access.connect().await?, access.announcer_namespace()).await?)
+    }
+
     /// Lists the agent pods in `namespace`.
     ///
     /// # Errors
@@ -143,6 +173,7 @@ impl Agents {
     }
 
     /// Returns the agents' container image.
+    #[expect(dead_code, reason = "no command uses the image yet")]
     pub(crate) fn image(&self) -> &str {
         &self.image
     }
@@ -210,6 +241,15 @@ impl Agents {
         self.run_within(pod, args, COMMAND_TIMEOUT).await
     }
 
+    /// Returns the VIPs and their leaders, as the agent in `pod` currently sees them.
+    ///
+    /// # Errors
+    /// Fails if the agent does not respond.
+    pub(crate) async fn vips(&self, pod: &AgentPod) -> anyhow::Result<Vec<VipStatus>> {
+        let json = self.run_within(pod, &["vips", "--output=json"], REQUEST_TIMEOUT).await?.success(pod)?;
+        serde_json::from_str(&json).with_context(|| pod.incompatible())
+    }
+
     async fn run_within(&self, pod: &AgentPod, args: &[&str], limit: Duration) -> Result<Finished, AgentError> {
         let run = async { Running::new(pod, self.exec(pod, args).await?, std::future::pending()).finish().await };
         timeout(limit, run).await.unwrap_or_else(|_| Err(pod.timed_out(limit)))
@@ -270,140 +310,11 @@ fn is_forbidden(error: &kube::Error) -> bool {
     }
 }
 
-/// A piece of a command's output.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Chunk {
-    Stdout(Vec<u8>),
-    Stderr(Vec<u8>),
-}
-
-/// A command that is running in a pod. Dropping this value closes the connection.
-#[derive(Debug)]
-pub(crate) struct Running {
-    pod: AgentPod,
-    chunks: mpsc::Receiver<Chunk>,
-    exit_code: JoinHandle<Result<u8, AgentError>>,
-    /// Output that [`Self::line`] has received but not returned.
-    stdout: Vec<u8>,
-    stderr: Vec<u8>,
-}
-
-impl Running {
-    /// Reads the output of `process` until it exits, or until `failure` completes.
-    fn new(
-        pod: &AgentPod,
-        process: AttachedProcess,
-        failure: impl Future<Output = AgentError> + Send + 'static,
-    ) -> Self {
-        let (sender, chunks) = mpsc::channel(16);
-        let owned = pod.clone();
-        let exit_code = tokio::spawn(async move {
-            tokio::select! {
-                code = relay(process, &sender) => code.map_err(|reason| owned.unresponsive(reason)),
-                error = failure => Err(error),
-            }
-        });
-        Self { pod: pod.clone(), chunks, exit_code, stdout: Vec::new(), stderr: Vec::new() }
-    }
-
-    /// Returns the next piece of output, or `None` at the end. Cancel safe.
-    pub(crate) async fn chunk(&mut self) -> Option<Chunk> {
-        self.chunks.recv().await
-    }
-
-    /// Returns the next complete line of standard output without its newline, or `None` at the end. Standard error is
-    /// kept for [`Self::finish`]. Cancel safe.
-    pub(crate) async fn line(&mut self) -> Option<String> {
-        loop {
-            if let Some(end) = self.stdout.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.stdout.drain(..=end).collect();
-                return Some(String::from_utf8_lossy(&line[..end]).into_owned());
-            }
-            self.buffer_chunk().await?;
-        }
-    }
-
-    async fn buffer_chunk(&mut self) -> Option<()> {
-        match self.chunk().await? {
-            Chunk::Stdout(bytes) => self.stdout.extend(bytes),
-            Chunk::Stderr(bytes) => self.stderr.extend(bytes),
-        }
-        Some(())
-    }
-
-    /// Waits for the command to exit, and returns its exit code and the output that has not been read.
-    ///
-    /// # Errors
-    /// Fails if the connection is lost, or if the agent stops responding.
-    pub(crate) async fn finish(mut self) -> Result<Finished, AgentError> {
-        while self.buffer_chunk().await.is_some() {}
-        let code = (&mut self.exit_code).await.map_err(|error| self.pod.unresponsive(error.to_string()))??;
-        let [stdout, stderr] = [&self.stdout, &self.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned());
-        Ok(Finished { code, stdout, stderr })
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.exit_code.abort();
-    }
-}
-
-/// Sends the output of `process` to `sender`, and returns the exit code or the reason why there is none.
-async fn relay(mut process: AttachedProcess, sender: &mpsc::Sender<Chunk>) -> Result<u8, String> {
-    let (stdout, stderr, status) = (process.stdout(), process.stderr(), process.take_status());
-    // If the connection breaks, kube does not close the output streams. The missing status ends the wait instead.
-    let status = async {
-        let status = futures::future::OptionFuture::from(status).await.flatten();
-        status.ok_or_else(|| "the connection closed before the command exited".to_owned())
-    };
-    let (status, (), ()) =
-        tokio::try_join!(status, forward(stdout, Chunk::Stdout, sender), forward(stderr, Chunk::Stderr, sender))?;
-    exit_code(&status)
-}
-
-async fn forward(
-    from: Option<impl AsyncRead + Unpin>,
-    chunk: fn(Vec<u8>) -> Chunk,
-    sender: &mpsc::Sender<Chunk>,
-) -> Result<(), String> {
-    let Some(mut from) = from else { return Ok(()) };
-    let mut buffer = vec![0; CHUNK_BYTES];
-    loop {
-        let length = from.read(&mut buffer).await.map_err(|error| error.to_string())?;
-        if length == 0 || sender.send(chunk(buffer[..length].to_vec())).await.is_err() {
-            return Ok(());
-        }
-    }
-}
-
-/// Extracts the exit code from the Status that ends an exec stream. A Status without one reports why the container
-/// runtime could not run the command.
-fn exit_code(status: &Status) -> Result<u8, String> {
-    if status.status.as_deref() == Some("Success") {
-        return Ok(0);
-    }
-    let mut causes = status.details.iter().flat_map(|details| details.causes.iter().flatten());
-    let cause = causes.find(|cause| cause.reason.as_deref() == Some("ExitCode"));
-    cause
-        .and_then(|cause| cause.message.as_deref()?.parse().ok())
-        .ok_or_else(|| status.message.clone().unwrap_or_else(|| "the command ended without an exit code".to_owned()))
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{from_value, json};
 
     use super::*;
-
-    #[test]
-    fn exit_code_is_read_from_status_and_runtime_failure_is_error() {
-        let code = |status| exit_code(&from_value(status).unwrap());
-        assert_eq!(code(json!({"status": "Success"})), Ok(0));
-        let causes = json!([{"reason": "ExitCode", "message": "3"}]);
-        assert_eq!(code(json!({"status": "Failure", "details": {"causes": causes}})), Ok(3));
-        assert_eq!(code(json!({"status": "Failure", "message": "no container"})), Err("no container".to_owned()));
-    }
 
     #[test]
     fn terminated_and_unscheduled_pods_are_ignored() {
