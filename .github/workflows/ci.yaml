@@ -47,3 +47,19 @@ jobs:
         if: matrix.suite == 'lint'
         run: rustup component add rustfmt clippy
       - run: cargo xtask test ${{ matrix.suite }}
+
+  # The plugin shares crates with the agent, so a Linux-only dependency in one of them breaks the other builds.
+  plugin-for-windows:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    container: rust:1.95.0-bookworm
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Install the cross-compiler
+        run: |
+          apt-get update
+          apt-get install --yes gcc-mingw-w64-x86-64
+          rustup target add x86_64-pc-windows-gnu
+      - run: cargo check --locked --package kubectl-announcer --target x86_64-pc-windows-gnu

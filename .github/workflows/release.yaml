@@ -10,12 +10,20 @@ permissions:
   packages: write
 
 jobs:
+  plugin:
+    uses: ./.github/workflows/plugin.yaml
+
   release:
+    needs: plugin
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v4
       - name: Check that the tag matches the workspace version
         run: grep --fixed-strings --line-regexp "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      - name: Download the plugin binaries
+        uses: actions/download-artifact@v4
+        with:
+          path: ${{ runner.temp }}/plugins
       # bpf-linker needs an LLVM version at least as new as the compiler's.
       - name: Add the LLVM apt repository
         run: |
@@ -27,7 +35,7 @@ jobs:
         run: |
           registry="ghcr.io/${GITHUB_REPOSITORY_OWNER,,}"
           url="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME"
-          sudo --preserve-env env "PATH=$PATH" cargo xtask release --image "$registry/announcer" --url "$url"
+          sudo --preserve-env env "PATH=$PATH" cargo xtask release --image "$registry/announcer" --url "$url" --plugins "$RUNNER_TEMP/plugins"
           sudo chown --recursive "$USER" target/release/files
           echo "registry=$registry" >> "$GITHUB_ENV"
       - name: Push image and chart

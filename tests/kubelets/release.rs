@@ -220,7 +220,8 @@ pub(super) fn filled_in(_: &mut Scope) -> anyhow::Result<()> {
     for entry in fs::read_dir(&files)? {
         let path = entry?.path();
         // Skip binaries, which contain these words by coincidence.
-        if path.to_string_lossy().ends_with(std::env::consts::ARCH) {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        if name.ends_with(std::env::consts::ARCH) || name.starts_with("kubectl-announcer-") {
             continue;
         }
         // With --force, gzip copies uncompressed input unchanged.

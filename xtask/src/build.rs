@@ -49,6 +49,19 @@ pub(crate) fn for_tests(workspace: &Workspace, profile: Profile) -> Result<()> {
     cargo_build(workspace, profile, &TEST_PACKAGES)
 }
 
+/// Builds the kubectl plugin for this machine and returns its path.
+///
+/// # Errors
+/// Fails if compilation fails.
+pub(crate) fn plugin(workspace: &Workspace, profile: Profile) -> Result<PathBuf> {
+    match profile {
+        // Building the plugin alone would compile its dependencies again, with fewer features.
+        Profile::Debug => for_tests(workspace, profile)?,
+        Profile::Release => cargo_build(workspace, profile, &["kubectl-announcer"])?,
+    }
+    Ok(workspace.binary(profile, "kubectl-announcer"))
+}
+
 /// Builds `announcer-next`, an agent with a different BPF map layout, for the upgrade tests. Call this before
 /// [`for_tests`], which rebuilds `announcer`.
 ///

@@ -44,7 +44,7 @@ enum Command {
         #[arg(long)]
         log: bool,
     },
-    /// Build the agent, with the eBPF object embedded, as target/{debug,release}/announcer
+    /// Build the agent, with the eBPF object embedded, and the kubectl plugin into target/{debug,release}
     Build {
         /// Build with optimizations, into target/release
         #[arg(long)]

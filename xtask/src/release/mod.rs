@@ -4,6 +4,7 @@
 //! krew manifest and the notes. A release therefore has no placeholders, and the repository does not hard-code an
 //! owner.
 
+mod plugin;
 mod sbom;
 
 use std::{
@@ -40,6 +41,9 @@ pub(crate) struct Options {
     /// Skip the image, which takes most of the build time
     #[arg(long)]
     without_image: bool,
+    /// Directory of kubectl plugin binaries, such as darwin-arm64/kubectl-announcer (default: build one for this machine)
+    #[arg(long, value_name = "DIRECTORY")]
+    plugins: Option<PathBuf>,
 }
 
 impl Options {
@@ -74,7 +78,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
 pub(crate) fn for_tests(workspace: &Workspace) -> Result<()> {
     let files = workspace.binary(Profile::Debug, "release-files");
     let (image, url) = ("localhost:5000/announcer".to_owned(), files.display().to_string());
-    let options = Options { image, url, platform: Vec::new(), without_image: true };
+    let options = Options { image, url, platform: Vec::new(), without_image: true, plugins: None };
     write_files(workspace, &options, &files, Profile::Debug)
 }
 
@@ -100,9 +104,13 @@ fn write_files(workspace: &Workspace, options: &Options, files: &Path, profile: 
     write("viewers.yaml", manifests(workspace, "viewers", &options.image)?.as_bytes())?;
     write("operators.yaml", manifests(workspace, "operators", &options.image)?.as_bytes())?;
     write(&format!("announcer-chart-{VERSION}.tgz"), &chart(workspace, options)?)?;
-    let plugin = plugin(workspace)?;
-    write("kubectl-announcer.tar.gz", &plugin)?;
-    write("kubectl-announcer.krew.yaml", krew(&options.url, &sha256(&plugin)).as_bytes())?;
+    let plugins = match &options.plugins {
+        Some(directory) => plugin::Binary::all_in(directory)?,
+        None => vec![plugin::Binary::native(build::plugin(workspace, profile)?)?],
+    };
+    for (name, content) in plugin::files(workspace, &plugins, &options.url)? {
+        write(&name, &content)?;
+    }
     write("sbom.spdx.json", &sbom::write(workspace)?)?;
     // Generating the man pages requires a binary for the host architecture.
     let is_native = options.platform.is_empty() || options.platform.iter().any(|platform| platform.is_native());
@@ -195,13 +203,6 @@ fn files_below(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-fn plugin(workspace: &Workspace) -> Result<Vec<u8>> {
-    let mut tar = Tar::new();
-    tar.add("kubectl-announcer", 0o755, &fs::read(workspace.root().join("deploy/kubectl-announcer"))?)?;
-    tar.add("LICENSE", 0o644, &fs::read(workspace.root().join("LICENSE-MIT"))?)?;
-    compressed(&tar.finish()?)
-}
-
 /// Packages the man pages and shell completions that the binary generates.
 fn manual(program: &Path) -> Result<Vec<u8>> {
     let output_of = |command: &mut Command| {
@@ -224,31 +225,6 @@ fn manual(program: &Path) -> Result<Vec<u8>> {
     }
     fs::remove_dir_all(&pages)?;
     compressed(&tar.finish()?)
-}
-
-/// Returns the plugin manifest for `kubectl krew install --manifest-url`.
-fn krew(url: &str, sha256: &str) -> String {
-    let platform = |os: &str| {
-        json!({
-            "selector": {"matchLabels": {"os": os}},
-            "uri": format!("{url}/kubectl-announcer.tar.gz"),
-            "sha256": sha256,
-            "bin": "kubectl-announcer",
-        })
-    };
-    let manifest = json!({
-        "apiVersion": "krew.googlecontainertools.github.com/v1alpha2",
-        "kind": "Plugin",
-        "metadata": {"name": "announcer"},
-        "spec": {
-            "version": format!("v{VERSION}"),
-            "shortDescription": "Inspect and troubleshoot the announcer load balancer",
-            "description": "Runs announcer commands, such as status, explain, vips, services and pools, in the agent pods.",
-            "platforms": [platform("linux"), platform("darwin")],
-        },
-    });
-    // JSON is valid YAML.
-    format!("{manifest:#}\n")
 }
 
 /// Returns the release notes, which are the installation instructions for this release.
@@ -294,6 +270,7 @@ mod tests {
             url: "https://example.org/v1".to_owned(),
             platform: vec![],
             without_image: true,
+            plugins: None,
         };
         let notes = notes(&options).unwrap();
         assert!(notes.contains("    release=https://example.org/v1\n"), "{notes}");
@@ -302,8 +279,6 @@ mod tests {
             assert!(!text.contains('<') && !text.contains("OWNER"), "{text}");
         }
         assert!(notes.contains(" oci://ghcr.io/someone/charts/announcer --version "), "{notes}");
-        let krew: Value = serde_json::from_str(&krew(&options.url, "abc")).unwrap();
-        assert_eq!(krew["spec"]["platforms"][1]["uri"], "https://example.org/v1/kubectl-announcer.tar.gz");
         let values = fs::read_to_string(Workspace::find().root().join("deploy/chart/values.yaml")).unwrap();
         assert!(with_image(&values, &options.image).unwrap().contains("repository: ghcr.io/someone/announcer\n"));
         assert!(with_image("image: {}\n", &options.image).is_err());
