@@ -48,6 +48,7 @@ mod path_mtu_and_icmp;
 mod peers;
 mod plain_lab;
 mod plugin;
+mod plugin_connectivity;
 mod plugin_views;
 mod pools;
 mod requests;
@@ -120,6 +121,7 @@ pub fn all() -> Vec<Case> {
         top::cases(),
         status::cases(),
         plugin::cases(),
+        plugin_connectivity::cases(),
         plugin_views::cases(),
         not_ours::cases(),
         agents::cases(),

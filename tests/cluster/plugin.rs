@@ -18,6 +18,11 @@ pub(crate) fn binary() -> anyhow::Result<PathBuf> {
     Ok(path)
 }
 
+/// Returns the directory to add to `PATH`, so that kubectl finds the plugin.
+pub(crate) fn directory() -> anyhow::Result<PathBuf> {
+    Ok(binary()?.parent().context("the plugin's path has no parent directory")?.to_owned())
+}
+
 /// The kubectl plugin on a LAN host.
 #[derive(Debug)]
 pub struct Plugin {

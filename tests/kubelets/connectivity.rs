@@ -1,8 +1,8 @@
 //! Tests `kubectl announcer connectivity test` with administrator credentials.
 
-use std::{os::unix::process::CommandExt, path::Path, process::Command, time::Duration};
+use std::{os::unix::process::CommandExt, process::Command, time::Duration};
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use nix::{
     sys::signal::{Signal, killpg},
     unistd::Pid,
@@ -10,7 +10,7 @@ use nix::{
 use serde_json::json;
 
 use super::kubernetes::Kubernetes;
-use crate::{kube::Kind, runner::Scope, wait::wait_for};
+use crate::{cluster::plugin, kube::Kind, runner::Scope, wait::wait_for};
 
 const NAMESPACE: &str = "announcer-connectivity-test";
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -26,19 +26,15 @@ pub(super) fn test(scope: &mut Scope) -> anyhow::Result<()> {
     let wait_gone = || wait_for("the test namespace is deleted", DELETION_TIMEOUT, || Ok(!is_there()?));
 
     let own = || kubernetes.cluster.lease(kubernetes.vip()?).map(|lease| lease.map(|lease| lease["spec"].clone()));
-    // Apart from the results of checks, only the report of a move names two nodes.
-    let reports_move = |printed: &str| {
-        let nodes = &kubernetes.cluster.lab.nodes;
-        let mut notes = printed.lines().filter(|line| !line.starts_with("ok"));
-        notes.any(|line| nodes.iter().filter(|node| line.contains(&node.name)).count() == 2)
-    };
+    let reports_move =
+        |printed: &str| printed.lines().any(|line| line.starts_with("ok") && line.contains("move-leader"));
     let before = own()?;
     let output = command(kubernetes, 60)?.arg("--move-leader").output()?;
     ensure!(own()? == before, "the test moved an unrelated VIP: Lease changed from {before:?} to {:?}", own()?);
     let printed = String::from_utf8_lossy(&output.stdout);
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success() && printed.contains("Everything works."), "{printed}{errors}");
-    ensure!(reports_move(&printed) && printed.contains("DNS"), "{printed}");
+    ensure!(reports_move(&printed) && printed.contains("cluster:53"), "{printed}");
     wait_gone()?;
     let mistyped = command(kubernetes, 60)?.arg("--move").output()?;
     ensure!(mistyped.status.code() == Some(2) && !is_there()?, "{mistyped:?}");
@@ -74,12 +70,7 @@ fn command(kubernetes: &Kubernetes, timeout_secs: u32) -> anyhow::Result<Command
 
 /// Returns a `kubectl announcer` command with administrator credentials.
 pub(super) fn announcer(kubernetes: &Kubernetes) -> anyhow::Result<Command> {
-    let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("deploy");
-    let control = &kubernetes.cluster.control;
-    let programs = control.kubectl_program().parent().context("the kubectl path has no parent directory")?;
-    // Background jobs inherit an ignored SIGINT, so restore the default disposition.
-    let mut command = kubernetes.cluster.lab.lan.command("env");
-    command.arg("--default-signal=INT").arg(deploy.join("kubectl-announcer"));
-    command.env("PATH", format!("{}:/usr/bin:/bin", programs.display())).env("KUBECONFIG", &control.kubeconfig);
+    let mut command = kubernetes.cluster.lab.lan.command(plugin::binary()?);
+    command.env("KUBECONFIG", &kubernetes.cluster.control.kubeconfig);
     Ok(command)
 }

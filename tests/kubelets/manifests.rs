@@ -105,7 +105,7 @@ pub(super) fn plugin(scope: &mut Scope) -> anyhow::Result<()> {
     let run = |arguments: &[&str]| operator.run(arguments);
     let expect = |arguments: &[&str], code: i32, text: &str| operator.expect(arguments, code, text);
     let vip = kubernetes.vip()?;
-    expect(&["status"], 0, "No problems.")?;
+    expect(&["status", "--check"], 0, "3 of 3 ready")?;
     expect(&["explain", &format!("{vip}:80"), "--output", "json"], 0, r#""Connected""#)?;
     expect(&["explain", &format!("{vip}:81"), "--output", "json"], 1, "PortNotExposed")?;
     expect(&["vips"], 0, &vip.to_string())?;
@@ -136,7 +136,12 @@ pub(super) fn plugin(scope: &mut Scope) -> anyhow::Result<()> {
     for part in ["node: n1", "node: n2", "node: n3", "announcer_vips_led 1", "BPF maps programmed", &vip.to_string()] {
         ensure!(report.contains(part), "the report lacks {part:?}:\n{report}");
     }
-    ensure!(report.contains("kind: LoadBalancerIPPool") && !report.contains("(Forbidden)"), "{report}");
+    ensure!(
+        report.contains("kind: LoadBalancerIPPool")
+            && !report.contains("Forbidden")
+            && !report.contains("permission denied"),
+        "{report}"
+    );
     let key = kubernetes.get(&["secret", "announcer-peers", "--namespace", SYSTEM])?;
     let encoded = key["data"]["key"].as_str().context("the Secret has no key")?;
     let key = String::from_utf8(BASE64_STANDARD.decode(encoded)?)?;

@@ -1,10 +1,7 @@
-//! Tests that the kubectl plugin can diagnose outages with only the permissions granted by deploy/operators.
+//! Tests that the kubectl plugin can diagnose outages with only the permissions granted by deploy/operators or
+//! deploy/viewers.
 
-use std::{
-    path::{Path, PathBuf},
-    process::Command,
-    time::Duration,
-};
+use std::{path::PathBuf, process::Command, time::Duration};
 
 use anyhow::{Context, ensure};
 use nix::{
@@ -17,11 +14,11 @@ use super::{
     late, manifests,
 };
 use crate::{
-    cluster::SYSTEM,
+    cluster::{SYSTEM, plugin},
     lab::Namespace,
     pages::{
-        Terminal,
-        blocks::{ON_A_NODE, OPERATORS_ROLE},
+        Place, Terminal,
+        blocks::{ON_A_NODE, OPERATORS_ROLE, VIEWERS_ROLE},
     },
     runner::Scope,
     wait::wait_for,
@@ -40,19 +37,29 @@ pub(super) struct Operator {
 }
 
 impl Operator {
+    /// Returns a user with the roles of deploy/operators.
     pub(super) fn new(kubernetes: &Kubernetes) -> anyhow::Result<Self> {
-        let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("deploy");
+        Self::with_role(kubernetes, "helper", OPERATORS_ROLE)
+    }
+
+    /// Returns a user with the read-only roles of deploy/viewers.
+    fn viewer(kubernetes: &Kubernetes) -> anyhow::Result<Self> {
+        Self::with_role(kubernetes, "viewer", VIEWERS_ROLE)
+    }
+
+    /// Creates the ServiceAccount `name` if necessary, and runs the documented commands `grant` for it.
+    fn with_role(kubernetes: &Kubernetes, name: &str, grant: Place) -> anyhow::Result<Self> {
         let control = &kubernetes.cluster.control;
         let in_system = |arguments: &[&str]| kubernetes.kubectl(&[&["--namespace", SYSTEM], arguments].concat());
-        if in_system(&["get", "rolebinding", "announcer-operators", "--ignore-not-found"])?.is_empty() {
-            in_system(&["create", "serviceaccount", "helper"])?;
-            let account = format!("--serviceaccount={SYSTEM}:helper");
-            Terminal::new(&kubernetes.cluster)?.run(&OPERATORS_ROLE.text()?.replace("--group my-team", &account))?;
+        if in_system(&["get", "serviceaccount", name, "--ignore-not-found"])?.is_empty() {
+            in_system(&["create", "serviceaccount", name])?;
+            let account = format!("--serviceaccount={SYSTEM}:{name}");
+            Terminal::new(&kubernetes.cluster)?.run(&grant.text()?.replace("--group my-team", &account))?;
         }
         let kubectl = control.kubectl_program().to_owned();
         let programs = kubectl.parent().context("the kubectl path has no parent directory")?;
-        let path = format!("{}:{}:/usr/bin:/bin", deploy.display(), programs.display());
-        let config = format!("--kubeconfig={}", control.kubeconfig_of((SYSTEM, "helper"), "helper")?.display());
+        let path = format!("{}:{}:/usr/bin:/bin", plugin::directory()?.display(), programs.display());
+        let config = format!("--kubeconfig={}", control.kubeconfig_of((SYSTEM, name), name)?.display());
         Ok(Self { machine: kubernetes.cluster.lab.lan.clone(), kubectl, path, config })
     }
 
@@ -73,6 +80,22 @@ impl Operator {
             Ok(true)
         })
     }
+}
+
+/// Checks that the read-only role is enough for every view, and allows no command in an agent's pod.
+pub(super) fn read_only(scope: &mut Scope) -> anyhow::Result<()> {
+    let kubernetes = Kubernetes::of(scope)?;
+    kubernetes.wait_for_peers()?;
+    let (viewer, vip) = (Operator::viewer(kubernetes)?, kubernetes.vip()?.to_string());
+    viewer.expect(&CHECK, 0, "3 of 3 ready")?;
+    viewer.expect(&["services", "-A"], 0, &vip)?;
+    viewer.expect(&["vips", "-A"], 0, &vip)?;
+    viewer.expect(&["pools"], 0, "lan")?;
+    viewer.expect(&["bgp", "--output", "json"], 0, "{")?;
+    for command in [&["top"][..], &["monitor"], &["capture", &vip]] {
+        viewer.expect(command, 1, "pods/exec")?;
+    }
+    Ok(())
 }
 
 /// Checks the kubectl plugin when the first agent that it queries is unresponsive. The agent is paused with SIGSTOP,

@@ -10,7 +10,11 @@ use std::{
 use anyhow::ensure;
 
 use super::repository;
-use crate::{cluster::Cluster, kube::Binaries, lab::Namespace};
+use crate::{
+    cluster::{Cluster, plugin},
+    kube::Binaries,
+    lab::Namespace,
+};
 
 /// The address that replaces the `<your registry>` placeholder. Test nodes with kubelets run a registry there.
 const REGISTRY: &str = "localhost:5000";
@@ -62,7 +66,7 @@ impl Terminal {
 
     /// Builds a bash command that runs `commands` and exits at the first failure.
     pub(crate) fn command(&self, commands: &str) -> anyhow::Result<Command> {
-        let others = [repository().join("deploy"), "/usr/bin".into(), "/bin".into()];
+        let others = [plugin::directory()?, "/usr/bin".into(), "/bin".into()];
         let mut shell = self.machine.command("bash");
         shell.env("PATH", env::join_paths(Binaries::directories().into_iter().chain(others))?);
         shell.env("KUBECONFIG", &self.kubeconfig).env("HOME", &self.directory).current_dir(&self.directory);

@@ -37,7 +37,6 @@ impl Args {
 ///
 /// # Errors
 /// Fails if the target is malformed or the cluster state cannot be read.
-#[expect(dead_code, reason = "no command uses the function yet")]
 pub(crate) async fn check(api: &ApiServer, agents: &Agents, target: &str) -> anyhow::Result<Report> {
     let query = query(target, api.client.default_namespace(), None)?;
     let checks = check_state(api, agents.namespace(), &query).await?;

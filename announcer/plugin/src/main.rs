@@ -3,6 +3,7 @@
 mod agents;
 mod capture;
 mod completion;
+mod connectivity;
 mod explain;
 mod monitor;
 mod packet_filter;
@@ -61,6 +62,9 @@ enum Command {
     Capture(capture::Args),
     /// Collect the state and logs of all agents in an archive for a bug report; contains no secrets
     Report(report::Args),
+    /// Test the load balancer with temporary Services
+    #[command(subcommand)]
+    Connectivity(connectivity::Args),
 }
 
 impl Command {
@@ -73,6 +77,7 @@ impl Command {
             Self::Version(args) => args.run(access).await,
             Self::Completions(args) => args.run(),
             Self::Explain(args) => args.run(access).await,
+            Self::Connectivity(args) => args.run(access).await,
             Self::Top(args) => args.run(access).await,
             Self::Monitor(args) => args.run(access).await,
             Self::Capture(args) => args.run(access).await,
@@ -85,7 +90,7 @@ impl Command {
     /// Returns the exit code for a command that could not run. Commands whose exit code 1 reports a result use 2.
     fn error_code(&self) -> ExitCode {
         match self {
-            Self::Status(_) => ExitCode::from(2),
+            Self::Status(_) | Self::Connectivity(_) => ExitCode::from(2),
             Self::Explain(_) => ExitCode::from(announcer_core::explain::Report::ERROR),
             Self::Pools(args) => args.error_code(),
             _ => ExitCode::FAILURE,

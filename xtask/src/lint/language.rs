@@ -9,7 +9,7 @@ const BANNED_PHRASES: &str = include_str!("banned-phrases.txt");
 
 /// Path prefixes that are exempt from the banned-phrase check because their text is about to be replaced. Do not add
 /// entries to this list.
-const EXEMPT: [&str; 2] = ["deploy/kubectl-announcer", "announcer/src/observe/page.html"];
+const EXEMPT: [&str; 1] = ["announcer/src/observe/page.html"];
 /// Path prefixes that the banned-phrase check skips: third-party text, and the files of the check itself.
 const NOT_PROSE: [&str; 4] =
     ["LICENSE", "Cargo.lock", "xtask/src/lint/banned-phrases.txt", "xtask/src/lint/language.rs"];

@@ -173,7 +173,6 @@ impl Agents {
     }
 
     /// Returns the agents' container image.
-    #[expect(dead_code, reason = "no command uses the image yet")]
     pub(crate) fn image(&self) -> &str {
         &self.image
     }
