@@ -48,6 +48,8 @@ enum Command {
     /// Capture load balancer packets on this node to a pcapng file, annotated with the datapath's verdicts
     Capture(packets::Capture),
     /// Show IP pools, allocated and free IPs, and why Services are pending
+    // The variant and its first field would otherwise both define an argument group `Pools`.
+    #[group(skip)]
     Pools {
         #[command(flatten)]
         pools: pools::Pools,
