@@ -89,8 +89,11 @@ impl<'w> ServiceOwnership<'w> {
         self.leased.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// For a Service that announcer no longer manages, returns the addresses in the Service's status that were assigned
-    /// by announcer.
+    /// For a Service that announcer no longer manages, returns the addresses to remove from the Service's status: those
+    /// that announcer assigned.
+    ///
+    /// A LoadBalancer Service keeps its addresses if no other allocator has added one. Only the agents' settings have
+    /// changed then, as in the rollback of a migration, and the next allocator adopts the addresses from the status.
     pub(super) fn assigned_addresses(&self, named: NamedService<'_>, pools: &Pools<'_>) -> Vec<IpAddr> {
         let (name, service) = named;
         let (leased, marked) = (self.leased_addresses(name), condition(service).is_some());
@@ -98,6 +101,9 @@ impl<'w> ServiceOwnership<'w> {
         // address is ours.
         let is_ours =
             |ip: &IpAddr| leased.contains(ip) || (marked && !service.load_balancer && !pools.holding(*ip).is_empty());
+        if service.load_balancer && status_addresses(named).all(|ip| is_ours(&ip)) {
+            return Vec::new();
+        }
         status_addresses(named).filter(is_ours).collect()
     }
 
@@ -175,7 +181,7 @@ pub(super) fn condition(service: &Service) -> Option<&Condition> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ipam::fixtures::{having, ip, lease, name, pool, service, state};
+    use crate::ipam::fixtures::{having, ip, lease, name, plans, pool, service, shown, state};
 
     fn classless() -> Service {
         Service { class: None, ..service() }
@@ -248,6 +254,19 @@ mod tests {
         let pools = Pools::new(&state, 0);
         let ownership = ServiceOwnership::new(&state, &IpamSettings::default(), &pools);
         assert_eq!(ownership.disowned.len(), 1);
+    }
+
+    #[test]
+    fn service_keeps_its_ip_when_settings_no_longer_include_it() {
+        let mut state = state([("p", pool(&["10.0.0.0/24"]))]);
+        state.services.insert(name("web"), classless());
+        plans(&mut state, &IpamSettings { classless: Classless::Yes, ..IpamSettings::default() });
+        let assigned = shown(&state, "web");
+        state.services.insert(name("new"), service());
+        plans(&mut state, &IpamSettings { classless: Classless::No, ..IpamSettings::default() });
+        assert!(!assigned.is_empty() && condition(&state.services[&name("web")]).is_none());
+        assert_eq!(shown(&state, "web"), assigned);
+        assert_ne!(shown(&state, "new"), assigned);
     }
 
     #[test]
