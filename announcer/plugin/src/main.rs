@@ -47,8 +47,8 @@ enum Command {
     Explain(explain::Args),
     /// Show IP pools, allocated and free IPs, and why Services are pending
     Pools(pools::Pools),
-    /// Convert another load balancer's configuration and print the migration steps
-    Migrate(Box<migrate::Migrate>),
+    /// Check a migration from another load balancer, and write its Git commits
+    Migrate(migrate::Migrate),
     /// Show the versions of the plugin and the agents
     Version(version::Args),
     /// Print a shell completion script; for example, `source <(kubectl announcer completions bash)`
@@ -83,7 +83,7 @@ impl Command {
             Self::Capture(args) => args.run(access).await,
             Self::Report(args) => args.run(access).await,
             Self::Pools(args) => args.run(access).await,
-            Self::Migrate(args) => tokio::task::spawn_blocking(move || args.run()).await?,
+            Self::Migrate(args) => args.run(access).await,
         }
     }
 

@@ -58,8 +58,13 @@ enum Command {
     },
     /// Print this node's state, settings and metrics for a bug report; contains no secrets
     Report(report::ReportQuery),
-    /// Convert another load balancer's configuration and print the migration steps
-    Migrate(migrate::Migrate),
+    /// Check a migration from another load balancer, and write its Git commits
+    Migrate {
+        #[command(flatten)]
+        migrate: migrate::Migrate,
+        #[command(flatten)]
+        access: cluster::ClusterAccess,
+    },
     /// Remove announcer's BPF programs, maps, nftables rules and files from this node
     Cleanup(cleanup::Cleanup),
     /// Run the test server for `kubectl announcer connectivity test`
@@ -132,7 +137,7 @@ pub fn run() -> ExitCode {
         Command::Monitor(monitor) => monitor.run().map(success),
         Command::Capture(capture) => capture.run().map(success),
         Command::Report(report) => report.run().map(success),
-        Command::Migrate(migrate) => migrate.run(),
+        Command::Migrate { migrate, access } => cluster::block_on(migrate.run(&access)),
         Command::Cleanup(cleanup) => cleanup.run().map(success),
         Command::ConnectivityServer => connectivity_server::run().map(success),
         Command::Completions { shell } => {

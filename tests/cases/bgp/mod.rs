@@ -45,8 +45,8 @@ use crate::{
 };
 
 const WITHIN: Duration = Duration::from_secs(20);
-const NODES_AS: u32 = 4_200_000_513;
-const ROUTER_AS: u32 = 64_512;
+pub(crate) const NODES_AS: u32 = 4_200_000_513;
+pub(crate) const ROUTER_AS: u32 = 64_512;
 /// The prefixes from which VIPs are allocated.
 const SERVICES: [&str; 2] = ["10.77.0.0/24", "fd00:77::/112"];
 

@@ -29,7 +29,7 @@ const GROUPS: &str = "root:x:0:\nfrr:x:990:\nfrrvty:x:991:root\n";
 
 impl Router {
     /// Starts BIRD with `configuration`.
-    pub(super) fn bird(lab: &Lab, inside: &Namespace, configuration: &str) -> anyhow::Result<Self> {
+    pub(crate) fn bird(lab: &Lab, inside: &Namespace, configuration: &str) -> anyhow::Result<Self> {
         let (config, socket) = (bird_file(lab, inside, "conf"), bird_file(lab, inside, "ctl"));
         fs::write(&config, configuration)?;
         let mut command = inside.command(program("bird")?);

@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use super::{WITHIN, install, installation::cilium, restart_agents, split_after};
+use super::{WITHIN, adopt, commands, install, installation::cilium, items, run, write_commits};
 use crate::{
     cases::cilium_gateway::{Slice, gateway_labels},
     cluster::{Cluster, pool_address},
@@ -22,7 +22,7 @@ use crate::{
         traffic::{Held, Prober},
         wire::arp_answers,
     },
-    pages::{Terminal, blocks::FROM_CILIUM_WITH_GATEWAYS},
+    pages::Terminal,
     runner::Scope,
     wait::wait_for,
 };
@@ -45,7 +45,10 @@ const CONNECTIONS: usize = 20;
 
 pub(super) fn migrate(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 3, clients: 1 })?;
-    let terminal = install(&cluster, &cilium())?;
+    // The other Services have no endpoints, so the wait for them would fail.
+    let mut installation = cilium();
+    installation.services.clear();
+    let terminal = install(&cluster, &installation)?;
     let cilium_ips = [12, 13, 14].map(pool_address);
     let envoys = pool_address(15);
     let _envoys = simulate_cilium(&cluster, &[&cilium_ips[..], &[envoys]].concat())?;
@@ -66,11 +69,10 @@ pub(super) fn migrate(scope: &mut Scope) -> anyhow::Result<()> {
 
     let watch = watch_addresses(&cluster, &terminal, &format!("cilium-gateway-{}", name_of(cilium_ips[0])))?;
 
-    let block = FROM_CILIUM_WITH_GATEWAYS.text()?;
-    let (until_set, rest) = split_after(&block, "set env ds/announcer")?;
-    terminal.run(until_set)?;
-    restart_agents(&mut cluster, &terminal, &["--classes", "io.cilium/l2-announcer"])?;
-    terminal.run(rest)?;
+    let commits: Vec<Value> = items(&write_commits(&terminal, "cilium")?["commits"]).cloned().collect();
+    ensure!(commits.len() == 3, "{commits:?}");
+    adopt(&mut cluster, &terminal, &commits)?;
+    run(&terminal, commands(&commits[2]))?;
     set_announced_by_cilium(&cluster, false)?;
 
     for address in cilium_ips.into_iter().chain([envoys]) {

@@ -67,6 +67,35 @@ pub(super) fn definition(group: &str, versions: &[&str], kind: &str, namespaced:
     })
 }
 
+/// Returns the CRDs and the objects of a typical Cilium BGP configuration with one router.
+pub(super) fn cilium_bgp(local_asn: u32, peer_asn: u32, router: Ipv4Addr) -> (Vec<Value>, Vec<Value>) {
+    let peer = json!({"name": "router", "peerASN": peer_asn, "peerAddress": router, "peerConfigRef": {"name": "lan"}});
+    let labels = json!({"advertise": "bgp"});
+    let services =
+        json!({"advertisementType": "Service", "service": {"addresses": ["LoadBalancerIP"]}, "selector": {}});
+    let family = json!({"afi": "ipv4", "safi": "unicast", "advertisements": {"matchLabels": labels}});
+    let specs = [
+        ("CiliumBGPClusterConfig", json!({"bgpInstances": [{"name": "main", "localASN": local_asn, "peers": [peer]}]})),
+        ("CiliumBGPPeerConfig", json!({"families": [family]})),
+        ("CiliumBGPAdvertisement", json!({"advertisements": [services]})),
+    ];
+    let pair = |(kind, spec): (&str, Value)| {
+        let metadata = json!({"name": "lan", "labels": labels});
+        let object = json!({"apiVersion": "cilium.io/v2", "kind": kind, "metadata": metadata, "spec": spec});
+        (definition("cilium.io", &["v2"], kind, false), object)
+    };
+    specs.into_iter().map(pair).unzip()
+}
+
+/// Returns [`cilium`] with BGP sessions to a router that does not exist.
+pub(super) fn cilium_with_bgp() -> Installation {
+    let mut installation = Installation { expected_objects: &["lan"; 5], ..cilium() };
+    let (definitions, objects) = cilium_bgp(64_513, 64_512, Ipv4Addr::new(10, 25, 150, 1));
+    installation.definitions.extend(definitions);
+    installation.objects.extend(objects);
+    installation
+}
+
 pub(super) fn cilium() -> Installation {
     let satisfied = json!([{
         "type": "cilium.io/IPAMRequestSatisfied", "status": "True", "reason": "satisfied", "message": "",
@@ -120,9 +149,27 @@ pub(super) fn metallb() -> Installation {
             json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}}),
             definition("metallb.io", &["v1beta1"], "IPAddressPool", true),
             definition("metallb.io", &["v1beta1"], "L2Advertisement", true),
-            workload("Deployment", namespace, "controller", &json!([])),
+            definition("metallb.io", &["v1beta2"], "BGPPeer", true),
+            definition("metallb.io", &["v1beta1"], "BGPAdvertisement", true),
+            workload("Deployment", namespace, "metallb-controller", "metallb/controller", &json!([])),
+            workload("DaemonSet", namespace, "metallb-speaker", "metallb/speaker", &json!([])),
         ],
         objects: vec![
+            json!({
+                "apiVersion": "metallb.io/v1beta2", "kind": "BGPPeer",
+                "metadata": {"name": "router", "namespace": namespace},
+                "spec": {"myASN": 64_513, "peerASN": 64_512, "peerAddress": "10.25.150.1"},
+            }),
+            json!({
+                "apiVersion": "metallb.io/v1beta1", "kind": "BGPAdvertisement",
+                "metadata": {"name": "all-nodes", "namespace": namespace},
+                "spec": {"ipAddressPools": ["first"]},
+            }),
+            json!({
+                "apiVersion": "metallb.io/v1beta1", "kind": "BGPAdvertisement",
+                "metadata": {"name": "one-node", "namespace": namespace},
+                "spec": {"ipAddressPools": ["by-hand"], "nodeSelectors": [{"matchLabels": {"kubernetes.io/hostname": "n1"}}]},
+            }),
             json!({
                 "apiVersion": "metallb.io/v1beta1", "kind": "IPAddressPool",
                 "metadata": {"name": "first", "namespace": namespace},
@@ -152,7 +199,17 @@ pub(super) fn metallb() -> Installation {
                 }),
             ),
         ],
-        expected_objects: &["by-hand", "first", "lan"],
+        expected_objects: &[
+            "by-hand",
+            "first",
+            "lan",
+            "router-1",
+            "router-1",
+            "router-2",
+            "router-2",
+            "all-nodes",
+            "one-node",
+        ],
         on_link: false,
     }
 }
@@ -175,8 +232,14 @@ pub(super) fn kube_vip() -> Installation {
         from: "kube-vip",
         steps: [blocks::FROM_KUBE_VIP, blocks::BACK_TO_KUBE_VIP],
         definitions: vec![
-            workload("Deployment", "kube-system", "kube-vip-cloud-provider", &json!([])),
-            workload("DaemonSet", "kube-system", "kube-vip-ds", &json!([{"name": "svc_enable", "value": "true"}])),
+            workload("Deployment", "kube-system", "kube-vip-cloud-provider", "kube-vip-cloud-provider", &json!([])),
+            workload(
+                "DaemonSet",
+                "kube-system",
+                "kube-vip-ds",
+                "kube-vip",
+                &json!([{"name": "svc_enable", "value": "true"}]),
+            ),
         ],
         objects: vec![json!({
             "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "kubevip", "namespace": "kube-system"},
@@ -222,10 +285,10 @@ impl ExistingService {
 }
 
 /// Builds a Deployment or DaemonSet manifest. The test cluster has no kubelets, so no pods are started.
-fn workload(kind: &str, namespace: &str, name: &str, env: &Value) -> Value {
+fn workload(kind: &str, namespace: &str, name: &str, image: &str, env: &Value) -> Value {
     let labels = json!({"app": name});
     let pod =
-        json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": name, "image": name, "env": env}]}});
+        json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": name, "image": image, "env": env}]}});
     json!({
         "apiVersion": "apps/v1", "kind": kind, "metadata": {"name": name, "namespace": namespace},
         "spec": {"selector": {"matchLabels": labels}, "template": pod},

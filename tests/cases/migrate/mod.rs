@@ -1,14 +1,17 @@
-//! Runs the migration and rollback commands of docs/guides/migrate*.md on a cluster that another load balancer served.
+//! Runs the migration and rollback commands that `migrate` prints on a cluster that another load balancer served, and
+//! checks that docs/guides/migrate*.md show the same.
 
 mod gateway;
+mod git;
 mod installation;
+mod routed_api;
 
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use self::installation::{ExistingService, Installation, cilium, definition, kube_vip, metallb};
+use self::installation::{ExistingService, Installation, cilium_with_bgp, kube_vip, metallb};
 use crate::{
     cluster::{Cluster, agent, pool_address},
     kube::{
@@ -18,7 +21,8 @@ use crate::{
     lab::{Shape, node_address},
     pages::{
         Terminal,
-        blocks::{BACK_WITH_BGP, BGP_LAST, FROM_K3S, STOP_AGENTS},
+        blocks::{FROM_K3S, MIGRATE_PREFLIGHT, STOP_AGENTS},
+        repository,
     },
     runner::{Case, Scope, Suite},
     wait::wait_for,
@@ -31,24 +35,23 @@ const WITHIN: Duration = Duration::from_secs(30);
 const STUBS: &str = r#"
 kubectl() {
     case "$*" in
+        "announcer status"*) ;;
         "announcer "*) shift; "$program" "$@" ;;
         *" rollout status ds/"*) ;;
         *) command kubectl "$@" ;;
     esac
 }
 helm() {
-    case "$*" in
-        *" uninstall "*) kubectl delete -f theirs.json; kubectl -n "$2" delete deployments --all ;;
-        *" install "*) kubectl apply --server-side -f installed.json ;;
-    esac
-    mkdir -p values
-    for word; do case $word in *=*) echo "$word" > "values/${word%=*}" ;; esac; done
+    mkdir -p ~/values
+    for word; do case $word in *=*) echo "$word" > ~/"values/${word%=*}" ;; esac; done
 }"#;
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "migration_from_cilium_and_rollback_keep_service_ips", |scope| migrate(scope, &cilium()))
-            .limit(180),
+        Case::new(Suite::Lab, "migration_from_cilium_and_rollback_keep_service_ips", |scope| {
+            migrate(scope, &cilium_with_bgp())
+        })
+        .limit(180),
         Case::new(Suite::Lab, "migration_from_metallb_and_rollback_keep_service_ips", |scope| {
             migrate(scope, &metallb())
         })
@@ -61,36 +64,70 @@ pub(super) fn cases() -> Vec<Case> {
         .long(),
         Case::new(Suite::Lab, "cilium_gateways_migrate_without_interruption", gateway::migrate).limit(180).long(),
         Case::new(Suite::Lab, "migration_from_k3s_servicelb_assigns_pool_ips", from_k3s).long(),
-        Case::new(Suite::Lab, "cilium_migration_configures_bgp_before_stopping_old_speaker", cilium_bgp).long(),
-        Case::new(Suite::Lab, "metallb_migration_configures_bgp_before_stopping_old_speaker", metallb_bgp).long(),
+        Case::new(Suite::Lab, "gitops_migration_and_rollback_keep_routed_api_server_reachable", routed_api::migrate)
+            .limit(400)
+            .long(),
     ]
 }
 
-/// Splits the documented migration commands into three parts: the commands that apply announcer's objects, those that
-/// configure the agents, and the remaining ones.
-fn commands(installation: &Installation) -> anyhow::Result<[String; 3]> {
-    let block = installation.steps[0].text()?;
-    let (convert, rest) = split_after(&block, "kubectl apply")?;
-    let (take_over, finish) = split_after(rest, "set env ds/announcer")?;
-    Ok([convert, take_over, finish].map(str::to_owned))
+fn items(list: &Value) -> impl DoubleEndedIterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
 }
 
-/// Splits `block` after the first line that contains `words`.
-fn split_after<'b>(block: &'b str, words: &str) -> anyhow::Result<(&'b str, &'b str)> {
-    let start = block.find(words).with_context(|| format!("no {words:?} in {block}"))?;
-    Ok(block.split_at(start + block[start..].find('\n').unwrap_or_default()))
+/// Returns the commands that make a commit's changes.
+fn commands(commit: &Value) -> impl Iterator<Item = &str> {
+    items(&commit["changes"]).flat_map(|change| items(&change["commands"])).filter_map(Value::as_str)
+}
+
+/// Returns the commands that undo all changes, newest first.
+fn undo(commits: &[Value]) -> impl Iterator<Item = &str> {
+    let changes = commits.iter().flat_map(|commit| items(&commit["changes"])).rev();
+    changes.flat_map(|change| items(&change["undo"])).filter_map(Value::as_str)
+}
+
+/// Runs commands that `migrate` printed, in its output directory.
+fn run<'c>(terminal: &Terminal, commands: impl Iterator<Item = &'c str>) -> anyhow::Result<()> {
+    terminal.run(&["cd migration"].into_iter().chain(commands).collect::<Vec<_>>().join("\n")).map(drop)
+}
+
+/// Runs the documented `migrate` command for the load balancer `from`, and returns its JSON report.
+fn write_commits(terminal: &Terminal, from: &str) -> anyhow::Result<Value> {
+    let command = MIGRATE_PREFLIGHT.text()?.trim().replace("--from cilium", &format!("--from {from}"));
+    Ok(serde_json::from_str(&terminal.run(&format!("{command} --output json"))?)?)
+}
+
+/// Checks that the guide shows only commands that `migrate` prints, in their order, and names each of its files.
+fn check_guide(installation: &Installation, commits: &[Value]) -> anyhow::Result<()> {
+    let forward: Vec<&str> = commits.iter().flat_map(commands).collect();
+    let back: Vec<&str> = undo(commits).collect();
+    for (place, printed) in installation.steps.iter().zip([forward, back]) {
+        let (block, mut rest) = (place.text()?, printed.iter());
+        for line in block.lines().filter(|line| !line.starts_with('#')) {
+            ensure!(rest.any(|command| command.starts_with(line)), "the guide has {line}, but not {printed:#?}");
+        }
+    }
+    let guide = std::fs::read_to_string(repository().join(format!("docs/guides/migrate-{}.md", installation.from)))?;
+    let files = commits.iter().flat_map(|commit| items(&commit["changes"])).flat_map(|change| items(&change["files"]));
+    for path in files.filter_map(|file| file["path"].as_str()).filter(|path| !path.contains("/service-")) {
+        ensure!(guide.contains(path), "the guide does not mention {path}");
+    }
+    Ok(())
+}
+
+/// Writes `objects` to the file `name`, and applies it. Retries while their CRDs are not served yet.
+fn create(terminal: &Terminal, name: &str, objects: &[Value]) -> anyhow::Result<()> {
+    terminal.write(name, &json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string())?;
+    wait_for("the API server accepts the objects", WITHIN, || {
+        terminal.run(&format!("kubectl apply --server-side -f {name}")).map(|_| true)
+    })
 }
 
 /// Creates the previous load balancer's objects, and returns a shell for running the documented commands.
 fn install(cluster: &Cluster, installation: &Installation) -> anyhow::Result<Terminal> {
     let mut terminal = Terminal::new(cluster)?;
     terminal.prelude = format!("program='{}'{STUBS}", agent::binary()?.canonicalize()?.display());
-    for (name, items) in [("installed.json", &installation.definitions), ("theirs.json", &installation.objects)] {
-        terminal.write(name, &json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string())?;
-        wait_for("the API server accepts the objects", WITHIN, || {
-            terminal.run(&format!("kubectl apply --server-side -f {name}")).map(|_| true)
-        })?;
-    }
+    create(&terminal, "installed.json", &installation.definitions)?;
+    create(&terminal, "theirs.json", &installation.objects)?;
     installation.services.iter().try_for_each(|old| old.create(cluster))?;
     Ok(terminal)
 }
@@ -104,13 +141,23 @@ fn settings(terminal: &Terminal) -> anyhow::Result<String> {
     )
 }
 
-/// Restarts the agents with the DaemonSet's new environment, as a rollout would.
-fn restart_agents(cluster: &mut Cluster, terminal: &Terminal, more: &[&str]) -> anyhow::Result<()> {
+/// Returns the flags that are equivalent to the migration's variables in the DaemonSet.
+fn agent_flags(terminal: &Terminal) -> anyhow::Result<Vec<String>> {
     let variables = terminal.run("kubectl -n announcer-system set env ds/announcer --list")?;
-    let classless = variables.lines().find_map(|line| line.strip_prefix("ANNOUNCER_CLASSLESS="));
-    cluster.restart_agents(
-        &[&["--classless", classless.context("the DaemonSet does not set ANNOUNCER_CLASSLESS")?], more].concat(),
-    )
+    let settings = variables.lines().filter_map(|line| line.strip_prefix("ANNOUNCER_CLASS")?.split_once('='));
+    Ok(settings.flat_map(|(name, value)| [format!("--class{}", name.to_lowercase()), value.to_owned()]).collect())
+}
+
+/// Restarts the agents with the DaemonSet's new environment, as a rollout would.
+fn restart_agents(cluster: &mut Cluster, terminal: &Terminal) -> anyhow::Result<()> {
+    cluster.restart_agents(&agent_flags(terminal)?.iter().map(String::as_str).collect::<Vec<_>>())
+}
+
+/// Runs the commands of the first two commits, and the checks after the second.
+fn adopt(cluster: &mut Cluster, terminal: &Terminal, commits: &[Value]) -> anyhow::Result<()> {
+    run(terminal, commits[..2].iter().flat_map(commands))?;
+    restart_agents(cluster, terminal)?;
+    run(terminal, items(&commits[1]["verify"]["commands"]).filter_map(Value::as_str))
 }
 
 fn migrate(scope: &mut Scope, installation: &Installation) -> anyhow::Result<()> {
@@ -125,19 +172,17 @@ fn migrate(scope: &mut Scope, installation: &Installation) -> anyhow::Result<()>
 
     // Follow the guide: install announcer, convert the objects, apply them, and run the printed steps.
     cluster.restart_agents(&[])?;
-    let [convert, take_over, finish] = commands(installation)?;
-    terminal.run(&convert)?;
-    let report: Value = serde_json::from_slice(
-        &cluster.announcer(&["migrate", "--from", installation.from, "--output", "json"])?.stdout,
-    )?;
+    let report = write_commits(&terminal, installation.from)?;
+    let commits: Vec<Value> = items(&report["commits"]).cloned().collect();
+    ensure!(commits.len() == 3, "{report}");
+    check_guide(installation, &commits)?;
     let generated = report["objects"].as_array().into_iter().flatten().map(|object| &object["metadata"]["name"]);
     ensure!(generated.eq(installation.expected_objects.iter()), "{report}");
-    terminal.run(&edits(&report).join("\n"))?;
     let classes: Vec<&str> = installation.services.iter().filter_map(|old| old.class).collect();
     let classes = classes.join(",");
-    ensure!(report["steps"].to_string().contains(&format!("ANNOUNCER_CLASSES={classes} ")), "{report}");
-    terminal.run(&take_over)?;
-    restart_agents(&mut cluster, &terminal, &["--classes", &classes])?;
+    let pods = cluster.add_pods(&[1, 2])?;
+    installation.services.iter().try_for_each(|old| cluster.set_pods(old.name, &pods))?;
+    adopt(&mut cluster, &terminal, &commits)?;
     wait_for("announcer has adopted the IP of every Service", WITHIN, || {
         installation.services.iter().try_fold(true, |all, old| Ok(all && is_claimed(&cluster, old)?))
     })?;
@@ -146,11 +191,9 @@ fn migrate(scope: &mut Scope, installation: &Installation) -> anyhow::Result<()>
     if installation.on_link {
         cluster.lab.node(1).namespace.ip(&on_link("del"))?;
     }
-    terminal.run(&finish)?;
+    run(&terminal, commands(&commits[2]))?;
     ensure!(settings(&terminal)? != before, "the other load balancer's configuration did not change");
-    let pods = cluster.add_pods(&[1, 2])?;
     for old in &installation.services {
-        cluster.set_pods(old.name, &pods)?;
         cluster.wait_served(old.address).with_context(|| format!("Service {}", old.name))?;
     }
     // With the other allocator gone, the default `--classless auto` serves Services without a class.
@@ -170,24 +213,36 @@ fn migrate(scope: &mut Scope, installation: &Installation) -> anyhow::Result<()>
         );
         cluster.wait_served(old.address)?;
     }
-    roll_back(&mut cluster, &terminal, installation)?;
+    roll_back(&mut cluster, &terminal, installation, &commits)?;
     let after = settings(&terminal)?;
     ensure!(after == before, "the rollback did not restore the configuration; before: {before}\nafter: {after}");
     Ok(())
 }
 
-fn roll_back(cluster: &mut Cluster, terminal: &Terminal, installation: &Installation) -> anyhow::Result<()> {
+fn roll_back(
+    cluster: &mut Cluster,
+    terminal: &Terminal,
+    installation: &Installation,
+    commits: &[Value],
+) -> anyhow::Result<()> {
     cluster.api().apply(&objects::service("own"))?;
     let without_class = json!({"spec": {"loadBalancerClass": null}});
     let changed = cluster.api().merge(Kind::Service, (Some(NAMESPACE), "own"), without_class, false);
     ensure!(changed.is_err(), "loadBalancerClass could be removed, but the docs say that it is immutable");
-    terminal.run(&installation.steps[1].text()?)?;
+    run(terminal, undo(commits))?;
+    restart_agents(cluster, terminal)?;
+    wait_for("announcer no longer serves the old load balancer's class", WITHIN, || {
+        let mut classed = installation.services.iter().filter(|old| old.class.is_some());
+        classed.try_fold(true, |all, old| Ok(all && cluster.condition(old.name)?.is_none()))
+    })?;
     let stdout = terminal.run(&STOP_AGENTS.text()?)?;
     ensure!(stdout.lines().filter(|line| line.contains('/')).eq(["default/own"]), "{stdout}");
     // Stop the agents, as the kubelets would after the DaemonSet is deleted.
     cluster.agents.values_mut().try_for_each(|agent| agent.terminate(WITHIN).map(drop))?;
     for old in &installation.services {
-        cluster.wait_served(old.address).context("after the agents exited")?;
+        if old.class.is_none() {
+            cluster.wait_served(old.address).context("after the agents exited")?;
+        }
         ensure!(cluster.addresses(old.name)? == [old.address], "Service {} has lost {}", old.name, old.address);
     }
     Ok(())
@@ -203,86 +258,11 @@ fn from_k3s(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.start_pool()?;
     let terminal = Terminal::new(&cluster)?;
     terminal.run(&FROM_K3S.text()?)?;
-    restart_agents(&mut cluster, &terminal, &[])?;
+    restart_agents(&mut cluster, &terminal)?;
     wait_for("the Service has only the pool's IP", WITHIN, || Ok(cluster.addresses("web")? == [pool_address(0)]))?;
     let pods = cluster.add_pods(&[1])?;
     cluster.set_pods("web", &pods)?;
     cluster.wait_served(pool_address(0))
-}
-
-/// A shell stub for `helm` that simulates a cluster whose API server is reachable only through BGP routes.
-///
-/// The stub fails if a command would stop the previous BGP speaker before announcer's BGP sessions are configured.
-const NEEDS_SESSIONS: &str = r#"
-eval "unchecked_$(declare -f helm)"
-helm() {
-    case "$*" in
-        *" uninstall "* | *bgpControlPlane.enabled=false*) kubectl get bgpclusterconfigs.announcer.dev/lan ;;
-    esac
-    unchecked_helm "$@"
-}"#;
-
-fn metallb_bgp(scope: &mut Scope) -> anyhow::Result<()> {
-    let cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
-    let mut installation = metallb();
-    installation.definitions.push(definition("metallb.io", &["v1beta2"], "BGPPeer", true));
-    installation.objects.push(json!({
-        "apiVersion": "metallb.io/v1beta2", "kind": "BGPPeer", "metadata": {"name": "lan", "namespace": "metallb-system"},
-        "spec": {"myASN": 64_513, "peerASN": 64_512, "peerAddress": "10.25.150.1"},
-    }));
-    let mut terminal = install(&cluster, &installation)?;
-    terminal.prelude += NEEDS_SESSIONS;
-    let before = settings(&terminal)?;
-    terminal.run(&[installation.steps[0].text()?, installation.steps[1].text()?].concat())?;
-    let after = settings(&terminal)?;
-    ensure!(after == before, "MetalLB had {before}\nand has {after}");
-    Ok(())
-}
-
-fn cilium_bgp(scope: &mut Scope) -> anyhow::Result<()> {
-    let cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
-    let mut installation = cilium();
-    let peer = json!({"name": "router", "peerASN": 64_512, "peerAddress": "10.25.150.1"});
-    let services =
-        json!({"advertisementType": "Service", "service": {"addresses": ["LoadBalancerIP"]}, "selector": {}});
-    let mut kinds = String::new();
-    for (kind, spec) in [
-        ("CiliumBGPClusterConfig", json!({"bgpInstances": [{"name": "main", "localASN": 64_513, "peers": [peer]}]})),
-        ("CiliumBGPAdvertisement", json!({"advertisements": [services]})),
-    ] {
-        installation.definitions.push(definition("cilium.io", &["v2"], kind, false));
-        installation
-            .objects
-            .push(json!({"apiVersion": "cilium.io/v2", "kind": kind, "metadata": {"name": "lan"}, "spec": spec}));
-        kinds += &format!("{}s,", kind.to_lowercase());
-    }
-    let mut terminal = install(&cluster, &installation)?;
-    terminal.prelude += NEEDS_SESSIONS;
-    let before = settings(&terminal)?;
-    let [convert, take_over, finish] = commands(&installation)?;
-    let convert = convert.replace("kubectl get ", &format!("kubectl get {kinds}"));
-    terminal.run(&(convert + &take_over))?;
-    let generated = |kind| cluster.api().list(kind, None).map(|all| all.len());
-    ensure!(
-        generated(Kind::BgpAdvertisement)? == 1 && generated(Kind::BgpCluster)? == 0,
-        "the first step must apply the advertisement, but not the sessions"
-    );
-    terminal.run(&(finish + &BGP_LAST.text()?))?;
-
-    terminal.run(&[BACK_WITH_BGP.text()?, installation.steps[1].text()?, STOP_AGENTS.text()?].concat())?;
-    let after = settings(&terminal)?;
-    ensure!(after == before, "Cilium had {before}\nand has {after}");
-    Ok(())
-}
-
-/// Returns the commands in the `announcer migrate` report that annotate or patch Services.
-fn edits(report: &Value) -> Vec<String> {
-    let steps = report["steps"].as_array().into_iter().flatten();
-    let commands = steps.flat_map(|step| step["commands"].as_array().into_iter().flatten()).filter_map(Value::as_str);
-    commands
-        .filter(|line| line.contains(" annotate --overwrite ") || line.contains(" patch "))
-        .map(str::to_owned)
-        .collect()
 }
 
 /// Returns whether announcer has adopted the Service's IP. Fails if the Service's IPs have changed.

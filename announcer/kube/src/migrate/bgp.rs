@@ -1,14 +1,14 @@
 //! Converts the BGP configuration of other load balancers.
 
-use announcer_core::names;
+use announcer_core::{names, state::ClusterState};
 use jiff::SignedDuration;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
 use super::{
-    Note, Provider, Step,
+    Note,
     metallb::pool_selection,
-    name_of, of_kind,
+    name_of, node_groups, of_kind, peering_policy,
     selectors::{intersection, list, union},
 };
 use crate::crd::{
@@ -16,12 +16,10 @@ use crate::crd::{
     bgp::{BGPClusterConfigSpec, BGPPeerConfigSpec, BGPServiceAdvertisementSpec, ServiceAddress},
 };
 
-const CILIUM_CLUSTER: &str = "CiliumBGPClusterConfig";
+pub(super) const CILIUM_CLUSTER: &str = "CiliumBGPClusterConfig";
 const CILIUM_PEER: &str = "CiliumBGPPeerConfig";
 const CILIUM_ADVERTISEMENT: &str = "CiliumBGPAdvertisement";
-/// Cilium's legacy BGP CRD, superseded by CiliumBGPClusterConfig and its related kinds.
-const CILIUM_OLD: &str = "CiliumBGPPeeringPolicy";
-pub(super) const CILIUM: [&str; 4] = [CILIUM_CLUSTER, CILIUM_PEER, CILIUM_ADVERTISEMENT, CILIUM_OLD];
+pub(super) const CILIUM: [&str; 4] = [CILIUM_CLUSTER, CILIUM_PEER, CILIUM_ADVERTISEMENT, peering_policy::KIND];
 
 const METALLB_PEER: &str = "BGPPeer";
 const METALLB_ADVERTISEMENT: &str = "BGPAdvertisement";
@@ -33,58 +31,40 @@ pub(super) const METALLB: [&str; 3] = [METALLB_PEER, METALLB_ADVERTISEMENT, META
 /// MetalLB can restrict an advertisement to certain peers. The converted advertisement gets one label for each of those
 /// peers, and each peer's BGPPeerConfig selects its own label.
 const PEER_LABEL: &str = "bgp-peer";
+/// The label by which the BGPPeerConfig of a [node group](node_groups) selects its advertisements.
+const ADVERTISEMENT_LABEL: &str = "bgp-advertisement";
 
 /// Migration note for BGP peers that use a password.
 const PASSWORD: &str = "store the password in the Secret announcer-bgp in announcer's namespace, under the key specified by \
      authSecretRef";
 
-/// Label selector for all generated objects except the BGPClusterConfigs.
-///
-/// The BGPClusterConfigs must be applied only after announcer handles the Services. Otherwise, if the old BGP speaker
-/// restarted, an agent would take over its session and advertise no routes.
-pub(super) const NOT_LAST: &str = "announcer.dev/apply!=last";
-
-/// Returns the step that applies the BGPClusterConfigs. It must precede any step that stops the old BGP speaker,
-/// because the API server may be reachable only through a route that the speaker advertises.
-pub(super) fn apply_sessions(provider: Provider) -> Step {
-    let name = provider.name();
-    let text = format!(
-        "Apply the remaining objects to configure announcer's BGP sessions. If a session needs a password, create \
-         the Secret announcer-bgp first. Each agent connects to the router as soon as {name} closes its BGP session \
-         on that node."
-    );
-    Step::new(&text, &["kubectl apply -f FILE"])
+/// Returns the reasons why the router would lose routes if the old BGP speaker stopped. `migrated` is the cluster state
+/// after the migration.
+pub(super) fn retirement_blockers(objects: &[Value], migrated: &ClusterState) -> Vec<Note> {
+    let peering = [CILIUM_CLUSTER, peering_policy::KIND, METALLB_PEER];
+    let Some(peer) = peering.iter().find_map(|kind| of_kind(objects, kind).next()) else { return vec![] };
+    let mut blockers = Vec::new();
+    if migrated.bgp.clusters.is_empty() || migrated.bgp.advertisements.is_empty() {
+        let text = "the BGP configuration was not fully converted, so the router would lose all routes. Create a \
+             BGPClusterConfig and a BGPServiceAdvertisement after the second commit, and run migrate again";
+        blockers.push(Note::on(peer, text));
+    }
+    let has_other_types = |advertisement: &&Value| {
+        let mut entries = advertisement["spec"]["advertisements"].as_array().into_iter().flatten();
+        entries.any(|entry| entry["advertisementType"] != "Service")
+    };
+    let text = "Cilium also advertises routes other than Service IPs, so it must keep its sessions. Give announcer's \
+         sessions another source IP with transport.sourceInterface, and then remove only Cilium's Service \
+         advertisements and L2 policies";
+    let all = with_modern_kinds(objects, &mut Vec::new());
+    blockers.extend(of_kind(&all, CILIUM_ADVERTISEMENT).find(has_other_types).map(|_| Note::on(peer, text)));
+    blockers
 }
 
-/// Returns whether the old BGP speaker can be stopped safely: either it has no peers, or `converted` contains both a
-/// BGP session and an advertisement.
-pub(super) fn is_replaced(objects: &[Value], converted: &[Value]) -> bool {
-    let has = |objects: &[Value], kind: &str| of_kind(objects, kind).next().is_some();
-    let has_peers = [CILIUM_CLUSTER, "CiliumBGPPeeringPolicy", METALLB_PEER].iter().any(|kind| has(objects, kind));
-    !has_peers || has(converted, "BGPClusterConfig") && has(converted, "BGPServiceAdvertisement")
-}
-
-/// Returns a migration step that tells the user to keep the old BGP speaker running, because the converted
-/// configuration would not advertise any routes.
-pub(super) fn keep_old_speaker(provider: Provider) -> Step {
-    let text = format!(
-        "Do not remove {} yet: its BGP configuration was not fully converted, so the router would lose all \
-         routes. First create a BGPClusterConfig and a BGPServiceAdvertisement manually.",
-        provider.name()
-    );
-    Step::new(&text, &[])
-}
-
-/// Returns the step that disables Cilium's BGP control plane. It must come last, because each node's routes are
-/// withdrawn for a few seconds.
-pub(super) fn disable_cilium() -> Step {
-    Step::new(
-        "Disable Cilium's BGP control plane. The agents take over the sessions automatically.",
-        &[
-            "helm -n kube-system upgrade cilium cilium/cilium --version <yours> --reuse-values --set bgpControlPlane.enabled=false \
-           --set rollOutCiliumPods=true",
-        ],
-    )
+/// Returns Cilium's BGP objects, with each CiliumBGPPeeringPolicy translated to the kinds that replaced it.
+fn with_modern_kinds(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value> {
+    let legacy = of_kind(objects, peering_policy::KIND).flat_map(|policy| peering_policy::modernize(policy, notes));
+    CILIUM.iter().flat_map(|kind| of_kind(objects, kind)).cloned().chain(legacy).collect()
 }
 
 fn object(kind: &str, name: &str, spec: &impl Serialize) -> Option<Value> {
@@ -92,13 +72,6 @@ fn object(kind: &str, name: &str, spec: &impl Serialize) -> Option<Value> {
     let mut spec = serde_json::to_value(spec).ok()?;
     spec.as_object_mut()?.retain(|_, field| *field != json!({}));
     Some(json!({"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec}))
-}
-
-/// Builds a BGPClusterConfig that is labeled to be applied last, so that the selector [`NOT_LAST`] excludes it.
-fn cluster_config(name: &str, spec: &BGPClusterConfigSpec) -> Option<Value> {
-    let mut object = object("BGPClusterConfig", name, spec)?;
-    object["metadata"]["labels"] = json!({"announcer.dev/apply": "last"});
-    Some(object)
 }
 
 /// Parses the `spec` of another load balancer's object into announcer's type `S`, ignoring unknown fields. On failure,
@@ -111,10 +84,11 @@ fn read<S: DeserializeOwned>(object: &Value, notes: &mut Vec<Note>) -> Option<S>
 /// Converts Cilium's BGP objects. The fields are the same, but an absent selector matches nothing in Cilium and
 /// everything in announcer.
 pub(super) fn of_cilium(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value> {
+    let objects = &with_modern_kinds(objects, notes);
     let mut converted = Vec::new();
     for cluster in of_kind(objects, CILIUM_CLUSTER) {
         let spec = read::<BGPClusterConfigSpec>(cluster, notes);
-        converted.extend(spec.and_then(|spec| cluster_config(name_of(cluster), &spec)));
+        converted.extend(spec.and_then(|spec| object("BGPClusterConfig", name_of(cluster), &spec)));
     }
     for peer in of_kind(objects, CILIUM_PEER) {
         let Some(mut spec) = read::<BGPPeerConfigSpec>(peer, notes) else { continue };
@@ -157,13 +131,6 @@ pub(super) fn of_cilium(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value> 
             converted.extend(object);
         }
     }
-    notes.extend(of_kind(objects, CILIUM_OLD).map(|old| {
-        Note::on(
-            old,
-            "this legacy resource was not converted; create a BGPClusterConfig with the same neighbors (see \
-             docs/guides/bgp.md)",
-        )
-    }));
     converted
 }
 
@@ -175,27 +142,39 @@ pub(super) fn of_metallb(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value>
     let have_peers =
         advertisements.iter().any(|one| one["spec"]["peers"].as_array().is_some_and(|all| !all.is_empty()));
     let mut converted = Vec::new();
+    let mut grouped = Vec::new();
     for peer in peers.iter().copied() {
-        let nodes = advertising_nodes(peer, &advertisements).unwrap_or_default();
-        converted.extend(metallb_peer(peer, nodes, have_peers, notes));
+        let name = name_of(peer);
+        if let Some(nodes) = advertising_nodes(peer, &advertisements) {
+            let own = have_peers.then(|| json!({"matchLabels": {(format!("{PEER_LABEL}/{name}")): "yes"}}));
+            converted.extend(metallb_peer(peer, name, nodes, own, notes));
+            continue;
+        }
+        let own = advertisements.iter().filter(|advertisement| is_advertised_to(advertisement, peer));
+        let own: Vec<_> = own.map(|one| (name_of(one), list(&one["spec"]["nodeSelectors"]))).collect();
+        let groups = node_groups::divide(&own).unwrap_or_else(|| {
+            let text = "its advertisements have too many combinations of nodeSelectors, so every node advertises all \
+                 of them. Give the nodes of each combination a common label, and select that";
+            notes.push(Note::on(peer, text));
+            let advertisements = own.iter().map(|(name, _)| *name).collect();
+            vec![node_groups::NodeGroup { nodes: LabelSelector::default(), advertisements }]
+        });
+        for (i, group) in groups.into_iter().enumerate() {
+            let rule = json!({"key": ADVERTISEMENT_LABEL, "operator": "In", "values": group.advertisements});
+            let (name, own) = (format!("{name}-{}", i + 1), json!({"matchExpressions": [rule]}));
+            // Every group would add the same notes.
+            let notes = if i == 0 { &mut *notes } else { &mut Vec::new() };
+            converted.extend(metallb_peer(peer, &name, group.nodes, Some(own), notes));
+            grouped.extend(group.advertisements);
+        }
     }
     for advertisement in advertisements.iter().copied() {
-        let own_peers = peers.iter().copied().filter(|peer| is_advertised_to(advertisement, peer));
-        if !list(&advertisement["spec"]["nodeSelectors"]).is_empty() {
-            let unrestricted = own_peers.clone().filter(|peer| advertising_nodes(peer, &advertisements).is_none());
-            notes.extend(unrestricted.map(|peer| {
-                let text = format!(
-                    "the nodeSelectors were not converted for peer {}, so every node that has a session with it \
-                     advertises the IPs. announcer selects nodes for each peer: give all advertisements for that \
-                     peer the same single selector, or set the BGPClusterConfig's nodeSelector",
-                    name_of(peer)
-                );
-                Note::on(advertisement, text)
-            }));
+        let own_peers = peers.iter().copied().filter(|peer| have_peers && is_advertised_to(advertisement, peer));
+        let mut labels: serde_json::Map<String, Value> =
+            own_peers.map(|peer| (format!("{PEER_LABEL}/{}", name_of(peer)), "yes".into())).collect();
+        if grouped.contains(&name_of(advertisement)) {
+            labels.insert(ADVERTISEMENT_LABEL.to_owned(), name_of(advertisement).into());
         }
-        let labels = own_peers.filter(|_| have_peers);
-        let labels: serde_json::Map<String, Value> =
-            labels.map(|peer| (format!("{PEER_LABEL}/{}", name_of(peer)), "yes".into())).collect();
         converted.extend(metallb_advertisement(advertisement, objects, notes).map(|mut object| {
             if !labels.is_empty() {
                 object["metadata"]["labels"] = labels.into();
@@ -220,19 +199,23 @@ fn is_advertised_to(advertisement: &Value, peer: &Value) -> bool {
 
 /// Returns the selector for the nodes that advertise routes to `peer`. Returns `None` if its advertisements select
 /// different nodes, or if their `nodeSelectors` cannot be merged.
-///
-/// A BGPServiceAdvertisement has no node selector, and a node has only one session with each peer. The selector can
-/// therefore only restrict the whole session.
 fn advertising_nodes(peer: &Value, advertisements: &[&Value]) -> Option<LabelSelector> {
     let own = advertisements.iter().filter(|advertisement| is_advertised_to(advertisement, peer));
     let mut selectors = own.map(|advertisement| union(&list(&advertisement["spec"]["nodeSelectors"])));
-    let first = selectors.next()?;
+    let first = selectors.next().unwrap_or_else(|| Some(LabelSelector::default()));
     selectors.all(|other| other == first).then_some(first)?
 }
 
-/// Converts a BGPPeer. Only the nodes that also match `advertising` get a session.
-fn metallb_peer(peer: &Value, advertising: LabelSelector, have_peers: bool, notes: &mut Vec<Note>) -> Vec<Value> {
-    let (name, spec) = (name_of(peer), &peer["spec"]);
+/// Converts a BGPPeer to two objects called `name`. Only the nodes that also match `advertising` get a session.
+/// `selector` selects the advertisements; `None` selects all.
+fn metallb_peer(
+    peer: &Value,
+    name: &str,
+    advertising: LabelSelector,
+    selector: Option<Value>,
+    notes: &mut Vec<Note>,
+) -> Vec<Value> {
+    let spec = &peer["spec"];
     let text = |field: &str| spec[field].as_str().filter(|text| !text.is_empty());
     let seconds = |field: &str| {
         let time: SignedDuration = text(field)?.parse().ok()?;
@@ -264,19 +247,18 @@ fn metallb_peer(peer: &Value, advertising: LabelSelector, have_peers: bool, note
         "nodeSelector": intersection(nodes, advertising),
         "bgpInstances": [{"name": "metallb", "localASN": spec["myASN"], "peers": [entry]}],
     }});
-    let selector =
-        if have_peers { json!({"matchLabels": {(format!("{PEER_LABEL}/{name}")): "yes"}}) } else { Value::Null };
     let families = ["ipv4", "ipv6"].map(|afi| json!({"afi": afi, "safi": "unicast", "advertisements": selector}));
     let mut config = json!({"spec": {
         "transport": {"peerPort": spec["peerPort"].as_i64().filter(|port| *port != 179)},
         "timers": {"holdTimeSeconds": seconds("holdTime"), "keepAliveTimeSeconds": seconds("keepaliveTime")},
-        "authSecretRef": has_password.then_some(name),
+        "authSecretRef": has_password.then(|| name_of(peer)),
         "bfd": text("bfdProfile").map(|_| json!({"enabled": true})),
     }});
-    if have_peers {
+    if selector.is_some() {
         config["spec"]["families"] = families.to_vec().into();
     }
-    let cluster = read::<BGPClusterConfigSpec>(&cluster, notes).and_then(|spec| cluster_config(name, &spec));
+    let cluster =
+        read::<BGPClusterConfigSpec>(&cluster, notes).and_then(|spec| object("BGPClusterConfig", name, &spec));
     let config = read::<BGPPeerConfigSpec>(&config, notes).and_then(|spec| object("BGPPeerConfig", name, &spec));
     cluster.into_iter().chain(config).collect()
 }
@@ -357,9 +339,9 @@ spec: {aggregationLength: 32, aggregationLengthV6: 64, localPref: 200, communiti
             &mut notes,
         );
         insta::assert_snapshot!(shown(&converted, &notes), @r#"
-        BGPClusterConfig tor {"announcer.dev/apply":"last"} {"bgpInstances":[{"localASN":64500,"name":"metallb","peers":[{"name":"tor","peerASN":64501,"peerAddress":"10.0.0.1","peerConfigRef":{"name":"tor"}}]}],"nodeSelector":{"matchLabels":{"rack":"a"}}}
+        BGPClusterConfig tor {"bgpInstances":[{"localASN":64500,"name":"metallb","peers":[{"name":"tor","peerASN":64501,"peerAddress":"10.0.0.1","peerConfigRef":{"name":"tor"}}]}],"nodeSelector":{"matchLabels":{"rack":"a"}}}
         BGPPeerConfig tor {"authSecretRef":"tor","bfd":{"enabled":true},"families":[{"advertisements":{"matchLabels":{"bgp-peer/tor":"yes"}},"afi":"ipv4","safi":"unicast"},{"advertisements":{"matchLabels":{"bgp-peer/tor":"yes"}},"afi":"ipv6","safi":"unicast"}],"timers":{"holdTimeSeconds":90}}
-        BGPClusterConfig spare {"announcer.dev/apply":"last"} {"bgpInstances":[{"localASN":64500,"name":"metallb","peers":[{"autoDiscovery":{"mode":"Unnumbered","unnumbered":{"interface":"eth1"}},"name":"spare","peerASN":64501,"peerConfigRef":{"name":"spare"}}]}]}
+        BGPClusterConfig spare {"bgpInstances":[{"localASN":64500,"name":"metallb","peers":[{"autoDiscovery":{"mode":"Unnumbered","unnumbered":{"interface":"eth1"}},"name":"spare","peerASN":64501,"peerConfigRef":{"name":"spare"}}]}]}
         BGPPeerConfig spare {"families":[{"advertisements":{"matchLabels":{"bgp-peer/spare":"yes"}},"afi":"ipv4","safi":"unicast"},{"advertisements":{"matchLabels":{"bgp-peer/spare":"yes"}},"afi":"ipv6","safi":"unicast"}]}
         BGPServiceAdvertisement all {"bgp-peer/tor":"yes"} {"advertisements":[{"advertisementType":"Service","attributes":{"communities":{"large":["1:2:3"],"standard":["65535:65282"]},"localPreference":200},"service":{"addresses":["LoadBalancerIP"],"aggregationLengthIPv6":64}}]}
         BGPPeer tor: store the password in the Secret announcer-bgp in announcer's namespace, under the key specified by authSecretRef
@@ -368,7 +350,7 @@ spec: {aggregationLength: 32, aggregationLengthV6: 64, localPref: 200, communiti
     }
 
     #[test]
-    fn advertisement_node_selectors_restrict_peer_only_if_they_agree() {
+    fn advertisements_with_different_nodes_get_separate_sessions() {
         let mut notes = Vec::new();
         let all = objects(
             "
@@ -391,9 +373,13 @@ spec: {peers: [b]}
         );
         let converted = of_metallb(&all, &mut notes);
         let nodes: Vec<_> = of_kind(&converted, "BGPClusterConfig").map(|one| &one["spec"]["nodeSelector"]).collect();
-        assert_eq!(nodes, [&json!({"matchLabels": {"rack": "a", "role": "edge"}}), &Value::Null]);
-        let [note] = notes.as_slice() else { panic!("{notes:?}") };
-        assert!(note.about == "BGPAdvertisement edge" && note.text.contains("peer b"), "{note:?}");
+        let role = |operator| json!({"matchExpressions": [{"key": "role", "operator": operator, "values": ["edge"]}]});
+        assert_eq!(nodes, [&json!({"matchLabels": {"rack": "a", "role": "edge"}}), &role("In"), &role("NotIn")]);
+        let selected = "/spec/families/0/advertisements/matchExpressions/0/values";
+        let selected: Vec<_> = of_kind(&converted, "BGPPeerConfig").filter_map(|one| one.pointer(selected)).collect();
+        assert_eq!(selected, [&json!(["edge", "everywhere"]), &json!(["everywhere"])]);
+        let is_labeled = |one: &Value| one["metadata"]["labels"][ADVERTISEMENT_LABEL] == name_of(one);
+        assert!(of_kind(&converted, "BGPServiceAdvertisement").all(is_labeled) && notes.is_empty(), "{notes:?}");
     }
 
     #[test]
@@ -447,7 +433,7 @@ spec: {advertisements: [{advertisementType: PodCIDR}, {advertisementType: Servic
             &mut notes,
         );
         insta::assert_snapshot!(shown(&converted, &notes), @r#"
-        BGPClusterConfig home {"announcer.dev/apply":"last"} {"bgpInstances":[{"localASN":64514,"name":"main","peers":[{"name":"unifi","peerASN":64513,"peerAddress":"192.168.1.1","peerConfigRef":{"name":"unifi"}}]}]}
+        BGPClusterConfig home {"bgpInstances":[{"localASN":64514,"name":"main","peers":[{"name":"unifi","peerASN":64513,"peerAddress":"192.168.1.1","peerConfigRef":{"name":"unifi"}}]}]}
         BGPPeerConfig unifi {"families":[{"advertisements":{"matchLabels":{"advertise":"bgp"}},"afi":"ipv4","safi":"unicast"}]}
         BGPServiceAdvertisement services {"advertise":"bgp"} {"advertisements":[{"advertisementType":"Service","selector":{"matchExpressions":[{"key":"somekey","operator":"NotIn","values":["never-used-value"]}]},"service":{"addresses":["LoadBalancerIP"]}}]}
         CiliumBGPAdvertisement services: announcer advertises only Service IPs. To keep using Cilium's BGP for other advertisement types (PodCIDR), give announcer's sessions a different source IP with transport.sourceInterface in the BGPPeerConfig

@@ -1,15 +1,19 @@
 //! Converts Cilium's LB-IPAM and L2 announcement objects. announcer's CRDs have a superset of their fields.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::{Migration, Note, ObjectQuery, Step, bgp, gateways, name_of, of_kind};
+use super::{
+    Migration, Note, ObjectQuery, bgp,
+    change::{Action, Change},
+    gateways, name_of, of_kind, peering_policy,
+};
 use crate::crd::{
     L2AnnouncementPolicy, LoadBalancerIPPool,
     cilium::{GROUP, POLICY, POOL, policy_spec, pool_spec},
 };
 
 const fn query(kind: &'static str) -> ObjectQuery {
-    ObjectQuery { group: GROUP, kind, only: None }
+    ObjectQuery::all(GROUP, kind)
 }
 
 pub(super) const QUERIES: [ObjectQuery; 7] = [
@@ -26,7 +30,15 @@ pub(super) fn convert(objects: &[Value]) -> Migration {
     let mut migration = Migration::default();
     for object in of_kind(objects, POOL) {
         match pool_spec(object) {
-            Ok(spec) => migration.pools.push(LoadBalancerIPPool::new(name_of(object), spec)),
+            Ok(spec) => {
+                let mut pool = LoadBalancerIPPool::new(name_of(object), spec);
+                // Other labels are not copied, because Helm and Argo CD use labels to mark the objects that they own.
+                for key in of_kind(objects, peering_policy::KIND).flat_map(peering_policy::pool_label_keys) {
+                    let Some(value) = object["metadata"]["labels"][key].as_str() else { continue };
+                    pool.metadata.labels.get_or_insert_default().insert(key.to_owned(), value.to_owned());
+                }
+                migration.pools.push(pool);
+            }
             Err(error) => {
                 migration.notes.push(Note::on(object, format!("skipped because it cannot be parsed: {error}")))
             }
@@ -44,29 +56,29 @@ pub(super) fn convert(objects: &[Value]) -> Migration {
     migration
 }
 
-/// Returns the steps that stop Cilium's IP allocator. It must be stopped first, because it removes the IPs of Services
-/// whose pool is deleted.
-pub(super) fn stop() -> Vec<Step> {
-    vec![Step::new(
-        "Disable Cilium LB IPAM. Do not delete Cilium's pools while LB IPAM is running, or Services will lose \
-         their IPs. If your Cilium chart has no enableLBIPAM value, scale deployment/cilium-operator to 0 instead, \
-         delete the CiliumLoadBalancerIPPools, then scale the Deployment back up.",
-        &[
-            "helm -n kube-system upgrade cilium cilium/cilium --version <yours> --reuse-values --set enableLBIPAM=false \
-           --set operator.rollOutPods=true",
-        ],
-    )]
+/// Disables LB IPAM. Only the operator restarts.
+pub(super) fn stop_allocator() -> Vec<Change> {
+    let upgrade = |enabled: bool| {
+        vec![
+            r#"version=$(helm -n kube-system get metadata cilium | awk '$1 == "VERSION:" {print $2}')"#.to_owned(),
+            format!(
+                "helm -n kube-system upgrade cilium cilium/cilium --version $version --reuse-values \
+                 --set enableLBIPAM={enabled} --set operator.rollOutPods=true"
+            ),
+        ]
+    };
+    let text = "Disable LB IPAM in Cilium's Helm values. Keep Cilium's pools.".to_owned();
+    let values = json!({"enableLBIPAM": false, "operator": {"rollOutPods": true}});
+    let change = Change { text, files: vec![], commands: upgrade(false), undo: upgrade(true) };
+    vec![change.with_file(Action::Values, "cilium-values.yaml", vec![values])]
 }
 
-pub(super) fn remove() -> Step {
-    Step::new(
-        "Delete Cilium's policies and pools so that Cilium stops announcing the IPs without a restart. Then disable \
-         L2 announcements in Cilium. Afterwards, you can reset ANNOUNCER_CLASSLESS to its default.",
-        &[
-            "kubectl delete ciliuml2announcementpolicies,ciliumloadbalancerippools --all",
-            "helm -n kube-system upgrade cilium cilium/cilium --version <yours> --reuse-values --set l2announcements.enabled=false",
-        ],
-    )
+/// Removes the objects that make Cilium answer ARP and open BGP sessions. Unlike a change of its Helm values, this
+/// takes effect, and can be reverted, without restarting Cilium.
+pub(super) fn stop_announcing(objects: &[Value]) -> Vec<Change> {
+    let text = "Remove these objects of Cilium, and no others. Cilium does not restart.";
+    let announcing = [POLICY, bgp::CILIUM_CLUSTER, peering_policy::KIND].into_iter();
+    Vec::from_iter(Change::remove("cilium-objects.yaml", text, announcing.flat_map(|kind| of_kind(objects, kind))))
 }
 
 #[cfg(test)]

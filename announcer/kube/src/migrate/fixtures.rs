@@ -3,15 +3,14 @@
 use announcer_core::state::ClusterState;
 use serde_json::Value;
 
-use super::Migration;
-use crate::watch::list;
+use super::{Migration, cluster_state};
 
 pub(super) fn objects(yaml: &str) -> Vec<Value> {
     serde_saphyr::from_multiple(yaml).unwrap()
 }
 
 pub(super) fn state(yaml: &str) -> ClusterState {
-    list::from_objects(&objects(yaml))
+    cluster_state(&objects(yaml))
 }
 
 /// Returns the YAML of a LoadBalancer Service that has `ip` in its status and the given additional metadata and spec
@@ -36,5 +35,5 @@ pub(super) fn specs(migration: &Migration) -> String {
         let kind = if object["kind"] == "LoadBalancerIPPool" { "pool" } else { "policy" };
         format!("{kind} {} {}\n", object["metadata"]["name"].as_str().unwrap(), object["spec"])
     };
-    migration.objects().unwrap().into_iter().map(line).collect()
+    migration.objects().into_iter().map(line).collect()
 }

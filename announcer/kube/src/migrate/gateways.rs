@@ -1,79 +1,63 @@
 //! Pins Cilium's Gateways and Ingresses to their current nodes during the migration.
 //!
 //! Their open connections terminate in the Envoy on the node that answers ARP, so they may break if the IP moves. Each
-//! one gets a policy that selects only its current node. The general policies are applied afterwards: they add the
-//! other nodes, and the IP stays on its preferred node.
-
-use std::collections::BTreeMap;
+//! one gets a policy that selects only its current node. Until the last commit, the general policies are replaced by
+//! copies that exclude them. The general policies then add the other nodes, and the IP stays on its preferred node.
 
 use announcer_core::{
-    ipam::IpamSettings,
     names,
     state::{ClusterState, ObjectName, Policy, Service},
 };
 use kube::ResourceExt;
 use serde_json::{Value, json};
 
-use super::{Migration, Note, ObjectQuery, Step, abbreviated_list, bgp, name_of, of_kind, served};
-use crate::crd::{L2AnnouncementPolicy, L2AnnouncementPolicySpec};
+use super::{Migration, ObjectQuery, name_of, of_kind, selectors::requiring};
+use crate::crd::{L2AnnouncementPolicy, L2AnnouncementPolicySpec, LabelSelectorOperator};
 
 /// Query for the Leases that Cilium creates, one for each Service that it announces.
-pub(super) const LEASES: ObjectQuery = ObjectQuery { group: "coordination.k8s.io", kind: "Lease", only: None };
+pub(super) const LEASES: ObjectQuery = ObjectQuery::all("coordination.k8s.io", "Lease");
 const HOSTNAME: &str = "kubernetes.io/hostname";
-/// Label for the L2AnnouncementPolicies to apply in the second phase, after the Gateway IPs are pinned to their current
-/// nodes. The selector [`FIRST`] matches the objects of the first phase.
-const SECOND: (&str, &str) = ("announcer.dev/apply", "second");
-pub(super) const FIRST: &str = "!announcer.dev/apply";
+/// Label of the L2AnnouncementPolicies that are applied only after announcer announces the pinned IPs.
+const DEFERRED: (&str, &str) = ("announcer.dev/apply", "last");
+
+/// Whether `object` belongs to the last commit.
+pub(super) fn is_deferred(object: &Value) -> bool {
+    object["metadata"]["labels"][DEFERRED.0] == DEFERRED.1
+}
 
 /// Keeps the IP of each Gateway and Ingress on the node that currently announces it, by adding an L2AnnouncementPolicy
 /// that selects only the holder of its Cilium Lease.
 ///
-/// Returns the migration step that applies the remaining policies. If `objects` contains no such Lease, changes nothing
-/// and returns `None`.
-pub(super) fn pin(
-    migration: &mut Migration,
-    objects: &[Value],
-    state: &ClusterState,
-    settings: &IpamSettings,
-) -> Option<Step> {
+/// Changes nothing if `objects` contains no such Lease.
+pub(super) fn pin(migration: &mut Migration, objects: &[Value], state: &ClusterState) {
     let pin_of = |(name, service): (&ObjectName, &Service)| {
         let lease = format!("cilium-l2announce-{}-{}", name.namespace, name.name);
         let lease = of_kind(objects, LEASES.kind).find(|object| name_of(object) == lease)?;
         let node = lease["spec"]["holderIdentity"].as_str().filter(|node| !node.is_empty())?;
         let hostname = state.nodes.get(node).and_then(|node| node.labels.get(HOSTNAME)).map_or(node, String::as_str);
-        Some((name.clone(), policy(name, hostname, &announcing(&migration.policies, name, service)?.spec)?))
+        policy(name, hostname, &announcing(&migration.policies, name, service)?.spec)
     };
     let is_envoys = |(_, service): &(&ObjectName, &Service)| service.is_cilium_proxy();
-    let (services, pins): (Vec<_>, Vec<_>) = state.services.iter().filter(is_envoys).filter_map(pin_of).unzip();
+    let pins: Vec<_> = state.services.iter().filter(is_envoys).filter_map(pin_of).collect();
     if pins.is_empty() {
-        return None;
+        return;
     }
+    let copies: Vec<_> = migration.policies.iter().map(without_gateways).collect();
     for policy in &mut migration.policies {
-        policy.labels_mut().insert(SECOND.0.to_owned(), SECOND.1.to_owned());
+        policy.labels_mut().insert(DEFERRED.0.to_owned(), DEFERRED.1.to_owned());
     }
-    migration.policies.extend(pins);
-    let own = state.services.iter().filter(|(_, service)| service.class.as_deref() == Some(names::CLASS));
-    let own: Vec<String> = own.map(|(name, _)| name.to_string()).collect();
-    if !own.is_empty() {
-        migration.notes.push(Note::new(
-            abbreviated_list("Service", own),
-            "if announcer has no L2AnnouncementPolicy yet, create one for these Services before you begin. Once \
-             any policy exists, only Services selected by a policy are announced",
-        ));
-    }
-    let is_selected = |(name, service): &(&ObjectName, &Service)| {
-        !services.contains(name) && announcing(&migration.policies, name, service).is_some()
-    };
-    let others = served(state, settings).filter(is_selected).map(|(name, _)| name);
-    let apply = format!("kubectl apply -f FILE -l '{}'", bgp::NOT_LAST);
-    Some(Step {
-        text: "If the Cilium agents have restarted since you generated these objects, the Gateway IPs may have \
-             moved to other nodes; in that case, regenerate and reapply the objects first. To preserve \
-             connections, the commands below wait until announcer announces each Gateway IP from its current node, \
-             and then apply the remaining policies. Gateways cannot fail over until this step is complete."
-            .to_owned(),
-        commands: waits(&services).chain([apply]).chain(waits(others)).collect(),
-    })
+    migration.policies.extend(copies.into_iter().chain(pins));
+}
+
+/// Returns a copy of `policy` that selects no Gateway or Ingress of Cilium.
+fn without_gateways(policy: &L2AnnouncementPolicy) -> L2AnnouncementPolicy {
+    let selector = [names::CILIUM_GATEWAY_LABEL, names::CILIUM_INGRESS_LABEL]
+        .into_iter()
+        .fold(policy.spec.service_selector.clone().unwrap_or_default(), |selector, key| {
+            requiring(selector, key, LabelSelectorOperator::DoesNotExist, vec![])
+        });
+    let spec = L2AnnouncementPolicySpec { service_selector: Some(selector), ..policy.spec.clone() };
+    L2AnnouncementPolicy::new(&format!("{}-without-gateways", policy.name_any()), spec)
 }
 
 /// Returns the first L2AnnouncementPolicy that announces the Service's load balancer IPs.
@@ -86,17 +70,6 @@ fn announcing<'p>(
     policies
         .iter()
         .find(|policy| policy.spec.load_balancer_ips && Policy::from(*policy).service_selector.matches(&labels))
-}
-
-/// Returns one `kubectl wait` command per namespace, which waits until these Services are announced.
-fn waits<'n>(services: impl IntoIterator<Item = &'n ObjectName>) -> impl Iterator<Item = String> {
-    let mut by_namespace: BTreeMap<&str, String> = BTreeMap::new();
-    for ObjectName { namespace, name } in services {
-        *by_namespace.entry(namespace).or_default() += &format!(" service/{name}");
-    }
-    by_namespace.into_iter().map(|(namespace, services)| {
-        format!("kubectl -n {namespace} wait{services} --for=condition={} --timeout=5m", names::CONDITION_ANNOUNCED)
-    })
 }
 
 /// Builds a copy of the policy `selecting` that is restricted to one Service and one node.
@@ -117,9 +90,9 @@ fn policy(service: &ObjectName, hostname: &str, selecting: &L2AnnouncementPolicy
 #[cfg(test)]
 mod tests {
     use crate::migrate::{
-        Provider,
+        Action, Provider,
         fixtures::{objects, service, specs, state},
-        migrate,
+        migrate, name_of,
     };
 
     #[test]
@@ -141,11 +114,12 @@ mod tests {
         let node = r#""nodeSelector":{"matchLabels":{"kubernetes.io/hostname":"n2"}}"#;
         assert!(matches!(pins[..], [pin] if pin.starts_with("policy home.web ") && pin.contains(node)), "{specs}");
         assert!(pins[0].contains("eth0") && pins[0].contains(r#""loadBalancerIPs":true"#), "{specs}");
-        let commands: Vec<&String> = migration.steps.iter().flat_map(|step| &step.commands).collect();
-        let applied: Vec<_> = commands.iter().filter_map(|line| line.strip_prefix("kubectl apply -f FILE")).collect();
-        assert_eq!(applied, [" -l '!announcer.dev/apply'", " -l 'announcer.dev/apply!=last'"]);
-        let waits = commands.iter().filter_map(|line| line.strip_prefix("kubectl -n web wait ")?.split(" --").next());
-        assert!(waits.eq(["service/home", "service/plain"]), "{commands:?}");
+        let added = |commit: usize| -> Vec<&str> {
+            let files = migration.commits[commit].changes.iter().flat_map(|change| &change.files);
+            files.filter(|file| file.action == Action::Add).flat_map(|file| &file.documents).map(name_of).collect()
+        };
+        assert_eq!(added(0), ["cilium-in-use", "external-without-gateways", "lan-without-gateways", "home.web"]);
+        assert_eq!(added(2), ["external", "lan"]);
 
         let without_leases = migrate(Provider::Cilium, &objects(policy), &state(&services));
         assert!(matches!(&without_leases.policies[..], [only] if only.metadata.labels.is_none()));

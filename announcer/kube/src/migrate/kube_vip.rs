@@ -1,5 +1,7 @@
 //! Converts kube-vip's configuration: the cloud provider's ConfigMap and the Service annotations.
 
+mod changes;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -12,19 +14,25 @@ use announcer_core::{
 use ipnet::IpNet;
 use serde_json::Value;
 
+pub(super) use self::changes::{check, stop_allocator, stop_announcing};
 use super::{
-    Migration, Note, ObjectQuery, ServiceEdit, Step, abbreviated_list, default_pool,
+    Migration, Note, ObjectQuery, ServiceEdit, abbreviated_list, default_pool,
     in_use::blocks,
     of_kind,
     selectors::{in_namespaces, unless_all},
+    workloads,
 };
 use crate::crd::{
     L2AnnouncementPolicy, L2AnnouncementPolicySpec, LabelSelector, LabelSelectorOperator, LoadBalancerIPPool,
     LoadBalancerIPPoolSpec,
 };
 
-pub(super) const QUERIES: [ObjectQuery; 1] =
-    [ObjectQuery { group: "", kind: "ConfigMap", only: Some(("kube-system", "kubevip")) }];
+pub(super) const QUERIES: [ObjectQuery; 4] = [
+    ObjectQuery { group: "", kind: "ConfigMap", fields: "metadata.namespace=kube-system,metadata.name=kubevip" },
+    ObjectQuery { group: "", kind: "Pod", fields: "metadata.namespace=kube-system" },
+    workloads::DEPLOYMENTS,
+    workloads::DAEMON_SETS,
+];
 
 const GLOBAL: &str = "global";
 const REQUESTED_IPS: &str = "kube-vip.io/loadbalancerIPs";
@@ -278,29 +286,6 @@ fn fix_dhcp_address((name, service): (&ObjectName, &Service)) -> Option<ServiceE
         annotations: [(REQUESTED_IPS.to_owned(), requested.join(","))].into(),
         load_balancer_ip: by_field.then_some(first),
     })
-}
-
-pub(super) fn stop() -> Vec<Step> {
-    vec![Step::new(
-        "If a Service uses kube-vip's control plane VIP, assign another IP to that Service first; otherwise \
-         announcer would take over the VIP and reject connections to the API server. Then stop kube-vip's cloud \
-         provider, if it is installed. kube-vip itself keeps announcing the IPs.",
-        &["kubectl -n kube-system scale deployment/kube-vip-cloud-provider --replicas=0"],
-    )]
-}
-
-/// Returns the step that disables kube-vip for Services.
-///
-/// kube-vip is not deleted, because it may hold the control plane VIP. This must be the last step, because it restarts
-/// kube-vip, which moves the control plane VIP.
-pub(super) fn remove() -> Step {
-    Step::new(
-        "Disable kube-vip for Services. If it runs as a static pod, set svc_enable=false in its manifest. \
-         kube-vip restarts and keeps the control plane VIP. Do not delete kube-vip if cp_enable is true. If \
-         kube-vip advertises Services over BGP, configure announcer's sessions before this step \
-         (docs/guides/bgp.md). Afterwards, you can reset ANNOUNCER_CLASSLESS to its default.",
-        &["kubectl -n kube-system set env daemonset/kube-vip-ds svc_enable=false"],
-    )
 }
 
 #[cfg(test)]

@@ -5,37 +5,43 @@ pub(super) mod pool_selection;
 use std::collections::{BTreeMap, BTreeSet};
 
 use announcer_core::names;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{
-    Migration, Note, ObjectQuery, Step, bgp, default_pool, name_of, of_kind,
+    Migration, Note, ObjectQuery, bgp,
+    change::{Action, Change},
+    default_pool, name_of, of_kind,
     selectors::{in_namespaces, list, matcher, read, requiring, union, unless_all},
+    workloads,
 };
 use crate::crd::{
     AddressBlock, L2AnnouncementPolicy, L2AnnouncementPolicySpec, LabelSelector, LabelSelectorOperator,
     LoadBalancerIPPool, LoadBalancerIPPoolSpec, PreferredNodes,
 };
 
+pub(super) const GROUP: &str = "metallb.io";
+
 const fn query(kind: &'static str) -> ObjectQuery {
-    ObjectQuery { group: "metallb.io", kind, only: None }
+    ObjectQuery::all(GROUP, kind)
 }
 
 const POOL: &str = "IPAddressPool";
 /// The Kubernetes kind of address pools in MetalLB versions before 0.13.
 const OLD_POOL: &str = "AddressPool";
-const NAMESPACE: &str = "metallb-system";
 /// Name of the policy that keeps IPs unannounced if MetalLB has no advertisement for them.
 const SILENT_POLICY: &str = "metallb-unannounced";
 
-pub(super) const QUERIES: [ObjectQuery; 8] = [
+pub(super) const QUERIES: [ObjectQuery; 10] = [
     query(POOL),
     query(OLD_POOL),
     query("L2Advertisement"),
     query(bgp::METALLB[0]),
     query(bgp::METALLB[1]),
     query(bgp::METALLB[2]),
-    ObjectQuery { group: "", kind: "Namespace", only: None },
-    ObjectQuery { group: "", kind: "ConfigMap", only: Some((NAMESPACE, "config")) },
+    ObjectQuery::all("", "Namespace"),
+    ObjectQuery { group: "", kind: "ConfigMap", fields: "metadata.namespace=metallb-system,metadata.name=config" },
+    workloads::DEPLOYMENTS,
+    workloads::DAEMON_SETS,
 ];
 
 pub(super) fn convert(objects: &[Value]) -> Migration {
@@ -213,25 +219,38 @@ fn unsupported(objects: &[Value]) -> Vec<Note> {
     notes
 }
 
-/// Returns the steps that stop MetalLB's controller. It must be stopped first, because it removes the IPs of Services
-/// whose pool is deleted.
-pub(super) fn stop(objects: &[Value]) -> Vec<Step> {
-    let namespace = of_kind(objects, POOL).find_map(|pool| pool["metadata"]["namespace"].as_str()).unwrap_or(NAMESPACE);
-    vec![Step::new(
-        "Stop MetalLB's controller. Do not delete the MetalLB pools before this step, or the Services will lose \
-         their IPs. The speakers keep announcing the IPs. (With Helm, the Deployment is named after the release: \
-         metallb-controller.)",
-        &[&format!("kubectl -n {namespace} scale deployment/controller --replicas=0")],
-    )]
+/// Scales MetalLB's controller to zero.
+///
+/// The controller also serves MetalLB's validating webhook. GitOps controllers keep applying MetalLB's objects, which
+/// fails unless the API server ignores the missing webhook.
+pub(super) fn stop_allocator(objects: &[Value]) -> Vec<Change> {
+    let text = "Scale MetalLB's controller to zero. Keep MetalLB's pools. The speakers keep announcing the IPs.";
+    let controller = workloads::find(objects, "Deployment", "metallb/controller").into_iter().next();
+    let stop = controller.map_or_else(|| Change::manual(text), |found| Change::scale_down(found.object, text));
+    let webhook = Change::manual(
+        "With GitOps, let the API server ignore MetalLB's webhook while the controller is stopped. Without the chart, \
+         set failurePolicy to Ignore in its ValidatingWebhookConfiguration.",
+    );
+    let values = json!({"crds": {"validationFailurePolicy": "Ignore"}});
+    vec![stop, webhook.with_file(Action::Values, "metallb-values.yaml", vec![values])]
 }
 
-pub(super) fn remove() -> Step {
-    Step::new(
-        "Uninstall MetalLB with the tool that installed it. If you reach the API server through a Service, the \
-         connection may drop for a few seconds; if it does, run the command again. Afterwards, you can reset \
-         ANNOUNCER_CLASSLESS to its default.",
-        &["helm -n metallb-system uninstall metallb   # or: kubectl delete -f <its manifest>"],
-    )
+/// Stops the speakers. Uninstalling MetalLB instead could delete an advertisement while a speaker still has its session.
+pub(super) fn stop_announcing(objects: &[Value]) -> Vec<Change> {
+    let text = "Stop MetalLB's speakers with a node selector that matches no node (use either file).";
+    let selecting = |value: Value| json!({"nodeSelector": {"announcer.dev/retired": value}});
+    let [spec, undo] = [json!("true"), Value::Null].map(|value| json!({"template": {"spec": selecting(value)}}));
+    let speaker = workloads::find(objects, "DaemonSet", "metallb/speaker").into_iter().next();
+    let mut changes = vec![
+        speaker
+            .map_or_else(|| Change::manual(text), |found| Change::patch(found.object, text, &spec, &undo))
+            .with_file(Action::Values, "metallb-values.yaml", vec![json!({"speaker": selecting(json!("true"))})]),
+    ];
+    // In FRR-K8s mode, the BGP sessions belong to another DaemonSet and outlive the speakers.
+    let text = "Stop FRR-K8s, which holds MetalLB's BGP sessions, with the same node selector.";
+    let frr = workloads::find(objects, "DaemonSet", "metallb/frr-k8s");
+    changes.extend(frr.iter().map(|found| Change::patch(found.object, text, &spec, &undo)));
+    changes
 }
 
 #[cfg(test)]

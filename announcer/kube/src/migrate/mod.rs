@@ -1,33 +1,46 @@
-//! Plans the migration from another load balancer: converts its objects, reports what cannot be converted, and lists
-//! the steps that preserve every Service's IP.
+//! Plans the migration from another load balancer: converts its objects, reports what cannot be converted, predicts
+//! the effect on each Service, and divides the changes into Git commits.
 //!
 //! This module performs no I/O. The caller reads the objects and prints the result.
 
 mod bgp;
+mod change;
 mod cilium;
+mod commits;
 #[cfg(test)]
 mod fixtures;
 mod foreign_settings;
 mod gateways;
 mod in_use;
+mod input;
 mod kube_vip;
 mod metallb;
+mod node_groups;
+mod peering_policy;
+mod preflight;
 mod selectors;
 mod sharing;
 #[cfg(test)]
 mod tests;
+mod workloads;
 
 use std::{collections::BTreeMap, net::IpAddr};
 
 use announcer_core::{
-    ipam::{Classless, IpamSettings, preview::Preview},
+    ipam::{Classless, IpamSettings},
     names,
-    state::{ClusterState, ObjectName, Policy, Pool, Service},
+    state::{ClusterState, ObjectName, Service},
 };
-use kube::{Resource, ResourceExt};
+use kube::Resource;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
+pub use self::{
+    change::{Action, Change, File},
+    commits::Commit,
+    input::{ObjectQuery, cluster_state},
+    preflight::ServiceReport,
+};
 use crate::crd::{L2AnnouncementPolicy, LoadBalancerIPPool, LoadBalancerIPPoolSpec};
 
 /// The load balancer to migrate from.
@@ -38,16 +51,7 @@ pub enum Provider {
     KubeVip,
 }
 
-/// Identifies Kubernetes objects to read from the cluster for a migration.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ObjectQuery {
-    pub group: &'static str,
-    pub kind: &'static str,
-    /// Namespace and name of the single object to read. `None` reads all objects of the kind.
-    pub only: Option<(&'static str, &'static str)>,
-}
-
-/// A migration plan: the converted objects, the differences in behaviour, and the steps for the user to perform.
+/// A migration plan: the converted objects, the differences in behaviour, and the commits for the user to make.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Migration {
     pub pools: Vec<LoadBalancerIPPool>,
@@ -58,7 +62,15 @@ pub struct Migration {
     pub edits: Vec<ServiceEdit>,
     /// Notes on settings that cannot be converted, or can be converted only approximately.
     pub notes: Vec<Note>,
-    /// The steps of the migration, in order.
+    /// The effect on each Service that announcer takes over.
+    pub services: Vec<ServiceReport>,
+    /// Reasons, other than `address_changes`, why the migration must not begin.
+    pub blockers: Vec<Note>,
+    /// Reasons why the old load balancer must keep announcing IPs. If there is one, the last commit is omitted.
+    pub retirement_blockers: Vec<Note>,
+    /// The commits, in order.
+    pub commits: Vec<Commit>,
+    /// The changes and checks of all commits, as commands.
     pub steps: Vec<Step>,
     /// Services whose IPs would change. This is empty for a safe migration.
     pub address_changes: Vec<AddressChange>,
@@ -100,25 +112,31 @@ pub struct AddressChange {
 }
 
 impl Provider {
-    /// Returns the queries for this load balancer's configuration objects, which are read in addition to Services and
-    /// Nodes.
-    #[must_use]
-    pub fn queries(self) -> &'static [ObjectQuery] {
-        match self {
+    /// Returns the queries for all objects that a migration from this load balancer reads.
+    pub fn queries(self) -> impl Iterator<Item = &'static ObjectQuery> {
+        let own: &[ObjectQuery] = match self {
             Self::Cilium => &cilium::QUERIES,
             Self::Metallb => &metallb::QUERIES,
             Self::KubeVip => &kube_vip::QUERIES,
-        }
+        };
+        input::QUERIES.iter().chain(own)
     }
 
     /// Whether `objects` include any of this load balancer's configuration. kube-vip can run without a ConfigMap, so a
     /// LoadBalancer Service is enough for it.
     #[must_use]
     pub fn is_configured_in(self, objects: &[Value]) -> bool {
-        let mut kinds = self.queries().iter().map(|query| query.kind);
-        kinds.any(|kind| !matches!(kind, "Namespace" | "Lease") && of_kind(objects, kind).next().is_some())
-            || self == Self::KubeVip
-                && of_kind(objects, "Service").any(|service| service["spec"]["type"] == "LoadBalancer")
+        let has_config = || of_kind(objects, "ConfigMap").any(|config| name_of(config) != "cilium-config");
+        let has_kind_of = |group: &str| {
+            self.queries().any(|query| query.group == group && of_kind(objects, query.kind).next().is_some())
+        };
+        match self {
+            Self::Cilium => has_kind_of(crate::crd::cilium::GROUP),
+            Self::Metallb => has_kind_of(metallb::GROUP) || has_config(),
+            Self::KubeVip => {
+                has_config() || of_kind(objects, "Service").any(|service| service["spec"]["type"] == "LoadBalancer")
+            }
+        }
     }
 
     /// Returns the load balancer's official product name.
@@ -158,10 +176,16 @@ impl Provider {
     }
 }
 
-/// Plans the migration from `provider`, whose configuration is in `objects`. `state` holds the cluster's Services and
-/// Nodes, if they are available.
+/// Plans the migration from `provider`, whose configuration is in `objects`, for announcer's default namespace. `state`
+/// holds the cluster's Services and Nodes, if they are available.
 #[must_use]
 pub fn migrate(provider: Provider, objects: &[Value], state: &ClusterState) -> Migration {
+    migrate_to(names::NAMESPACE, provider, objects, state)
+}
+
+/// Plans the migration as [`migrate`] does, for agents that run in `namespace`.
+#[must_use]
+pub fn migrate_to(namespace: &str, provider: Provider, objects: &[Value], state: &ClusterState) -> Migration {
     let settings = settings(provider, state);
     let mut migration = match provider {
         Provider::Cilium => cilium::convert(objects),
@@ -170,14 +194,22 @@ pub fn migrate(provider: Provider, objects: &[Value], state: &ClusterState) -> M
     };
     in_use::add_pool(provider, &mut migration, state, &settings);
     migration.edits.extend(sharing::edits(state, &settings));
-    let after_gateways =
-        if provider == Provider::Cilium { gateways::pin(&mut migration, objects, state, &settings) } else { None };
-    let migrated = migrated_state(provider, &migration, state);
+    if provider == Provider::Cilium {
+        gateways::pin(&mut migration, objects, state);
+    }
+    let migrated = migrated_state(&migration, state);
     migration.notes.extend(foreign_settings::notes(&migrated, &settings));
     migration.notes.extend(migrated.policies.is_empty().then(no_policy_note));
     migration.notes.push(dsr_note());
-    migration.address_changes = address_changes(&migrated, state, &settings);
-    migration.steps = steps(provider, &migration, &settings, objects, after_gateways);
+    migration.notes.extend(first_policy_note(state, &migrated));
+    preflight::check(&mut migration, &migrated, &settings, objects);
+    migration.retirement_blockers.extend(bgp::retirement_blockers(objects, &migrated));
+    if provider == Provider::KubeVip {
+        kube_vip::check(&mut migration, objects, &migrated);
+    }
+    let context = commits::Context { provider, objects, settings: &settings, namespace };
+    migration.commits = commits::plan(&migration, &context);
+    migration.steps = commits::steps(&migration.commits);
     migration
 }
 
@@ -187,6 +219,16 @@ fn no_policy_note() -> Note {
          including those that are now only advertised over BGP or not announced at all. To keep IPs off the LAN, \
          first create a policy whose `pools` or `serviceSelector` excludes them";
     Note::new("L2AnnouncementPolicy", text)
+}
+
+/// Returns a note if announcer announces Services without a policy, because the first policy ends that default.
+fn first_policy_note(state: &ClusterState, migrated: &ClusterState) -> Option<Note> {
+    let own = state.services.iter().filter(|(_, service)| service.class.as_deref() == Some(names::CLASS));
+    let own: Vec<String> = own.map(|(name, _)| name.to_string()).collect();
+    let text = "announcer has no L2AnnouncementPolicy yet; create one for these Services before you begin. Once any \
+         policy exists, only Services selected by a policy are announced";
+    (!own.is_empty() && state.policies.is_empty() && !migrated.policies.is_empty())
+        .then(|| Note::new(abbreviated_list("Service", own), text))
 }
 
 /// Returns the note on the setups that break in `dsr` mode. The cluster's objects do not show whether one is in use.
@@ -203,25 +245,26 @@ fn dsr_note() -> Note {
 
 impl Migration {
     /// The objects to apply, without fields that have their default values.
-    ///
-    /// # Errors
-    /// Fails if an object cannot be serialized, which is not expected for plain data.
-    pub fn objects(&self) -> serde_json::Result<Vec<Value>> {
+    #[must_use]
+    pub fn objects(&self) -> Vec<Value> {
         let pools = self.pools.iter().map(without_defaults);
-        pools.chain(self.policies.iter().map(without_defaults)).chain(self.bgp.iter().cloned().map(Ok)).collect()
+        pools.chain(self.policies.iter().map(without_defaults)).chain(self.bgp.iter().cloned()).collect()
+    }
+
+    /// Whether the migration can begin: every Service keeps its IPs, and the API server stays reachable.
+    #[must_use]
+    pub fn is_safe(&self) -> bool {
+        self.address_changes.is_empty() && self.blockers.is_empty()
     }
 }
 
-fn without_defaults<K: Resource<DynamicType = ()> + Serialize + DeserializeOwned>(
-    object: &K,
-) -> serde_json::Result<Value> {
-    let (version, kind) = (K::api_version(&()), K::kind(&()));
-    let default: K = serde_json::from_value(json!({"apiVersion": version, "kind": kind, "metadata": {}, "spec": {}}))?;
-    let (default, mut object) = (serde_json::to_value(default)?, serde_json::to_value(object)?);
+fn without_defaults<K: Resource<DynamicType = ()> + Serialize + DeserializeOwned>(object: &K) -> Value {
+    let empty = json!({"apiVersion": K::api_version(&()), "kind": K::kind(&()), "metadata": {}, "spec": {}});
+    let (default, mut object) = (json!(serde_json::from_value::<K>(empty).ok()), json!(object));
     if let Some(spec) = object["spec"].as_object_mut() {
         spec.retain(|key, value| default["spec"].get(key) != Some(value));
     }
-    Ok(object)
+    object
 }
 
 /// Returns the IPAM settings that announcer needs to take over the provider's Services.
@@ -247,116 +290,15 @@ fn served<'a>(state: &'a ClusterState, settings: &IpamSettings) -> impl Iterator
 }
 
 /// Returns the cluster state with the converted objects and the edits of Services applied.
-fn migrated_state(provider: Provider, migration: &Migration, state: &ClusterState) -> ClusterState {
+fn migrated_state(migration: &Migration, state: &ClusterState) -> ClusterState {
     let mut migrated = state.clone();
-    if provider == Provider::Cilium {
-        // If the agents read Cilium's objects at present, the new ones replace them.
-        migrated.pools.retain(|name, _| names::cilium_name(name).is_none());
-        migrated.policies.retain(|name, _| names::cilium_name(name).is_none());
-    }
-    migrated.pools.extend(migration.pools.iter().map(|pool| (pool.name_any(), Pool::from(pool))));
-    migrated.policies.extend(migration.policies.iter().map(|policy| (policy.name_any(), Policy::from(policy))));
+    input::add_own_objects(&mut migrated, &migration.objects());
     for edit in &migration.edits {
         let Some(service) = migrated.services.get_mut(&edit.service) else { continue };
         service.annotations.extend(edit.annotations.clone());
         service.load_balancer_ip = edit.load_balancer_ip.map(|ip| ip.to_string()).or(service.load_balancer_ip.take());
     }
     migrated
-}
-
-/// Previews the allocator's assignments after the migration. Returns the Services that would not keep their addresses.
-fn address_changes(migrated: &ClusterState, state: &ClusterState, settings: &IpamSettings) -> Vec<AddressChange> {
-    let preview = Preview::new(migrated, settings);
-    let address_change = |(name, service): (&ObjectName, &Service)| {
-        let mut now: Vec<IpAddr> = service.ingress.iter().map(|ingress| ingress.ip).collect();
-        now.sort_unstable();
-        now.dedup();
-        let service_preview = preview.services.get(name).cloned().unwrap_or_default();
-        let keeps = now.iter().all(|ip| service_preview.addresses.contains(ip));
-        let then = service_preview.addresses.into_iter().collect();
-        (!keeps).then(|| AddressChange { service: name.to_string(), now, then, why: service_preview.events })
-    };
-    served(state, settings).filter_map(address_change).collect()
-}
-
-fn steps(
-    provider: Provider,
-    migration: &Migration,
-    settings: &IpamSettings,
-    objects: &[Value],
-    after_gateways: Option<Step>,
-) -> Vec<Step> {
-    let mut env = vec!["ANNOUNCER_CLASSLESS=yes".to_owned()];
-    if !settings.classes.is_empty() {
-        env.push(format!("ANNOUNCER_CLASSES={}", settings.classes.join(",")));
-    }
-    let has_sessions = !migration.bgp.is_empty();
-    let apply = if after_gateways.is_some() {
-        format!("kubectl apply -f FILE -l '{}'", gateways::FIRST)
-    } else if has_sessions {
-        format!("kubectl apply -f FILE -l '{}'", bgp::NOT_LAST)
-    } else {
-        "kubectl apply -f FILE".to_owned()
-    };
-    let bypass = Step::new(
-        "If you reach the API server through a LoadBalancer Service, point your kubeconfig at a control plane node \
-         first. Switch back only after you have verified that announcer serves that Service. Check that this command \
-         succeeds:",
-        &["kubectl get nodes"],
-    );
-    let mut steps = vec![
-        bypass,
-        Step::new(
-            "Install the CRDs and apply these objects (the old load balancer still handles the Services):",
-            &["kubectl apply -k deploy/crds", &apply],
-        ),
-    ];
-    steps.extend(match provider {
-        Provider::Cilium => cilium::stop(),
-        Provider::Metallb => metallb::stop(objects),
-        Provider::KubeVip => kube_vip::stop(),
-    });
-    if !migration.edits.is_empty() {
-        let commands = migration.edits.iter().flat_map(ServiceEdit::commands).collect();
-        steps.push(Step { text: "Update these Services so that they keep their IPs:".to_owned(), commands });
-    }
-    steps.push(Step {
-        text: format!(
-            "Install announcer with {} in the environment of its DaemonSet, or update the environment of an \
-             existing installation. announcer takes over the Services and keeps their current IPs.{}",
-            env.join(" and "),
-            if settings.classes.is_empty() {
-                ""
-            } else {
-                " A Service's loadBalancerClass is immutable, so keep ANNOUNCER_CLASSES set as long as any \
-                 Service uses a listed class."
-            }
-        ),
-        commands: vec![
-            format!("kubectl -n announcer-system set env ds/announcer {}", env.join(" ")),
-            "kubectl -n announcer-system rollout status ds/announcer".to_owned(),
-            "kubectl get services -A   # the IPs must be unchanged".to_owned(),
-        ],
-    });
-    steps.extend(after_gateways);
-    steps.extend(has_sessions.then(|| bgp::apply_sessions(provider)));
-    steps.push(Step::new(
-        "If you reach the API server through a LoadBalancer Service, check its IP before you continue. The first \
-         command must list the IP, and the second must report no problem with it, except for BGP sessions that are \
-         waiting for the old speaker to stop:",
-        &["kubectl announcer vips", "kubectl announcer status"],
-    ));
-    if !bgp::is_replaced(objects, &migration.bgp) {
-        steps.push(bgp::keep_old_speaker(provider));
-        return steps;
-    }
-    steps.push(match provider {
-        Provider::Cilium => cilium::remove(),
-        Provider::Metallb => metallb::remove(),
-        Provider::KubeVip => kube_vip::remove(),
-    });
-    steps.extend((has_sessions && provider == Provider::Cilium).then(bgp::disable_cilium));
-    steps
 }
 
 impl Step {

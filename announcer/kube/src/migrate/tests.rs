@@ -1,37 +1,110 @@
-//! Tests the order of the migration steps. The API server may be reachable only through the old load balancer.
+//! Tests the preflight report and the order of the commits. The API server may be reachable only through the old load
+//! balancer.
+
+use announcer_core::state::ForwardingMode;
+use serde_json::{Value, json};
 
 use super::{
-    Provider,
+    Action, Migration, Provider,
     fixtures::{objects, service, state},
     migrate,
 };
 
-fn commands(provider: Provider, yaml: &str) -> Vec<String> {
-    let migration = migrate(provider, &objects(yaml), &state(&service("kube-system/api", "10.0.0.1", "", "")));
-    migration.steps.into_iter().flat_map(|step| step.commands).collect()
+const CILIUM_POOL: &str = "{kind: CiliumLoadBalancerIPPool, metadata: {name: lan, labels: {zone: dmz, owner: flux}}, spec: {blocks: [{cidr: 10.0.0.0/28}]}}";
+const PEERING_POLICY: &str = "
+kind: CiliumBGPPeeringPolicy
+metadata: {name: home}
+spec:
+  nodeSelector: {matchLabels: {rack: a}}
+  virtualRouters:
+    - localASN: 1
+      exportPodCIDR: false
+      serviceSelector: {matchExpressions: [{key: private, operator: DoesNotExist}]}
+      neighbors:
+        - peerAddress: 10.0.1.254/32
+          peerASN: 2
+          holdTimeSeconds: 30
+          eBGPMultihopTTL: 4
+          advertisedPathAttributes:
+            - {selectorType: CiliumLoadBalancerIPPool, selector: {matchLabels: {zone: dmz}}, communities: {standard: ['1:2']}}";
+
+/// Plans a migration of `documents` and a Service `kube-system/api` that exposes the API server.
+fn plan(provider: Provider, documents: &[&str], metadata: &str) -> Migration {
+    let api = service("kube-system/api", "10.0.0.1", metadata, "selector: {component: kube-apiserver}");
+    let yaml = documents.join("\n---\n") + &api;
+    migrate(provider, &objects(&yaml), &state(&yaml))
+}
+
+/// Returns the Kubernetes objects that each commit touches, as `Action Kind`.
+fn touched(migration: &Migration) -> Vec<String> {
+    let commits = migration.commits.iter().map(|commit| {
+        let files = commit.changes.iter().flat_map(|change| &change.files).filter(|file| file.action != Action::Values);
+        let kinds = files.flat_map(|file| {
+            file.documents.iter().map(|object| format!("{:?} {}", file.action, object["kind"].as_str().unwrap()))
+        });
+        kinds.collect::<Vec<_>>().join(", ")
+    });
+    commits.collect()
+}
+
+fn workload(kind: &str, image: &str, env: &[(&str, &str)]) -> String {
+    let env: Vec<Value> = env.iter().map(|(name, value)| json!({"name": name, "value": value})).collect();
+    let pod = json!({"spec": {"containers": [{"name": "main", "image": image, "env": env}]}});
+    json!({"kind": kind, "metadata": {"name": kind.to_lowercase(), "namespace": "lb"}, "spec": {"template": pod}})
+        .to_string()
 }
 
 #[test]
-fn migration_configures_bgp_before_stopping_old_speaker() {
-    let cilium = "{kind: CiliumBGPClusterConfig, metadata: {name: home}, spec: {bgpInstances: [{name: main, localASN: 1, \
-                  peers: [{name: tor, peerASN: 2, peerAddress: 10.0.0.254}]}]}}";
-    let metallb = "{kind: BGPPeer, metadata: {name: tor}, spec: {myASN: 1, peerASN: 2, peerAddress: 10.0.0.254}}";
-    let cilium_routes = "{kind: CiliumBGPAdvertisement, metadata: {name: all}, spec: {advertisements: \
-                         [{advertisementType: Service, service: {addresses: [LoadBalancerIP]}, selector: {}}]}}";
-    let metallb_routes = "{kind: BGPAdvertisement, metadata: {name: all}, spec: {}}";
-    for (provider, peers, routes, stop) in [
-        (Provider::Cilium, cilium, cilium_routes, "bgpControlPlane.enabled=false"),
-        (Provider::Metallb, metallb, metallb_routes, "uninstall"),
+fn sessions_are_added_one_commit_before_old_speaker_stops() {
+    let prepare = "Add LoadBalancerIPPool, Add BGPPeerConfig, Add BGPServiceAdvertisement";
+    let adopt = "Patch DaemonSet, Add BGPClusterConfig";
+    let cilium = plan(Provider::Cilium, &[CILIUM_POOL, PEERING_POLICY], "");
+    assert_eq!(touched(&cilium), [prepare, adopt, "Remove CiliumBGPPeeringPolicy"]);
+
+    let controller = workload("Deployment", "quay.io/metallb/controller:v0.15.2", &[]);
+    let speaker = workload("DaemonSet", "mirror:5000/metallb/speaker@sha256:00", &[]);
+    let peer = "{kind: BGPPeer, metadata: {name: tor}, spec: {myASN: 1, peerASN: 2, peerAddress: 10.0.0.254}}";
+    let metallb = [&controller, &speaker, peer, "{kind: BGPAdvertisement, metadata: {name: all}, spec: {}}"];
+    let expected = [&format!("{prepare}, Patch Deployment"), adopt, "Patch DaemonSet"];
+    assert_eq!(touched(&plan(Provider::Metallb, &metallb, "")), expected);
+    assert_eq!(plan(Provider::Metallb, &metallb[..3], "").commits.len(), 2, "no advertisement was converted");
+}
+
+#[test]
+fn old_speaker_is_kept_if_router_would_lose_needed_route() {
+    let unselected = plan(Provider::Cilium, &[CILIUM_POOL, PEERING_POLICY], "labels: {private: x}");
+    assert_eq!((unselected.commits.len(), &*unselected.retirement_blockers[0].about), (2, "Service kube-system/api"));
+    let with_pods = PEERING_POLICY.replace("exportPodCIDR: false", "exportPodCIDR: true");
+    assert_eq!(plan(Provider::Cilium, &[CILIUM_POOL, &with_pods], "").commits.len(), 2);
+}
+
+#[test]
+fn converts_cilium_peering_policy_with_timers_and_pool_communities() {
+    let migration = plan(Provider::Cilium, &[CILIUM_POOL, PEERING_POLICY], "");
+    let [cluster, peer, advertisement] = &migration.bgp[..] else { panic!("{:#?}", migration.bgp) };
+    assert_eq!(cluster["spec"]["nodeSelector"], json!({"matchLabels": {"rack": "a"}}));
+    assert_eq!(cluster["spec"]["bgpInstances"][0]["peers"][0]["peerAddress"], "10.0.1.254");
+    assert_eq!([&peer["spec"]["timers"]["holdTimeSeconds"], &peer["spec"]["ebgpMultihop"]], [30, 4]);
+    let entry = &advertisement["spec"]["advertisements"][1];
+    assert_eq!(entry["attributes"]["communities"]["standard"], json!(["1:2"]));
+    assert_eq!(entry["poolSelector"]["matchLabels"], json!(migration.pools[0].metadata.labels));
+    assert!(migration.services[0].bgp);
+}
+
+#[test]
+fn preflight_reports_ip_and_forwarding_mode_of_each_service() {
+    let xdp = "{apiVersion: v1, kind: ConfigMap, metadata: {name: cilium-config, namespace: kube-system}, data: {bpf-lb-acceleration: native}}";
+    for (documents, metadata, mode) in [
+        (&[CILIUM_POOL][..], "", ForwardingMode::Dsr),
+        (&[CILIUM_POOL], "annotations: {service.cilium.io/lb-l7: enabled}", ForwardingMode::Passthrough),
+        (&[CILIUM_POOL, xdp], "", ForwardingMode::Passthrough),
     ] {
-        let without_routes = commands(provider, peers);
-        assert!(!without_routes.iter().any(|line| line.contains(stop)), "{without_routes:#?}");
-        let commands = commands(provider, &format!("{peers}\n---\n{routes}"));
-        let takeover = commands.iter().position(|line| line.contains("ANNOUNCER_CLASSLESS=yes"));
-        let sessions = commands.iter().position(|line| line == "kubectl apply -f FILE");
-        let stop = commands.iter().position(|line| line.contains(stop));
-        assert!(takeover.is_some() && takeover < sessions && sessions < stop, "{commands:#?}");
-        assert_eq!(stop, Some(commands.len() - 1), "{commands:#?}");
+        let report = plan(Provider::Cilium, documents, metadata).services.remove(0);
+        assert_eq!((report.ips[0].to_string().as_str(), report.forwarding), ("10.0.0.1", mode));
+        assert!(report.keeps_ips && report.api_server && report.l2 && !report.bgp, "{report:?}");
     }
+    let moving = plan(Provider::Cilium, &[CILIUM_POOL], "annotations: {lbipam.cilium.io/ips: 10.0.0.2}");
+    assert!(!moving.services[0].keeps_ips && !moving.is_safe());
 }
 
 #[test]
@@ -71,8 +144,16 @@ fn every_migration_offers_passthrough_mode_even_without_services() {
 }
 
 #[test]
-fn migration_restarts_kube_vip_in_last_step_and_never_deletes_it() {
-    let commands = commands(Provider::KubeVip, "{kind: ConfigMap, metadata: {name: kubevip}}");
-    assert!(!commands.iter().any(|line| line.contains("delete")), "{commands:#?}");
-    assert!(commands.last().unwrap().ends_with("svc_enable=false"), "{commands:#?}");
+fn kube_vip_keeps_control_plane_vip_and_its_bgp_routes() {
+    let with = |more: &[(&str, &str)]| {
+        let env = [&[("svc_enable", "true"), ("cp_enable", "true")], more].concat();
+        plan(Provider::KubeVip, &[&workload("DaemonSet", "ghcr.io/kube-vip/kube-vip:v1", &env)], "")
+    };
+    let separate = with(&[("address", "10.0.0.9")]);
+    assert!(separate.is_safe());
+    assert_eq!(touched(&separate)[2], "Patch DaemonSet");
+    let env = &separate.commits[2].changes[0].files[0].documents[0]["spec"]["template"]["spec"]["containers"][0]["env"];
+    assert_eq!(*env, json!([{"name": "svc_enable", "value": "false"}]));
+    assert!(!with(&[("address", "10.0.0.1")]).is_safe(), "a Service has the control plane VIP");
+    assert_eq!(with(&[("bgp_enable", "true")]).commits.len(), 2);
 }

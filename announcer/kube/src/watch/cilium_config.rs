@@ -130,6 +130,13 @@ pub(super) async fn read_once(client: &Client) -> Result<CiliumSettings, ReadErr
     Ok(merge(&configs, has_crd != Some(false)))
 }
 
+/// Reads Cilium's settings from its ConfigMap among `objects`, if that is in one of [`TRUSTED_NAMESPACES`].
+pub(crate) fn from_objects(objects: &[serde_json::Value]) -> CiliumSettings {
+    let named = objects.iter().filter(|object| object["kind"] == "ConfigMap" && object["metadata"]["name"] == NAME);
+    let configs = named.filter_map(|object| serde_json::from_value::<ConfigMap>(object.clone()).ok());
+    merge(&configs.map(|config| (config.metadata.namespace.clone(), read(&config))).collect(), false)
+}
+
 /// Whether there are ConfigMaps, and all of them are outside [`TRUSTED_NAMESPACES`].
 fn has_only_untrusted(configs: &BTreeMap<Option<String>, CiliumSettings>) -> bool {
     !configs.is_empty() && !configs.keys().flatten().any(|namespace| TRUSTED_NAMESPACES.contains(&namespace.as_str()))

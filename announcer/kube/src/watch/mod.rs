@@ -5,7 +5,7 @@
 
 mod bgp;
 mod cilium;
-mod cilium_config;
+pub(crate) mod cilium_config;
 mod cluster;
 mod convert;
 mod endpoint_slices;

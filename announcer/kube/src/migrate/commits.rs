@@ -1,0 +1,198 @@
+//! Divides a migration into Git commits.
+//!
+//! A GitOps controller applies the changes of one commit in any order, so a change never shares a commit with one that
+//! it depends on.
+//!
+//! | Commit | Changes | Allocates IPs | Announces IPs |
+//! | --- | --- | --- | --- |
+//! | prepare | Adds the objects that have no effect yet, and stops the old allocator | neither | old |
+//! | adopt | Sets the agents' settings, and adds BGP sessions that wait for the old speaker | announcer | both |
+//! | retire | Stops the old announcements | announcer | announcer |
+//!
+//! No commit deletes a pool or an advertisement of the old load balancer. Without its pool, the old allocator would
+//! release the IPs. Without its advertisement, the old speaker would keep the session but withdraw the routes.
+
+use announcer_core::{ipam::IpamSettings, names};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::{
+    Migration, Provider, ServiceEdit, Step,
+    change::{Action, Change},
+    cilium, gateways, kube_vip, metallb, of_kind,
+    preflight::ServiceReport,
+};
+
+/// Changes that are safe to apply, and to revert, in any order.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct Commit {
+    /// The directory for the commit's files, such as `1-prepare`.
+    pub directory: &'static str,
+    pub subject: String,
+    pub changes: Vec<Change>,
+    /// What must be true before the next commit.
+    pub verify: Step,
+    /// What reverting the commit does, and what must be true before the previous commit is reverted.
+    pub rollback: String,
+}
+
+/// The inputs of [`plan`] that do not come from the conversion.
+pub(super) struct Context<'a> {
+    pub(super) provider: Provider,
+    /// The old load balancer's objects.
+    pub(super) objects: &'a [Value],
+    pub(super) settings: &'a IpamSettings,
+    /// The namespace of announcer's DaemonSet.
+    pub(super) namespace: &'a str,
+}
+
+/// Returns the commits in order. The last one is omitted if the old load balancer must keep announcing IPs.
+pub(super) fn plan(migration: &Migration, context: &Context<'_>) -> Vec<Commit> {
+    let (sessions, others): (Vec<Value>, Vec<Value>) =
+        migration.objects().into_iter().partition(|object| object["kind"] == "BGPClusterConfig");
+    let (deferred, inert) = others.into_iter().partition(gateways::is_deferred);
+    let mut commits = vec![prepare(migration, context, inert), adopt(migration, context, sessions)];
+    commits.extend(migration.retirement_blockers.is_empty().then(|| retire(migration, context, deferred)));
+    for commit in &mut commits {
+        commit.changes.iter_mut().for_each(|change| change.place_in(commit.directory));
+    }
+    commits
+}
+
+fn prepare(migration: &Migration, context: &Context<'_>, inert: Vec<Value>) -> Commit {
+    let name = context.provider.name();
+    let text = "Add announcer's objects. They do not affect the existing Services yet.";
+    let mut changes = Vec::from_iter(Change::add("announcer-objects.yaml", text, inert));
+    changes.extend(migration.edits.iter().map(ServiceEdit::change));
+    changes.extend(match context.provider {
+        Provider::Cilium => cilium::stop_allocator(),
+        Provider::Metallb => metallb::stop_allocator(context.objects),
+        Provider::KubeVip => kube_vip::stop_allocator(context.objects),
+    });
+    let mut text = format!(
+        "Check that every pool is Ready, that the allocator of {name} has stopped, and that the IPs are unchanged. \
+         New Services get no IP until the next commit."
+    );
+    if migration.objects().iter().any(gateways::is_deferred) {
+        text += " If Cilium's agents have restarted, the Gateways may have moved: run migrate again, and update the \
+                 objects of this commit.";
+    }
+    if of_kind(&migration.bgp, "BGPPeerConfig").any(|config| config["spec"]["authSecretRef"].is_string()) {
+        text += " Check that the Secret announcer-bgp exists.";
+    }
+    Commit {
+        directory: "1-prepare",
+        subject: format!("Add announcer's objects and stop the allocator of {name}"),
+        changes,
+        verify: Step::new(&text, &["kubectl get loadbalancerippools.announcer.dev", "kubectl get services -A"]),
+        rollback: format!(
+            "The allocator of {name} starts and finds the IPs in the Services' status. Then uninstall announcer, and \
+             create no LoadBalancer Service until you have."
+        ),
+    }
+}
+
+fn adopt(migration: &Migration, context: &Context<'_>, sessions: Vec<Value>) -> Commit {
+    let Context { provider, settings, namespace, .. } = *context;
+    let name = provider.name();
+    let mut rollback = if sessions.is_empty() {
+        "The Services keep their IPs.".to_owned()
+    } else {
+        format!(
+            "The Services keep their IPs. The agents close their BGP sessions, and the router has no routes until \
+             {name} connects again, which needs no further change. Wait for its sessions."
+        )
+    };
+    if !sessions.is_empty() && migration.services.iter().any(|report| report.api_server) {
+        // Agents that no longer serve the Service would keep the sessions without advertising its route.
+        rollback += " If the API server's Service has a loadBalancerClass, or the agents ran with classless=no, \
+                     remove the sessions in a commit of their own first.";
+    }
+    let text = format!("Add the BGP sessions. Each agent waits while {name} has a session on its node.");
+    let mut changes = vec![agent_settings(settings, namespace)];
+    changes.extend(Change::add("announcer-sessions.yaml", &text, sessions));
+    let mut commands = vec![format!("kubectl -n {namespace} rollout status ds/announcer")];
+    commands.extend(waits(&migration.services));
+    commands.push("kubectl announcer status".to_owned());
+    let text = format!(
+        "Wait until announcer serves every Service. The status must show no problem, except for BGP sessions that \
+         wait for {name} and the routes that depend on them."
+    );
+    Commit {
+        directory: "2-adopt",
+        subject: "Let announcer adopt the Services".to_owned(),
+        changes,
+        verify: Step { text, commands },
+        rollback,
+    }
+}
+
+fn retire(migration: &Migration, context: &Context<'_>, deferred: Vec<Value>) -> Commit {
+    let name = context.provider.name();
+    let mut changes = match context.provider {
+        Provider::Cilium => cilium::stop_announcing(context.objects),
+        Provider::Metallb => metallb::stop_announcing(context.objects),
+        Provider::KubeVip => kube_vip::stop_announcing(context.objects),
+    };
+    let text = "Add the policies that let Cilium's Gateways fail over to other nodes.";
+    changes.extend(Change::add("announcer-policies.yaml", text, deferred));
+    let sessions = if migration.bgp.is_empty() {
+        ""
+    } else {
+        " The agents take over the BGP sessions within seconds, even without the API server."
+    };
+    Commit {
+        directory: "3-retire",
+        subject: format!("Stop the announcements of {name}"),
+        changes,
+        verify: Step::new(
+            &format!("Check that announcer alone serves the Services.{sessions}"),
+            &["kubectl announcer status --check"],
+        ),
+        rollback: format!(
+            "{name} announces the IPs again, alongside announcer. Wait until its pods are ready and have read their \
+             configuration."
+        ),
+    }
+}
+
+/// Returns the change that makes the agents serve the old load balancer's Services.
+fn agent_settings(settings: &IpamSettings, namespace: &str) -> Change {
+    let mut variables = vec![("ANNOUNCER_CLASSLESS", "yes".to_owned())];
+    let mut values = json!({"settings": {"classless": "yes"}});
+    if !settings.classes.is_empty() {
+        variables.push(("ANNOUNCER_CLASSES", settings.classes.join(",")));
+        values["settings"]["classes"] = json!(settings.classes);
+    }
+    let env: Vec<Value> = variables.iter().map(|(name, value)| json!({"name": name, "value": value})).collect();
+    let set: Vec<String> = variables.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let unset: Vec<String> = variables.iter().map(|(name, _)| format!("{name}-")).collect();
+    let set_env = |words: &[String]| vec![format!("kubectl -n {namespace} set env ds/announcer {}", words.join(" "))];
+    let patch = json!({
+        "apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "announcer", "namespace": namespace},
+        "spec": {"template": {"spec": {"containers": [{"name": "announcer", "env": env}]}}},
+    });
+    let text = format!(
+        "Run the agents with {} (use either file, and remove the cilium-coexistence component if you have it).",
+        set.join(" and ")
+    );
+    Change { text, files: vec![], commands: set_env(&set), undo: set_env(&unset) }
+        .with_file(Action::Values, "announcer-values.yaml", vec![values])
+        .with_file(Action::Patch, "announcer-patch.yaml", vec![patch])
+}
+
+/// Returns a `kubectl wait` command for each Service that has an IP. A route is not advertised before the old speaker
+/// stops, so only Services that are announced on the LAN can be awaited until they are announced.
+fn waits(services: &[ServiceReport]) -> impl Iterator<Item = String> {
+    services.iter().filter(|report| !report.ips.is_empty()).filter_map(|report| {
+        let (namespace, name) = report.service.split_once('/')?;
+        let condition = if report.l2 && !report.bgp { names::CONDITION_ANNOUNCED } else { names::CONDITION_IPAM };
+        Some(format!("kubectl -n {namespace} wait service/{name} --for=condition={condition} --timeout=5m"))
+    })
+}
+
+/// Flattens the commits into the steps for a cluster that is managed with kubectl and Helm.
+pub(super) fn steps(commits: &[Commit]) -> Vec<Step> {
+    let step = |change: &Change| Step { text: change.text.clone(), commands: change.commands.clone() };
+    commits.iter().flat_map(|commit| commit.changes.iter().map(step).chain([commit.verify.clone()])).collect()
+}

@@ -1,0 +1,133 @@
+//! Predicts what the migration does to each Service.
+
+use std::net::IpAddr;
+
+use announcer_core::{
+    ipam::{IpamSettings, preview::Preview},
+    state::{
+        BgpPeerConfig, CiliumXdp, ClusterState, Family, ForwardingMode, ObjectName, Passthrough, Protocol, Service,
+    },
+};
+use serde::Serialize;
+use serde_json::Value;
+
+use super::{AddressChange, Migration, Note, name_of, of_kind, served};
+
+/// A Service as it will be after the migration.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ServiceReport {
+    pub service: String,
+    pub ips: Vec<IpAddr>,
+    /// Whether `ips` includes every IP that the Service has now.
+    pub keeps_ips: bool,
+    pub forwarding: ForwardingMode,
+    /// Whether ARP and NDP are answered for every IP.
+    pub l2: bool,
+    /// Whether every IP is advertised to a BGP peer.
+    pub bgp: bool,
+    /// Whether the Service exposes the API server.
+    pub api_server: bool,
+    /// What will change or break.
+    pub changes: Vec<String>,
+}
+
+/// Fills in the migration's `services` and `address_changes`. `migrated` is the cluster state after the migration.
+pub(super) fn check(migration: &mut Migration, migrated: &ClusterState, settings: &IpamSettings, objects: &[Value]) {
+    let preview = Preview::new(migrated, settings);
+    for (name, service) in served(migrated, settings) {
+        let mut now: Vec<IpAddr> = service.ingress.iter().map(|ingress| ingress.ip).collect();
+        now.sort_unstable();
+        now.dedup();
+        let allocation = preview.services.get(name).cloned().unwrap_or_default();
+        let ips: Vec<IpAddr> = allocation.addresses.into_iter().collect();
+        let passthrough = passthrough(migrated, service);
+        let all = |holds: fn(&ClusterState, &ObjectName, &Service, IpAddr) -> bool| {
+            !ips.is_empty() && ips.iter().all(|ip| holds(migrated, name, service, *ip))
+        };
+        let mut report = ServiceReport {
+            service: name.to_string(),
+            keeps_ips: now.iter().all(|ip| ips.contains(ip)),
+            forwarding: if passthrough.is_some() { ForwardingMode::Passthrough } else { ForwardingMode::Dsr },
+            l2: all(is_on_lan),
+            bgp: all(is_advertised),
+            api_server: exposes_api_server(name, service, objects),
+            changes: allocation.unmet.into_iter().map(|unmet| unmet.message).collect(),
+            ips: ips.clone(),
+        };
+        let is_silent =
+            |ip: &&IpAddr| !is_on_lan(migrated, name, service, **ip) && !is_advertised(migrated, name, service, **ip);
+        let silent: Vec<&IpAddr> = ips.iter().filter(is_silent).collect();
+        report.changes.extend(silent.iter().map(|ip| {
+            format!("{ip} will not be announced: no L2AnnouncementPolicy or BGPServiceAdvertisement selects it")
+        }));
+        report.changes.extend(passthrough.map(|reason| format!("passthrough mode: {reason}")));
+        if passthrough.is_none() && service.ports.iter().any(|port| port.protocol == Protocol::Sctp) {
+            report.changes.push(format!("its SCTP ports use passthrough mode: {}", Passthrough::Sctp));
+        }
+        let ignored = service.foreign_settings(name, &migrated.policies);
+        report.changes.extend(ignored.iter().filter_map(|finding| finding.ignored(passthrough.is_some())));
+        if migration.edits.iter().any(|edit| edit.service == *name) {
+            report.changes.push("keeps its IP only with the patch in the first commit".to_owned());
+        }
+        if report.api_server {
+            // Without a policy, every IP is on the LAN by default, which does not help an IP that needs a route.
+            let needs_route = migrated.policies.is_empty() && !migrated.bgp.clusters.is_empty();
+            if !silent.is_empty() || needs_route && !report.bgp && !ips.is_empty() {
+                let text = "it exposes the API server, and announcer would not announce it. Select it in an \
+                     L2AnnouncementPolicy or a BGPServiceAdvertisement, and run migrate again";
+                migration.retirement_blockers.push(Note::new(format!("Service {name}"), text));
+            }
+            let text = "exposes the API server: kubectl may lose its connection for a few seconds. The agents must \
+                 not use this IP as their API server address (k8sServiceHost)";
+            report.changes.push(text.to_owned());
+        }
+        if !report.keeps_ips {
+            let service = name.to_string();
+            migration.address_changes.push(AddressChange { service, now, then: ips, why: allocation.events });
+        }
+        migration.services.push(report);
+    }
+}
+
+fn passthrough(state: &ClusterState, service: &Service) -> Option<Passthrough> {
+    state.passthrough(service).or((state.cilium.xdp == CiliumXdp::Used).then_some(Passthrough::CiliumFirst))
+}
+
+fn is_on_lan(state: &ClusterState, name: &ObjectName, service: &Service, ip: IpAddr) -> bool {
+    let labels = service.selectable_labels(name);
+    state.policies.is_empty()
+        || state.policies.values().any(|policy| {
+            policy.load_balancer_ips && policy.service_selector.matches(&labels) && policy.pools.contains(state, ip)
+        })
+}
+
+fn is_advertised(state: &ClusterState, name: &ObjectName, service: &Service, ip: IpAddr) -> bool {
+    let (labels, default) = (service.selectable_labels(name), BgpPeerConfig::default());
+    let clusters = state.bgp.clusters.values().filter(|cluster| {
+        state.nodes.is_empty() || state.nodes.values().any(|node| cluster.node_selector.matches(&node.labels))
+    });
+    let configs = clusters.flat_map(|cluster| &cluster.peers).filter_map(|peer| match &peer.config {
+        Some(config) => state.bgp.peers.get(config),
+        None => Some(&default),
+    });
+    let selectors = configs.filter_map(|config| config.families.get(&Family::of(ip))?.as_ref());
+    let mut entries = selectors
+        .flat_map(|selector| state.bgp.advertisements.values().filter(|object| selector.matches(&object.labels)))
+        .flat_map(|object| &object.services);
+    entries.any(|entry| {
+        entry.load_balancer_ips
+            && entry.selector.as_ref().is_some_and(|selector| selector.matches(&labels))
+            && entry.pools.contains(state, ip)
+    })
+}
+
+/// Whether the Service selects the API server's pods, or has a port with the API server's usual number.
+fn exposes_api_server(name: &ObjectName, service: &Service, objects: &[Value]) -> bool {
+    const PORT: u16 = 6443;
+    let is_named =
+        |object: &&Value| name_of(object) == name.name && object["metadata"]["namespace"] == name.namespace.as_str();
+    let selector = of_kind(objects, "Service").find(is_named).and_then(|object| object["spec"]["selector"].as_object());
+    service.ports.iter().any(|port| port.port == PORT)
+        || selector.is_some_and(|selector| selector.values().any(|value| value == "kube-apiserver"))
+}
