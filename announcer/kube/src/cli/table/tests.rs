@@ -27,6 +27,7 @@ fn known() -> Status {
             "no pool selects this Service",
         )],
         omitted_cluster_problems: 3,
+        services_by_health: Default::default(),
         peering_error: Some("no peer key is configured".to_owned()),
         tunnels: true,
         firewall_detection_pending: false,
