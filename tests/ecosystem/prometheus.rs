@@ -128,7 +128,6 @@ fn start(cluster: &Cluster, token: &str) -> anyhow::Result<Process> {
     }
     fs::write(directory.join("rules.yaml"), rules.to_string())?;
     fs::write(directory.join("token"), token)?;
-    let targets: Vec<String> = (1..=3).map(|node| format!("{}:{PORT}", node_address(node))).collect();
     let mut config: Value = serde_saphyr::from_str(&SCRAPE_CONFIG.text()?)?;
     config["global"] = json!({"scrape_interval": "1s", "evaluation_interval": "1s"});
     config["rule_files"] = json!(["rules.yaml"]);
@@ -140,8 +139,14 @@ fn start(cluster: &Cluster, token: &str) -> anyhow::Result<Process> {
         discovery == Some(json!([{"role": "pod", "namespaces": {"names": [SYSTEM]}}])),
         "unexpected kubernetes_sd_configs: {discovery:?}"
     );
-    let labels = json!({"__meta_kubernetes_pod_container_port_name": "metrics"});
-    job["static_configs"] = json!([{"targets": targets, "labels": labels}]);
+    let target = |node| {
+        let labels = json!({
+            "__meta_kubernetes_pod_container_port_name": "metrics",
+            "__meta_kubernetes_pod_node_name": format!("n{node}"),
+        });
+        json!({"targets": [format!("{}:{PORT}", node_address(node))], "labels": labels})
+    };
+    job["static_configs"] = (1..=3).map(target).collect();
     fs::write(directory.join("prometheus.yaml"), config.to_string())?;
     let mut command = cluster.lab.lan.command(Binaries::other("prometheus").context("prometheus is not installed")?);
     command.current_dir(&directory).args(["--config.file=prometheus.yaml", "--storage.tsdb.path=data"]);
@@ -203,12 +208,31 @@ fn dashboard(monitored: &mut Monitored) -> anyhow::Result<()> {
     let text = fs::read_to_string(manifests("prometheus-operator").join("dashboard.json"))?;
     let dashboard: Value = serde_json::from_str(&text)?;
     let panels = dashboard["panels"].as_array().context("no panels")?;
-    for target in panels.iter().flat_map(|panel| panel["targets"].as_array().into_iter().flatten()) {
+    // The BGP and health panels have data only if there is a session and an unhealthy Service.
+    let api = monitored.cluster.api();
+    bgp::advertise(api, json!({"peerAddress": GATEWAY.to_string()}), json!({}))?;
+    api.apply(&objects::service("no-pods"))?;
+    for panel in panels.iter().filter(|panel| panel["type"] != "row") {
+        let target = &panel["targets"][0];
         let query = target["expr"].as_str().context("no query")?.replace("$__rate_interval", "10s");
-        wait_for(&format!("{query} returns data"), FIRES_WITHIN, || {
-            Ok(monitored.query(&query)?.as_array().is_some_and(|series| !series.is_empty()))
+        let series = wait_until(&format!("{query} returns data"), FIRES_WITHIN, || {
+            Ok(monitored.query(&query)?.as_array().filter(|series| !series.is_empty()).cloned())
         })?;
+        let legend = target["legendFormat"].as_str().context("no legend")?;
+        let in_legend = legend.split("{{").filter_map(|part| Some(part.split_once("}}")?.0));
+        let columns = panel["transformations"][0]["options"]["renameByName"].as_object();
+        for label in in_legend.chain(columns.into_iter().flatten().map(|(label, _)| label.as_str())) {
+            let has_label = |one: &Value| one["metric"][label].is_string();
+            ensure!(label != "instance" && series.iter().all(has_label), "{query} shows {label}: {series:?}");
+        }
+        if query.contains("announcer_vip_service") {
+            let is_web =
+                |one: &Value| one["metric"]["service_namespace"] == NAMESPACE && one["metric"]["service"] == "web";
+            ensure!(series.iter().any(is_web), "{query} does not name the Service: {series:?}");
+        }
     }
+    api.delete(Kind::Service, Some(NAMESPACE), "no-pods")?;
+    api.delete(Kind::BgpCluster, None, "lab")?;
     Ok(())
 }
 

@@ -259,11 +259,14 @@ impl Agent {
             .collect();
         let health = health::assess(self.controller.state(), self.clock.now());
         let unhealthy = health.unhealthy().take(MAX_UNHEALTHY_SERIES);
+        let leases = self.controller.state().served_vip_leases();
+        let vip_services = leases.flat_map(|(vip, lease)| lease.services.iter().map(|name| (*vip, name.clone())));
         Readings {
             services_by_health: count_verdicts(&health),
             unhealthy: unhealthy
                 .map(|(name, verdict, finding)| (name.clone(), verdict, finding.problem.kind))
                 .collect(),
+            vip_services: vip_services.collect(),
             links: self.links(),
             maps: self.maps(&counters),
             bgp: self.bgp_status(),

@@ -35,6 +35,8 @@ use crate::peers::Refused;
 pub struct Readings {
     pub outcomes: Vec<(Outcome, u64)>,
     pub vips: Vec<VipReading>,
+    /// Each VIP with each Service that uses it.
+    pub vip_services: Vec<(IpAddr, ObjectName)>,
     pub links: Vec<LinkStatus>,
     pub vips_led: usize,
     /// Number of VIPs without a leader, by reason.
@@ -314,6 +316,13 @@ impl Collector for ReadingsCollector {
             per_vip(|vip| vip.answers),
         )?;
         counters(encoder, ("vip_dropped", "Number of dropped packets per VIP"), per_vip(|vip| vip.dropped))?;
+        let help = "The Services that use each VIP (always 1); join on vip to add Service names to other metrics";
+        let mut metric = encoder.encode_descriptor("vip_service", help, None, MetricType::Gauge)?;
+        for (vip, ObjectName { namespace, name }) in &readings.vip_services {
+            let labels =
+                Labels([("vip", vip.to_string()), ("service_namespace", namespace.clone()), ("service", name.clone())]);
+            ConstGauge::new(1_i64).encode(metric.encode_family(&labels)?)?;
+        }
         gauge(encoder, "vips", "Number of VIPs in the cluster", readings.vips.len())?;
         gauge(encoder, "vips_led", "Number of VIPs for which this node is the leader", readings.vips_led)?;
         let help = "Number of VIPs that no node announces, by reason; alert if it stays above 0";
@@ -447,6 +456,10 @@ pub(crate) mod tests {
                 answers: 5,
                 dropped: 6,
             }],
+            vip_services: vec![(
+                "192.0.2.10".parse().unwrap(),
+                ObjectName { namespace: "shop".to_owned(), name: "web".to_owned() },
+            )],
             links: vec![LinkStatus {
                 name: "eth0".to_owned(),
                 mac: "02:00:00:00:00:01".parse().unwrap(),
@@ -496,6 +509,7 @@ pub(crate) mod tests {
             "announcer_vip_bytes_total{vip=\"192.0.2.10\",direction=\"replied\"} 192",
             "announcer_vip_arp_answers_total{vip=\"192.0.2.10\"} 5",
             "announcer_link_mode{link=\"eth0\",mode=\"tcx\",secondary_mode=\"\",occupant=\"cil_xdp_entry, id 7\"} 1",
+            "announcer_vip_service{vip=\"192.0.2.10\",service_namespace=\"shop\",service=\"web\"} 1",
             "announcer_vips_led 1",
             "announcer_services_waiting 1",
             "announcer_problems{severity=\"error\"} 1",
