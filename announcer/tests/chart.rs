@@ -1,4 +1,4 @@
-//! Compares the chart's settings and version with the agent's.
+//! Checks that the chart's values agree with their schema, the manifests and the agent.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "test code")]
 
@@ -31,9 +31,13 @@ fn yaml(name: &str) -> Value {
     serde_saphyr::from_str(&read(name)).unwrap()
 }
 
+fn schema() -> Value {
+    serde_json::from_str(&read("chart/values.schema.json")).unwrap()
+}
+
 #[test]
 fn chart_settings_match_agent_flags() {
-    let schema: Value = serde_json::from_str(&read("chart/values.schema.json")).unwrap();
+    let schema = schema();
     let settings = schema["properties"]["settings"]["properties"].as_object().unwrap();
     let agent = Flags::augment_args(clap::Command::new("agent"));
     let mut known = BTreeSet::from(["log"]);
@@ -53,6 +57,41 @@ fn chart_settings_match_agent_flags() {
         assert_eq!(allowed.collect::<Vec<_>>(), possible, "{name}");
     }
     assert_eq!(settings.keys().map(String::as_str).collect::<BTreeSet<_>>(), known);
+}
+
+/// Asserts that `values` has exactly the keys of `schema`, except in objects that are empty by default.
+fn assert_same_keys(path: &str, values: &Value, schema: &Value) {
+    let (Some(values), Some(properties)) = (values.as_object(), schema["properties"].as_object()) else { return };
+    if values.is_empty() || path == ".resources" {
+        return;
+    }
+    // Only an umbrella chart sets these two.
+    let expected = properties.keys().filter(|key| !(path.is_empty() && ["global", "enabled"].contains(&key.as_str())));
+    assert_eq!(values.keys().collect::<BTreeSet<_>>(), expected.collect(), "values.yaml, at {path:?}");
+    for (key, value) in values {
+        assert_same_keys(&format!("{path}.{key}"), value, &properties[key]);
+    }
+}
+
+#[test]
+fn values_file_lists_every_value_in_schema() {
+    assert_same_keys("", &yaml("chart/values.yaml"), &schema());
+}
+
+#[test]
+fn default_resources_match_manifest() {
+    let agent = &yaml("chart/manifests/daemonset.yaml")["spec"]["template"]["spec"]["containers"][0];
+    assert_eq!(yaml("chart/values.yaml")["resources"], agent["resources"]);
+}
+
+// The schema of an advertisement adds `labels`, so it cannot refer to the generated definition as a whole.
+#[test]
+fn advertisement_values_cover_every_spec_field() {
+    let schema = schema();
+    let fields = |of: &Value| of["properties"].as_object().unwrap().keys().cloned().collect::<BTreeSet<_>>();
+    let mut expected = fields(&schema["definitions"]["BGPServiceAdvertisement"]);
+    expected.insert("labels".to_owned());
+    assert_eq!(fields(&schema["properties"]["bgp"]["properties"]["advertisements"]["additionalProperties"]), expected);
 }
 
 #[test]

@@ -1,10 +1,20 @@
 //! Installs, upgrades and uninstalls the Helm chart.
 
-use std::{collections::BTreeMap, fs, path::Path, process::Output, time::Duration};
+mod rendering;
+mod settings;
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    process::Output,
+    time::Duration,
+};
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
+use self::rendering::Renderer;
 use crate::{
     cluster::{Cluster, SYSTEM, pool_address},
     kube::{Binaries, Kind, objects},
@@ -14,19 +24,35 @@ use crate::{
 };
 
 const RELEASE: &str = "announcer";
+/// The labels that describe a Helm release, which `deploy/base` does not have.
+const HELM_LABELS: [&str; 3] = ["app.kubernetes.io/instance", "app.kubernetes.io/managed-by", "helm.sh/chart"];
 
 pub(super) fn cases() -> Vec<Case> {
     let case = |name: &str, show: fn(&mut Cluster) -> anyhow::Result<()>| {
         Case::new(Suite::Ecosystem, name, move |scope: &mut Scope| show(cluster(scope)?)).group("chart").limit(120)
     };
+    let rendered = |name: &str, show: fn(&Renderer) -> anyhow::Result<()>| {
+        Case::new(Suite::Ecosystem, name, move |_: &mut Scope| show(&Renderer::new()?)).limit(120)
+    };
     vec![
         case("chart_renders_same_objects_as_kustomize_base", same_as_base),
         case("api_server_accepts_fully_configured_chart_without_warnings", every_value),
         case("chart_pod_monitor_and_rules_match_agent_pods", monitored),
-        case("chart_schema_rejects_and_names_invalid_values", refused),
+        case("chart_notes_name_daemonset_and_warn_about_missing_objects", notes),
+        rendered("chart_rejects_and_names_invalid_values", rendering::invalid_values),
+        rendered("chart_accepts_same_settings_as_agent", settings::same_as_agent),
+        rendered("chart_name_overrides_keep_references_and_selector", rendering::name_overrides),
+        rendered("chart_adds_common_labels_and_annotations_to_every_object", rendering::labels),
+        rendered("chart_tunes_and_disables_individual_alerts", rendering::alerts),
+        rendered("chart_provides_dashboard_to_sidecar_or_grafana_operator", rendering::dashboards),
+        rendered("chart_renders_as_conditional_subchart", rendering::umbrella),
         Case::new(Suite::Ecosystem, "helm_upgrade_updates_crds_and_uninstall_keeps_unmanaged_pools", release_lifecycle)
             .limit(180),
     ]
+}
+
+fn chart_directory() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/chart")
 }
 
 fn cluster(scope: &mut Scope) -> anyhow::Result<&mut Cluster> {
@@ -45,7 +71,7 @@ fn helm(cluster: &Cluster, arguments: &[&str], values: &Value) -> anyhow::Result
     let mut command = cluster.lab.lan.command(helm);
     command.env("KUBECONFIG", &cluster.control.kubeconfig).env("HOME", directory).args(arguments);
     if arguments[0] != "uninstall" {
-        command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/chart")).arg("--values").arg(file);
+        command.arg(chart_directory()).arg("--values").arg(file);
     }
     command.args(["--namespace", SYSTEM]).output().context("running helm")
 }
@@ -82,14 +108,27 @@ fn same_as_base(cluster: &mut Cluster) -> anyhow::Result<()> {
             // Ignore the ownership metadata.
             object["metadata"] = expected["metadata"].clone();
         }
+        for pointer in ["/metadata/labels", "/spec/template/metadata/labels"] {
+            if let Some(labels) = object.pointer_mut(pointer).and_then(Value::as_object_mut) {
+                labels.retain(|key, _| !HELM_LABELS.contains(&key.as_str()));
+            }
+        }
         ensure!(object == *expected, "{name} is\n{object:#}\nin the chart, and\n{expected:#}\nin the base");
     }
     Ok(())
 }
 
 fn every_value(cluster: &mut Cluster) -> anyhow::Result<()> {
-    let values = json!({
-        "image": {"repository": "registry.home.arpa/announcer", "tag": "next", "pullPolicy": "Always"},
+    let digest = format!("sha256:{}", "0".repeat(64));
+    let instance = json!({"name": "home", "localASN": 4_200_000_000_u32, "peers": [{"name": "router", "peerAddress": "10.0.0.1"}]});
+    let bgp = json!({
+        "clusterConfigs": {"home": {"bgpInstances": [instance]}},
+        "peerConfigs": {"router": {"bfd": {"enabled": true}}},
+        "advertisements": {"all": {"labels": {"advertise": "bgp"}, "advertisements": [{"advertisementType": "Service"}]}},
+        "existingSecret": "passwords",
+    });
+    let mut values = json!({
+        "image": {"repository": "registry.home.arpa/announcer", "tag": "next", "digest": digest, "pullPolicy": "Always"},
         "imagePullSecrets": [{"name": "registry"}],
         "pools": {"lan": {"blocks": [{"cidr": "10.25.150.192/27"}], "priority": 10}},
         "policies": {"lan": {"loadBalancerIPs": true, "interfaces": ["eth0"]}},
@@ -106,8 +145,13 @@ fn every_value(cluster: &mut Cluster) -> anyhow::Result<()> {
         "keepPools": true, "maxUnavailable": "10%", "priorityClassName": "system-cluster-critical",
         "nodeSelector": {"kubernetes.io/arch": "amd64"}, "tolerations": [], "podAnnotations": {"a": "b"},
         "affinity": {"nodeAffinity": {}},
-        "resources": {"requests": {"cpu": "50m"}, "limits": {"memory": "1Gi"}},
+        "resources": {"limits": {"memory": "1Gi"}},
     });
+    values["bgp"] = bgp;
+    values["extraEnv"] = json!([{"name": "TZ", "value": "UTC"}]);
+    values["extraEnvFrom"] = json!([{"configMapRef": {"name": "proxy"}}]);
+    values["extraVolumes"] = json!([{"name": "scratch", "emptyDir": {}}]);
+    values["extraVolumeMounts"] = json!([{"name": "scratch", "mountPath": "/scratch"}]);
     let rendered = helm_checked(cluster, &["template", RELEASE, "--kube-version=1.34"], &values)?;
     let objects = objects_of(cluster, &rendered)?;
     let file = cluster.lab.run.directory().join("objects.yaml").display().to_string();
@@ -116,8 +160,21 @@ fn every_value(cluster: &mut Cluster) -> anyhow::Result<()> {
     let errors = String::from_utf8_lossy(&taken.stderr);
     ensure!(taken.status.success() && errors.is_empty(), "the API server returned: {errors}");
 
-    let agent = &objects["DaemonSet/announcer"]["spec"]["template"]["spec"]["containers"][0];
-    ensure!(agent["image"] == "registry.home.arpa/announcer:next", "{agent:#}");
+    let advertisement = &objects["BGPServiceAdvertisement/all"];
+    ensure!(advertisement["metadata"]["labels"]["advertise"] == "bgp", "{advertisement:#}");
+    ensure!(objects["BGPClusterConfig/home"]["spec"] == values["bgp"]["clusterConfigs"]["home"]);
+    ensure!(objects["BGPPeerConfig/router"]["spec"] == values["bgp"]["peerConfigs"]["router"]);
+
+    let pod = &objects["DaemonSet/announcer"]["spec"]["template"]["spec"];
+    let agent = &pod["containers"][0];
+    ensure!(agent["image"] == format!("registry.home.arpa/announcer:next@{digest}"), "{agent:#}");
+    // Setting a limit keeps the default requests.
+    ensure!(agent["resources"]["requests"]["cpu"] == "20m" && agent["resources"]["limits"]["memory"] == "1Gi");
+    let last = |list: &Value| list.as_array().and_then(|list| list.last().cloned()).unwrap_or_default();
+    ensure!(last(&pod["volumes"]) == values["extraVolumes"][0], "{pod:#}");
+    ensure!(last(&agent["volumeMounts"]) == values["extraVolumeMounts"][0], "{agent:#}");
+    ensure!(agent["envFrom"] == values["extraEnvFrom"], "{agent:#}");
+    ensure!(pod["volumes"].to_string().contains(r#""secretName":"passwords""#), "{pod:#}");
     let variables = agent["env"].as_array().context("the container has no env")?;
     let value = |name: &str| variables.iter().find(|variable| variable["name"] == name).map(|found| &found["value"]);
     for (name, expected) in [
@@ -129,6 +186,7 @@ fn every_value(cluster: &mut Cluster) -> anyhow::Result<()> {
         ("ANNOUNCER_CLASSLESS", "no"),
         ("ANNOUNCER_FLOWS", "16777216"),
         ("ANNOUNCER_LOG", "debug"),
+        ("TZ", "UTC"),
         ("KUBERNETES_SERVICE_HOST", "localhost"),
         ("KUBERNETES_SERVICE_PORT", "7445"),
     ] {
@@ -171,18 +229,16 @@ fn monitored(cluster: &mut Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn refused(cluster: &mut Cluster) -> anyhow::Result<()> {
-    for (values, said) in [
-        (json!({"pool": {}}), "'pool' not allowed"),
-        (json!({"settings": {"interfaces": ["eth0"]}}), "'interfaces' not allowed"),
-        (json!({"settings": {"peer-port": "many"}}), "at '/settings/peer-port': got string, want integer"),
-        (json!({"settings": {"reply": "none"}}), "at '/settings/reply': value must be one of 'direct', 'leader'"),
-        (json!({"pools": {"lan": {"block": []}}}), "at '/pools/lan': additional properties 'block' not allowed"),
-        (json!({"policies": {"lan": {"loadBalancerIPs": "yes"}}}), "at '/policies/lan/loadBalancerIPs': got string"),
-    ] {
-        let output = helm(cluster, &["template", RELEASE, "--kube-version=1.34"], &values)?;
-        let errors = String::from_utf8_lossy(&output.stderr);
-        ensure!(!output.status.success() && errors.contains(said), "{values}: {errors}");
+fn notes(cluster: &mut Cluster) -> anyhow::Result<()> {
+    let notes = |values: &Value| {
+        let output = helm_checked(cluster, &["install", RELEASE, "--dry-run=client", "--take-ownership"], values)?;
+        anyhow::Ok(output.split_once("\nNOTES:\n").context("helm printed no notes")?.1.to_owned())
+    };
+    let incomplete = notes(&json!({"fullnameOverride": "lb", "bgp": {"clusterConfigs": {"home": {}}}}))?;
+    let complete = notes(&json!({"image": {"repository": "registry.home.arpa/announcer"}, "pools": {"lan": {}}}))?;
+    ensure!(incomplete.contains(&format!("-n {SYSTEM} rollout status ds/lb\n")), "{incomplete}");
+    for value in ["image.repository", "`pools`", "bgp.advertisements"] {
+        ensure!(incomplete.contains(value) && !complete.contains(value), "{value}:\n{incomplete}\n{complete}");
     }
     Ok(())
 }

@@ -68,7 +68,7 @@ fn complete(mut part: Value) -> anyhow::Result<Manifest> {
     } else if has("/ingress") {
         part["nodeSelector"] = json!({});
         Manifest::Object(object("cilium.io/v2", "CiliumClusterwideNetworkPolicy", &part))
-    } else if has("/image") || has("/metrics") {
+    } else if ["/image", "/metrics", "/bgp", "/extraEnv"].into_iter().any(has) {
         Manifest::Values(part)
     } else {
         bail!("unrecognized YAML fragment; add a rule for it in tests/pages/manifests.rs")

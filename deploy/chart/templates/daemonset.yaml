@@ -3,12 +3,11 @@
 {{- $template := $daemonset.spec.template }}
 {{- $pod := $template.spec }}
 {{- $agent := first $pod.containers }}
-{{- $labels := include "announcer.labels" . | fromYaml }}
 
-{{- $_ := set $daemonset.metadata "namespace" .Release.Namespace }}
-{{- $_ := set $daemonset.metadata "labels" $labels }}
-{{- $_ := set $template.metadata "labels" $labels }}
-{{- with .Values.podAnnotations }}{{ $_ := set $template.metadata "annotations" . }}{{ end }}
+{{- $_ := set $daemonset.metadata "annotations" .Values.daemonSetAnnotations }}
+{{- $_ := set $template.metadata "labels" .Values.podLabels }}
+{{- $_ := set $template.metadata "annotations" .Values.podAnnotations }}
+{{- include "announcer.addMetadata" (list . $template) }}
 {{- $_ := set $daemonset.spec.updateStrategy.rollingUpdate "maxUnavailable" .Values.maxUnavailable }}
 
 {{- range $name := list "priorityClassName" "nodeSelector" "tolerations" "affinity" "imagePullSecrets" }}
@@ -16,12 +15,18 @@
 {{- if $value }}{{ $_ := set $pod $name $value }}{{ else }}{{ $_ := unset $pod $name }}{{ end }}
 {{- end }}
 
-{{- $_ := set $agent "image" (printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion)) }}
+{{- $image := printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) }}
+{{- with .Values.image.digest }}
+{{- if contains "@" $image }}{{ fail "image.tag already contains a digest; remove that digest or image.digest" }}{{ end }}
+{{- $image = printf "%s@%s" $image . }}
+{{- end }}
+{{- $_ := set $agent "image" $image }}
 {{- $_ := set $agent "imagePullPolicy" .Values.image.pullPolicy }}
-{{- with .Values.resources }}{{ $_ := set $agent "resources" . }}{{ end }}
+{{- $_ := set $agent "resources" (.Values.resources | default dict) }}
 
 {{- $env := list }}
 {{- range $agent.env }}
+{{- if eq .name "ANNOUNCER_DAEMONSET" }}{{ $_ := set . "value" (include "announcer.fullname" $) }}{{ end }}
 {{- $isReplaced := or (and $.Values.peerKey.existingSecret (eq .name "ANNOUNCER_PEER_KEY_SECRET")) (and $.Values.settings.bpffs (eq .name "ANNOUNCER_BPFFS")) }}
 {{- if not $isReplaced }}{{ $env = append $env . }}{{ end }}
 {{- end }}
@@ -35,6 +40,8 @@
 {{- range $pod.volumes }}
 {{- if and (eq .name "peers") $.Values.peerKey.existingSecret }}
 {{- $_ := set .secret "secretName" $.Values.peerKey.existingSecret }}
+{{- else if and (eq .name "bgp") $.Values.bgp.existingSecret }}
+{{- $_ := set .secret "secretName" $.Values.bgp.existingSecret }}
 {{- end }}
 {{- end }}
 
@@ -44,5 +51,9 @@
 {{- range $agent.volumeMounts }}{{ if eq .name "run" }}{{ $_ := set . "mountPath" $directory }}{{ end }}{{ end }}
 {{- end }}
 
----
-{{ toYaml $daemonset }}
+{{- include "announcer.extend" (list . "extraEnv" $agent "env" "name") }}
+{{- include "announcer.extend" (list . "extraVolumes" $pod "volumes" "name") }}
+{{- include "announcer.extend" (list . "extraVolumeMounts" $agent "volumeMounts" "mountPath") }}
+{{- with .Values.extraEnvFrom }}{{ $_ := set $agent "envFrom" . }}{{ end }}
+
+{{- include "announcer.render" (list . $daemonset) }}
