@@ -26,6 +26,10 @@ rules:
   - apiGroups: [discovery.k8s.io]
     resources: [endpointslices]
     verbs: [list]
+  # For the failover timeline of the dashboard.
+  - apiGroups: [events.k8s.io]
+    resources: [events]
+    verbs: [list]
   # The UID of this namespace identifies the cluster.
   - apiGroups: [""]
     resources: [namespaces]

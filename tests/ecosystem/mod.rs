@@ -1,15 +1,16 @@
 //! End-to-end tests with third-party software. For example, a Gateway's Service is allocated IPs, external-dns
 //! publishes them, and a LAN client resolves the name and connects.
 
+mod browser;
 mod capture;
 mod chart;
+mod dashboard;
 mod external_dns;
 mod firewalld;
 mod gateway;
 mod home;
 mod metallb;
 mod name_server;
-mod page;
 mod pages;
 mod prometheus;
 mod visitor;
@@ -52,7 +53,7 @@ pub fn all() -> Vec<Case> {
     ];
     cases.extend(capture::cases());
     cases.extend(chart::cases());
-    cases.extend(page::cases());
+    cases.extend(dashboard::cases());
     cases.extend(pages::cases());
     cases.extend(prometheus::cases());
     cases

@@ -13,7 +13,7 @@ use crate::{
     lab::{Process, client_address, traffic::Prober},
     pages::{
         Terminal,
-        blocks::{EXPLAIN, PLUGIN, REPORT, STATUS_PAGE, WATCH_PACKETS},
+        blocks::{EXPLAIN, OPEN_DASHBOARD, PLUGIN, REPORT, WATCH_PACKETS},
     },
     runner::Scope,
     wait::wait_for,
@@ -30,7 +30,7 @@ pub(super) fn work(scope: &mut Scope) -> anyhow::Result<()> {
     operator.write("pool.yaml", include_str!("web.yaml").split("---").next().context("no pool")?)?;
     let traffic = Prober::start(cluster.lab.client(), kubernetes.http()?, Duration::from_millis(200), REQUEST_TIMEOUT);
 
-    for block in [PLUGIN, STATUS_PAGE, EXPLAIN, WATCH_PACKETS, REPORT] {
+    for block in [PLUGIN, OPEN_DASHBOARD, EXPLAIN, WATCH_PACKETS, REPORT] {
         let commands = block.text()?.replace(":443", ":80").replace("10.0.10.200", &vip);
         // `explain --from` succeeds only for a client that has sent traffic.
         let client = client_address(1).to_string();
@@ -56,10 +56,10 @@ pub(super) fn work(scope: &mut Scope) -> anyhow::Result<()> {
     traffic.finish().map(drop)
 }
 
-/// Checks that the `ui` command serves the status page, then stops it.
+/// Checks that the `ui` command serves the dashboard, then stops it.
 fn page(kubernetes: &Kubernetes, terminal: &Terminal, line: &str) -> anyhow::Result<()> {
     let mut ui = Process::start(kubernetes.cluster.lab.run, "ui", terminal.command(line)?)?;
-    let shown = wait_for("the status page is served", TIMEOUT, || {
+    let shown = wait_for("the dashboard is served", TIMEOUT, || {
         let log = ui.log();
         let url = log.split_whitespace().find(|word| word.starts_with("http://")).context("no URL in the output")?;
         Ok(terminal.run(&format!("curl -sSf --noproxy '*' --max-time 5 {url}"))?.contains("<title>announcer"))

@@ -9,6 +9,7 @@ const DEMO: &str = "docs/getting-started/demo.md";
 const KUBE_API: &str = "docs/guides/api-server.md";
 const BGP: &str = "docs/guides/bgp.md";
 const CHART: &str = "docs/guides/helm.md";
+const DASHBOARD: &str = "docs/guides/dashboard.md";
 const GITOPS: &str = "docs/guides/gitops.md";
 const MIGRATE: &str = "docs/guides/migrate.md";
 const MIGRATE_CILIUM: &str = "docs/guides/migrate-cilium.md";
@@ -52,7 +53,7 @@ taken! {
     REMOVE_OPERATORS_ROLE: OPERATIONS "clusterrole/announcer-operator",
     ARGO_HEALTH: GITOPS "health.lua",
     SCRAPE_CONFIG: MONITORING "scrape_configs",
-    STATUS_PAGE: MONITORING "kubectl announcer ui",
+    OPEN_DASHBOARD: DASHBOARD "kubectl announcer ui",
     CHANGE_KEY: OPERATIONS "set_key",
     CLEANUP_OVERLAY: OPERATIONS "<this repository>/deploy/cleanup",
     REMOVE_OVERLAY: OPERATIONS "kubectl apply -k announcer-cleanup",

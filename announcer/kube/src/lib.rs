@@ -7,6 +7,7 @@ pub mod agent_status;
 pub mod cli;
 pub mod client;
 pub mod crd;
+pub mod failover;
 pub mod migrate;
 mod request_metrics;
 pub mod traffic_rates;

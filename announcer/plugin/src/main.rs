@@ -12,6 +12,7 @@ mod reference;
 mod report;
 mod status;
 mod top;
+mod ui;
 mod version;
 mod views;
 
@@ -54,6 +55,8 @@ enum Command {
     /// Print a shell completion script; for example, `source <(kubectl announcer completions bash)`
     #[command(alias = "completion")]
     Completions(completion::Args),
+    /// Serve a dashboard with health, traffic and recent failovers on this machine
+    Ui(ui::Args),
     /// Show traffic rates per load balancer IP across all nodes; refreshes continuously on a terminal
     Top(top::Args),
     /// Print load balancer packets on all nodes, and what the datapath did with each
@@ -78,6 +81,7 @@ impl Command {
             Self::Completions(args) => args.run(),
             Self::Explain(args) => args.run(access).await,
             Self::Connectivity(args) => args.run(access).await,
+            Self::Ui(args) => args.run(access).await,
             Self::Top(args) => args.run(access).await,
             Self::Monitor(args) => args.run(access).await,
             Self::Capture(args) => args.run(access).await,

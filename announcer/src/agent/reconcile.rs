@@ -12,6 +12,7 @@ use announcer_core::{
     problem::{ObjectKind, ProblemKind},
     state::Moment,
 };
+use announcer_kube::failover::{Failover, MeasuredFrom};
 use announcer_node::map_sync::Refusal;
 use tracing::{error, info, warn};
 
@@ -109,8 +110,19 @@ impl Agent {
         let claimed = vips.filter(|(vip, claim)| claim.record && self.datapath.answers_on(**vip).next().is_some());
         for (vip, reason, events) in self.leader_events.update(self.controller.state(), claimed) {
             let silent_since = self.controller.former_leader_silent_since(vip).filter(|_| reason == Reason::HolderDead);
-            self.metrics.takeover(reason, self.clock.now().since(silent_since.unwrap_or(decided_at)));
-            events.iter().for_each(|event| self.allocator.publish_event(event));
+            let duration = self.clock.now().since(silent_since.unwrap_or(decided_at));
+            self.metrics.takeover(reason, duration);
+            let failover = (!matches!(reason, Reason::Vacant | Reason::HolderStays)).then(|| Failover {
+                vip,
+                term: self.controller.election().vips.get(&vip).map_or(0, |decision| decision.term),
+                from: self.controller.takeovers().get(&vip).map(|takeover| takeover.from.to_string()),
+                to: self.controller.state().node_name.clone(),
+                reason: reason.name().to_owned(),
+                at: jiff::Timestamp::now(),
+                duration_micros: u64::try_from(duration.as_micros()).unwrap_or(u64::MAX),
+                measured_from: silent_since.map_or(MeasuredFrom::Election, |_| MeasuredFrom::LastResponse),
+            });
+            events.iter().for_each(|event| self.allocator.publish_event_with(event, failover.as_ref()));
         }
     }
 

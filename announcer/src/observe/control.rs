@@ -132,7 +132,7 @@ async fn metrics(State(observer): State<Observer>) -> Response {
 /// Streams traffic rates to the client. The stream ends if the agent's event loop does not respond to a query.
 async fn top(State(observer): State<Observer>, UrlPath(seconds): UrlPath<u64>) -> Response {
     let reports = observer.top(Duration::from_secs(seconds)).map(|report| {
-        let mut line = serde_json::to_vec(&report.map_err(io::Error::other)?.0)?;
+        let mut line = serde_json::to_vec(&report.map_err(io::Error::other)?)?;
         line.push(b'\n');
         Ok::<_, io::Error>(line)
     });

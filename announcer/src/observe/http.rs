@@ -1,4 +1,4 @@
-//! Serves `/metrics`, `/healthz`, `/readyz` and the status page on the address of `--listen`.
+//! Serves `/metrics`, `/healthz` and `/readyz` on the address of `--listen`.
 
 use std::{future::ready, net::SocketAddr, time::Duration};
 
@@ -11,7 +11,7 @@ use axum::{
 };
 use tokio::net::TcpListener;
 
-use super::{Observer, Query, connections, exposition::negotiate, page};
+use super::{Observer, Query, connections, exposition::negotiate};
 
 /// Delay before retrying to bind the listen address.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -28,7 +28,6 @@ pub async fn serve(listen: SocketAddr, observer: Observer) {
             "/readyz",
             get(|State(observer): State<Observer>| async move { health_response(observer.health.ready()) }),
         )
-        .merge(page::routes(listen.ip()))
         .with_state(observer.clone());
     loop {
         let error = match TcpListener::bind(listen).await {
@@ -73,6 +72,6 @@ fn health_response(health: Result<(), String>) -> Response {
     }
 }
 
-pub(super) fn unavailable(error: &dyn std::error::Error) -> Response {
+fn unavailable(error: &dyn std::error::Error) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into_response()
 }

@@ -12,7 +12,6 @@ pub mod http;
 pub mod metrics;
 pub mod other_agents;
 pub mod packets;
-mod page;
 pub mod probe;
 pub mod remote_metrics;
 pub use announcer_kube::agent_status as status;

@@ -1,4 +1,4 @@
-//! On-demand requests between agents, for CLI commands and the status page.
+//! On-demand requests between agents, for CLI commands.
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 

@@ -1,4 +1,4 @@
-//! Computes traffic rates for `announcer top` and the status page from two samples of every node's counters.
+//! Computes traffic rates for `announcer top` from two samples of every node's counters.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,7 +12,6 @@ use futures::{Stream, stream::try_unfold};
 
 use super::{
     NoResponse, Observer, Query,
-    status::Status,
     traffic::{MAX_VIPS, NodeTraffic, VipCounts},
 };
 
@@ -79,25 +78,24 @@ fn rates(before: &BTreeMap<String, NodeTraffic>, after: &BTreeMap<String, NodeTr
 type ByVip = BTreeMap<IpAddr, BTreeMap<String, Rates>>;
 
 impl Observer {
-    async fn sample(&self) -> Result<(Sample, Status), NoResponse> {
+    async fn sample(&self) -> Result<Sample, NoResponse> {
         let status = self.query(Query::Status).await?;
         let answers = status.nodes.iter().filter(|node| node.name != status.node && node.agent == Liveness::Alive);
         let others: BTreeSet<String> = answers.map(|node| node.name.clone()).collect();
         let nodes = self.traffic(&status.node, others).await?;
         let missing = status.nodes.iter().map(|node| &node.name).filter(|name| !nodes.contains_key(*name));
-        Ok((Sample { at: Instant::now(), missing: missing.cloned().collect(), nodes }, status))
+        Ok(Sample { at: Instant::now(), missing: missing.cloned().collect(), nodes })
     }
 
-    /// Streams the cluster's traffic rates once per `interval`, each with this agent's status at the end of that
-    /// interval.
-    pub fn top(self, interval: Duration) -> impl Stream<Item = Result<(Top, Status), NoResponse>> {
+    /// Streams the cluster's traffic rates once per `interval`.
+    pub fn top(self, interval: Duration) -> impl Stream<Item = Result<Top, NoResponse>> {
         try_unfold((self, None), move |(observer, before)| async move {
             let before = match before {
                 Some(before) => before,
-                None => observer.sample().await?.0,
+                None => observer.sample().await?,
             };
             tokio::time::sleep_until((before.at + interval).into()).await;
-            let (after, status) = observer.sample().await?;
+            let after = observer.sample().await?;
             let mut by_vip = rates(&before.nodes, &after.nodes);
             let vips = observer.query(Query::Vips).await?.into_iter().map(|vip| {
                 let nodes = by_vip.remove(&vip.address).unwrap_or_default();
@@ -111,7 +109,7 @@ impl Observer {
                 missing_nodes: after.missing.clone(),
                 vips: vips.collect(),
             };
-            Ok(Some(((top, status), (observer, Some(after)))))
+            Ok(Some((top, (observer, Some(after)))))
         })
     }
 }

@@ -7,9 +7,6 @@ use crate::workspace::Workspace;
 
 const BANNED_PHRASES: &str = include_str!("banned-phrases.txt");
 
-/// Path prefixes that are exempt from the banned-phrase check because their text is about to be replaced. Do not add
-/// entries to this list.
-const EXEMPT: [&str; 1] = ["announcer/src/observe/page.html"];
 /// Path prefixes that the banned-phrase check skips: third-party text, and the files of the check itself.
 const NOT_PROSE: [&str; 4] =
     ["LICENSE", "Cargo.lock", "xtask/src/lint/banned-phrases.txt", "xtask/src/lint/language.rs"];
@@ -21,7 +18,7 @@ const NOT_PROSE: [&str; 4] =
 pub(super) fn check(workspace: &Workspace) -> Result<()> {
     let mut count = 0;
     for (path, text) in text_files(workspace.root())? {
-        if EXEMPT.iter().chain(&NOT_PROSE).any(|prefix| path.starts_with(prefix)) || path.ends_with(".sum") {
+        if NOT_PROSE.iter().any(|prefix| path.starts_with(prefix)) || path.ends_with(".sum") {
             continue;
         }
         for Hit { line, phrase, replacement } in find(&text) {

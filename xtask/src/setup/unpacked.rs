@@ -61,7 +61,7 @@ pub(crate) const LUA: Unpacked =
 pub(crate) const WIRESHARK: Unpacked =
     Unpacked { name: "wireshark", packages: &["tshark"], programs: &["tshark"], about: "tshark" };
 
-/// A headless browser for the status page. The binary is in /usr/lib/chromium; the wrapper in /usr/bin works only if
+/// A headless browser for the dashboard. The binary is in /usr/lib/chromium; the wrapper in /usr/bin works only if
 /// installed.
 pub(crate) const CHROMIUM: Unpacked = Unpacked {
     name: "chromium",

@@ -10,6 +10,7 @@ use announcer_core::{
     names,
     status_reason::StatusReason,
 };
+use announcer_kube::failover::{self, Failover};
 use jiff::Timestamp;
 use k8s_openapi::api::events::v1::Event;
 use kube::{
@@ -37,14 +38,17 @@ const REPEAT_WINDOW: Duration = Duration::from_secs(600);
 /// Maximum number of Events tracked for deduplication.
 const MAX_RECENT: usize = 4_096;
 
+/// An Event and the failover that it reports. Each failover has its own record, so its Event is never deduplicated.
+type Queued = (ObjectEvent, Option<Failover>);
+
 /// Handle for the background task that publishes Events.
 #[derive(Debug, Clone)]
-pub(super) struct EventWriter(mpsc::Sender<ObjectEvent>);
+pub(super) struct EventWriter(mpsc::Sender<Queued>);
 
 impl EventWriter {
     /// Starts the task. `node` is the Events' reporting instance. The task ends when the last handle is dropped.
     pub(super) fn start(client: Client, node: String) -> Self {
-        let (sender, mut receiver) = mpsc::channel::<ObjectEvent>(MAX_QUEUED);
+        let (sender, mut receiver) = mpsc::channel::<Queued>(MAX_QUEUED);
         tokio::spawn(async move {
             let mut task = EventTask { client, node, recent: HashMap::new() };
             while let Some(event) = receiver.recv().await {
@@ -58,9 +62,11 @@ impl EventWriter {
 
     /// Queues a Kubernetes Event without blocking. The Event is dropped if the queue is full, which is acceptable
     /// because status conditions carry the same information.
-    pub(super) fn publish(&self, event: &ObjectEvent) {
+    pub(super) fn publish(&self, event: &ObjectEvent, failover: Option<&Failover>) {
         let is_late = self.0.max_capacity() - self.0.capacity() > MAX_QUEUED_NORMAL;
-        if is_late && event.severity == EventSeverity::Normal || self.0.try_send(event.clone()).is_err() {
+        if is_late && event.severity == EventSeverity::Normal
+            || self.0.try_send((event.clone(), failover.cloned())).is_err()
+        {
             debug!(note = event.note, "dropped a Kubernetes Event because the queue is full");
         }
     }
@@ -69,7 +75,7 @@ impl EventWriter {
 struct EventTask {
     client: Client,
     node: String,
-    recent: HashMap<ObjectEvent, WrittenEvent>,
+    recent: HashMap<Queued, WrittenEvent>,
 }
 
 /// A recently published Event, tracked for deduplication.
@@ -81,7 +87,8 @@ struct WrittenEvent {
 }
 
 impl EventTask {
-    async fn write(&mut self, event: &ObjectEvent) {
+    async fn write(&mut self, queued: &Queued) {
+        let (event, failover) = queued;
         if self.recent.len() >= MAX_RECENT {
             self.recent.retain(|_, written| written.at.elapsed() < REPEAT_WINDOW);
         }
@@ -90,7 +97,7 @@ impl EventTask {
         }
         let api: Api<Event> = Api::namespaced(self.client.clone(), namespace(&event.subject));
         let now = Timestamp::now();
-        let result = match self.recent.get_mut(event).filter(|written| written.at.elapsed() < REPEAT_WINDOW) {
+        let result = match self.recent.get_mut(queued).filter(|written| written.at.elapsed() < REPEAT_WINDOW) {
             Some(written) => {
                 written.count = written.count.saturating_add(1);
                 let series = json!({"series": {"count": written.count, "lastObservedTime": micros(now)}});
@@ -99,11 +106,16 @@ impl EventTask {
             }
             None => {
                 let name = event_name(&event.subject, now);
-                let object = match serde_json::from_value::<Event>(event_json(event, &name, &self.node, now)) {
+                let mut object = event_json(event, &name, &self.node, now);
+                if let Some(record) = failover {
+                    object["metadata"]["labels"] = json!({names::KIND_LABEL: failover::KIND});
+                    object["metadata"]["annotations"] = json!({failover::ANNOTATION: json!(record).to_string()});
+                }
+                let object = match serde_json::from_value::<Event>(object) {
                     Ok(object) => object,
                     Err(error) => return warn!("cannot create an Event: {error}; please report this bug"),
                 };
-                self.recent.insert(event.clone(), WrittenEvent { name, count: 1, at: Instant::now() });
+                self.recent.insert(queued.clone(), WrittenEvent { name, count: 1, at: Instant::now() });
                 timeout(REQUEST_TIMEOUT, api.create(&PostParams::default(), &object)).await
             }
         };
@@ -111,11 +123,11 @@ impl EventTask {
             Ok(Ok(_)) => {}
             // Conditions say the same as Events, so a lost Event needs neither a retry nor a warning.
             Ok(Err(error)) => {
-                self.recent.remove(event);
+                self.recent.remove(queued);
                 debug!("cannot write an Event: {error}");
             }
             Err(_) => {
-                self.recent.remove(event);
+                self.recent.remove(queued);
                 debug!("cannot write an Event: the request timed out");
             }
         }

@@ -78,8 +78,13 @@ impl Allocator {
 
     /// Logs and queues an Event that is not part of an IPAM plan. Does not block.
     pub fn publish_event(&self, event: &ObjectEvent) {
+        self.publish_event_with(event, None);
+    }
+
+    /// Logs and queues an Event, with the record of the failover that it reports, if any. Does not block.
+    pub fn publish_event_with(&self, event: &ObjectEvent, failover: Option<&announcer_kube::failover::Failover>) {
         info!(subject = %event.subject, reason = event.reason.name(), "{}", event.note);
-        self.events.publish(event);
+        self.events.publish(event, failover);
     }
 
     /// Whether the task is currently applying an IPAM plan.
@@ -210,7 +215,7 @@ impl Worker {
         outcome.step.writes[..outcome.done].iter().for_each(|write| self.recent.record_success(write, now));
         for event in outcome.step.events.iter().filter(|_| outcome.has_news) {
             info!(subject = %event.subject, reason = event.reason.name(), "{}", event.note);
-            self.events.publish(event);
+            self.events.publish(event, None);
         }
         let error = outcome.error.as_ref()?;
         let failed = outcome.step.writes.get(outcome.done);

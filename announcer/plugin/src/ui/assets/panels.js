@@ -1,0 +1,129 @@
+// The overview, the findings, and the lists of failovers, nodes, pools and BGP sessions.
+
+import { html, icon, moreButton, note, svg } from "./dom.js";
+import { ago, bitRate, capitalize, count, duration, list, size } from "./format.js";
+import { VERDICTS } from "./model.js";
+
+/** Failovers between the same nodes within this time are one entry in the timeline. */
+const SAME_FAILOVER_MS = 5_000;
+const FAILOVER_REASONS = {
+  holder_dead: "Leader stopped responding",
+  holder_ineligible: "Leader no longer eligible",
+  holder_partitioned: "Leader could not reach the pods",
+  holder_overloaded: "Rebalanced",
+  fail_back: "Failback to a preferred node",
+  local_endpoint: "Moved to a node with a pod",
+};
+
+/** Returns the overall verdict. `outage` is the reason why there is no current data, if any. */
+export function headline(cluster, outage) {
+  const errors = cluster.findings.filter((finding) => finding.severity === "error").length;
+  const findings = [errors > 0 && count(errors, "error"), cluster.findings.length > errors && count(cluster.findings.length - errors, "warning")];
+  const summary = `${count(cluster.services.length, "Service")} on ${count(cluster.nodes.length, "node")} · ${findings.filter(Boolean).join(", ") || "no findings"}`;
+  return html("div", { class: "headline", "data-overall": cluster.verdict },
+    icon(cluster.verdict),
+    html("div", {}, html("strong", {}, capitalize(cluster.verdict)), html("p", {}, outage ?? summary)));
+}
+
+function bar(parts) {
+  let x = 0;
+  return svg("svg", { class: "bar-chart", "aria-hidden": "true" }, parts.map(([share, tone]) => {
+    x += share;
+    return svg("rect", { class: tone, x: `${100 * (x - share)}%`, width: `${100 * share}%`, height: "100%" });
+  }));
+}
+
+/** Returns the number of Services with each verdict. */
+export function shares({ services }) {
+  const counts = VERDICTS.map((verdict) => [services.filter((service) => service.verdict === verdict).length, verdict])
+    .filter(([number]) => number > 0).reverse();
+  // One unreachable Service among a thousand must remain visible.
+  const weights = counts.map(([number]) => Math.max(number / services.length, 0.015));
+  const total = weights.reduce((a, b) => a + b, 0);
+  return services.length > 0 && [
+    bar(counts.map(([, verdict], index) => [weights[index] / total, verdict])),
+    html("ul", { class: "legend" }, counts.map(([number, verdict]) => html("li", {}, icon(verdict), `${number} ${verdict}`))),
+  ];
+}
+
+/** Returns the traffic of all VIPs, or the reason why it is not available. */
+export function totals(traffic) {
+  const [rates, title] = [traffic.rates(), html("h2", {}, "Traffic")];
+  if (!rates) {
+    const { reason, message } = traffic.error ?? { reason: "waiting" };
+    const intro = { forbidden: "Traffic graphs need the administrator's role. Everything else works without it.", waiting: "Waiting for the first sample…" };
+    return html("div", { "data-traffic": reason }, title, note(intro[reason] ?? "Traffic rates are unavailable."), message && html("small", {}, capitalize(message)));
+  }
+  const figure = (direction, label) => html("div", { class: "figure" }, html("small", { class: direction }, label), html("strong", {}, bitRate(rates[direction])));
+  const missing = traffic.current.missingNodes;
+  return html("div", { "data-traffic": "live" },
+    html("div", { class: "figures" }, figure("in", "From clients"), figure("out", "To clients"),
+      missing.length > 0 && html("small", { class: "missing" }, `Excludes ${list(missing, 3)} (no response)`)),
+    traffic.graph());
+}
+
+/** Returns the first `limit` items as a list, or `empty` as a note. */
+function items(name, all, limit, empty, render) {
+  if (all.length === 0) return note(empty);
+  return [html("ul", { class: `items ${name}` }, all.slice(0, limit).map(render)), moreButton(name, all.length - limit)];
+}
+
+export const findings = (all, limit) => items("findings", all, limit, "", (finding) =>
+  html("li", { "data-finding": finding.kind },
+    icon(finding.severity === "error" ? "unreachable" : "degraded", capitalize(finding.severity)),
+    html("div", {},
+      html("strong", {}, finding.object), " ", html("code", {}, finding.kind), html("p", {}, finding.message),
+      finding.services.length > 0 && html("small", {}, `Affects ${list(finding.services, 5)}`))));
+
+export const nodes = (all, limit) => items("nodes", all, limit, "No agent has reported yet.", (node) =>
+  html("li", { "data-node": node.name, "data-health": node.verdict },
+    icon(node.verdict),
+    html("div", {}, html("strong", {}, node.name), " ", html("span", { class: "muted" }, node.label)),
+    html("span", { class: "muted" }, count(node.vips, "VIP"))));
+
+export const pools = (all, limit) => items("pools", all, limit, "No pools yet. Create a LoadBalancerIPPool to assign IPs.", (pool) =>
+  html("li", { "data-pool": pool.name, "data-used": pool.used },
+    html("div", {},
+      html("div", { class: "heading" }, html("strong", {}, pool.name),
+        html("span", { class: "muted" }, pool.total ? `${size(pool.used)} of ${size(pool.total)} used` : `${pool.used} used`)),
+      pool.total > 0 && bar([[pool.used && Math.max(pool.used / pool.total, 0.01), "accent"]]),
+      html("small", {}, pool.detail))));
+
+export const sessions = (all, limit) => items("sessions", all, limit, "BGP is not configured.", (session) =>
+  html("li", { "data-session": session.peer, "data-health": session.verdict },
+    icon(session.verdict),
+    html("div", {}, html("strong", {}, `${session.node} → ${session.peer}`), html("small", {}, session.detail)),
+    html("span", { class: "muted" }, session.label)));
+
+/** Merges the records of VIPs that moved together. An entry has the longest of their durations. */
+function merge(records) {
+  const entries = [];
+  for (const record of records) {
+    const at = Date.parse(record.at);
+    const same = entries.findLast((entry) => entry.at - at < SAME_FAILOVER_MS
+      && ["from", "reason", "measuredFrom"].every((field) => entry[field] === record[field]));
+    if (same) {
+      same.durationMicros = Math.max(same.durationMicros, record.durationMicros);
+      same.targets.add(record.to);
+      record.services.forEach((service) => same.services.add(service));
+    } else {
+      entries.push({ ...record, at, targets: new Set([record.to]), services: new Set(record.services) });
+    }
+  }
+  return entries;
+}
+
+export function failovers({ failovers = [], failoversError }, limit) {
+  if (failoversError) return note(`Cannot read the failover history: ${failoversError}.`);
+  return items("failovers", merge(failovers), limit, "None recorded. Kubernetes keeps Events for an hour by default.", (entry) => {
+    const [time, targets] = [new Date(entry.at), list([...entry.targets], 2)];
+    const start = entry.measuredFrom === "lastResponse" ? "last response" : "election";
+    return html("li", { "data-failover": entry.reason, "data-from": entry.from, "data-micros": entry.durationMicros },
+      html("div", {},
+        html("strong", {}, entry.from ? `${entry.from} → ${targets}` : `To ${targets}`), " ",
+        html("time", { class: "muted", datetime: time.toISOString(), title: time.toLocaleString() }, ago((Date.now() - entry.at) / 1000)),
+        html("small", {}, FAILOVER_REASONS[entry.reason] ?? entry.reason),
+        html("small", {}, list([...entry.services], 2))),
+      html("span", { class: "duration" }, html("strong", {}, duration(entry.durationMicros)), html("small", {}, `from ${start}`)));
+  });
+}

@@ -1,0 +1,123 @@
+//! Tests `kubectl announcer ui` in headless Chromium, with real agents.
+
+use std::{path::Path, time::Duration};
+
+use anyhow::{Context, ensure};
+use serde_json::json;
+
+use super::browser::Browser;
+use crate::{
+    cases::shared_cluster::FETCH_TIMEOUT,
+    cluster::{Carrier, Cluster, Plugin},
+    kube::{Binaries, objects},
+    lab::{Process, Shape, traffic::Prober},
+    runner::{Case, Scope, Suite, skip},
+    wait::{wait_for, wait_until},
+};
+
+/// Names the PNG file to which the healthy case writes a screenshot, relative to the repository.
+const SCREENSHOT_VARIABLE: &str = "ANNOUNCER_SCREENSHOT";
+/// An XSS payload for an annotation that a finding quotes.
+const MARKUP: &str = "<img id=injected>";
+
+pub(super) fn cases() -> Vec<Case> {
+    vec![
+        Case::new(Suite::Ecosystem, "dashboard_shows_healthy_services_traffic_and_failover", healthy).limit(240),
+        Case::new(Suite::Ecosystem, "dashboard_shows_findings_of_degraded_cluster_as_text", degraded).limit(240),
+        Case::new(Suite::Ecosystem, "dashboard_of_empty_cluster_turns_unknown_without_plugin", empty).limit(240),
+    ]
+}
+
+/// Starts the dashboard, and opens it in a browser.
+fn open(scope: &Scope, cluster: &Cluster, plugin: &Plugin) -> anyhow::Result<(Process, Browser)> {
+    let Some(chromium) = Binaries::other("chromium-headless-shell") else {
+        return skip("chromium-headless-shell is not installed; run `cargo xtask test ecosystem` to fetch it");
+    };
+    let ui = Process::start(scope.run, "ui", plugin.command(&["ui", "0"])?)?;
+    let url = wait_until("the plugin prints its URL", Duration::from_secs(30), || {
+        let log = ui.log();
+        let url = log.split_whitespace().find(|word| word.starts_with("http://"));
+        Ok(Some(url.with_context(|| log.clone())?.to_owned()))
+    })?;
+    Ok((ui, Browser::open(&chromium, &cluster.lab.lan, &scope.run.directory().join("chromium"), &url)?))
+}
+
+fn healthy(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = Cluster::new(scope.run, Shape::default())?;
+    let pods = cluster.add_pods(&[1, 2, 3])?;
+    let (mut vips, mut clients) = (Vec::new(), Vec::new());
+    for (name, count, pace) in [("gateway", 3, 20), ("grafana", 2, 130), ("jellyfin", 2, 45), ("pihole", 3, 300)] {
+        let vip = cluster.serve(name, &pods[..count])?;
+        cluster.wait_served(vip)?;
+        clients.push(Prober::start(cluster.lab.client(), (vip, 80).into(), Duration::from_millis(pace), FETCH_TIMEOUT));
+        vips.push(vip);
+    }
+    let failed = cluster.leader(vips[0])?;
+    cluster.power_off(&failed, Carrier::Kept)?;
+    wait_for("the VIP fails over", Duration::from_secs(30), || Ok(cluster.leader(vips[0])? != failed))?;
+    cluster.power_on(&failed)?;
+    cluster.wait_agents()?;
+
+    let plugin = Plugin::new(&cluster)?;
+    let (_ui, mut browser) = open(scope, &cluster, &plugin)?;
+    browser.wait("[data-overall=healthy]", "")?;
+    let row = "[data-service='default/gateway'][data-health=healthy]";
+    browser.wait(row, &vips[0].to_string())?;
+    browser.wait(&format!("{row} .leader"), &cluster.leader(vips[0])?)?;
+    browser.wait(&format!("{row} .endpoints"), "3/3")?;
+    browser.wait(&format!("{row} [data-bytes]:not([data-bytes='0'])"), "")?;
+    browser.wait("#path", &cluster.pods[0].name)?;
+    browser.wait("[data-pool=lan][data-used='4']", "")?;
+    browser.wait(&format!("[data-failover=holder_dead][data-from={failed}]:not([data-micros='0'])"), "")?;
+    if let Some(file) = std::env::var_os(SCREENSHOT_VARIABLE) {
+        // A graph's path has one segment for each sample.
+        wait_for("the graph has ten samples", Duration::from_secs(60), || {
+            Ok(browser.evaluate("document.querySelector('#totals .line').getAttribute('d').split('L').length > 9")?
+                == true)
+        })?;
+        browser.emulate((1280, 880), "dark")?;
+        browser.screenshot(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file))?;
+    }
+    browser.emulate((375, 800), "light")?;
+    let overflows = browser.evaluate("document.documentElement.scrollWidth > innerWidth")?;
+    ensure!(overflows == false, "the page is wider than a phone");
+    clients.into_iter().try_for_each(|client| client.finish().map(drop))
+}
+
+fn degraded(scope: &mut Scope) -> anyhow::Result<()> {
+    let cluster = Cluster::new(scope.run, Shape { nodes: 2, clients: 1 })?;
+    let mut service = objects::service("markup");
+    service["metadata"]["annotations"] = json!({"announcer.dev/ips": MARKUP});
+    cluster.api().apply(&service)?;
+    let plugin = Plugin::new(&cluster)?;
+    let (_ui, mut browser) = open(scope, &cluster, &plugin)?;
+    browser.wait("[data-service='default/markup'][data-health=unreachable]", "")?;
+    browser.wait("[data-overall=unreachable]", "")?;
+    browser.wait("[data-finding]", MARKUP)?;
+    ensure!(browser.evaluate("!document.getElementById('injected')")? == true, "an annotation became an element");
+    Ok(())
+}
+
+fn empty(scope: &mut Scope) -> anyhow::Result<()> {
+    let cluster = Cluster::new(scope.run, Shape { nodes: 1, clients: 1 })?;
+    let mut plugin = Plugin::new(&cluster)?;
+    let viewers = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/viewers");
+    let (role, account) = ("announcer-viewer", "--serviceaccount=default:viewer");
+    for arguments in [
+        &["apply", "-k", viewers][..],
+        &["create", "serviceaccount", "viewer", "-n", "default"],
+        &["create", "clusterrolebinding", "viewer", "--clusterrole", role, account],
+        &["create", "rolebinding", "viewer", "-n", crate::cluster::SYSTEM, "--role", role, account],
+    ] {
+        cluster.control.kubectl_checked(arguments)?;
+    }
+    plugin.kubeconfig = cluster.control.kubeconfig_of(("default", "viewer"), "viewer")?;
+    let (mut ui, mut browser) = open(scope, &cluster, &plugin)?;
+    browser.wait("[data-overall=healthy]", "")?;
+    browser.wait("#services .note", "announcer.dev/l2")?;
+    browser.wait("[data-node][data-health=healthy]", &cluster.lab.nodes[0].name)?;
+    browser.wait("[data-traffic=forbidden]", "pods/exec")?;
+    ui.kill();
+    browser.wait("[data-overall=unknown]", "")?;
+    browser.wait("[data-node][data-health=unknown]", "")
+}
