@@ -83,7 +83,10 @@ impl World {
         }
         (0..self.nodes.len()).find_map(|node| {
             let finding = self.health_on(node)?.findings.into_iter().find(|finding| match finding.problem.kind {
-                ProblemKind::NoEndpoints => finding.services.iter().any(|name| served.contains(&name)),
+                // The scenarios for IP allocation create Services without pods, and deliberately take their IPs away.
+                ProblemKind::NoEndpoints | ProblemKind::ServiceConditionFailed => {
+                    finding.services.iter().any(|name| served.contains(&name))
+                }
                 ProblemKind::PeeringFailed => !self.schedule.keyless,
                 _ => true,
             })?;
