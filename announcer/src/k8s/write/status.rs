@@ -304,6 +304,7 @@ mod tests {
                 {"$patch": "delete", "type": "announcer.dev/AddressConflict"},
                 {"$patch": "delete", "type": "announcer.dev/Announced"},
                 {"$patch": "delete", "type": "announcer.dev/SettingsIgnored"},
+                {"$patch": "delete", "type": "announcer.dev/Unreachable"},
             ]})
         );
         assert!(service_cleared("u1", true)["status"]["loadBalancer"]["ingress"].is_null());
