@@ -36,7 +36,11 @@ impl Printer {
             match (first(Verdict::Failed), first(Verdict::Unknown)) {
                 (Some(failed), _) => format!("\nThe {} check failed.", failed.step),
                 (None, Some(_)) => "\nNo check failed, but some were not observable.".to_owned(),
-                (None, None) => "\nAll checks passed.".to_owned(),
+                (None, None) => {
+                    "\nAll checks passed. Test connections come from the nodes and do not check the application. If a \
+                     client still fails, connect from it, then run this command with --from and its IP."
+                        .to_owned()
+                }
             }
         })?;
         Ok(ExitCode::from(report.code()))
