@@ -89,6 +89,13 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
                 .to_owned(),
         );
     }
+    if advertisers.is_empty() && !connected.is_empty() && has_only_reporting_endpoints(state, vip, &sessions) {
+        return BgpAnnouncement::Failing(
+            "only nodes with a ready endpoint can advertise the IP, and none of them has an Established BGP session; \
+             select those nodes in the BGPClusterConfig, or move the pods"
+                .to_owned(),
+        );
+    }
     // Without ready endpoints no node advertises the VIP, but that is not a BGP failure.
     let nodes = if advertisers.is_empty() { connected } else { advertisers };
     if !nodes.is_empty() {
@@ -97,6 +104,31 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
     BgpAnnouncement::Failing(failing.unwrap_or_else(|| {
         "no node has an Established BGP session yet; if this persists, run `announcer status`".to_owned()
     }))
+}
+
+/// Whether the advertised Services have ready endpoints for `vip`, and all of them are on nodes whose sessions are
+/// known. While an agent restarts, the router may retain its routes.
+fn has_only_reporting_endpoints(
+    state: &ClusterState,
+    vip: IpAddr,
+    sessions: &BTreeMap<String, SessionEntries<'_>>,
+) -> bool {
+    let services = sessions.values().flat_map(|(_, entries)| entries).map(|(_, service)| *service);
+    let mut nodes = endpoint_nodes(state, vip, services).peekable();
+    let reporting: BTreeSet<&str> = reports(state).map(|(node, _)| node.as_str()).collect();
+    nodes.peek().is_some() && nodes.all(|node| node.is_some_and(|node| reporting.contains(node)))
+}
+
+/// Returns the node of each ready endpoint of `services` in the address family of `vip`. `None` is an endpoint outside
+/// the cluster.
+pub(crate) fn endpoint_nodes<'s>(
+    state: &'s ClusterState,
+    vip: IpAddr,
+    services: impl Iterator<Item = &'s ObjectName>,
+) -> impl Iterator<Item = Option<&'s str>> {
+    let endpoints = services.filter_map(|name| state.endpoints.get(name)).flatten();
+    let ready = endpoints.filter(move |endpoint| endpoint.ready && endpoint.ip.is_ipv4() == vip.is_ipv4());
+    ready.map(|endpoint| endpoint.node.as_deref())
 }
 
 /// A session's node selector, which is `None` for the host's routing daemon, and the entries that select a VIP for it.

@@ -22,7 +22,7 @@ use ipnet::IpNet;
 
 pub use self::aggregates::AggregateFilter;
 pub use self::announcement::{BgpAnnouncement, announcement, missing_family};
-pub(crate) use self::announcement::{reports, session_names};
+pub(crate) use self::announcement::{endpoint_nodes, reports, session_names};
 use self::routes::{Advertisers, ServedAddresses};
 use crate::{
     election::eligibility::{Ineligible, is_last_resort, may_lead},

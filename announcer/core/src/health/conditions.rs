@@ -37,12 +37,21 @@ const MAX_MESSAGE_CHARS: usize = 1_000;
 /// The reason and the message of an `Unreachable` condition.
 pub type Cause = (StatusReason, String);
 
+/// A pending update of an `Unreachable` condition. Its delay restarts if either field changes, so a cause that changes
+/// continually is written only once per [`SET_AFTER`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Update {
+    /// The message in the Service's status, or `None` if the condition is absent.
+    shown: Option<String>,
+    is_removal: bool,
+}
+
 /// The allocator's timers for the conditions that depend on health.
 #[derive(Debug, Clone, Default)]
 pub struct HealthConditions {
     next_assessment: Moment,
-    /// Since when each Service's `Unreachable` condition has differed from its verdict.
-    outdated_since: BTreeMap<ObjectName, Moment>,
+    /// Since when each Service's `Unreachable` condition has needed the same update.
+    outdated_since: BTreeMap<ObjectName, (Update, Moment)>,
     /// The `Unreachable` conditions to write. `None` removes the condition.
     changes: BTreeMap<ObjectName, Option<Cause>>,
     /// Since when each Service has had an error that may mean a lost BGP route.
@@ -100,8 +109,9 @@ impl HealthConditions {
             if shown == wanted.as_ref().map(|(reason, message)| (reason.name(), message)) {
                 continue;
             }
-            let since = before.get(name).copied().unwrap_or(now);
-            self.outdated_since.insert(name.clone(), since);
+            let update = Update { shown: shown.map(|(_, message)| message.clone()), is_removal: wanted.is_none() };
+            let since = before.get(name).filter(|(old, _)| *old == update).map_or(now, |(_, since)| *since);
+            self.outdated_since.insert(name.clone(), (update, since));
             let delay = if wanted.is_some() { SET_AFTER } else { CLEAR_AFTER };
             if now.since(since) >= delay && self.changes.len() < MAX_CHANGES {
                 self.changes.insert(name.clone(), wanted);

@@ -2,12 +2,13 @@ use std::{net::IpAddr, time::Duration};
 
 use super::{conditions::HealthConditions, *};
 use crate::{
+    ipam::{fixtures, plan_and_check},
     names,
     problem::{ObjectKind, Problem, ProblemKind, ProblemKind::*, Severity},
     state::{
         AdvertisedServices, BgpAdvertisement, BgpClusterConfig, BgpPeer, BgpPeerAddress, Condition, ConflictingHost,
         DatapathHealth, DhcpServer, Endpoint, Family, Heartbeat, Ingress, LinkReport, Liveness, Mac, Node, NodeReport,
-        ObjectName, Policy, Pool, PoolCounts, Protocol, Selector, Service, ServicePort, VipLease,
+        ObjectName, Policy, Pool, PoolCounts, Protocol, Selector, Service, ServicePort, TrafficPolicy, VipLease,
     },
     status_reason::StatusReason,
 };
@@ -128,6 +129,36 @@ fn lost_bgp_session_is_one_finding_that_leader_does_not_hide() {
     let mut on_lan = cluster(3, 5, LAN);
     peer(&mut on_lan, &["n1", "n2", "n3"]);
     expect(&on_lan, NOW, Verdict::Degraded, &[(BgpSessionDown, 5)]);
+}
+
+#[test]
+fn vip_that_only_endpoint_nodes_advertise_needs_their_session() {
+    let local = |state: &mut ClusterState| {
+        first_service(state).traffic_policy = TrafficPolicy::Local;
+        first_service(state).annotations.insert(names::FORWARDING_ANNOTATION.to_owned(), "passthrough".to_owned());
+    };
+    let only_with_endpoints = |state: &mut ClusterState| {
+        state.bgp.advertisements.get_mut("all").unwrap().services[0].only_with_endpoints = true;
+    };
+    for restrict in [local as fn(&mut ClusterState), only_with_endpoints] {
+        let with = |down: &[&str]| {
+            let mut state = cluster(3, 1, ELSEWHERE);
+            peer(&mut state, down);
+            restrict(&mut state);
+            state
+        };
+        expect(&with(&["n1"]), NOW, Verdict::Degraded, &[(BgpSessionDown, 1)]);
+        expect(&with(&["n2"]), NOW, Verdict::Unreachable, &[(BgpSessionDown, 1)]);
+        let mut state = with(&[]);
+        expect(&state, NOW, Verdict::Healthy, &[]);
+        report(&mut state, "n2").bgp_sessions.clear();
+        expect(&state, NOW, Verdict::Unreachable, &[(VipNotAnnounced, 1)]);
+        // The router retains the route while the agent restarts.
+        state.node_name = "n3".to_owned();
+        let datapath = DatapathHealth { liveness: Liveness::Alive, agent_absent: true, ..Default::default() };
+        state.datapaths.insert("n2".to_owned(), datapath);
+        expect(&state, NOW, Verdict::Degraded, &[(AgentDown, 1)]);
+    }
 }
 
 #[test]
@@ -288,4 +319,53 @@ fn condition_ignores_brief_outages_and_is_written_once_for_long_one() {
     report(&mut state, "n1").dead_nodes.clear();
     assert_eq!(run(&mut successor, &mut state, &mut now, 60), 1);
     assert_eq!(first_service(&mut state).conditions, []);
+}
+
+#[test]
+fn condition_with_changing_cause_is_rewritten_at_most_every_30_seconds() {
+    let (mut timers, mut state, mut now) = (HealthConditions::default(), cluster(1, 1, ELSEWHERE), NOW);
+    peer(&mut state, &[]);
+    let mut writes = 0;
+    for attempt in 0..60 {
+        report(&mut state, "n1").bgp_sessions = [("lab/router".to_owned(), Some(format!("error {attempt}")))].into();
+        writes += run(&mut timers, &mut state, &mut now, 5);
+    }
+    assert!((5..=10).contains(&writes), "{writes} writes in 300 s");
+}
+
+/// Runs the timers and the allocator for `seconds`, and returns each change of the first Service's `Announced` status.
+fn announced(timers: &mut HealthConditions, state: &mut ClusterState, now: &mut Moment, seconds: u64) -> Vec<bool> {
+    let status = |state: &mut ClusterState| {
+        let mut conditions = first_service(state).conditions.iter();
+        conditions.find(|condition| condition.kind == names::CONDITION_ANNOUNCED).map(|condition| condition.status)
+    };
+    let mut changes = Vec::new();
+    for _ in 0..seconds {
+        run(timers, state, now, 1);
+        let (before, old) = (state.clone(), status(state));
+        let check = AnnounceableCheck::new(&before, *now, &ElectionSettings::default());
+        let plan = plan_and_check(&before, &fixtures::SETTINGS, Some(&check), timers);
+        plan.releases.iter().chain(&plan.grants).for_each(|step| fixtures::run(state, &step.writes));
+        changes.extend(status(state).filter(|new| Some(*new) != old));
+    }
+    changes
+}
+
+#[test]
+fn announced_condition_ignores_brief_loss_of_all_bgp_sessions() {
+    let (mut timers, mut state, mut now) = (HealthConditions::default(), cluster(2, 1, ELSEWHERE), NOW);
+    state.pools.insert("routed".to_owned(), fixtures::pool(&["10.64.0.0/16"]));
+    first_service(&mut state).families = vec![Family::V4];
+    let all: &[&str] = &["n1", "n2"];
+    for (down, seconds, changes) in [
+        (&[][..], 10, &[true][..]),
+        (all, 5, &[]),
+        (&[], 10, &[]),
+        (&all[..1], 60, &[]),
+        (all, 15, &[false]),
+        (&[], 1, &[true]),
+    ] {
+        peer(&mut state, down);
+        assert_eq!(announced(&mut timers, &mut state, &mut now, seconds), changes, "{down:?} for {seconds} s");
+    }
 }

@@ -8,13 +8,13 @@ use ipnet::IpNet;
 use super::{bgp_sessions::BgpSessions, findings::name_some};
 use crate::{
     address_conflict::describe_conflict,
-    bgp::{BgpAnnouncement, announcement, session_names},
+    bgp::{BgpAnnouncement, announcement, endpoint_nodes, session_names},
     election::{
         announceable::{Announceable, AnnounceableCheck},
-        exposure::exposed_nodes,
+        local_endpoints::serving_nodes,
     },
     problem::{ObjectKind, Problem, ProblemKind},
-    state::{ClusterState, Family, LinkReport, ObjectName},
+    state::{CiliumXdp, ClusterState, Family, LinkReport, NodeReport, ObjectName},
 };
 
 /// The result of announcing a VIP by ARP or NDP.
@@ -59,13 +59,18 @@ pub(crate) struct VipCheck<'c, 's> {
     announceable: &'c AnnounceableCheck<'s>,
     pub(super) sessions: BgpSessions<'s>,
     subnets: BTreeSet<IpNet>,
+    /// Whether any advertisement is restricted to the nodes with endpoints.
+    has_local_advertisement: bool,
 }
 
 impl<'c, 's> VipCheck<'c, 's> {
     pub(crate) fn new(state: &'s ClusterState, announceable: &'c AnnounceableCheck<'s>) -> Self {
         let links = state.heartbeats.values().flat_map(|heartbeat| &heartbeat.report.links);
         let subnets = links.flat_map(LinkReport::networks).collect();
-        Self { state, announceable, sessions: BgpSessions::new(state, announceable.now()), subnets }
+        let mut entries = state.bgp.advertisements.values().flat_map(|object| &object.services);
+        let has_local_advertisement = entries.any(|entry| entry.only_with_endpoints);
+        let sessions = BgpSessions::new(state, announceable.now());
+        Self { state, announceable, sessions, subnets, has_local_advertisement }
     }
 
     /// Checks `vip` for the Service `name`. The VIP does not have to be allocated to that Service yet.
@@ -124,9 +129,25 @@ impl<'c, 's> VipCheck<'c, 's> {
             }
             return (Route::Lost, problems);
         }
-        // Only a Service that is restricted to some nodes needs the costly check of each node.
-        let is_restricted = self.state.served_vip_lease(vip).and_then(|lease| exposed_nodes(self.state, lease));
-        match is_restricted.map(|_| announcement(self.state, vip, services)) {
+        let is_accelerated = self.state.cilium.xdp == CiliumXdp::Used;
+        let lease = self.state.served_vip_lease(vip);
+        let serving = lease.and_then(|lease| serving_nodes(self.state, vip, lease, is_accelerated));
+        if serving.is_none() && !self.has_local_advertisement {
+            return (Route::Advertised, problems);
+        }
+        // Only some nodes can advertise the VIP. The check of all nodes is costly, so try those with endpoints first.
+        let nodes = endpoint_nodes(self.state, vip, services.iter()).flatten();
+        let nodes = nodes.filter(|node| serving.as_ref().is_none_or(|serving| serving.contains(node)));
+        let reports = nodes.filter_map(|node| self.state.heartbeats.get(node)).map(|heartbeat| &heartbeat.report);
+        let is_up = |report: &NodeReport, name: &String| {
+            Some(report.bgp_sessions.get(name)?.is_none() && report.bgp_missing_families.get(name) != Some(&family))
+        };
+        let sessions: BTreeSet<bool> =
+            reports.flat_map(|report| names.iter().filter_map(move |name| is_up(report, name))).collect();
+        match (!sessions.contains(&true)).then(|| announcement(self.state, vip, services)) {
+            Some(BgpAnnouncement::Failing(_)) if !sessions.is_empty() && !problems.is_empty() => {
+                (Route::Lost, problems)
+            }
             Some(BgpAnnouncement::Failing(why)) => (Route::Lost, vec![lost(&why)]),
             _ => (Route::Advertised, problems),
         }

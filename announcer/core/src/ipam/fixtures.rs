@@ -10,7 +10,7 @@ use crate::{
     state::{BgpKind, Block, ClusterState, Ingress, Node, ObjectName, Pool, Selector, Service, VipLease},
 };
 
-pub(super) const SETTINGS: IpamSettings =
+pub(crate) const SETTINGS: IpamSettings =
     IpamSettings { classless: Classless::Auto, classes: Vec::new(), conflict_detection: false, unix_time: 0 };
 
 pub(super) fn ip(text: &str) -> IpAddr {
@@ -22,7 +22,7 @@ pub(super) fn name(text: &str) -> ObjectName {
 }
 
 /// A pool with blocks like `10.0.0.0/24` or `10.0.0.1-10.0.0.9`.
-pub(super) fn pool(blocks: &[&str]) -> Pool {
+pub(crate) fn pool(blocks: &[&str]) -> Pool {
     let blocks = blocks.iter().map(|text| match text.split_once('-') {
         Some((first, last)) => Block { first: ip(first), last: ip(last), cidr: None },
         None => {
@@ -177,7 +177,7 @@ pub(super) fn writes(plan: &IpamPlan) -> Vec<Write> {
 }
 
 /// Applies these writes, and panics if one fails.
-pub(super) fn run<'a>(state: &mut ClusterState, list: impl IntoIterator<Item = &'a Write>) {
+pub(crate) fn run<'a>(state: &mut ClusterState, list: impl IntoIterator<Item = &'a Write>) {
     let mut version = state
         .vip_leases
         .values()

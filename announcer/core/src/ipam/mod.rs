@@ -17,7 +17,7 @@ mod conflict;
 mod dhcp;
 mod external_ips;
 #[cfg(test)]
-mod fixtures;
+pub(crate) mod fixtures;
 #[cfg(test)]
 mod foreign_tests;
 mod forwarding_mode;
