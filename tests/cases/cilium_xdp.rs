@@ -61,6 +61,13 @@ fn left(scope: &mut Scope) -> anyhow::Result<()> {
         let status = format!("{:?}", cluster.agents["n1"].problems(ProblemKind::ForeignXdpProgram)?);
         ensure!(status.contains("cil_xdp_entry") && status.contains("loadBalancer.acceleration"), "{status}");
         Ok(true)
+    })?;
+    // In its own DSR mode, Cilium preserves the client's source IP.
+    let mut with_dsr = setting("best-effort");
+    with_dsr["data"]["bpf-lb-mode"] = json!("dsr");
+    cluster.api().apply(&with_dsr)?;
+    wait_for("the warning is gone", WAIT_TIMEOUT, || {
+        Ok(cluster.agents["n1"].problems(ProblemKind::ForeignXdpProgram)?.is_empty())
     })
 }
 
