@@ -215,11 +215,17 @@ fn describe(state: &ClusterState, obstacles: &[(&str, Obstacle)]) -> String {
     if obstacles.is_empty() {
         return "no announcer agent is running; check `kubectl -n announcer-system get pods`".to_owned();
     }
-    let name = |(node, obstacle): &(&str, Obstacle)| match problems(state, node, *obstacle) {
-        Some(problems) => format!("{node}: {obstacle} ({problems})"),
-        None => format!("{node}: {obstacle}"),
-    };
-    let named: Vec<String> = obstacles.iter().take(MAX_NAMED).map(name).collect();
+    // Nodes with the same obstacle share one sentence.
+    let mut groups = Vec::<(String, Vec<&str>)>::new();
+    for (node, obstacle) in obstacles.iter().take(MAX_NAMED) {
+        let details = problems(state, node, *obstacle).map(|problems| format!(" ({problems})"));
+        let cause = format!("{obstacle}{}", details.unwrap_or_default());
+        match groups.iter_mut().find(|(other, _)| *other == cause) {
+            Some((_, nodes)) => nodes.push(node),
+            None => groups.push((cause, vec![node])),
+        }
+    }
+    let named: Vec<String> = groups.iter().map(|(cause, nodes)| format!("{}: {cause}", nodes.join(", "))).collect();
     match obstacles.len().saturating_sub(MAX_NAMED) {
         0 => named.join("; "),
         more => format!("{}; and {more} more nodes", named.join("; ")),
@@ -274,6 +280,14 @@ mod tests {
         for part in ["n0: node condition NetworkUnavailable", "n1: no L2AnnouncementPolicy", "n2: Node object"] {
             assert!(text.contains(part), "{part}: {text}");
         }
+    }
+
+    #[test]
+    fn nodes_with_same_obstacle_share_one_sentence() {
+        let mut state = state(3, &[None], at(NOW));
+        state.policies.get_mut("all").unwrap().node_selector.match_labels = [("a".to_owned(), "b".to_owned())].into();
+        let text = text(&state, NOW);
+        assert!(text.contains("n0, n1, n2") && text.matches("nodeSelector").count() == 1, "{text}");
     }
 
     #[test]
@@ -336,6 +350,6 @@ mod tests {
         let mut state = state(14, &[None], at(NOW));
         state.nodes.values_mut().for_each(|node| node.network_unavailable = true);
         let text = text(&state, NOW);
-        assert!(text.ends_with("and 4 more nodes") && text.matches("NetworkUnavailable").count() == 10, "{text}");
+        assert!(text.ends_with("and 4 more nodes") && text.matches(", n").count() == MAX_NAMED - 1, "{text}");
     }
 }
