@@ -20,12 +20,14 @@ pub const CILIUM_CLASSES: [&str; 2] = ["io.cilium/l2-announcer", "io.cilium/bgp-
 /// Default namespace of the Leases.
 pub const NAMESPACE: &str = "announcer-system";
 
-/// Label on every Lease that announcer owns. Its value is one of the `KIND_*` constants and identifies the Lease's
-/// purpose.
+/// Label on every Lease that announcer owns, and on the Events of failovers. Its value is one of the `KIND_*` constants
+/// and identifies the object's purpose.
 pub const KIND_LABEL: &str = "announcer.dev/kind";
 pub const KIND_VIP: &str = "vip";
 pub const KIND_NODE: &str = "node";
 pub const KIND_ALLOCATOR: &str = "allocator";
+/// The value of [`KIND_LABEL`] on Events that have [`FAILOVER_ANNOTATION`].
+pub const KIND_FAILOVER: &str = "failover";
 
 /// Name of the Lease that the allocator holds.
 pub const ALLOCATOR_LEASE: &str = "allocator";
@@ -55,6 +57,10 @@ pub const NODE_ANNOTATION: &str = "announcer.dev/node";
 /// A hash of each Service's IP sharing settings (key, namespaces and ports) on a VIP Lease, as a comma-separated list
 /// of `namespace/name=hash`. If Services can no longer share the address, the hashes identify the one that was edited.
 pub const TERMS_ANNOTATION: &str = "announcer.dev/sharing-terms";
+
+/// Set on the `Announced` Event of a failover. The value is a JSON object with the VIP, the former and the new leader,
+/// and the failover's reason, time and duration.
+pub const FAILOVER_ANNOTATION: &str = "announcer.dev/failover";
 
 /// Requests specific IP addresses, as a comma-separated list such as `192.0.2.10,2001:db8::10`. By default, the Service
 /// gets a free address for each of its IP families. If a requested address is unavailable, no other address is assigned

@@ -9,11 +9,6 @@ use k8s_openapi::api::events::v1::Event;
 use kube::{Api, Client, api::ListParams};
 use serde::{Deserialize, Serialize};
 
-/// The value of [`names::KIND_LABEL`] on Events that carry a [`Failover`].
-pub const KIND: &str = "failover";
-/// The Event annotation that holds the [`Failover`] as JSON.
-pub const ANNOTATION: &str = "announcer.dev/failover";
-
 /// A change of a VIP's leader, as measured by the new leader.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -58,7 +53,7 @@ pub struct RecordedFailover {
 /// # Errors
 /// Fails if Events cannot be listed in all namespaces.
 pub async fn list(client: &Client) -> Result<Vec<RecordedFailover>, kube::Error> {
-    let selector = ListParams::default().labels(&format!("{}={KIND}", names::KIND_LABEL));
+    let selector = ListParams::default().labels(&format!("{}={}", names::KIND_LABEL, names::KIND_FAILOVER));
     Ok(from_events(&Api::<Event>::all(client.clone()).list(&selector).await?.items))
 }
 
@@ -73,7 +68,7 @@ fn from_events(events: &[Event]) -> Vec<RecordedFailover> {
 }
 
 fn read(event: &Event) -> Option<(Failover, String)> {
-    let failover = serde_json::from_str(event.metadata.annotations.as_ref()?.get(ANNOTATION)?).ok()?;
+    let failover = serde_json::from_str(event.metadata.annotations.as_ref()?.get(names::FAILOVER_ANNOTATION)?).ok()?;
     let name = event.regarding.as_ref()?.name.as_ref()?;
     Some((failover, format!("{}/{name}", event.metadata.namespace.as_ref()?)))
 }
@@ -85,7 +80,7 @@ mod tests {
     use super::*;
 
     fn event(service: &str, record: &str) -> Event {
-        let metadata = json!({"namespace": "shop", "annotations": {ANNOTATION: record}});
+        let metadata = json!({"namespace": "shop", "annotations": {names::FAILOVER_ANNOTATION: record}});
         serde_json::from_value(json!({"metadata": metadata, "regarding": {"name": service}})).unwrap()
     }
 

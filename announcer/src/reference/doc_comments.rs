@@ -46,12 +46,16 @@ pub(super) fn annotations() -> String {
         let resolve = |text: String, (name, value, _): &(&str, String, _)| text.replace(&format!("`{name}`"), value);
         [keys.clone(), constants.iter().fold(without_links(comment), resolve)]
     });
-    let (on_leases, on_services): (Vec<_>, Vec<_>) = rows.partition(|[_, comment]| comment.contains(" Lease"));
+    let (on_events, others): (Vec<_>, Vec<_>) = rows.partition(|[_, comment]| comment.contains(" Event"));
+    let (on_leases, on_services): (Vec<_>, Vec<_>) =
+        others.into_iter().partition(|[_, comment]| comment.contains(" Lease"));
     assert!(on_leases.len() > 3 && on_services.len() > 10, "the layout of names.rs has changed");
     format!(
-        "## Services\n\n{}## Leases\n\nannouncer writes these annotations on its own Leases. Do not edit them.\n\n{}",
+        "## Services\n\n{}## Leases\n\nannouncer writes these annotations on its own Leases. Do not edit them.\n\n{}\
+         ## Events\n\n{}",
         table(["Annotation", "Description"], on_services),
-        table(["Annotation", "Description"], on_leases)
+        table(["Annotation", "Description"], on_leases),
+        table(["Annotation", "Description"], on_events)
     )
 }
 

@@ -10,7 +10,7 @@ use announcer_core::{
     names,
     status_reason::StatusReason,
 };
-use announcer_kube::failover::{self, Failover};
+use announcer_kube::failover::Failover;
 use jiff::Timestamp;
 use k8s_openapi::api::events::v1::Event;
 use kube::{
@@ -108,8 +108,8 @@ impl EventTask {
                 let name = event_name(&event.subject, now);
                 let mut object = event_json(event, &name, &self.node, now);
                 if let Some(record) = failover {
-                    object["metadata"]["labels"] = json!({names::KIND_LABEL: failover::KIND});
-                    object["metadata"]["annotations"] = json!({failover::ANNOTATION: json!(record).to_string()});
+                    object["metadata"]["labels"] = json!({names::KIND_LABEL: names::KIND_FAILOVER});
+                    object["metadata"]["annotations"] = json!({names::FAILOVER_ANNOTATION: json!(record).to_string()});
                 }
                 let object = match serde_json::from_value::<Event>(object) {
                     Ok(object) => object,
