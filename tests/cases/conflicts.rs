@@ -17,7 +17,7 @@ use super::{
     ipv6::addresses,
 };
 use crate::{
-    cluster::{Cluster, POOL_V6, pool_address},
+    cluster::{Cluster, POOL_V6, Plugin, pool_address},
     kube::{
         Kind,
         objects::{self, NAMESPACE, State},
@@ -327,6 +327,10 @@ fn silent(scope: &mut Scope) -> anyhow::Result<()> {
     let counts = announced(capture.finish()?)?;
     ensure!(counts.iter().all(|count| (1..=2).contains(count)), "announced {counts:?} times in each form");
     contest.wait_reported("silent", vip.into())?;
+    let plugin = Plugin::new(cluster)?;
+    let service = plugin.json(&["services", "svc/silent", "-A"])?;
+    ensure!(service["items"][0]["health"] == "degraded", "{service}");
+    ensure!(!plugin.run(&["status", "--check"])?.status.success(), "status --check ignores the conflict");
     contest.host_has(vip.into(), false)?;
     contest.wait_resolved("silent", vip.into())?;
     cluster.remove("silent")
