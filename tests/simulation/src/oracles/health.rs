@@ -76,7 +76,7 @@ impl World {
         let services = self.kubernetes.services.iter().enumerate();
         let served: Vec<_> = services.filter(|(index, _)| has_pod(*index)).map(|(_, service)| &service.name).collect();
         for name in &served {
-            let mut conditions = self.api.services.get(*name)?.conditions.iter();
+            let mut conditions = self.api.services.get(*name).into_iter().flat_map(|service| &service.conditions);
             if let Some(condition) = conditions.find(|condition| condition.kind == names::CONDITION_UNREACHABLE) {
                 return Some(format!("{name} still has {condition:?}"));
             }
