@@ -38,6 +38,10 @@ rules:
   - apiGroups: [discovery.k8s.io]
     resources: [endpointslices]
     verbs: [list]
+  # For the failover timeline of the dashboard.
+  - apiGroups: [events.k8s.io]
+    resources: [events]
+    verbs: [list]
   # The UID of this namespace identifies the cluster.
   - apiGroups: [""]
     resources: [namespaces]
@@ -48,7 +52,7 @@ rules:
     resources: [configmaps]
     resourceNames: [cilium-config]
     verbs: [list]
-  # For agents that run with --cilium-objects.
+  # For `migrate --from cilium`, and for agents that run with --cilium-objects.
   - apiGroups: [cilium.io]
     resources:
       - ciliumloadbalancerippools
@@ -56,4 +60,9 @@ rules:
       - ciliumbgpclusterconfigs
       - ciliumbgppeerconfigs
       - ciliumbgpadvertisements
+      - ciliumbgppeeringpolicies
+    verbs: [list]
+  # `migrate --from cilium` finds the node that announces each Gateway.
+  - apiGroups: [coordination.k8s.io]
+    resources: [leases]
     verbs: [list]

@@ -4,3 +4,4 @@ kind: Kustomization
 namespace: announcer-system
 resources:
   - role.yaml
+  - migration.yaml

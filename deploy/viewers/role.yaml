@@ -40,7 +40,7 @@ rules:
     resources: [configmaps]
     resourceNames: [cilium-config]
     verbs: [list]
-  # For agents that run with --cilium-objects.
+  # For `migrate --from cilium`, and for agents that run with --cilium-objects.
   - apiGroups: [cilium.io]
     resources:
       - ciliumloadbalancerippools
@@ -48,4 +48,9 @@ rules:
       - ciliumbgpclusterconfigs
       - ciliumbgppeerconfigs
       - ciliumbgpadvertisements
+      - ciliumbgppeeringpolicies
+    verbs: [list]
+  # `migrate --from cilium` finds the node that announces each Gateway.
+  - apiGroups: [coordination.k8s.io]
+    resources: [leases]
     verbs: [list]

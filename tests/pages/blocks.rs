@@ -69,6 +69,7 @@ taken! {
     CHART_VALUES: CHART "k8sServiceHost",
     API_SERVICE: KUBE_API "kind: Service",
     API_KUBECONFIG: KUBE_API "set-cluster",
+    MIGRATION_ROLE: MIGRATE "--clusterrole announcer-migration",
     MIGRATE_PREFLIGHT: MIGRATE "--output-dir migration",
     FROM_CILIUM: MIGRATE_CILIUM "enableLBIPAM=false",
     BACK_TO_CILIUM: MIGRATE_CILIUM "enableLBIPAM=true",

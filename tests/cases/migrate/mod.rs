@@ -4,6 +4,7 @@
 mod gateway;
 mod git;
 mod installation;
+mod preflight;
 mod routed_api;
 
 use std::time::Duration;
@@ -174,7 +175,9 @@ fn migrate(scope: &mut Scope, installation: &Installation) -> anyhow::Result<()>
     cluster.restart_agents(&[])?;
     let report = write_commits(&terminal, installation.from)?;
     let commits: Vec<Value> = items(&report["commits"]).cloned().collect();
-    ensure!(commits.len() == 3, "{report}");
+    let (retire, earlier) = commits.split_last().context("no commits")?;
+    ensure!(retire["directory"] == "3-retire", "{report}");
+    preflight::check(&cluster, &terminal, installation.from, &report)?;
     check_guide(installation, &commits)?;
     let generated = report["objects"].as_array().into_iter().flatten().map(|object| &object["metadata"]["name"]);
     ensure!(generated.eq(installation.expected_objects.iter()), "{report}");
@@ -183,6 +186,7 @@ fn migrate(scope: &mut Scope, installation: &Installation) -> anyhow::Result<()>
     let pods = cluster.add_pods(&[1, 2])?;
     installation.services.iter().try_for_each(|old| cluster.set_pods(old.name, &pods))?;
     adopt(&mut cluster, &terminal, &commits)?;
+    run(&terminal, earlier[2..].iter().flat_map(commands))?;
     wait_for("announcer has adopted the IP of every Service", WITHIN, || {
         installation.services.iter().try_fold(true, |all, old| Ok(all && is_claimed(&cluster, old)?))
     })?;
@@ -191,7 +195,7 @@ fn migrate(scope: &mut Scope, installation: &Installation) -> anyhow::Result<()>
     if installation.on_link {
         cluster.lab.node(1).namespace.ip(&on_link("del"))?;
     }
-    run(&terminal, commands(&commits[2]))?;
+    run(&terminal, commands(retire))?;
     ensure!(settings(&terminal)? != before, "the other load balancer's configuration did not change");
     for old in &installation.services {
         cluster.wait_served(old.address).with_context(|| format!("Service {}", old.name))?;

@@ -71,8 +71,9 @@ pub(super) fn migrate(scope: &mut Scope) -> anyhow::Result<()> {
     site.settle(&repository)?;
 
     let commits: Vec<&Value> = items(&report["commits"]).collect();
-    ensure!(commits.len() == 3, "{report}");
-    for (commit, (is_adopted, sessions)) in commits.iter().zip([(false, 0), (true, 0), (true, NODES.len())]) {
+    ensure!(commits.len() == 4, "{report}");
+    for (commit, (is_adopted, sessions)) in commits.iter().zip([(false, 0), (true, 0), (true, 0), (true, NODES.len())])
+    {
         repository.commit(commit)?;
         site.settle(&repository).with_context(|| format!("after {}", commit["directory"]))?;
         let checks = items(&commit["verify"]["commands"]).filter_map(Value::as_str);

@@ -6,11 +6,15 @@
 //! | Commit | Changes | Allocates IPs | Announces IPs |
 //! | --- | --- | --- | --- |
 //! | prepare | Adds the objects that have no effect yet, and stops the old allocator | neither | old |
-//! | adopt | Sets the agents' settings, and adds BGP sessions that wait for the old speaker | announcer | both |
+//! | adopt | Sets the agents' settings | announcer | both |
+//! | connect | Only with BGP: adds the sessions, which wait for the old speaker | announcer | both |
 //! | retire | Stops the old announcements | announcer | announcer |
 //!
 //! No commit deletes a pool or an advertisement of the old load balancer. Without its pool, the old allocator would
 //! release the IPs. Without its advertisement, the old speaker would keep the session but withdraw the routes.
+//!
+//! The sessions need their own commit. An agent takes over a session whenever the old speaker restarts, so it must
+//! already serve the Services. And they must exist before the old speaker stops, which may cut off the API server.
 
 use announcer_core::{ipam::IpamSettings, names};
 use serde::Serialize;
@@ -36,6 +40,14 @@ pub struct Commit {
     pub rollback: String,
 }
 
+impl Commit {
+    /// Returns the number in the directory's name, such as `2b`. It does not depend on which commits are omitted.
+    #[must_use]
+    pub fn number(&self) -> &'static str {
+        self.directory.split('-').next().unwrap_or_default()
+    }
+}
+
 /// The inputs of [`plan`] that do not come from the conversion.
 pub(super) struct Context<'a> {
     pub(super) provider: Provider,
@@ -51,7 +63,8 @@ pub(super) fn plan(migration: &Migration, context: &Context<'_>) -> Vec<Commit> 
     let (sessions, others): (Vec<Value>, Vec<Value>) =
         migration.objects().into_iter().partition(|object| object["kind"] == "BGPClusterConfig");
     let (deferred, inert) = others.into_iter().partition(gateways::is_deferred);
-    let mut commits = vec![prepare(migration, context, inert), adopt(migration, context, sessions)];
+    let mut commits = vec![prepare(migration, context, inert), adopt(migration, context)];
+    commits.extend(connect(context, sessions));
     commits.extend(migration.retirement_blockers.is_empty().then(|| retire(migration, context, deferred)));
     for commit in &mut commits {
         commit.changes.iter_mut().for_each(|change| change.place_in(commit.directory));
@@ -92,39 +105,39 @@ fn prepare(migration: &Migration, context: &Context<'_>, inert: Vec<Value>) -> C
     }
 }
 
-fn adopt(migration: &Migration, context: &Context<'_>, sessions: Vec<Value>) -> Commit {
-    let Context { provider, settings, namespace, .. } = *context;
-    let name = provider.name();
-    let mut rollback = if sessions.is_empty() {
-        "The Services keep their IPs.".to_owned()
-    } else {
-        format!(
-            "The Services keep their IPs. The agents close their BGP sessions, and the router has no routes until \
-             {name} connects again, which needs no further change. Wait for its sessions."
-        )
-    };
-    if !sessions.is_empty() && migration.services.iter().any(|report| report.api_server) {
-        // Agents that no longer serve the Service would keep the sessions without advertising its route.
-        rollback += " If the API server's Service has a loadBalancerClass, or the agents ran with classless=no, \
-                     remove the sessions in a commit of their own first.";
-    }
-    let text = format!("Add the BGP sessions. Each agent waits while {name} has a session on its node.");
-    let mut changes = vec![agent_settings(settings, namespace)];
-    changes.extend(Change::add("announcer-sessions.yaml", &text, sessions));
+fn adopt(migration: &Migration, context: &Context<'_>) -> Commit {
+    let Context { settings, namespace, .. } = *context;
     let mut commands = vec![format!("kubectl -n {namespace} rollout status ds/announcer")];
     commands.extend(waits(&migration.services));
     commands.push("kubectl announcer status".to_owned());
-    let text = format!(
-        "Wait until announcer serves every Service. The status must show no problem, except for BGP sessions that \
-         wait for {name} and the routes that depend on them."
-    );
+    let text = "Wait until announcer serves every Service. The status must show no problem, except for IPs that still \
+                need a BGP route.";
     Commit {
         directory: "2-adopt",
         subject: "Let announcer adopt the Services".to_owned(),
-        changes,
-        verify: Step { text, commands },
-        rollback,
+        changes: vec![agent_settings(settings, namespace)],
+        verify: Step { text: text.to_owned(), commands },
+        rollback: "The Services keep their IPs.".to_owned(),
     }
+}
+
+/// Returns the commit that adds the BGP sessions, or `None` if there are none.
+fn connect(context: &Context<'_>, sessions: Vec<Value>) -> Option<Commit> {
+    let name = context.provider.name();
+    let text = format!("Add the BGP sessions. Each agent waits while {name} has a session on its node.");
+    Some(Commit {
+        directory: "2b-connect",
+        subject: "Add announcer's BGP sessions".to_owned(),
+        changes: vec![Change::add("announcer-sessions.yaml", &text, sessions)?],
+        verify: Step::new(
+            &format!("Check that each session is listed, and is Established or waits for {name}."),
+            &["kubectl announcer bgp"],
+        ),
+        rollback: format!(
+            "The agents close their BGP sessions, and the router has no routes until {name} connects again, which \
+             needs no further change. Wait for its sessions."
+        ),
+    })
 }
 
 fn retire(migration: &Migration, context: &Context<'_>, deferred: Vec<Value>) -> Commit {

@@ -5,7 +5,7 @@ use announcer_core::state::ForwardingMode;
 use serde_json::{Value, json};
 
 use super::{
-    Action, Migration, Provider,
+    Action, Commit, Migration, Provider,
     fixtures::{objects, service, state},
     migrate,
 };
@@ -47,6 +47,10 @@ fn touched(migration: &Migration) -> Vec<String> {
     commits.collect()
 }
 
+fn numbers(migration: &Migration) -> Vec<&'static str> {
+    migration.commits.iter().map(Commit::number).collect()
+}
+
 fn workload(kind: &str, image: &str, env: &[(&str, &str)]) -> String {
     let env: Vec<Value> = env.iter().map(|(name, value)| json!({"name": name, "value": value})).collect();
     let pod = json!({"spec": {"containers": [{"name": "main", "image": image, "env": env}]}});
@@ -55,27 +59,29 @@ fn workload(kind: &str, image: &str, env: &[(&str, &str)]) -> String {
 }
 
 #[test]
-fn sessions_are_added_one_commit_before_old_speaker_stops() {
+fn sessions_are_added_after_adoption_and_before_old_speaker_stops() {
     let prepare = "Add LoadBalancerIPPool, Add BGPPeerConfig, Add BGPServiceAdvertisement";
-    let adopt = "Patch DaemonSet, Add BGPClusterConfig";
+    let (adopt, connect) = ("Patch DaemonSet", "Add BGPClusterConfig");
     let cilium = plan(Provider::Cilium, &[CILIUM_POOL, PEERING_POLICY], "");
-    assert_eq!(touched(&cilium), [prepare, adopt, "Remove CiliumBGPPeeringPolicy"]);
+    assert_eq!(touched(&cilium), [prepare, adopt, connect, "Remove CiliumBGPPeeringPolicy"]);
+    assert_eq!(numbers(&plan(Provider::Cilium, &[CILIUM_POOL], "")), ["1", "2", "3"]);
 
     let controller = workload("Deployment", "quay.io/metallb/controller:v0.15.2", &[]);
     let speaker = workload("DaemonSet", "mirror:5000/metallb/speaker@sha256:00", &[]);
     let peer = "{kind: BGPPeer, metadata: {name: tor}, spec: {myASN: 1, peerASN: 2, peerAddress: 10.0.0.254}}";
     let metallb = [&controller, &speaker, peer, "{kind: BGPAdvertisement, metadata: {name: all}, spec: {}}"];
-    let expected = [&format!("{prepare}, Patch Deployment"), adopt, "Patch DaemonSet"];
+    let expected = [&format!("{prepare}, Patch Deployment"), adopt, connect, "Patch DaemonSet"];
     assert_eq!(touched(&plan(Provider::Metallb, &metallb, "")), expected);
-    assert_eq!(plan(Provider::Metallb, &metallb[..3], "").commits.len(), 2, "no advertisement was converted");
+    assert!(!numbers(&plan(Provider::Metallb, &metallb[..3], "")).contains(&"3"), "no advertisement was converted");
 }
 
 #[test]
 fn old_speaker_is_kept_if_router_would_lose_needed_route() {
     let unselected = plan(Provider::Cilium, &[CILIUM_POOL, PEERING_POLICY], "labels: {private: x}");
-    assert_eq!((unselected.commits.len(), &*unselected.retirement_blockers[0].about), (2, "Service kube-system/api"));
+    assert_eq!(numbers(&unselected), ["1", "2", "2b"]);
+    assert_eq!(unselected.retirement_blockers[0].about, "Service kube-system/api");
     let with_pods = PEERING_POLICY.replace("exportPodCIDR: false", "exportPodCIDR: true");
-    assert_eq!(plan(Provider::Cilium, &[CILIUM_POOL, &with_pods], "").commits.len(), 2);
+    assert_eq!(numbers(&plan(Provider::Cilium, &[CILIUM_POOL, &with_pods], "")), ["1", "2", "2b"]);
 }
 
 #[test]
@@ -156,4 +162,53 @@ fn kube_vip_keeps_control_plane_vip_and_its_bgp_routes() {
     assert_eq!(*env, json!([{"name": "svc_enable", "value": "false"}]));
     assert!(!with(&[("address", "10.0.0.1")]).is_safe(), "a Service has the control plane VIP");
     assert_eq!(with(&[("bgp_enable", "true")]).commits.len(), 2);
+}
+
+/// Returns the verb, API group, resource and name of each permission in the ClusterRoles of a manifest.
+fn permissions(manifest: &str) -> Vec<[String; 4]> {
+    let list = |list: &Value| match list.as_array() {
+        Some(items) => items.iter().map(|item| item.as_str().unwrap().to_owned()).collect(),
+        None => vec![String::new()],
+    };
+    let mut all = Vec::new();
+    for role in objects(manifest).iter().filter(|object| object["kind"] == "ClusterRole") {
+        for rule in role["rules"].as_array().unwrap() {
+            let [verbs, groups, resources, names] =
+                ["verbs", "apiGroups", "resources", "resourceNames"].map(|key| list(&rule[key]));
+            for (verb, resource) in verbs.iter().flat_map(|verb| resources.iter().map(move |resource| (verb, resource)))
+            {
+                all.extend(names.iter().map(|name| [verb, &groups[0], resource, name].map(String::clone)));
+            }
+        }
+    }
+    all
+}
+
+const VIEWER: &str = include_str!("../../../../deploy/viewers/role.yaml");
+
+#[test]
+fn documented_roles_allow_every_query() {
+    let migration = include_str!("../../../../deploy/viewers/migration.yaml");
+    for (provider, role) in [
+        (Provider::Cilium, VIEWER),
+        (Provider::Cilium, migration),
+        (Provider::Metallb, migration),
+        (Provider::KubeVip, migration),
+    ] {
+        for query in provider.queries() {
+            let kind = query.kind.to_lowercase();
+            let plural = kind.strip_suffix('y').map_or_else(|| format!("{kind}s"), |stem| format!("{stem}ies"));
+            let name = query.fields.split_once("metadata.name=").unwrap_or_default().1;
+            let needed = ["list", query.group, &plural, name].map(str::to_owned);
+            assert!(permissions(role).contains(&needed), "{provider:?} needs {needed:?}");
+        }
+    }
+}
+
+#[test]
+fn operator_role_includes_viewer_role() {
+    let operator = permissions(include_str!("../../../../deploy/operators/role.yaml"));
+    for permission in permissions(VIEWER) {
+        assert!(operator.contains(&permission), "{permission:?}");
+    }
 }

@@ -18,8 +18,8 @@ const FORBIDDEN: u16 = 403;
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReadError {
     #[error(
-        "your role may not list {} in all namespaces (403 Forbidden). migrate changes nothing: ask for the verb list \
-         on these resources, or pass the objects with --file",
+        "your role may not list {} in all namespaces (403 Forbidden). migrate changes nothing: ask for the \
+         ClusterRole announcer-migration (deploy/viewers/migration.yaml), or pass the objects with --file",
         .0.join(", ")
     )]
     Forbidden(Vec<String>),

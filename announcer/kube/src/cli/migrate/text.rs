@@ -24,7 +24,7 @@ pub(super) fn report(provider: Provider, migration: &Migration, directory: Optio
         return text + "\nNo files were written. Fix the blockers, and run the command again.\n";
     }
     text += &format!("\n{}", item("", BEFORE));
-    text.extend(migration.commits.iter().enumerate().map(|(i, commit)| git_commit(i, commit, "")));
+    text.extend(migration.commits.iter().map(|commit| git_commit(commit, "")));
     text += &rollback(migration, "");
     text + &match directory {
         Some(directory) => {
@@ -38,19 +38,19 @@ pub(super) fn report(provider: Provider, migration: &Migration, directory: Optio
 pub(super) fn readme(provider: Provider, migration: &Migration) -> String {
     let mut text = format!("# Migration from {}\n\n```text\n{}```\n", provider.name(), services(migration));
     text += &format!("{}\n## Flux and Argo CD\n\n{}", findings(migration, "## "), item("", BEFORE));
-    text.extend(migration.commits.iter().enumerate().map(|(i, commit)| git_commit(i, commit, "### ")));
+    text.extend(migration.commits.iter().map(|commit| git_commit(commit, "### ")));
     text += &rollback(migration, "### ");
     text += "\n## kubectl\n\nWithout GitOps, run these commands in this directory, with the same checks.\n";
-    for (i, commit) in migration.commits.iter().enumerate() {
-        text += &format!("\n### Step {}: {}\n\n```sh\n", i + 1, commit.subject);
+    for commit in &migration.commits {
+        text += &format!("\n### Step {}: {}\n\n```sh\n", commit.number(), commit.subject);
         for change in &commit.changes {
             text += &format!("# {}\n{}", change.text, lines("", &change.commands));
         }
         text += &format!("# {}\n{}```\n", commit.verify.text, lines("", &commit.verify.commands));
     }
-    for (i, commit) in migration.commits.iter().enumerate().rev() {
+    for commit in migration.commits.iter().rev() {
         let undo: String = commit.changes.iter().rev().map(|change| lines("", &change.undo)).collect();
-        text += &format!("\n### Undo step {}\n\n```sh\n{undo}```\n", i + 1);
+        text += &format!("\n### Undo step {}\n\n```sh\n{undo}```\n", commit.number());
     }
     text
 }
@@ -95,8 +95,8 @@ fn findings(migration: &Migration, heading: &str) -> String {
     sections.map(section).collect()
 }
 
-fn git_commit(index: usize, commit: &Commit, heading: &str) -> String {
-    let mut text = format!("\n{heading}Commit {}: {}\n\n", index + 1, commit.subject);
+fn git_commit(commit: &Commit, heading: &str) -> String {
+    let mut text = format!("\n{heading}Commit {}: {}\n\n", commit.number(), commit.subject);
     for change in &commit.changes {
         text += &item("- ", &change.text);
         for file in &change.files {
@@ -113,9 +113,9 @@ fn git_commit(index: usize, commit: &Commit, heading: &str) -> String {
 }
 
 fn rollback(migration: &Migration, heading: &str) -> String {
-    let commits = migration.commits.iter().enumerate().rev();
+    let commits = migration.commits.iter().rev();
     let items: String =
-        commits.map(|(i, commit)| item("- ", &format!("Commit {}: {}", i + 1, commit.rollback))).collect();
+        commits.map(|commit| item("- ", &format!("Commit {}: {}", commit.number(), commit.rollback))).collect();
     format!("\n{heading}Rollback\n\n{ROLLBACK}\n\n{items}")
 }
 
