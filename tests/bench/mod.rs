@@ -1,9 +1,10 @@
-//! Benchmarks: `cargo xtask bench datapath|lab|scale|failover|routes|ipam`.
+//! Benchmarks: `cargo xtask bench datapath|lab|scale|failover|routes|ipam|explain`.
 //!
 //! Every figure reported as measured comes from the same run.
 
 mod cpu;
 mod datapath;
+mod explain;
 mod failover;
 mod ipam;
 mod lab;
@@ -28,6 +29,8 @@ pub enum Command {
     Routes(routes::Options),
     /// Measure the time and API writes needed to allocate IPs to 10,000 Services.
     Ipam(ipam::Options),
+    /// Measure the time that `explain` takes for a healthy Service.
+    Explain,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -48,6 +51,7 @@ pub fn run(command: &Command) -> Result<()> {
         Command::Failover(options) => failover::run(options),
         Command::Routes(options) => routes::run(options),
         Command::Ipam(options) => ipam::run(options),
+        Command::Explain => explain::run(),
     }
 }
 

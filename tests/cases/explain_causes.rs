@@ -126,6 +126,11 @@ fn in_objects(scope: &mut Scope) -> anyhow::Result<()> {
     api.apply(&json!({"kind": "BGPServiceAdvertisement", "metadata": {"name": "all"}, "spec": all}))?;
     api.apply(&json!({"kind": "BGPClusterConfig", "metadata": {"name": "all"}, "spec": {"addressesOnLink": true}}))?;
     expect(cluster, node, &["default/web"], INCONCLUSIVE, &format!("connection/BgpOnly {vip}"))?;
+    let rules =
+        cluster.lab.nodes.iter().map(|node| Dropping::new(&node.namespace, "ip", "tcp dport != 6443 ct state new"));
+    let rules = rules.collect::<anyhow::Result<Vec<_>>>()?;
+    expect_of("web", "connection/NoReplyFromPod")?;
+    rules.into_iter().try_for_each(Dropping::remove)?;
     api.delete(Kind::BgpCluster, None, "all")?;
     api.delete(Kind::BgpAdvertisement, None, "all")?;
     policy(json!({"loadBalancerIPs": true, "nodeSelector": {"matchLabels": {"role": "egde"}}}))?;

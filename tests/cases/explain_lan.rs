@@ -73,7 +73,7 @@ fn clients(scope: &mut Scope) -> anyhow::Result<()> {
     std::fs::write(&file, format!("{}{}", policy("inside", "Ingress"), policy("outwards", "Egress")))?;
     kubectl(&["apply", "--filename", &file.display().to_string()])?;
     expect_for(1, BROKEN, &format!("client/NoReplyFromPod {third} inside"))?;
-    expect(cluster, observer, &["default/web:80"], WORKS, "connection/Connected NetworkPolicy inside")?;
+    expect(cluster, observer, &["default/web:80"], INCONCLUSIVE, &format!("client/NoReplyFromPod {client} inside"))?;
     kubectl(&["delete", "networkpolicies", "--all"])?;
     rule.remove()?;
 

@@ -1,16 +1,23 @@
 //! Checks `kubectl announcer explain` on a Service with one pod, as most users run it.
 
-use std::time::Instant;
+use std::{
+    net::{Ipv4Addr, TcpListener},
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, ensure};
 
 use super::{
-    explain::{BROKEN, INCONCLUSIVE, WORKS, expect_of, roles},
+    explain::{BROKEN, Dropping, INCONCLUSIVE, WORKS, expect_of, roles},
     shared_cluster::Served,
 };
 use crate::{
     cluster::{Cluster, plugin::Plugin},
-    lab::Shape,
+    kube::{
+        Kind,
+        objects::{self, NAMESPACE, State},
+    },
+    lab::{Shape, client_address, traffic},
     runner::{Case, Scope, Suite},
 };
 
@@ -46,8 +53,36 @@ fn only_pod(scope: &mut Scope) -> anyhow::Result<()> {
     node.ip(&["rule del table 7".to_owned()])?;
 
     cluster.lab.lan.ip(&[format!("link set {backend} mtu 1300")])?;
-    expect(INCONCLUSIVE, &format!("mtu/LargeFramesLost {backend} SwitchMtu"))?;
+    expect(BROKEN, &format!("mtu/LargeFramesLost {backend} SwitchMtu"))?;
     cluster.lab.lan.ip(&[format!("link set {backend} mtu 1500")])?;
+
+    // Like a stopped process, this listener never calls accept().
+    let hung = pod.namespace.run(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 9_505)))?;
+    let mut slice = objects::slice("web", &[(pod, State::Ready)]);
+    slice["ports"][0]["port"] = hung.local_addr()?.port().into();
+    cluster.api().apply(&slice)?;
+    expect(INCONCLUSIVE, &format!("pods/ApplicationUnresponsive {} ApplicationHung", pod.address))?;
+    cluster.set_pods("web", &[index])?;
+
+    let lossy = Dropping::new(&cluster.lab.lan, "bridge", &format!("ip daddr {vip} numgen inc mod 5 == 0"))?;
+    expect(INCONCLUSIVE, &format!("connection/PacketLoss {backend}"))?;
+    lossy.remove()?;
+
+    // Faults that spare the nodes' test connections.
+    let ranges = |ranges| {
+        let patch = serde_json::json!({"spec": {"loadBalancerSourceRanges": ranges}});
+        cluster.api().merge(Kind::Service, (Some(NAMESPACE), "web"), patch, false)
+    };
+    ranges(cluster.lab.nodes.iter().map(|node| format!("{}/32", node.address)).collect::<Vec<_>>())?;
+    expect(INCONCLUSIVE, "client/ClientsRestricted")?;
+    ranges(Vec::new())?;
+    let client = client_address(1);
+    node.ip(&[format!("route add blackhole {client}/32")])?;
+    expect_of(&arguments, BROKEN, &format!("client/NoRouteToClient {backend} {client}"), || {
+        let _fails = traffic::fetch(cluster.lab.client(), (*vip, 80).into(), Duration::from_millis(100));
+        plugin.run(&arguments)
+    })?;
+    node.ip(&[format!("route del blackhole {client}/32")])?;
 
     // The node loses power while its pod is still listed as ready. No other node may be blamed.
     cluster.lab.lan.ip(&[format!("link set {backend} down")])?;

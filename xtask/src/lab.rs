@@ -24,6 +24,8 @@ pub(crate) enum Bench {
     Routes,
     /// Time and API writes to allocate IPs to 10,000 Services
     Ipam,
+    /// Time that `explain` takes for a healthy Service
+    Explain,
 }
 
 /// A subcommand of `cargo xtask vm`.
@@ -64,6 +66,7 @@ pub(crate) fn bench(workspace: &Workspace, what: Bench, arguments: &[String]) ->
         Bench::Routes => {
             ("routes", &[Need::Build, Need::Kube, Need::Lab, Need::Routers, Need::Proxy], Profile::Release)
         }
+        Bench::Explain => ("explain", &[Need::Build, Need::Kube, Need::Lab], Profile::Release),
         Bench::Ipam => ("ipam", &[Need::Build, Need::Kube, Need::Lab], Profile::Release),
     };
     setup::run(workspace, needs)?;

@@ -3,7 +3,7 @@
 
 use std::process::ExitCode;
 
-use announcer_core::explain::{Finding, Path, Query, Report, Target, Verdict, connections, lan, vantage::vantages};
+use announcer_core::explain::{Finding, Path, Query, Report, Target, Verdict, lan, vantage::vantages};
 use announcer_kube::{
     cli::{
         cluster::ClusterAccess,
@@ -72,10 +72,9 @@ async fn report(
         };
         if let Err(why) = outcome {
             conflicts().for_each(&mut add);
-            explanation.paths.iter().flat_map(|path| lan::without_agent(path.vip, &why)).for_each(&mut add);
+            explanation.paths.iter().flat_map(|path| lan::without_agent(path, &why)).for_each(&mut add);
         }
     }
-    explanation.routed.iter().copied().map(connections::only_routed).for_each(&mut add);
     Report::new(findings)
 }
 

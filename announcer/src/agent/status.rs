@@ -50,6 +50,7 @@ impl Agent {
             Query::DryRun(to) => {
                 drop(to.send(DryRunners { node: self.settings.node_name.clone(), own: self.datapath.dry_run() }))
             }
+            Query::Stalls(vip, to) => drop(to.send(self.datapath.stalls(vip).map_err(|error| error.to_string()))),
             Query::Connections(Connections { client, client_ports: (first, last), vip, protocol, forget }, to) => {
                 let connections = self.datapath.connections_of(client, first..=last, (vip, protocol), forget);
                 drop(to.send(connections.map_err(|error| error.to_string())));

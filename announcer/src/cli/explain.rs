@@ -5,7 +5,7 @@ mod live;
 
 use std::process::ExitCode;
 
-use announcer_core::explain::{Finding, Report, Verdict, connections, lan};
+use announcer_core::explain::{Finding, Report, Verdict, lan};
 use announcer_kube::cli::explain::{ExplainArgs, StateChecks, check_state, query};
 
 use self::{datapath::Agents, live::LiveChecks};
@@ -68,7 +68,6 @@ impl Explain {
             let agents = Agents::new(self.paths.load()?.control_socket(), &state);
             LiveChecks { state: &state, now, client: args.from, agents: &agents }
                 .run(&explanation.paths, &mut findings);
-            findings.add(explanation.routed.into_iter().map(connections::only_routed));
         }
         findings.add(explanation.paths.iter().filter_map(|path| path.conflict.as_deref()).map(lan::conflict));
         let report = Report::new(findings.all);

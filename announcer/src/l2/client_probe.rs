@@ -13,7 +13,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use announcer_core::state::{Mac, Protocol, ServicePort};
+use announcer_core::{
+    explain::connections::{ConnectResult, LATE_REPLY},
+    state::{Mac, Protocol, ServicePort},
+};
 use ipnet::IpNet;
 use pnet::packet::{
     ip::{IpNextHeaderProtocol, IpNextHeaderProtocols},
@@ -149,7 +152,7 @@ fn mac(bytes: &[u8], at: usize) -> Option<Mac> {
 
 /// Sends a test request to `vip` from each source port in `own_ports`, with `leader` as the destination MAC address.
 ///
-/// The result has an entry for each source port that received a reply. The value is true if the connection was refused.
+/// The result has an entry for each source port that received a reply.
 ///
 /// # Errors
 /// Fails if the interface does not exist or the process lacks `CAP_NET_RAW`.
@@ -158,16 +161,25 @@ pub fn connect(
     (vip, port, request): (IpAddr, u16, Request),
     leader: Mac,
     own_ports: &BTreeSet<u16>,
-) -> io::Result<BTreeMap<u16, bool>> {
+) -> io::Result<BTreeMap<u16, ConnectResult>> {
     let ether_type = if vip.is_ipv4() { IPV4 } else { IPV6 };
     let socket = packet_socket::open_blocking(ether_type, interface.index, &from(vip))?;
-    let mut answers = BTreeMap::new();
+    let (mut answers, begun) = (BTreeMap::new(), Instant::now());
     for _ in 0..2 {
         for own_port in own_ports.iter().filter(|port| !answers.contains_key(*port)) {
             socket.send(&first_packet(request, (interface.mac, own, *own_port), (leader, vip, port)))?;
         }
         receive(&socket, REPLY_TIMEOUT, |frame| {
-            answers.extend(answer(request, vip, port, frame).filter(|(own_port, _)| own_ports.contains(own_port)));
+            if let Some((own_port, is_refused)) = answer(request, vip, port, frame)
+                && own_ports.contains(&own_port)
+            {
+                answers.entry(own_port).or_insert(match request {
+                    _ if is_refused => ConnectResult::Refused,
+                    // A DNS server may take longer, to query its upstream servers.
+                    Request::Tcp if begun.elapsed() > LATE_REPLY => ConnectResult::Late,
+                    _ => ConnectResult::Accepted,
+                });
+            }
             if answers.len() == own_ports.len() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
         if answers.len() == own_ports.len() {

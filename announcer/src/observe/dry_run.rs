@@ -1,8 +1,12 @@
 //! Runs synthetic frames through a copy of the datapath, on this node or another, for `announcer explain`.
 
-use std::{net::IpAddr, time::Duration};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
-use announcer_core::explain::connections::Observation;
+use announcer_core::explain::connections::{Connection, Observation};
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Mutex, time::Instant};
 
@@ -35,6 +39,8 @@ pub enum DiagnosticRequest {
     Connections(Connections),
     /// Send a probe from the node.
     Probe(Probe),
+    /// Report the clients whose TCP handshakes with this VIP and port have stalled.
+    Stalls(SocketAddr),
 }
 
 /// Selects a client's connections to a VIP.
@@ -59,6 +65,8 @@ pub enum DiagnosticResponse {
     Observed(Observation),
     /// The result of the probe.
     Probed(ProbeResult),
+    /// Each client that has a stalled handshake, with that handshake.
+    Stalls(Vec<(IpAddr, Observation)>),
 }
 
 /// How long the datapath copies used for a dry run stay loaded, so that later requests can reuse them.
@@ -108,16 +116,27 @@ pub(super) async fn handle(observer: &Observer, diagnostic: DiagnosticRequest) -
         }
         DiagnosticRequest::Connections(connections) => {
             let observed = observer.query(|to| Query::Connections(connections, to)).await;
-            let connections_seen = observed.map_err(|error| error.to_string())??;
-            let reply_link = links::link_to(connections.client).await;
-            let no_route = has_no_route(connections.client);
-            Ok(DiagnosticResponse::Observed(Observation { connections: connections_seen, reply_link, no_route }))
+            let observed = observed.map_err(|error| error.to_string())??;
+            Ok(DiagnosticResponse::Observed(with_route(connections.client, observed).await))
+        }
+        DiagnosticRequest::Stalls(vip) => {
+            let stalls = observer.query(|to| Query::Stalls(vip, to)).await.map_err(|error| error.to_string())??;
+            let mut clients = Vec::new();
+            for (client, connection) in stalls.into_clients() {
+                clients.push((client, with_route(client, [connection].into()).await));
+            }
+            Ok(DiagnosticResponse::Stalls(clients))
         }
         DiagnosticRequest::Probe(probe) => {
             let result = tokio::task::spawn_blocking(move || probe.run()).await.map_err(|error| error.to_string())?;
             result.map(DiagnosticResponse::Probed).map_err(|error| error.to_string())
         }
     }
+}
+
+/// Adds this node's route to `client` to that client's connections.
+async fn with_route(client: IpAddr, connections: BTreeMap<u16, Connection>) -> Observation {
+    Observation { connections, reply_link: links::link_to(client).await, no_route: has_no_route(client) }
 }
 
 /// Unloads the copies of the datapath at `time`, unless a later dry run has used them.

@@ -18,9 +18,9 @@ pub use announcer_kube::agent_status as status;
 pub mod top;
 pub mod traffic;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
-use announcer_core::explain::connections::Connection;
+use announcer_core::explain::{client_traffic::Stalls, connections::Connection};
 use tokio::sync::{broadcast, mpsc, oneshot};
 
 use self::{
@@ -50,6 +50,7 @@ pub enum Query {
     DryRun(oneshot::Sender<DryRunners>),
     /// Returns the state of the selected connections, by client port.
     Connections(dry_run::Connections, oneshot::Sender<Result<BTreeMap<u16, Connection>, String>>),
+    Stalls(SocketAddr, oneshot::Sender<Result<Stalls, String>>),
 }
 
 /// A subscription to captured packets, delivered as serialized [`packets::Record`]s.

@@ -2,8 +2,8 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{self, ErrorKind},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket},
+    io::{self, ErrorKind, Read},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpStream, UdpSocket},
     thread,
     time::Duration,
 };
@@ -18,6 +18,9 @@ use crate::l2::client_probe::{self, Interface, Request};
 
 /// Timeout for a connection to a local pod. Allows for one retransmitted SYN.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// Time that an application has to react to a connection.
+const REACTION_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// A probe. Each takes less time than the timeout for requests between agents.
 #[derive(Debug, Serialize, Deserialize)]
@@ -37,8 +40,8 @@ pub enum Probe {
 pub enum ProbeResult {
     /// The MAC addresses that replied.
     Macs(BTreeSet<Mac>),
-    /// For each source port that received a reply, whether the connection was refused.
-    Replies(BTreeMap<u16, bool>),
+    /// The result for each source port that received a reply.
+    Replies(BTreeMap<u16, ConnectResult>),
     /// The result for each pod. A pod is omitted if a local error prevented the attempt.
     Pods(Vec<(SocketAddr, ConnectResult)>),
 }
@@ -79,11 +82,21 @@ fn connect(pod: SocketAddr) -> Option<ConnectResult> {
         return Some(ConnectResult::NoRoute);
     }
     match TcpStream::connect_timeout(&pod, CONNECT_TIMEOUT).map_err(|error| error.kind()) {
+        Ok(stream) if is_ignored(&stream) => Some(ConnectResult::Ignored),
         Ok(_) => Some(ConnectResult::Accepted),
         Err(ErrorKind::ConnectionRefused) => Some(ConnectResult::Refused),
         Err(ErrorKind::TimedOut | ErrorKind::HostUnreachable) => Some(ConnectResult::TimedOut),
         Err(_) => None,
     }
+}
+
+/// Closes the sending direction, and returns whether the application then neither sends data nor closes its side.
+///
+/// The kernel completes a handshake even for a stopped process. This test works with any protocol, and sends no more
+/// than the kubelet's `tcpSocket` probe does.
+fn is_ignored(mut stream: &TcpStream) -> bool {
+    let closed = stream.set_read_timeout(Some(REACTION_TIMEOUT)).and_then(|()| stream.shutdown(Shutdown::Write));
+    closed.and_then(|()| stream.read(&mut [0])).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
 }
 
 /// Whether the kernel has no route to `address`, or a blackhole (`EINVAL`), prohibit (`EACCES`) or unreachable route.

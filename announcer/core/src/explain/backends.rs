@@ -5,7 +5,10 @@ use std::{
     net::SocketAddr,
 };
 
-use super::{Finding, Path, Place, Step, Suspect, Verdict, connections::ConnectResult, join};
+use super::{
+    Finding, Path, Place, Step, Suspect, Verdict, connections::ConnectResult, endpoints::ETHERNET_MTU, join,
+    vantage::link_of,
+};
 use crate::state::{ClusterState, Protocol};
 
 /// Maximum number of pods that one node connects to.
@@ -100,6 +103,17 @@ pub fn pods(path: &Path, probes: &NodeProbes) -> Option<Finding> {
         let text = cause!(NoRouteToPod, "{node} has no usable route to {}, its own pod of {service}.", pod.ip());
         return Some(Finding::broken(Step::Pods, text));
     }
+    if let Some((node, pod, _)) = with(ConnectResult::Ignored) {
+        let text = symptom!(
+            ApplicationUnresponsive,
+            Place::on(path, node),
+            [Suspect::ApplicationHung, Suspect::IgnoresHalfClose],
+            "The kernel of pod {pod} on {node} accepts connections for port {} of {service}, but the application \
+             does not react to them.",
+            path.port.port
+        );
+        return Some(Finding::new(Step::Pods, Verdict::Unknown, text));
+    }
     if let Some((node, pod, _)) = with(ConnectResult::TimedOut) {
         return Some(Finding::new(Step::Pods, Verdict::Unknown, unresponsive(Place::on(path, node), *pod)));
     }
@@ -126,23 +140,43 @@ pub(super) fn unresponsive(place: Place<'_>, pod: SocketAddr) -> super::Message 
     symptom!(
         PodUnresponsive,
         place,
-        [Suspect::PodFirewall, Suspect::PodGone, Suspect::NodeFirewall].into_iter().chain(path.policy_suspect()),
+        [Suspect::PodFirewall, Suspect::PodGone, Suspect::PodRoute, Suspect::ApplicationHung, Suspect::NodeFirewall]
+            .into_iter()
+            .chain(path.policy_suspect()),
         "Pod {pod} of {} is Ready, but does not respond to connections from its own node {node}.",
         path.service
     )
 }
 
-/// Reports a node that receives small frames but not full-size ones.
+/// Reports a node that receives small frames from `from`, but not full-size ones.
+///
+/// Either end may lose them. `third_reaches(pair, node)` tells which: it returns whether `node` answers full-size
+/// requests from a node that is not in `pair`, or `None` if there is no such node.
 #[must_use]
-pub fn frame_size(path: &Path, from: &str, probes: &NodeProbes) -> Option<Finding> {
+pub fn frame_size(
+    state: &ClusterState,
+    path: &Path,
+    (from, probes): (&str, &NodeProbes),
+    third_reaches: impl Fn([&str; 2], &str) -> Option<bool>,
+) -> Option<Finding> {
     let loses_large = |probe: &NodeProbe| (probe.answers, probe.answers_full_size) == (Some(true), Some(false));
-    let (node, _) = probes.iter().find(|(_, probe)| loses_large(probe))?;
+    let (to, _) = probes.iter().find(|(_, probe)| loses_large(probe))?;
+    let pair = [from, to.as_str()];
+    let (node, is_located) = match pair.map(|node| third_reaches(pair, node)) {
+        [Some(true), Some(false)] => (to.as_str(), true),
+        // Clients do not use the port of a node that only sends the probes.
+        [Some(false), Some(true)] if !probes.contains_key(from) => return None,
+        [Some(false), Some(true)] => (from, true),
+        _ => (to.as_str(), false),
+    };
+    let senders = if is_located { "other nodes" } else { from };
     let text = symptom!(
         LargeFramesLost,
         Place::on(path, node),
         [Suspect::SwitchMtu, Suspect::SwitchFilter],
-        "{node} answers small ARP or NDP requests from {from}, but not requests that are padded to the MTU."
+        "{node} answers small ARP or NDP requests from {senders}, but not requests that are padded to the MTU."
     );
-    // The port of the probing node may be the one that drops them, and clients do not use that port.
-    Some(Finding::new(Step::Mtu, Verdict::Unknown, text))
+    // Most clients send no jumbo frames.
+    let affects_clients = is_located && link_of(state, node, path.vip).is_some_and(|link| link.mtu <= ETHERNET_MTU);
+    Some(Finding::new(Step::Mtu, if affects_clients { Verdict::Failed } else { Verdict::Unknown }, text))
 }

@@ -1,16 +1,47 @@
-//! Checks whether a Service accepts traffic from the client given with `--from`.
+//! Checks whether a Service accepts traffic from the client given with `--from`, or else from its whole LAN.
 
 use std::net::IpAddr;
 
-use super::{Chain, Failed, Step, join};
-use crate::state::{Family, ObjectName, Service};
+use ipnet::IpNet;
+
+use super::{Chain, Failed, Finding, Step, Verdict, join};
+use crate::state::{ClusterState, Family, ObjectName, Service};
+
+/// Maximum number of source ranges that a message lists.
+const MAX_LISTED: usize = 5;
+
+/// Describes the Service's source ranges, if it has any. They pass only if they allow the whole subnet of each IP,
+/// because the nodes, from which the test connections come, may be the only hosts that they allow.
+fn restriction(state: &ClusterState, (name, service): (&ObjectName, &Service), ips: &[IpAddr]) -> Option<Finding> {
+    let ranges = service.source_ranges.as_ref()?;
+    let allows_lan = |vip: &IpAddr| {
+        let Some(admitted) = service.admitted_ranges(Family::of(*vip)) else { return true };
+        let admitted = IpNet::aggregate(&admitted.into_iter().collect());
+        let links = state.heartbeats.values().flat_map(|heartbeat| &heartbeat.report.links);
+        let lan = links.flat_map(|link| link.networks()).find(|net| net.contains(vip));
+        admitted.iter().any(|range| lan.map_or(range.prefix_len() == 0, |lan| range.contains(&lan)))
+    };
+    let more = (ranges.len() > MAX_LISTED).then(|| format!("{} more ranges", ranges.len() - MAX_LISTED));
+    let listed = join(ranges.iter().take(MAX_LISTED).map(ToString::to_string).chain(more));
+    let (verb, dropped) = if service.has_deny_list() { ("denies", "these") } else { ("allows only", "all other") };
+    let text = cause!(
+        ClientsRestricted,
+        "`spec.loadBalancerSourceRanges` of {name} {verb} {}, so packets from {dropped} clients are dropped. To check a \
+         client, use `--from CLIENT`.",
+        if listed.is_empty() { "invalid ranges" } else { &listed }
+    );
+    Some(Finding::new(Step::Client, if ips.iter().all(allows_lan) { Verdict::Passed } else { Verdict::Unknown }, text))
+}
 
 impl Chain<'_> {
     pub(super) fn admits(&mut self, name: &ObjectName, service: &Service, addresses: &[IpAddr]) -> Result<(), Failed> {
         if let Some(error) = service.source_range_errors().iter().find(|error| error.denies_all()) {
             return self.broken(Step::Client, cause!(InvalidSourceRanges, "{name} denies all clients: {error}."));
         }
-        let Some(client) = self.query.client else { return Ok(()) };
+        let Some(client) = self.query.client else {
+            self.findings.extend(restriction(self.state, (name, service), addresses));
+            return Ok(());
+        };
         if let Some(who) = self.inside(client) {
             let text = cause!(
                 InClusterClient,

@@ -1,4 +1,4 @@
-//! Evaluates the test connections that `explain` opens, and the connections of the client given with `--from`.
+//! Evaluates the test connections that `explain` opens.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,9 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::{
     Finding, Path, Place, Step, Suspect, Verdict,
     backends::{self, NodeProbes},
-    forwarding_mode, join,
+    join,
     stalled::stalled,
-    vantage::link_of,
 };
 use crate::state::{ClusterState, Endpoint, Protocol, Service};
 
@@ -72,6 +71,10 @@ pub type TestConnection = (u16, Target);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConnectResult {
     Accepted,
+    /// The connection was accepted, but only after [`LATE_REPLY`].
+    Late,
+    /// The pod's kernel accepted the connection, but the application neither sent data nor closed it after a FIN.
+    Ignored,
     /// The kernel has no usable route to the destination.
     NoRoute,
     Refused,
@@ -80,9 +83,11 @@ pub enum ConnectResult {
 
 /// Maximum number of test connections per Service port.
 const MAX_TEST_CONNECTIONS: usize = 16;
+/// The time after which a SYN-ACK counts as lost or delayed. The pod's kernel sends it, so it takes one LAN round trip.
+pub const LATE_REPLY: Duration = Duration::from_millis(250);
 
-/// Selects the test connections to open: one per pod. If there are too many pods, the selection is spread evenly over
-/// their nodes.
+/// Selects the test connections to open from `candidates`: one per pod, spread evenly over the nodes if there are too
+/// many pods. For TCP, the pods then get further connections up to the maximum, which reveal packet loss.
 ///
 /// Pods on the local node are skipped: packets to them would return from the LAN with the node's own source IP, and the
 /// kernel drops those.
@@ -91,18 +96,20 @@ pub fn to_open(
     state: &ClusterState,
     path: &Path,
     local_node: &str,
-    ports: &BTreeMap<Target, u16>,
+    candidates: &[TestConnection],
 ) -> Vec<TestConnection> {
-    let mut by_node = BTreeMap::<&str, Vec<TestConnection>>::new();
-    for (target, port) in ports {
-        let node = node_of(state, path, target);
-        if node != local_node {
-            by_node.entry(node).or_default().push((*port, target.clone()));
+    fn next<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) -> usize {
+        *counts.entry(key).and_modify(|count| *count += 1).or_default()
+    }
+    let (mut per_target, mut per_node, mut ranked) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+    for trial @ (_, target) in candidates {
+        let (node, round) = (node_of(state, path, target), next(&mut per_target, target));
+        if node != local_node && (round == 0 || path.port.protocol == Protocol::Tcp) {
+            ranked.push((round, next(&mut per_node, (round, node)), node, trial));
         }
     }
-    let most = by_node.values().map(Vec::len).max().unwrap_or_default();
-    let in_turn = (0..most).flat_map(|turn| by_node.values().filter_map(move |trials| trials.get(turn).cloned()));
-    in_turn.take(MAX_TEST_CONNECTIONS).collect()
+    ranked.sort_unstable();
+    ranked.into_iter().take(MAX_TEST_CONNECTIONS).map(|(.., trial)| trial.clone()).collect()
 }
 
 /// Returns the name of the backend node for `target`, or of the leader if the backend node is unknown.
@@ -145,14 +152,20 @@ pub fn judge(
             _ => backends::refused(place(node), "A pod or the proxy"),
         });
     }
-    let is_answered = of(ConnectResult::Accepted).next().is_some();
+    let answered = || of(ConnectResult::Accepted).chain(of(ConnectResult::Late));
+    let responds = |target: &Target| answered().any(|(_, other)| other == target);
     let mut ready = state.endpoints.get(service).into_iter().flatten().filter(|endpoint| endpoint.ready);
     let has_own_pods = ready.any(|endpoint| endpoint.node.as_deref() == Some(local_node));
-    let mut timeouts = of(ConnectResult::TimedOut).filter_map(|(client_port, target)| {
+    let is_known = |target: &Target| !matches!(target, Target::Unknown(_) | Target::Passthrough);
+    // A connection to an unknown backend may have gone to a pod on the probing node, which cannot reply over the LAN.
+    let timed_out = || of(ConnectResult::TimedOut).filter(|(_, target)| is_known(target) || !has_own_pods);
+    let mut timeouts = timed_out().filter(|(_, target)| !responds(target)).map(|(_, target)| {
         let node = node_of(state, path, target);
+        let progress = |observed: &Observation| {
+            let ports = timed_out().filter(|(_, other)| other == target).map(|(port, _)| port);
+            ports.filter_map(|port| observed.connections.get(port)).map(|connection| connection.progress).max()
+        };
         let text = match (target, observed.get(node)) {
-            // The connection may have gone to a pod on the probing node, which cannot reply over the LAN.
-            (Target::Passthrough | Target::Unknown(_), _) if has_own_pods => return None,
             (Target::Passthrough, _) => symptom!(
                 PassthroughTimeout,
                 place(node),
@@ -172,22 +185,20 @@ pub fn judge(
                 "A connection from {local_node} to {service} through {node} timed out, and the agent on {node} did \
                  not report how far it got."
             ),
-            (_, Some(observed)) => match observed.connections.get(client_port) {
+            (_, Some(observed)) => match progress(observed) {
                 None => symptom!(
                     RequestDropped,
                     place(node),
                     [Suspect::SwitchFilter, Suspect::NodeFirewall],
-                    "Packets from {local_node} to {vip}, whose leader is {leader}, do not reach the datapath on \
+                    "Packets from {local_node} to {vip}, sent through {leader}, do not reach the datapath on \
                      {node}, which runs pods of {service}."
                 ),
-                Some(connection) => {
+                Some(progress) => {
                     let direct = probes.get(node).into_iter().flat_map(|probe| probe.pods.iter().flatten());
                     let mut silent = direct.filter(|(_, result)| *result == ConnectResult::TimedOut);
                     match silent.find(|(pod, _)| *target == Target::Pod(*pod)) {
-                        Some((pod, _)) if connection.progress == Progress::Delivered => {
-                            backends::unresponsive(place(node), *pod)
-                        }
-                        _ => stalled(state, place(node), observed, connection.progress),
+                        Some((pod, _)) if progress == Progress::Delivered => backends::unresponsive(place(node), *pod),
+                        _ => stalled(state, place(node), observed, progress),
                     }
                 }
             },
@@ -195,14 +206,34 @@ pub fn judge(
         // A policy that admits the real clients need not admit a node's test connection.
         let has_policy = path.network_policies.as_ref().is_some_and(|names| !names.is_empty());
         let is_excused = has_policy && text.candidates.iter().any(|one| one.suspect == Suspect::NetworkPolicy);
-        Some(Finding::new(Step::Connection, if is_excused { Verdict::Unknown } else { Verdict::Failed }, text))
+        Finding::new(Step::Connection, if is_excused { Verdict::Unknown } else { Verdict::Failed }, text)
     });
     if let Some(first) = timeouts.next() {
         let is_failed = |finding: &Finding| finding.verdict == Verdict::Failed;
         return Some(if is_failed(&first) { first } else { timeouts.find(is_failed).unwrap_or(first) });
     }
-    let is_known = |(_, target): &&TestConnection| !matches!(target, Target::Unknown(_) | Target::Passthrough);
-    let accepting = of(ConnectResult::Accepted).filter(is_known).map(|(_, target)| node_of(state, path, target));
+    let slow: Vec<_> = timed_out().chain(of(ConnectResult::Late)).collect();
+    // One late reply is within what a healthy LAN does.
+    if let [(_, target), more @ ..] = &slow[..]
+        && (!more.is_empty() || timed_out().next().is_some())
+    {
+        let nodes: BTreeSet<&str> = slow.iter().map(|(_, target)| node_of(state, path, target)).collect();
+        let hidden_pod = (*target == Target::Passthrough).then_some(Suspect::PodGone);
+        let text = symptom!(
+            PacketLoss,
+            place(node_of(state, path, target)),
+            hidden_pod.into_iter().chain([Suspect::LossyPath, Suspect::RateLimit]),
+            "{} of {} test connections from {local_node} through {leader} got no reply within {} ms. They went to \
+             port {port} on {}.",
+            slow.len(),
+            endings.len(),
+            LATE_REPLY.as_millis(),
+            join(nodes)
+        );
+        // The loss may be at the probing node's own port, which clients do not use.
+        return Some(Finding::new(Step::Connection, Verdict::Unknown, text));
+    }
+    let accepting = answered().filter(|(_, target)| is_known(target)).map(|(_, target)| node_of(state, path, target));
     let verb = if path.port.protocol == Protocol::Tcp { "accept connections" } else { "answer DNS requests" };
     let text = cause!(
         Connected,
@@ -210,7 +241,7 @@ pub fn judge(
         on(&accepting.collect()),
         untested([path])
     );
-    is_answered.then(|| Finding::passed(Step::Connection, text))
+    answered().next().map(|_| Finding::passed(Step::Connection, text))
 }
 
 /// Names the NetworkPolicies that may treat a client differently from the node that opened the test connections.
@@ -249,51 +280,6 @@ pub fn strict_filter(link: &str) -> String {
         "interface {link} has strict rp_filter, which drops packets from clients that this node routes through \
          another interface; run `sysctl -w net.ipv4.conf.{link}.rp_filter=2` on the node"
     )
-}
-
-/// Maximum measurement error of a connection's idle time ([`Connection::idle`]).
-const AGE_MARGIN: Duration = Duration::from_secs(8);
-
-/// Returns the state in which the client's most recent failed connection stalled. Returns `None` if no connection
-/// failed or a later one succeeded.
-fn failed(observed: &Observation) -> Option<Progress> {
-    let is_confirmed = |connection: &&Connection| connection.progress == Progress::Confirmed;
-    let worked = observed.connections.values().filter(is_confirmed).map(|connection| connection.idle).min();
-    let others = observed.connections.values().filter(|connection| !is_confirmed(connection));
-    let newest = others.min_by_key(|connection| connection.idle)?;
-    worked.is_none_or(|worked| newest.idle <= worked + AGE_MARGIN).then_some(newest.progress)
-}
-
-/// Evaluates the connections of the `--from` client, after the test connections have succeeded.
-#[must_use]
-pub fn of_client(state: &ClusterState, path: &Path, client: IpAddr, observed: &ObservationsByNode) -> Finding {
-    if let Some(finding) = forwarding_mode::untracked_client(state, path, client) {
-        return finding;
-    }
-    let Path { vip, leader, service, .. } = path;
-    if let Some((node, observed, progress)) =
-        observed.iter().find_map(|(node, observed)| Some((node, observed, failed(observed)?)))
-    {
-        let place = Place { path, node, client: Some(client) };
-        return Finding::broken(Step::Client, stalled(state, place, observed, progress));
-    }
-    let nodes: Vec<&String> =
-        observed.iter().filter(|(_, observed)| !observed.connections.is_empty()).map(|(node, _)| node).collect();
-    if !nodes.is_empty() {
-        return Finding::passed(
-            Step::Client,
-            cause!(ClientConnected, "{client} has connections to pods of {service} on {}.", join(nodes)),
-        );
-    }
-    let text = symptom!(
-        NoClientTraffic,
-        Place { path, node: leader, client: Some(client) },
-        [Suspect::ClientIdle, Suspect::ClientNeighbourEntry, Suspect::ClientPath, Suspect::ClientNat],
-        "No node has seen a connection from {client} to {vip} in the last two minutes. {leader} announces the IP \
-         with MAC address {}.",
-        join(link_of(state, leader, *vip).map(|link| link.mac))
-    );
-    Finding::new(Step::Client, Verdict::Unknown, text)
 }
 
 /// Reports the test connections that were opened, so that an operator can recognize them in logs and packet captures.
@@ -344,13 +330,13 @@ pub fn too_many(next: &Path) -> Finding {
     ))
 }
 
-/// Reports that a VIP is advertised only over BGP, so there is no L2 leader to send test packets to.
+/// Reports that the routers in front of a VIP that is advertised only over BGP were not tested.
 #[must_use]
 pub fn only_routed(vip: IpAddr) -> Finding {
     unseen(cause!(
         BgpOnly,
-        "{vip} is advertised only over BGP, so no test packets were sent. To verify the routes and the \
-         pods, connect from a client while running `announcer monitor {vip}`."
+        "{vip} is advertised only over BGP, and the test connections bypass the routers. To test those, connect from a \
+         client, then repeat this command with `--from CLIENT`."
     ))
 }
 

@@ -8,7 +8,7 @@ use std::{
 use super::{GATEWAY_LABEL, Message, Named, Path, join};
 use crate::state::{ClusterState, Endpoint, Family, ServicePort};
 
-const ETHERNET_MTU: u32 = 1_500;
+pub(super) const ETHERNET_MTU: u32 = 1_500;
 
 /// Describes where the Service's ready endpoints are.
 ///

@@ -1,9 +1,6 @@
 //! Evaluates the replies to ARP and NDP probes for a VIP, sent from a node that is not its leader.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Finding, Message, Path, Place, Step, Suspect, Verdict, join};
 use crate::state::{ClusterState, Mac};
@@ -126,9 +123,9 @@ pub fn no_vantage(Path { leader, vip, .. }: &Path) -> Finding {
 
 /// Reports the live checks as not observable. `why` states why no agent can run them.
 #[must_use]
-pub fn without_agent(vip: IpAddr, why: &str) -> Vec<Finding> {
+pub fn without_agent(Path { vip, is_routed, .. }: &Path, why: &str) -> Vec<Finding> {
     let unseen = |step| Finding::new(step, Verdict::Unknown, cause!(NotOnNode, "Not tested for {vip}: {why}."));
-    [Step::Neighbours, Step::Connection].map(unseen).into()
+    (!is_routed).then_some(Step::Neighbours).into_iter().chain([Step::Connection]).map(unseen).collect()
 }
 
 /// Reports that probes could not be sent.

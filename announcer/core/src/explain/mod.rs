@@ -2,7 +2,8 @@
 //!
 //! [`explain`] uses only the cluster state, and starts from the Service's [`health`]. The `announcer explain` command
 //! adds live checks, sent from the nodes that [`vantage`] chooses: [`backends`] evaluates the nodes and pods,
-//! [`datapath`] traces of synthetic packets, [`lan`] ARP and NDP probes, and [`connections`] test connections.
+//! [`datapath`] traces of synthetic packets, [`lan`] ARP and NDP probes, [`connections`] test connections, and
+//! [`client_traffic`] the connections of real clients.
 //!
 //! A finding's text states only an observation. Its [`Diagnosis`] is either a cause, perhaps with a [`Remedy`], or a
 //! list of [`Suspect`]s.
@@ -12,6 +13,7 @@ mod reason;
 
 pub mod backends;
 mod client;
+pub mod client_traffic;
 pub mod connections;
 pub mod datapath;
 mod endpoints;
@@ -88,15 +90,16 @@ pub struct Explanation {
     pub findings: Vec<Finding>,
     /// The VIP and port combinations to test. Empty if a step failed.
     pub paths: Vec<Path>,
-    /// VIPs that are advertised only over BGP. They have no entry in `paths`.
-    pub routed: BTreeSet<IpAddr>,
 }
 
 /// A VIP and port that passed all cluster state checks and can be tested on the network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Path {
     pub vip: IpAddr,
+    /// The node that receives the test packets: the VIP's leader or, if `is_routed`, a node that advertises it.
     pub leader: String,
+    /// Whether the VIP is advertised only over BGP, so that no node answers ARP or NDP for it.
+    pub is_routed: bool,
     pub service: ObjectName,
     pub port: ServicePort,
     /// Description of an address conflict that the leader reported for the VIP. `explain` shows it only if its own ARP
@@ -116,10 +119,9 @@ impl Path {
 /// Runs the checks that use only the cluster state. `now` is on the same clock as `state`.
 #[must_use]
 pub fn explain(state: &ClusterState, settings: &IpamSettings, now: Moment, query: &Query) -> Explanation {
-    let mut chain =
-        Chain { state, query, health: health::assess(state, now), findings: Vec::new(), routed: BTreeSet::new() };
+    let mut chain = Chain { state, query, health: health::assess(state, now), findings: Vec::new() };
     let paths = chain.follow(settings, now).unwrap_or_default();
-    Explanation { findings: chain.findings, paths, routed: chain.routed }
+    Explanation { findings: chain.findings, paths }
 }
 
 struct Chain<'a> {
@@ -127,7 +129,6 @@ struct Chain<'a> {
     query: &'a Query,
     health: Health,
     findings: Vec<Finding>,
-    routed: BTreeSet<IpAddr>,
 }
 
 /// Marker error for a failed step. The details are in the most recent finding.
@@ -220,13 +221,13 @@ impl<'a> Chain<'a> {
         }
         let mut paths = Vec::new();
         for vip in &addresses {
-            // A VIP that is advertised only over BGP cannot be probed on the LAN.
-            let Some(leader) = self.announced(*vip, name)? else { continue };
+            let (leader, is_routed) = self.announced(*vip, name)?;
             let conflict = self.state.vip_leases.get(vip).and_then(|lease| lease.conflict.as_ref());
             let conflict = conflict.map(|host| format!("{}.", describe_conflict(*vip, host, true)));
             let path = |port: &&ServicePort| Path {
                 vip: *vip,
                 leader: leader.clone(),
+                is_routed,
                 service: name.clone(),
                 port: (*port).clone(),
                 conflict: conflict.clone(),
@@ -347,26 +348,31 @@ impl<'a> Chain<'a> {
         Ok(requested)
     }
 
-    /// Returns the VIP's leader, or `None` if the VIP is advertised only over BGP.
-    fn announced(&mut self, vip: IpAddr, name: &ObjectName) -> Result<Option<String>, Failed> {
+    /// Returns [`Path::leader`] and [`Path::is_routed`].
+    fn announced(&mut self, vip: IpAddr, name: &ObjectName) -> Result<(String, bool), Failed> {
         let lease = self.state.vip_leases.get(&vip);
         let leader = self.state.leader(vip).0.map(ToString::to_string);
         let services = lease.map(|lease| lease.services.clone()).unwrap_or_else(|| [name.clone()].into());
-        let is_routed = match announcement(self.state, vip, &services) {
+        let next_hop = match announcement(self.state, vip, &services) {
             BgpAnnouncement::By(nodes) => {
-                let text = cause!(BgpAdvertised, "{vip} is advertised over BGP by {}.", join(nodes));
-                self.passed(Step::Announcement, text);
-                true
+                let first = nodes.iter().next().map(ToString::to_string);
+                self.passed(
+                    Step::Announcement,
+                    cause!(BgpAdvertised, "{vip} is advertised over BGP by {}.", join(nodes)),
+                );
+                first
             }
-            BgpAnnouncement::Failing(_) | BgpAnnouncement::Unwanted => false,
+            BgpAnnouncement::Failing(_) | BgpAnnouncement::Unwanted => None,
         };
-        match &leader {
-            Some(leader) => self.passed(Step::Announcement, format!("{leader} announces {vip}.")),
-            None if is_routed => _ = self.routed.insert(vip),
+        match (leader, next_hop) {
+            (Some(leader), _) => {
+                self.passed(Step::Announcement, format!("{leader} announces {vip}."));
+                Ok((leader, false))
+            }
+            (None, Some(node)) => Ok((node, true)),
             // The health check has given the reason. It passes if the Service has another IP that works.
-            None => return self.broken(Step::Announcement, cause!(NotAnnounced, "No node announces {vip}.")),
+            (None, None) => self.broken(Step::Announcement, cause!(NotAnnounced, "No node announces {vip}.")),
         }
-        Ok(leader)
     }
 }
 

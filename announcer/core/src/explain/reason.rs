@@ -66,6 +66,8 @@ impl Reason {
                 | Self::NoReplyFromPod
                 | Self::AsymmetricRoute
                 | Self::ReplyDropped
+                | Self::PacketLoss
+                | Self::ApplicationUnresponsive
         )
     }
 }
@@ -115,10 +117,12 @@ pub enum Reason {
     AddressConflict,
     /// The IP is advertised over BGP.
     BgpAdvertised,
-    /// The IP is advertised only over BGP and cannot be tested from a node.
+    /// The IP is advertised only over BGP, and the routers cannot be tested from a node.
     BgpOnly,
     /// The Service's `loadBalancerSourceRanges` exclude the client.
     ClientDenied,
+    /// The Service's `loadBalancerSourceRanges` exclude some clients, and no client was given.
+    ClientsRestricted,
     /// The Service's source range settings are invalid, so it denies all clients.
     InvalidSourceRanges,
     /// The client IP belongs to a node or a pod, so announcer does not handle its traffic.
@@ -215,6 +219,10 @@ pub enum Reason {
     ConnectionTimedOut,
     /// A ready pod does not respond.
     PodUnresponsive,
+    /// A pod's kernel accepts connections, but its application does not react to them.
+    ApplicationUnresponsive,
+    /// Some test connections got their reply late or never.
+    PacketLoss,
     /// The client's packets do not reach the node that hosts the pod.
     RequestDropped,
     /// Reverse path filtering drops the requests.

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     problem::{ObjectKind, ProblemKind},
-    state::{ClusterState, Service},
+    state::{ClusterState, Protocol, Service},
 };
 
 /// Describes a connection that stalled in state `progress` on the node of `place`.
@@ -64,11 +64,14 @@ pub(super) fn stalled(state: &ClusterState, place: Place<'_>, observed: &Observa
             Suspect::ForwardingDisabled,
             Suspect::Firewalld,
         ];
+        // The pod's kernel answers a TCP SYN, but only the application answers a datagram.
+        let hung = (path.port.protocol != Protocol::Tcp).then_some(Suspect::ApplicationHung);
         return symptom!(
             NoReplyFromPod,
             place,
-            path.policy_suspect().into_iter().chain(suspects),
-            "Requests from {client} reach {node}, but no reply from the pods of {service} leaves that node."
+            hung.into_iter().chain(path.policy_suspect()).chain(suspects),
+            "Requests from {client} to port {} reach {node}, but no reply from the pods of {service} leaves that node.",
+            path.port.port
         );
     }
     // Only the replies of a node on another subnet cross a router that did not see the requests.

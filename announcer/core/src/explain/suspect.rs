@@ -19,6 +19,8 @@ pub enum Suspect {
     ListensOnLoopback,
     RejectRule,
     PodGone,
+    ApplicationHung,
+    IgnoresHalfClose,
     PodFirewall,
     PodRoute,
     NetworkPolicy,
@@ -32,6 +34,9 @@ pub enum Suspect {
     StatefulFirewall,
     SwitchFilter,
     SwitchMtu,
+    LossyPath,
+    RateLimit,
+    RouterRoute,
     BroadcastFilter,
     OtherLoadBalancer,
     AddressOnNode,
@@ -125,8 +130,28 @@ impl Suspect {
                 "`nft list ruleset` there shows a reject rule for the port."
             ),
             Self::PodGone => pair!(
-                "The pod is hung or disconnected, or it is gone and its EndpointSlice is stale.",
+                "The pod is disconnected, or it is gone and its EndpointSlice is stale.",
                 "Look for its IP in `{kubectl} get pods -o wide`, and ping it from {node}."
+            ),
+            Self::ApplicationHung => pair!(
+                "The application is hung, stopped or overloaded.",
+                "`{kubectl} exec POD -- ss -ltun` shows a non-zero Recv-Q for the port."
+            ),
+            Self::IgnoresHalfClose => pair!(
+                "The application works, but keeps a connection open after the client has closed it.",
+                "The application's own client gets a response."
+            ),
+            Self::LossyPath => pair!(
+                "A cable, switch port or queue on the path through {leader} to {node} loses or delays packets.",
+                "Ping each of these nodes from another host, and look at `ip -s link` and `tc -s qdisc` on them."
+            ),
+            Self::RateLimit => pair!(
+                "A firewall rule on {node} or in the pod drops some new connections, such as with a rate limit.",
+                "`nft list ruleset` there shows a matching rule."
+            ),
+            Self::RouterRoute => pair!(
+                "A router has not installed the BGP route to {vip}, for example because of an import filter.",
+                "The router's routing table has no route to {vip} through the nodes."
             ),
             Self::PodFirewall => pair!(
                 "A firewall rule inside the pod drops the packets.",

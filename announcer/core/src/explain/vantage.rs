@@ -36,10 +36,10 @@ pub fn address_of(link: &LinkReport, vip: IpAddr) -> Option<IpAddr> {
     usable.min_by_key(|net| !net.contains(&vip)).map(|net| net.addr())
 }
 
-/// Returns the address of `node`, if `vantage` is on the same subnet and can therefore resolve it with ARP or NDP.
+/// Returns the address of `node`, if `from` is on the same subnet and can therefore resolve it with ARP or NDP.
 #[must_use]
-pub fn neighbour_address(state: &ClusterState, vantage: &Vantage, node: &str, vip: IpAddr) -> Option<IpAddr> {
-    let own = link_of(state, &vantage.node, vip).filter(|_| vantage.node != node)?;
+pub fn neighbour_address(state: &ClusterState, from: &str, node: &str, vip: IpAddr) -> Option<IpAddr> {
+    let own = link_of(state, from, vip).filter(|_| from != node)?;
     address_of(link_of(state, node, vip)?, vip).filter(|address| is_near(own, *address))
 }
 

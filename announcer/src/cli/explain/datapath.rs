@@ -11,7 +11,7 @@ use std::{
 use announcer_core::{
     explain::{
         Finding, Path,
-        connections::{ObservationsByNode, Target},
+        connections::{Observation, ObservationsByNode, Target, TestConnection},
         datapath::{self, Hop, TraceResult},
         vantage::link_of,
     },
@@ -114,12 +114,18 @@ impl Agents {
     }
 }
 
+/// Makes `node` load its copy of the datapath, which takes most of a trace's time, before the trace reaches it.
+pub(super) fn preload(state: &ClusterState, node: &str, vip: IpAddr, agents: &Agents) {
+    let frame = mac_of(state, node, vip).map(|mac| client_probe::neighbour_request(vip, mac));
+    let _reported_by_trace = agents.request(node, &DiagnosticRequest::Try(frame.into_iter().collect()));
+}
+
 /// The result of a packet trace.
 pub(super) struct Followed {
     /// The diagnosis, or `None` if the datapath does not handle this port.
     pub(super) finding: Option<Finding>,
-    /// For each backend, a source port that makes the load balancer send a connection from the probing node there.
-    pub(super) ports: BTreeMap<Target, u16>,
+    /// The probing node's source ports, each with the backend to which the load balancer sends its connection.
+    pub(super) ports: Vec<TestConnection>,
 }
 
 /// A synthetic packet that is being traced.
@@ -141,7 +147,7 @@ pub(super) fn follow(
     (client, local_node): (Option<IpAddr>, Option<IpAddr>),
     agents: &Agents,
 ) -> Followed {
-    let mut ports = BTreeMap::new();
+    let mut ports = Vec::new();
     let finding = packets(state, path, (client, local_node), agents, &mut ports);
     Followed { finding, ports }
 }
@@ -151,7 +157,7 @@ fn packets(
     path: &Path,
     (client, local_node): (Option<IpAddr>, Option<IpAddr>),
     agents: &Agents,
-    ports: &mut BTreeMap<Target, u16>,
+    ports: &mut Vec<TestConnection>,
 ) -> Option<Finding> {
     let port = &path.port;
     let request = match port.protocol {
@@ -174,16 +180,16 @@ fn packets(
     let mut hops: Vec<Hop> = Vec::new();
     for hop in 0..MAX_HOPS {
         // The leader also gets a synthetic ARP request or Neighbor Solicitation.
-        let arp_or_ndp = (hop == 0).then(|| client_probe::neighbour_request(path.vip, leader));
+        let arp_or_ndp = (hop == 0 && !path.is_routed).then(|| client_probe::neighbour_request(path.vip, leader));
         for (node, local_ports, answer) in try_all(std::mem::take(&mut next), arp_or_ndp.as_ref(), agents) {
             let mut tried = match answer {
                 Ok(tried) => tried.into_iter(),
                 Err(why) => {
                     let local_ports = local_ports.into_iter().flatten();
                     if hop == 0 {
-                        ports.extend(local_ports.map(|port| (Target::Unknown(port), port)));
+                        ports.extend(local_ports.map(|port| (port, Target::Unknown(port))));
                     } else {
-                        ports.extend(local_ports.take(1).map(|port| (Target::Node(node.clone()), port)));
+                        ports.extend(local_ports.take(1).map(|port| (port, Target::Node(node.clone()))));
                     }
                     hops.push(Hop { node, results: Err(why) });
                     continue;
@@ -204,9 +210,7 @@ fn packets(
                     TraceResult::Passthrough => Some(Target::Passthrough),
                     TraceResult::Node(_) | TraceResult::Lost(_) => None,
                 };
-                if let (Some(target), Some(port)) = (target, port) {
-                    ports.entry(target).or_insert(port);
-                }
+                ports.extend(port.zip(target));
                 if let TraceResult::Node(to) = &fate {
                     // Rewrite the destination MAC, as a router on the path would.
                     if let (Some(to), Some(Mac(mac))) = (frame.first_chunk_mut(), mac_of(state, to, path.vip)) {
@@ -260,14 +264,35 @@ pub(super) fn observed(
     connections: Connections,
     agents: &Agents,
 ) -> ObservationsByNode {
-    let endpoints = state.endpoints.get(&path.service).into_iter().flatten();
-    let is_on_all_nodes = state.services.get(&path.service).is_some_and(Service::is_cilium_proxy);
-    let proxies = state.heartbeats.keys().filter(|_| is_on_all_nodes).cloned();
-    let nodes = endpoints.filter_map(|endpoint| endpoint.node.clone()).chain(proxies).chain([path.leader.clone()]);
-    let responses = agents.send(nodes.map(|node| (node, DiagnosticRequest::Connections(connections))).collect());
+    let responses = agents.send(to_path_nodes(state, path, || DiagnosticRequest::Connections(connections)));
     let observed = responses.into_iter().filter_map(|(node, answer)| match answer {
         Ok(DiagnosticResponse::Observed(observed)) => Some((node, observed)),
         _ => None,
     });
     observed.collect()
+}
+
+/// Queries the same nodes as [`observed`] for stalled TCP handshakes. Returns (node, client, observation).
+pub(super) fn stalls(state: &ClusterState, path: &Path, agents: &Agents) -> Vec<(String, IpAddr, Observation)> {
+    let to = (path.vip, path.port.port).into();
+    let mut stalls = Vec::new();
+    for (node, response) in agents.send(to_path_nodes(state, path, || DiagnosticRequest::Stalls(to))) {
+        if let Ok(DiagnosticResponse::Stalls(clients)) = response {
+            stalls.extend(clients.into_iter().map(|(client, observed)| (node.clone(), client, observed)));
+        }
+    }
+    stalls
+}
+
+/// Returns a request for the leader and for each backend node.
+fn to_path_nodes(
+    state: &ClusterState,
+    path: &Path,
+    request: impl Fn() -> DiagnosticRequest,
+) -> BTreeMap<String, DiagnosticRequest> {
+    let endpoints = state.endpoints.get(&path.service).into_iter().flatten();
+    let is_on_all_nodes = state.services.get(&path.service).is_some_and(Service::is_cilium_proxy);
+    let proxies = state.heartbeats.keys().filter(|_| is_on_all_nodes).cloned();
+    let nodes = endpoints.filter_map(|endpoint| endpoint.node.clone()).chain(proxies).chain([path.leader.clone()]);
+    nodes.map(|node| (node, request())).collect()
 }

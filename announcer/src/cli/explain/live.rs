@@ -3,7 +3,7 @@
 //! The local agent relays each probe to the node that suits it, so the result does not depend on where the command runs.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     net::IpAddr,
     panic::resume_unwind,
     thread::{self, ScopedJoinHandle},
@@ -11,9 +11,10 @@ use std::{
 
 use announcer_core::{
     explain::{
-        Finding, Path, Verdict,
+        Finding, Path, Reason, Verdict,
         backends::{self, NodeProbe, NodeProbes},
-        connections::{self, ConnectResult, Target, TestConnection},
+        client_traffic,
+        connections::{self, ConnectResult, TestConnection},
         lan::{self, NeighbourReplies},
         vantage::{self, Vantage},
     },
@@ -54,7 +55,7 @@ impl LiveChecks<'_> {
     pub(super) fn run(&self, paths: &[Path], findings: &mut Findings<'_>) {
         if self.agents.local_node().is_none() {
             let why = "this machine is not a node; `kubectl announcer explain` runs the check in an agent's pod";
-            return findings.add(paths.iter().flat_map(|path| lan::without_agent(path.vip, why)));
+            return findings.add(paths.iter().flat_map(|path| lan::without_agent(path, why)));
         }
         let can_try = |path: &&Path| Request::of(&path.port).is_some();
         let mut probed = BTreeSet::new();
@@ -72,13 +73,26 @@ impl LiveChecks<'_> {
         if paths.len() > 1 && !tried.is_empty() && findings.all.iter().all(|one| one.verdict == Verdict::Passed) {
             findings.add([connections::all_work(&tried)]);
         }
-        let is_usable = |path: &&Path| {
-            path.port.protocol == Protocol::Tcp && self.client.is_some_and(|ip| ip.is_ipv4() == path.vip.is_ipv4())
-        };
-        if let (Some(client), Some(path), false) = (self.client, paths.iter().find(is_usable), findings.has_failed()) {
-            let observed = self.observed(path, client, (0, u16::MAX), false);
-            findings.add([connections::of_client(self.state, path, client, &observed)]);
+        if findings.has_failed() {
+            return;
         }
+        let mut tcp = paths.iter().take(MAX_PORTS).filter(|path| path.port.protocol == Protocol::Tcp);
+        let mut confirmed = None;
+        match self.client {
+            Some(client) => {
+                if let Some(path) = tcp.find(|path| path.vip.is_ipv4() == client.is_ipv4()) {
+                    let observed = self.observed(path, client, (0, u16::MAX), false);
+                    let finding = client_traffic::of_client(self.state, path, client, &observed);
+                    confirmed = (finding.verdict == Verdict::Passed).then_some(path.vip);
+                    findings.add([finding]);
+                }
+            }
+            None => findings.add(tcp.find_map(|path| {
+                client_traffic::of_any_client(self.state, path, &datapath::stalls(self.state, path, self.agents))
+            })),
+        }
+        let untested = paths.iter().filter(|path| path.is_routed && confirmed != Some(path.vip));
+        findings.add(untested.map(|path| connections::only_routed(path.vip)));
     }
 
     fn check_path(&self, path: &Path, (is_first, is_tried): (bool, bool), findings: &mut Findings<'_>) {
@@ -96,17 +110,27 @@ impl LiveChecks<'_> {
         // These checks mostly wait, so they run concurrently.
         let (probes, followed, neighbours) = thread::scope(|scope| {
             let followed = scope.spawn(|| follow(first));
-            let neighbours = first.filter(|_| is_first).map(|from| scope.spawn(move || self.neighbours(path, from)));
+            let backends = backends::to_probe(state, path).into_keys().filter(|node| is_first && *node != path.leader);
+            for node in backends.take(MAX_NODES) {
+                scope.spawn(move || datapath::preload(state, &node, path.vip, agents));
+            }
+            let from = first.filter(|_| is_first && !path.is_routed);
+            let neighbours = from.map(|from| scope.spawn(move || self.neighbours(path, from)));
             let probes = self.probe_nodes(path, first.filter(|_| is_first));
             findings.add(is_first.then(|| backends::nodes(state, path, &probes)));
             (probes, joined(followed), neighbours.map(joined))
         });
         // This comes before the trace, whose large requests are lost for the same reason.
-        findings.add(first.and_then(|first| backends::frame_size(path, &first.node, &probes)));
+        let third_reaches = |pair: [&str; 2], node: &str| {
+            let others =
+                state.heartbeats.keys().filter(|one| !pair.contains(&one.as_str()) && state.is_alive(one, self.now));
+            others.take(MAX_VANTAGES).find_map(|third| self.answers(path, third, node, true))
+        };
+        findings.add(first.and_then(|first| backends::frame_size(state, path, (&first.node, &probes), third_reaches)));
         let Followed { finding, ports } = followed;
         // A test connection that follows the clients' path is better evidence than one from the pod's own node.
         let (pods_now, pods_later) = match backends::pods(path, &probes) {
-            Some(finding) if finding.verdict == Verdict::Unknown => (None, Some(finding)),
+            Some(finding) if finding.reason == Some(Reason::PodUnresponsive) => (None, Some(finding)),
             other => (other, None),
         };
         findings.add(pods_now.into_iter().chain(finding).chain(neighbours));
@@ -133,17 +157,7 @@ impl LiveChecks<'_> {
 
     /// Probes the leader and the backend nodes. `from` sends ARP or NDP requests for their own addresses.
     fn probe_nodes(&self, path: &Path, from: Option<&Vantage>) -> NodeProbes {
-        let answers = |node: &str, is_padded: bool| {
-            let from = from?;
-            let address = vantage::neighbour_address(self.state, from, node, path.vip)?;
-            let mtu = |node: &str| vantage::link_of(self.state, node, path.vip).map(|link| link.mtu as usize);
-            let size = if is_padded { mtu(node)?.min(mtu(&from.node)?) } else { 0 };
-            let interface = from.interface.clone();
-            match self.agents.probe(&from.node, Probe::Answers { interface, address, size }) {
-                Ok(ProbeResult::Macs(macs)) => Some(!macs.is_empty()),
-                _ => None,
-            }
-        };
+        let answers = |node: &str, is_padded| self.answers(path, &from?.node, node, is_padded);
         let probe = |node: &str, pods, is_resolved: bool| {
             let pods = self.agents.probe(node, Probe::Pods(pods)).and_then(|result| match result {
                 ProbeResult::Pods(pods) => Ok(pods),
@@ -160,6 +174,19 @@ impl LiveChecks<'_> {
                 .collect();
             threads.into_iter().map(joined).collect()
         })
+    }
+
+    /// Returns whether `node` answers ARP or NDP requests for its own address from the node `from`, or `None` if they
+    /// cannot be sent. If `is_padded`, the requests have the size of the MTU.
+    fn answers(&self, path: &Path, from: &str, node: &str, is_padded: bool) -> Option<bool> {
+        let address = vantage::neighbour_address(self.state, from, node, path.vip)?;
+        let (own, theirs) =
+            (vantage::link_of(self.state, from, path.vip)?, vantage::link_of(self.state, node, path.vip)?);
+        let size = if is_padded { own.mtu.min(theirs.mtu) as usize } else { 0 };
+        match self.agents.probe(from, Probe::Answers { interface: own.name.clone(), address, size }) {
+            Ok(ProbeResult::Macs(macs)) => Some(!macs.is_empty()),
+            _ => None,
+        }
     }
 
     fn neighbours(&self, path: &Path, from: &Vantage) -> Finding {
@@ -208,7 +235,7 @@ impl LiveChecks<'_> {
         &self,
         path: &Path,
         from: &Vantage,
-        ports: &BTreeMap<Target, u16>,
+        ports: &[TestConnection],
         probes: &NodeProbes,
         findings: &mut Findings<'_>,
     ) -> Option<Finding> {
@@ -231,10 +258,9 @@ impl LiveChecks<'_> {
         };
         let observed = self.observed(path, client, range, true);
         findings.add([connections::opened(&from.node, path, client, &trials)]);
-        let ending = |trial: TestConnection| match answers.get(&trial.0) {
-            Some(true) => (trial, ConnectResult::Refused),
-            Some(false) => (trial, ConnectResult::Accepted),
-            None => (trial, ConnectResult::TimedOut),
+        let ending = |trial: TestConnection| {
+            let result = answers.get(&trial.0).copied().unwrap_or(ConnectResult::TimedOut);
+            (trial, result)
         };
         let endings: Vec<_> = trials.into_iter().map(ending).collect();
         connections::judge(self.state, path, (&from.node, client), &endings, (&observed, probes))

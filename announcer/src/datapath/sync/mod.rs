@@ -1,14 +1,14 @@
 //! Applies a forwarding plan (the desired contents of the BPF maps) to this node's datapath. All operations are
 //! synchronous, and none waits for the API server.
 
+mod connections;
 mod journal_file;
 mod types;
 
-use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive, os::fd::BorrowedFd, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, os::fd::BorrowedFd, time::Duration};
 
 use announcer_core::{
     controller,
-    explain::connections::Connection,
     forwarding::{
         Forwarding, Frontend,
         table_history::{FlowCounts, History},
@@ -16,7 +16,7 @@ use announcer_core::{
     },
     state::{AttachMode, Link, Moment},
 };
-use announcer_ebpf::abi::{Addr, CaptureFilter, Event, MAX_LINKS, Outcome, Ticks};
+use announcer_ebpf::abi::{CaptureFilter, Event, MAX_LINKS, Outcome, Ticks};
 use announcer_node::map_sync::{self, MapSync};
 pub use announcer_node::map_sync::{Applied, DroppedTable, FlowScan, Refusal, flow_key};
 
@@ -295,31 +295,6 @@ impl Datapath {
     #[must_use]
     pub fn dry_run(&self) -> DryRun {
         DryRun::new(self.pins.clone(), self.map_sync.link_entries().collect())
-    }
-
-    /// Returns the state of a client's connections to a VIP, keyed by source port, for the ports in `ports`. If
-    /// `forget` is true, the flow entries are also removed.
-    ///
-    /// # Errors
-    /// Fails if a flow table cannot be read or written.
-    pub fn connections_of(
-        &self,
-        client: IpAddr,
-        ports: RangeInclusive<u16>,
-        (vip, protocol): (IpAddr, u8),
-        forget: bool,
-    ) -> Result<BTreeMap<u16, Connection>, Error> {
-        let (client, vip, now) = (Addr::from(client), Addr::from(vip), datapath::ticks());
-        let mut connections = BTreeMap::new();
-        self.map_sync.store().retain_flows(&mut |at, entry, _| {
-            let port = u16::from_be(entry.client_port);
-            if at.client != client || at.protocol != protocol || entry.vip != vip || !ports.contains(&port) {
-                return true;
-            }
-            connections.insert(port, map_sync::connection(entry, now));
-            !forget
-        })?;
-        Ok(connections)
     }
 
     /// Returns each node's index in the BPF maps, together with its name.

@@ -7,9 +7,10 @@ use crate::problem::{ObjectKind, Problem, ProblemKind};
 use crate::{
     explain::{
         Finding, Path, Verdict,
+        client_traffic::{Stalls, of_any_client, of_client},
         connections::{
             ConnectResult, Connection, Observation, ObservationsByNode, Progress, Target, TestConnection, judge,
-            of_client, to_open,
+            to_open,
         },
     },
     state::{ClusterState, Endpoint},
@@ -36,19 +37,19 @@ fn path(state: &ClusterState) -> Path {
 }
 
 #[test]
-fn explain_opens_one_test_connection_per_pod_on_other_nodes() {
+fn explain_opens_test_connections_to_each_pod_on_other_nodes() {
     let state = three_pods();
-    let ports = BTreeMap::from([(pod(1, 5), 7), (pod(2, 5), 8), (pod(2, 6), 9)]);
+    let ports = [(6, pod(1, 5)), (7, pod(1, 5)), (8, pod(2, 5)), (9, pod(2, 6))];
     let open = |local_node| {
         to_open(&state, &path(&state), local_node, &ports).iter().map(|(port, _)| *port).collect::<Vec<_>>()
     };
-    assert_eq!(open("n3"), [7, 8, 9]);
-    assert_eq!(open("n2"), [7], "n2 cannot reach its local pods over the LAN");
+    assert_eq!(open("n3"), [6, 8, 9, 7], "every pod comes before any repetition");
+    assert_eq!(open("n2"), [6, 7], "n2 cannot reach its local pods over the LAN");
 
     let mut many = working();
     let endpoints = (0..40).map(|pod| Endpoint { ip: ip(&format!("10.244.2.{pod}")), ..endpoint(2) });
     many.endpoints.insert(web(), endpoints.chain([endpoint(1)]).collect());
-    let ports = (0..40).map(|number| (pod(2, number), u16::from(number))).chain([(pod(1, 5), 99)]).collect();
+    let ports: Vec<_> = (0..40).map(|number| (u16::from(number), pod(2, number))).chain([(99, pod(1, 5))]).collect();
     let some = to_open(&many, &path(&many), "n3", &ports);
     assert!(some.len() == 16 && some.contains(&(99, pod(1, 5))), "every node must be tested: {some:?}");
 }
@@ -231,4 +232,65 @@ fn timeout_is_inconclusive_if_policy_or_local_pod_explains_it() {
     let without = judged("n3", pod(2, 5), &[]).unwrap();
     assert!(without.verdict == Verdict::Failed && !without.is("NoReplyFromPod NetworkPolicy"), "{without:?}");
     assert_eq!(judged("n2", Target::Passthrough, &[]), None, "Cilium may have selected the pod on n2");
+}
+
+#[test]
+fn lost_or_late_replies_from_responding_pod_are_packet_loss() {
+    use ConnectResult::{Accepted, Late, TimedOut};
+    let state = working();
+    let judged = |results: &[ConnectResult]| {
+        let endings: Vec<_> = (1..).zip(results).map(|(port, result)| ((port, pod(2, 5)), *result)).collect();
+        judge(&state, &path(&state), ("n3", ip("192.0.2.3")), &endings, (&BTreeMap::new(), &BTreeMap::new())).unwrap()
+    };
+    assert!(judged(&[Accepted, Late, Accepted]).is("Connected"));
+    for results in [[Accepted, Late, Late], [Late, Late, Late], [Accepted, TimedOut, Accepted]] {
+        let finding = judged(&results);
+        assert!(finding.verdict == Verdict::Unknown && finding.is("PacketLoss n2 LossyPath"), "{finding:?}");
+    }
+}
+
+#[test]
+fn stalls_exclude_handshakes_in_progress_and_clients_that_recovered() {
+    let mut stalls = Stalls::default();
+    for (client, progress, idle) in [
+        ("192.0.2.71", Progress::Answered, 0),
+        ("192.0.2.72", Progress::Delivered, 9),
+        ("192.0.2.73", Progress::Delivered, 9),
+        ("192.0.2.73", Progress::Delivered, 4),
+        ("192.0.2.72", Progress::Confirmed, 6),
+        ("192.0.2.73", Progress::Confirmed, 6),
+    ] {
+        stalls.add(ip(client), 7, connection(progress, idle));
+    }
+    assert_eq!(
+        stalls.into_clients().collect::<Vec<_>>(),
+        [(ip("192.0.2.73"), (7, connection(Progress::Delivered, 4)))]
+    );
+    let mut flood = Stalls::default();
+    (0..=255).for_each(|host| flood.add([198, 51, 100, host].into(), 7, connection(Progress::Answered, 5)));
+    assert_eq!(flood.into_clients().count(), 16);
+}
+
+#[test]
+fn stalled_handshake_of_real_client_is_reported_without_from() {
+    use Progress::{Answered, Delivered};
+    let state = working();
+    for (client, progress, idle, no_route, expected) in [
+        ("192.0.2.77", Delivered, 90, true, Some((Verdict::Failed, "NoRouteToClient n2 192.0.2.77"))),
+        ("192.0.2.77", Delivered, 5, false, Some((Verdict::Unknown, "NoReplyFromPod n2 192.0.2.77"))),
+        ("10.1.2.3", Answered, 5, false, Some((Verdict::Unknown, "ReplyDropped n2 10.1.2.3"))),
+        ("203.0.113.7", Delivered, 5, true, Some((Verdict::Unknown, "NoRouteToClient 203.0.113.7"))),
+        // A scanner, a fault that may be repaired, and another run of `explain`.
+        ("203.0.113.7", Answered, 5, false, None),
+        ("192.0.2.77", Delivered, 90, false, None),
+        ("192.0.2.3", Delivered, 5, false, None),
+    ] {
+        let observed =
+            Observation { connections: [(7, connection(progress, idle))].into(), reply_link: None, no_route };
+        match (of_any_client(&state, &path(&state), &[("n2".to_owned(), ip(client), observed)]), expected) {
+            (None, None) => {}
+            (Some(found), Some((verdict, text))) if found.verdict == verdict && found.is(text) => {}
+            other => panic!("{client}: {other:?}"),
+        }
+    }
 }

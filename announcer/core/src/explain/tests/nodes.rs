@@ -49,11 +49,43 @@ fn direct_connection_to_pod_yields_cause_or_candidates() {
         (ConnectResult::Accepted, Verdict::Passed, "LocalPodsConnected n2"),
         (ConnectResult::Refused, Verdict::Failed, "ConnectionRefused WrongTargetPort ListensOnLoopback"),
         (ConnectResult::NoRoute, Verdict::Failed, "NoRouteToPod Cause 10.244.2.5"),
+        (ConnectResult::Ignored, Verdict::Unknown, "ApplicationUnresponsive 10.244.2.5 ApplicationHung"),
         (ConnectResult::TimedOut, Verdict::Unknown, "PodUnresponsive Suspected PodFirewall"),
     ] {
         let pods = Ok(vec![((ip("10.244.2.5"), 8080).into(), result)]);
         let probes = NodeProbes::from([("n2".to_owned(), NodeProbe { pods, answers: None, answers_full_size: None })]);
         let finding = backends::pods(&path, &probes).unwrap();
         assert!(finding.verdict == verdict && finding.is(expected), "{finding:?}");
+    }
+}
+
+#[test]
+fn third_node_determines_which_end_loses_large_frames() {
+    let state = working();
+    let path = run_explain(&state, &query()).paths.remove(0);
+    let probe = |answers_full_size| NodeProbe { pods: Ok(Vec::new()), answers: Some(true), answers_full_size };
+    let probes = NodeProbes::from([("n1".to_owned(), probe(Some(false))), ("n2".to_owned(), probe(None))]);
+    let judged = |from, lossy: &[&str]| {
+        let finding = backends::frame_size(&state, &path, (from, &probes), |_, node| Some(!lossy.contains(&node)))?;
+        Some((finding.verdict, finding.text[..2].to_owned()))
+    };
+    assert_eq!(judged("n3", &["n1"]), Some((Verdict::Failed, "n1".to_owned())));
+    assert_eq!(judged("n2", &["n2"]), Some((Verdict::Failed, "n2".to_owned())));
+    assert_eq!(judged("n3", &["n3"]), None, "n3 is not on the clients' path");
+    assert_eq!(judged("n3", &["n1", "n3"]), Some((Verdict::Unknown, "n1".to_owned())));
+}
+
+#[test]
+fn source_ranges_pass_without_from_only_if_they_allow_whole_lan() {
+    for (ranges, verdict) in [
+        (&["192.0.2.0/30"][..], Verdict::Unknown),
+        (&["192.0.2.0/25", "192.0.2.128/25"], Verdict::Passed),
+        (&["192.0.0.0/8"], Verdict::Passed),
+    ] {
+        let state =
+            with(|service| service.source_ranges = Some(ranges.iter().map(|net| net.parse().unwrap()).collect()));
+        let findings = run_explain(&state, &query()).findings;
+        let expected = format!("ClientsRestricted {}", ranges[0]);
+        assert!(findings.iter().any(|one| one.verdict == verdict && one.is(&expected)), "{findings:#?}");
     }
 }

@@ -37,8 +37,9 @@ impl Printer {
                 (Some(failed), _) => format!("\nThe {} check failed.", failed.step),
                 (None, Some(_)) => "\nNo check failed, but some were not observable.".to_owned(),
                 (None, None) => {
-                    "\nAll checks passed. Test connections come from the nodes and do not check the application. If a \
-                     client still fails, connect from it, then run this command with --from and its IP."
+                    "\nAll checks passed. They cannot see a client whose packets never reach the nodes, or errors in \
+                     the application's responses. If a client still fails, connect from it, then run this command with \
+                     --from and its IP."
                         .to_owned()
                 }
             }
