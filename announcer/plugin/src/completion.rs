@@ -8,7 +8,6 @@ use std::{ffi::OsString, path::Path, process::ExitCode, time::Duration};
 
 use announcer_kube::{cli::show, view};
 use clap::{Arg, Command, CommandFactory, FromArgMatches};
-use kube::config::Kubeconfig;
 
 use crate::{Cli, ClusterAccess};
 
@@ -115,17 +114,17 @@ fn flag<'c>(command: &'c Command, word: &str) -> Option<&'c Arg> {
 
 /// Returns `None` if the cluster cannot be read. An error message would garble the user's command line.
 async fn candidates(expected: Expected, before: &[String], partial: &str) -> Option<Vec<String>> {
+    let words = std::iter::once("kubectl-announcer").chain(before.iter().map(String::as_str));
+    let matches = Cli::command().ignore_errors(true).try_get_matches_from(words).ok();
+    let access = matches.and_then(|matches| ClusterAccess::from_arg_matches(&matches).ok()).unwrap_or_default();
     let read = async || {
-        let words = std::iter::once("kubectl-announcer").chain(before.iter().map(String::as_str));
-        let matches = Cli::command().ignore_errors(true).try_get_matches_from(words).ok()?;
-        let access = ClusterAccess::from_arg_matches(&matches).unwrap_or_default();
         let api = access.connect().await.ok()?;
         Some((view::read(&api, access.announcer_namespace()).await.ok()?, access.namespace(&api)))
     };
     Some(match expected {
         Expected::OneOf(words) => words,
         Expected::File => Vec::new(),
-        Expected::Context => Kubeconfig::read().ok()?.contexts.into_iter().map(|context| context.name).collect(),
+        Expected::Context => access.read_kubeconfig().ok()??.contexts.into_iter().map(|context| context.name).collect(),
         Expected::Namespace => read().await?.0.services.into_iter().map(|service| service.namespace).collect(),
         Expected::Node => read().await?.0.nodes.into_iter().map(|node| node.name).collect(),
         Expected::Service => {

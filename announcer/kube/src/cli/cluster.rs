@@ -3,12 +3,13 @@
 use std::{future::Future, path::PathBuf, time::Duration};
 
 use announcer_core::state::{ClusterState, Kind};
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use kube::{
     Config,
     config::{KubeConfigOptions, Kubeconfig},
 };
 
+use super::kubeconfig;
 use crate::{
     DEFAULT_NAMESPACE,
     client::{ApiServer, connect_with},
@@ -65,38 +66,57 @@ pub struct ClusterAccess {
 }
 
 impl ClusterAccess {
-    /// Creates a client without sending a request. Like kubectl, tries `--kubeconfig`, the files in KUBECONFIG, the
-    /// pod's ServiceAccount, and `~/.kube/config`.
+    /// Creates a client without sending a request. Like kubectl, tries `--kubeconfig`, the files in KUBECONFIG,
+    /// `~/.kube/config`, and the pod's ServiceAccount.
     ///
     /// # Errors
     /// Fails if no cluster is configured, or if the configuration is invalid.
     pub async fn connect(&self) -> anyhow::Result<ApiServer> {
-        let mut config = self.load().await?;
-        self.apply_overrides(&mut config);
-        Ok(connect_with(config, self.kubeconfig.clone()).await?)
+        Ok(connect_with(self.load().await?, self.kubeconfig.clone()).await?)
+    }
+
+    /// Reads the kubeconfig. Returns `None` if `--kubeconfig` is absent and the default files define no cluster.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read or is malformed.
+    pub fn read_kubeconfig(&self) -> anyhow::Result<Option<Kubeconfig>> {
+        let Some(path) = &self.kubeconfig else { return kubeconfig::merge(&kubeconfig::default_paths()) };
+        Kubeconfig::read_from(path).map(Some).with_context(|| format!("cannot load kubeconfig {}", path.display()))
     }
 
     async fn load(&self) -> anyhow::Result<Config> {
-        let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-        let file = match &self.kubeconfig {
-            Some(path) => {
-                Kubeconfig::read_from(path).with_context(|| format!("cannot load kubeconfig {}", path.display()))?
-            }
-            None if is_set("KUBERNETES_SERVICE_HOST") && !is_set("KUBECONFIG") && self.context.is_none() => {
-                return Config::incluster().context("cannot use the pod's ServiceAccount; pass --kubeconfig");
-            }
-            None => match (Kubeconfig::read(), &self.server) {
-                (Err(_), Some(server)) => return Ok(Config::new(server.clone())),
-                (file, _) => file.context("no cluster is configured; pass --kubeconfig, or set KUBECONFIG")?,
-            },
-        };
         let options = KubeConfigOptions {
             context: self.context.clone(),
             cluster: self.kubeconfig_cluster.clone(),
             user: self.user.clone(),
         };
-        let config = Config::from_custom_kubeconfig(file, &options).await;
-        config.context("cannot use the kubeconfig; see `kubectl config get-contexts`")
+        let file = self.read_kubeconfig()?;
+        let proxy = file.as_ref().and_then(|file| kubeconfig::cluster_proxy(file, &options));
+        let mut config = match (file, &self.server) {
+            (Some(file), _) => Config::from_custom_kubeconfig(file, &options)
+                .await
+                .context("cannot use the kubeconfig; see `kubectl config get-contexts`")?,
+            (None, Some(server)) => Config::new(server.clone()),
+            (None, None) => return self.in_cluster(),
+        };
+        self.apply_overrides(&mut config);
+        let proxy = proxy.or_else(|| kubeconfig::environment_proxy(&config.cluster_url));
+        let proxy = proxy.map(|url| url.parse()).transpose();
+        config.proxy_url = proxy.context("invalid proxy URL; check the kubeconfig's proxy-url, or HTTPS_PROXY")?;
+        Ok(config)
+    }
+
+    /// Uses the pod's ServiceAccount, unless the user meant another cluster.
+    fn in_cluster(&self) -> anyhow::Result<Config> {
+        let is_set = |name| kubeconfig::variable(&[name]).is_some();
+        ensure!(
+            is_set("KUBERNETES_SERVICE_HOST") && !is_set("KUBECONFIG") && self.context.is_none(),
+            "no cluster is configured in {}; pass --kubeconfig, or set KUBECONFIG",
+            super::table::list(kubeconfig::default_paths().iter().map(|path| path.display()))
+        );
+        let mut config = Config::incluster().context("cannot use the pod's ServiceAccount; pass --kubeconfig")?;
+        self.apply_overrides(&mut config);
+        Ok(config)
     }
 
     fn apply_overrides(&self, config: &mut Config) {

@@ -2,6 +2,7 @@
 
 pub mod cluster;
 pub mod explain;
+mod kubeconfig;
 pub mod migrate;
 mod objects;
 pub mod pools;
