@@ -78,6 +78,13 @@ fn healthy(plugin: &Plugin, vip: &str, leader: &str) -> anyhow::Result<()> {
 fn conventions(plugin: &Plugin) -> anyhow::Result<()> {
     ensure!(items(plugin, &["-n", "other", "services"])?.is_empty());
     ensure!(items(plugin, &["vips", "-n", "other", "-A"])?.len() == 1);
+    for command in ["status", "bgp", "pools"] {
+        stdout(plugin, &[command, "-A", "-o", "wide"])?;
+    }
+    let absent = plugin.run(&["status", "--wait", "--timeout", "1s", "--server", "https://127.0.0.1:1"])?;
+    ensure!(absent.status.code() == Some(1), "--wait must report a timeout with exit code 1: {absent:?}");
+    stdout(plugin, &["status", "--wait", "--timeout", "0"])?;
+    finds_cluster_like_kubectl(plugin)?;
     ensure_fails(plugin, &["services", "svc/missing"], "missing")?;
     ensure_fails(plugin, &["--context", "absent", "status"], "absent")?;
     ensure_fails(plugin, &["pools", "--context", "absent"], "absent")?;
@@ -89,6 +96,25 @@ fn conventions(plugin: &Plugin) -> anyhow::Result<()> {
     };
     let forced = ("CLICOLOR_FORCE", "1");
     ensure!(has_colour(&[forced])? && !has_colour(&[])? && !has_colour(&[forced, ("NO_COLOR", "1")])?);
+    Ok(())
+}
+
+fn finds_cluster_like_kubectl(plugin: &Plugin) -> anyhow::Result<()> {
+    let home = tempfile::tempdir()?;
+    std::fs::create_dir(home.path().join(".kube"))?;
+    std::fs::copy(&plugin.kubeconfig, home.path().join(".kube/config"))?;
+    let (home, list) = (home.path().display().to_string(), format!("/missing:{}", plugin.kubeconfig.display()));
+    let proxy = ("HTTPS_PROXY", "http://127.0.0.1:1");
+    for (variables, works) in [
+        // In a pod, such as a CI runner, the kubeconfig takes precedence over the ServiceAccount.
+        (&[("KUBECONFIG", ""), ("HOME", &home), ("KUBERNETES_SERVICE_HOST", "127.0.0.1")][..], true),
+        (&[("KUBECONFIG", &list)], true),
+        (&[proxy, ("NO_PROXY", "10.0.0.0/8")], true),
+        (&[proxy, ("NO_PROXY", "127.0.0.1")], false),
+    ] {
+        let output = plugin.command(&["vips"])?.envs(variables.iter().copied()).output()?;
+        ensure!(output.status.success() == works, "{variables:?}: {output:?}");
+    }
     Ok(())
 }
 

@@ -36,6 +36,7 @@ struct Cli {
 #[derive(Debug, clap::Subcommand)]
 enum Command {
     /// Show the cluster's health: findings by severity, the Services that they affect, and the nodes
+    #[command(arg = all_namespaces())]
     Status(status::Args),
     /// List the Services with their health, IPs, endpoints and the nodes that announce them
     #[command(visible_alias = "svc")]
@@ -43,10 +44,12 @@ enum Command {
     /// List the load balancer IPs and the nodes that announce each
     Vips(views::Selection),
     /// List the BGP sessions of all nodes
+    #[command(arg = all_namespaces())]
     Bgp(views::Bgp),
     /// Check each step between a client and a pod, and report the cause of a failure or its candidates
     Explain(explain::Args),
     /// Show IP pools, allocated and free IPs, and why Services are pending
+    #[command(arg = all_namespaces())]
     Pools(pools::Pools),
     /// Check a migration from another load balancer, and write its Git commits
     Migrate(migrate::Migrate),
@@ -58,6 +61,7 @@ enum Command {
     /// Serve a dashboard with health, traffic and recent failovers on this machine
     Ui(ui::Args),
     /// Show traffic rates per load balancer IP across all nodes; refreshes continuously on a terminal
+    #[command(arg = all_namespaces())]
     Top(top::Args),
     /// Print load balancer packets on all nodes, and what the datapath did with each
     Monitor(monitor::Args),
@@ -68,6 +72,11 @@ enum Command {
     /// Test the load balancer with temporary Services
     #[command(subcommand)]
     Connectivity(connectivity::Args),
+}
+
+/// Returns `-A` for a command that always shows the whole cluster. kubectl also ignores it for cluster-scoped objects.
+fn all_namespaces() -> clap::Arg {
+    clap::Arg::new("all_namespaces").long("all-namespaces").short('A').action(clap::ArgAction::SetTrue).hide(true)
 }
 
 impl Command {

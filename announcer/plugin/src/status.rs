@@ -1,6 +1,6 @@
 //! `status`: the health of the whole cluster, or the details of one node.
 
-use std::{process::ExitCode, time::Duration};
+use std::{pin::pin, process::ExitCode, time::Duration};
 
 use announcer_kube::{
     agent_status::Status,
@@ -22,6 +22,8 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Duration of a read after which `--watch` stops showing the previous status as current.
+const MAX_READ_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -35,7 +37,7 @@ pub(crate) struct Args {
     /// Wait until --check would succeed, even if announcer is not installed yet; exit with code 1 after --timeout
     #[arg(long)]
     wait: bool,
-    /// Maximum time for --wait
+    /// Maximum time for --wait; 0 checks once
     #[arg(long, requires = "wait", default_value = "5m", value_name = "DURATION", value_parser = parse_duration)]
     timeout: Duration,
     /// Refresh the output every two seconds
@@ -58,11 +60,10 @@ impl Args {
         if self.watch {
             return self.watch(&api, access).await;
         }
-        let reading = if self.wait {
-            self.wait(&api, access).await?
-        } else {
-            style::progress("Reading the status", self.read(&api, access)).await?
-        };
+        if self.wait && !self.timeout.is_zero() {
+            return self.wait(&api, access).await;
+        }
+        let reading = style::progress("Reading the status", self.read(&api, access)).await?;
         show::write(&reading.text)?;
         Ok(if (self.check || self.wait) && !reading.passes_check { ExitCode::FAILURE } else { ExitCode::SUCCESS })
     }
@@ -85,8 +86,8 @@ impl Args {
         Ok(Reading { text: show::format(output, &status, table::node)?, passes_check: status.passes_node_check() })
     }
 
-    /// Returns the first reading that passes the check, or the last one before the timeout.
-    async fn wait(&self, api: &ApiServer, access: &ClusterAccess) -> anyhow::Result<Reading> {
+    /// Prints the first reading that passes the check, or the last one before the timeout.
+    async fn wait(&self, api: &ApiServer, access: &ClusterAccess) -> anyhow::Result<ExitCode> {
         let mut last = Err(anyhow!("the API server did not respond"));
         let poll = async {
             loop {
@@ -97,19 +98,34 @@ impl Args {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        if style::progress("Waiting for announcer to become healthy", timeout(self.timeout, poll)).await.is_err() {
-            eprintln!("announcer did not become healthy within {} s", self.timeout.as_secs());
+        if style::progress("Waiting for announcer to become healthy", timeout(self.timeout, poll)).await.is_ok() {
+            return show::write(&last?.text).map(|()| ExitCode::SUCCESS);
         }
-        last
+        match last {
+            Ok(reading) => show::write(&reading.text)?,
+            Err(error) => eprintln!("{}", show::error_message(&error)),
+        }
+        eprintln!("announcer did not become healthy within {:?}", self.timeout);
+        Ok(ExitCode::FAILURE)
     }
 
     /// Prints the status repeatedly. An outage of the API server is shown in its place, and does not end the command.
     async fn watch(&self, api: &ApiServer, access: &ClusterAccess) -> anyhow::Result<ExitCode> {
-        loop {
-            let reading = self.read(api, access).await;
+        let clear = || {
             if self.output.output() == Output::Table {
                 style::clear_screen();
             }
+        };
+        loop {
+            let mut read = pin!(self.read(api, access));
+            let reading = if let Ok(reading) = timeout(MAX_READ_TIME, &mut read).await {
+                reading
+            } else {
+                clear();
+                eprintln!("The health is Unknown: no response for {} s; still waiting", MAX_READ_TIME.as_secs());
+                read.await
+            };
+            clear();
             match reading {
                 Ok(Reading { text, .. }) => {
                     let separator = if self.output == Format::Yaml { "---\n" } else { "" };

@@ -151,6 +151,9 @@ impl Selection {
             targets => targets.iter().any(|target| target.matches(service, addresses, namespace)),
         };
         view.services.retain(|service| is_selected(&service.object_name(), &service.addresses));
+        if let Some(namespace) = namespace.filter(|_| view.services.is_empty()) {
+            eprintln!("Showing only namespace {namespace}; pass -A for all namespaces.");
+        }
         view.vips.retain(|vip| {
             let mut users = view.services.iter().filter(|service| service.addresses.contains(&vip.address));
             users.any(|service| is_selected(&service.object_name(), &[vip.address]))
