@@ -7,16 +7,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use announcer_kube::client::ApiServer;
-use anyhow::{Context, ensure};
-use serde::{Deserialize, Serialize};
+use announcer_kube::{
+    client::ApiServer,
+    traffic_rates::{Rates, Top},
+};
+use anyhow::Context;
 use serde_json::{Value, json};
 use tokio::{
     sync::Notify,
     time::{sleep, timeout},
 };
 
-use crate::agents::{AgentError, Agents};
+use crate::{
+    agents::{AgentError, Agents},
+    top::next_sample,
+};
 
 /// The command ends on its own after two minutes, so that it cannot outlive the plugin for long.
 const TOP: [&str; 7] = ["top", "--output", "json", "--interval", "2", "--count", "60"];
@@ -28,33 +33,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// Delay before retrying without the permission for exec. Each attempt appears in the audit log.
 const FORBIDDEN_RETRY_DELAY: Duration = Duration::from_secs(300);
-
-/// The part of the output of `announcer top` that the page displays.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Top {
-    missing_nodes: Vec<String>,
-    vips: Vec<VipTraffic>,
-}
-
-#[derive(Debug, Deserialize)]
-struct VipTraffic {
-    address: IpAddr,
-    traffic: Rates,
-}
-
-#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-struct Rates {
-    delivered: Rate,
-    replied: Rate,
-    dropped: f64,
-}
-
-#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-struct Rate {
-    packets: f64,
-    bytes: f64,
-}
 
 #[derive(Debug)]
 struct Sample {
@@ -78,7 +56,7 @@ impl History {
     fn push(&mut self, top: Top, at: Instant) {
         let sequence = self.latest() + 1;
         let vips = top.vips.into_iter().filter(|vip| vip.traffic != Rates::default());
-        let vips = vips.map(|vip| (vip.address, vip.traffic)).collect();
+        let vips = vips.map(|vip| (vip.vip.address, vip.traffic)).collect();
         if self.samples.len() == MAX_SAMPLES {
             self.samples.pop_front();
         }
@@ -137,17 +115,13 @@ impl TrafficRecorder {
         let pod = agents.any().await?;
         let mut running = agents.stream(pod, &TOP).await?;
         let silent = || format!("the agent on node {} stopped sending traffic rates", pod.node);
-        let mut text = String::new();
-        while let Some(line) = timeout(SAMPLE_TIMEOUT, running.line()).await.with_context(silent)? {
+        while let Some(top) = timeout(SAMPLE_TIMEOUT, next_sample(&mut running, pod)).await.with_context(silent)?? {
             if self.is_idle() {
                 return Ok(());
             }
-            if let Some(top) = parse_line(&mut text, &line)? {
-                self.history().push(top, Instant::now());
-            }
+            self.history().push(top, Instant::now());
         }
-        let finished = running.finish().await?;
-        ensure!(finished.code == 0, "`announcer top` failed on node {}: {}", pod.node, finished.stderr.trim());
+        running.finish().await?.success(pod)?;
         Ok(())
     }
 
@@ -160,17 +134,6 @@ impl TrafficRecorder {
     }
 }
 
-/// Appends `line` to `text`, and returns the JSON document that it completes, if any.
-fn parse_line(text: &mut String, line: &str) -> anyhow::Result<Option<Top>> {
-    text.push_str(line);
-    // Nested objects are indented. Parsing after each of their lines would take quadratic time.
-    if line.starts_with(' ') || !line.ends_with('}') {
-        return Ok(None);
-    }
-    serde_json::from_str(&std::mem::take(text))
-        .context("cannot parse the output of `announcer top`; use the plugin of the agents' version")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -178,16 +141,13 @@ mod tests {
     fn output() -> Value {
         let vip = |address: &str, bytes: f64| {
             let rate = json!({"packets": bytes / 100.0, "bytes": bytes});
-            json!({"address": address, "traffic": {"delivered": rate, "replied": rate, "dropped": 0.0}})
+            json!({
+                "address": address, "term": 1, "reason": "", "announcedOn": [], "services": [], "nodes": {},
+                "traffic": {"forwarded": rate, "delivered": rate, "replied": rate, "dropped": 0.0},
+            })
         };
-        json!({"seconds": 2.0, "missingNodes": ["n3"], "vips": [vip("192.0.2.1", 500.0), vip("192.0.2.2", 0.0)]})
-    }
-
-    #[test]
-    fn indented_and_compact_documents_are_parsed_from_one_stream() {
-        let (stream, mut text) = (format!("{0:#}\n{0}\n{0:#}\n", output()), String::new());
-        assert_eq!(stream.lines().filter_map(|line| parse_line(&mut text, line).unwrap()).count(), 3);
-        assert!(parse_line(&mut text, "{}").is_err());
+        let vips = [vip("192.0.2.1", 500.0), vip("192.0.2.2", 0.0)];
+        json!({"seconds": 2.0, "nodes": [], "missingNodes": ["n3"], "vips": vips})
     }
 
     #[test]
