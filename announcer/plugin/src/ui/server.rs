@@ -47,7 +47,8 @@ const SECURITY_HEADERS: [(&str, &str); 5] = [
 pub(super) fn routes(cluster: Arc<ClusterReader>, traffic: Arc<TrafficRecorder>) -> Router {
     let mut router = Router::new()
         .route("/api/cluster", get(move || async move { Json(cluster.get().await) }))
-        .route("/api/traffic/{after}", get(move |Path(after): Path<u64>| async move { Json(traffic.get(after)) }));
+        .route("/api/traffic/{after}", get(move |Path(after): Path<u64>| async move { Json(traffic.get(after)) }))
+        .layer(middleware::from_fn(reject_other_sites));
     for (path, content_type, content) in ASSETS {
         router = router.route(path, get(move || async move { ([(header::CONTENT_TYPE, content_type)], content) }));
     }
@@ -64,6 +65,14 @@ async fn guard(request: Request, next: Next) -> Response {
         response.headers_mut().insert(name, HeaderValue::from_static(value));
     }
     response
+}
+
+/// Another site cannot read a response, but its request would still run commands with the user's credentials.
+async fn reject_other_sites(request: Request, next: Next) -> Response {
+    match request.headers().get("sec-fetch-site") {
+        Some(site) if site != "same-origin" && site != "none" => StatusCode::FORBIDDEN.into_response(),
+        _ => next.run(request).await,
+    }
 }
 
 /// Prevents DNS rebinding: any site can make its own host name resolve to loopback. The port is not checked, because an
