@@ -79,6 +79,25 @@ fn values_file_lists_every_value_in_schema() {
 }
 
 #[test]
+fn operator_roles_include_every_viewer_permission() {
+    let permissions = |file: &str| -> BTreeSet<String> {
+        let mut all = BTreeSet::new();
+        for role in read(file).split("\n---\n").map(|text| serde_saphyr::from_str::<Value>(text).unwrap()) {
+            for rule in role["rules"].as_array().unwrap() {
+                let scope = format!("{} {} {}", role["kind"], rule["apiGroups"], rule["resourceNames"]);
+                for resource in rule["resources"].as_array().unwrap() {
+                    all.extend(
+                        rule["verbs"].as_array().unwrap().iter().map(|verb| format!("{scope} {resource} {verb}")),
+                    );
+                }
+            }
+        }
+        all
+    };
+    assert_eq!(&permissions("viewers/role.yaml") - &permissions("operators/role.yaml"), BTreeSet::new());
+}
+
+#[test]
 fn default_resources_match_manifest() {
     let agent = &yaml("chart/manifests/daemonset.yaml")["spec"]["template"]["spec"]["containers"][0];
     assert_eq!(yaml("chart/values.yaml")["resources"], agent["resources"]);

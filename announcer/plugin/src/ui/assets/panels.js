@@ -51,7 +51,7 @@ export function totals(traffic) {
   const [rates, title] = [traffic.rates(), html("h2", {}, "Traffic")];
   if (!rates) {
     const { reason, message } = traffic.error ?? { reason: "waiting" };
-    const intro = { forbidden: "Traffic graphs need the administrator's role. Everything else works without it.", waiting: "Waiting for the first sample…" };
+    const intro = { forbidden: "Traffic graphs need the operator role. Everything else works without it.", waiting: "Waiting for the first sample…" };
     return html("div", { "data-traffic": reason }, title, note(intro[reason] ?? "Traffic rates are unavailable."), message && html("small", {}, capitalize(message)));
   }
   const figure = (direction, label) => html("div", { class: "figure" }, html("small", { class: direction }, label), html("strong", {}, bitRate(rates[direction])));
