@@ -103,6 +103,17 @@ impl Monitored {
         Ok(firing.filter_map(|alert| Some(alert["labels"]["alertname"].as_str()?.to_owned())).collect())
     }
 
+    /// Checks that the summary of a firing `alert` names `node`.
+    fn ensure_names_node(&self, alert: &str, node: &str) -> anyhow::Result<()> {
+        wait_for(&format!("the summary of {alert} names {node}"), FIRES_WITHIN, || {
+            let alerts = self.call_api("alerts", &[])?;
+            let mut all = alerts["alerts"].as_array().into_iter().flatten();
+            let names = |one: &Value| one["annotations"]["summary"].as_str().is_some_and(|text| text.contains(node));
+            ensure!(all.any(|one| one["labels"]["alertname"] == alert && names(one)), "{alerts}");
+            Ok(true)
+        })
+    }
+
     fn wait_fires(&self, alert: &str, fires: bool) -> anyhow::Result<()> {
         wait_for(&format!("alert {alert} fires: {fires}"), FIRES_WITHIN, || Ok(self.firing()?.contains(alert) == fires))
     }
@@ -266,6 +277,7 @@ fn alerts(monitored: &mut Monitored) -> anyhow::Result<()> {
     monitored.wait_fires("AnnouncerBGPSessionDown", false)?;
     drop(router);
     fires(monitored, "AnnouncerBGPSessionDown")?;
+    monitored.ensure_names_node("AnnouncerBGPSessionDown", "n2")?;
     fires(monitored, "AnnouncerServiceUnreachable")?;
     let blamed = r#"announcer_service_unhealthy{service="web",health="unreachable",reason="BgpSessionDown"}"#;
     wait_for("an agent blames the BGP session", FIRES_WITHIN, || Ok(monitored.query(blamed)?.get(0).is_some()))?;
@@ -300,12 +312,14 @@ fn alerts(monitored: &mut Monitored) -> anyhow::Result<()> {
     monitored.cluster.wait_served(vip)?;
     let held = Held::open_idle(monitored.cluster.lab.client(), (vip, 80).into(), 900)?;
     fires(monitored, "AnnouncerTableNearlyFull")?;
+    monitored.ensure_names_node("AnnouncerTableNearlyFull", "n1")?;
     held.finish()?;
     monitored.wait_fires("AnnouncerTableNearlyFull", false)?;
 
     let lab = &monitored.cluster.lab;
     lab.set_cable(lab.node(3), false)?;
     fires(monitored, "AnnouncerAgentDown")?;
+    monitored.ensure_names_node("AnnouncerAgentDown", "n3")?;
     fires(monitored, "AnnouncerProblem")?;
     lab.set_cable(lab.node(3), true)?;
     monitored.wait_fires("AnnouncerAgentDown", false)?;

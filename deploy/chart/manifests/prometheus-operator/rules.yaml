@@ -12,7 +12,7 @@ spec:
           for: 2m
           labels: {severity: warning}
           annotations:
-            summary: The agent at {{ $labels.instance }} is unreachable.
+            summary: The agent on {{ or $labels.node $labels.instance }} is unreachable.
             description: >-
               If the node is down, its VIPs fail over. If only the agent is down, the datapath keeps forwarding for 10
               minutes (--hold-time). See `kubectl -n announcer-system get pods -o wide`.
@@ -24,26 +24,26 @@ spec:
             summary: Clients cannot reach Service {{ $labels.service_namespace }}/{{ $labels.service }}.
             description: "`kubectl announcer status` shows the cause and the remedy."
         - alert: AnnouncerBGPSessionDown
-          expr: min by (instance, session) (announcer_bgp_session_up) == 0
+          expr: min by (instance, node, session) (announcer_bgp_session_up) == 0
           for: 2m
           labels: {severity: warning}
           annotations:
-            summary: BGP session {{ $labels.session }} of {{ $labels.instance }} is not Established.
-            description: The node advertises no routes to that peer. `kubectl announcer status` shows the last error.
+            summary: BGP session {{ $labels.session }} of {{ or $labels.node $labels.instance }} is not Established.
+            description: The node advertises no routes to that peer. `kubectl announcer bgp` shows the last error.
         - alert: AnnouncerAddressWithoutLeader
           expr: max by (reason) (announcer_vips_without_leader) > 0
           for: 1m
           labels: {severity: critical}
           annotations:
             summary: "{{ $value }} VIPs have no leader ({{ $labels.reason }})."
-            description: Clients cannot reach them. `announcer vips` lists them, `announcer explain IP` shows the cause.
+            description: Clients cannot reach them. `kubectl announcer status` shows the cause and the affected Services.
         - alert: AnnouncerServiceWithoutAddress
           expr: max(announcer_services_waiting) > 0
           for: 5m
           labels: {severity: warning}
           annotations:
             summary: "{{ $value }} Services are waiting for an IP."
-            description: "`announcer status` lists them with the reason."
+            description: "`kubectl announcer status` lists them with the reason."
         - alert: AnnouncerPoolNearlyExhausted
           expr: |-
             max by (pool, family) (announcer_pool_addresses{state="free"})
@@ -61,16 +61,16 @@ spec:
             summary: The host with MAC {{ $labels.mac }} also uses {{ $labels.vip }}.
             description: Change that host's IP, or remove the IP from the pool.
         - alert: AnnouncerTableNearlyFull
-          expr: max by (instance, map) (announcer_map_entries{map!="half_open"} / announcer_map_capacity) > 0.8
+          expr: max by (instance, node, map) (announcer_map_entries{map!="half_open"} / announcer_map_capacity) > 0.8
           for: 5m
           labels: {severity: warning}
           annotations:
-            summary: "Table {{ $labels.map }} of {{ $labels.instance }} is {{ $value | humanizePercentage }} full."
-            description: "`announcer status --node` on that node shows the remedy."
+            summary: "Table {{ $labels.map }} of {{ or $labels.node $labels.instance }} is {{ $value | humanizePercentage }} full."
+            description: "`kubectl announcer status --node {{ or $labels.node \"NODE\" }}` shows the remedy."
         - alert: AnnouncerProblem
           expr: max(announcer_problems{severity="error"}) > 0
           for: 10m
           labels: {severity: warning}
           annotations:
-            summary: "`announcer status` shows {{ $value }} errors."
+            summary: "`kubectl announcer status` shows {{ $value }} errors."
             description: Run `kubectl announcer status` for the causes and remedies.
