@@ -3,6 +3,7 @@
 {{- $template := $daemonset.spec.template }}
 {{- $pod := $template.spec }}
 {{- $agent := first $pod.containers }}
+{{- $settings := .Values.settings | default dict }}
 
 {{- $_ := set $daemonset.metadata "annotations" .Values.daemonSetAnnotations }}
 {{- $_ := set $template.metadata "labels" .Values.podLabels }}
@@ -27,7 +28,7 @@
 {{- $env := list }}
 {{- range $agent.env }}
 {{- if eq .name "ANNOUNCER_DAEMONSET" }}{{ $_ := set . "value" (include "announcer.fullname" $) }}{{ end }}
-{{- $isReplaced := or (and $.Values.peerKey.existingSecret (eq .name "ANNOUNCER_PEER_KEY_SECRET")) (and $.Values.settings.bpffs (eq .name "ANNOUNCER_BPFFS")) }}
+{{- $isReplaced := or (and $.Values.peerKey.existingSecret (eq .name "ANNOUNCER_PEER_KEY_SECRET")) (and $settings.bpffs (eq .name "ANNOUNCER_BPFFS")) }}
 {{- if not $isReplaced }}{{ $env = append $env . }}{{ end }}
 {{- end }}
 {{- if .Values.metrics.enabled }}
@@ -45,7 +46,7 @@
 {{- end }}
 {{- end }}
 
-{{- with index .Values.settings "run-dir" }}
+{{- with index $settings "run-dir" }}
 {{- $directory := . }}
 {{- range $pod.volumes }}{{ if eq .name "run" }}{{ $_ := set .hostPath "path" $directory }}{{ end }}{{ end }}
 {{- range $agent.volumeMounts }}{{ if eq .name "run" }}{{ $_ := set . "mountPath" $directory }}{{ end }}{{ end }}

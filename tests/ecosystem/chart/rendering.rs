@@ -196,6 +196,8 @@ pub(super) fn invalid_values(renderer: &Renderer) -> anyhow::Result<()> {
         (json!({"bgp": {"advertisements": {"all": {"advertisements": [{}]}}}}), "advertisementType"),
         (json!({"image": {"digest": "0123"}}), "/image/digest"),
         (json!({"image": {"tag": format!("1@{digest}"), "digest": digest}}), "image.digest"),
+        (json!({"image": {"repository": "localhost:5000/announcer:1"}}), "/image/repository"),
+        (json!({"metrics": null}), "'metrics'"),
         (json!({"fullnameOverride": "Not_A_Name"}), "/fullnameOverride"),
         (json!({"podLabels": {NAME_LABEL: "other"}}), "/podLabels"),
         (json!({"commonLabels": {NAME_LABEL: "other"}}), "/commonLabels"),
@@ -210,5 +212,7 @@ pub(super) fn invalid_values(renderer: &Renderer) -> anyhow::Result<()> {
         let error = renderer.render(&values).err().with_context(|| format!("the chart accepts {values}"))?;
         ensure!(error.to_string().contains(named), "{values}: {error}");
     }
-    Ok(())
+    // A key whose entries are all commented out is null.
+    let image = json!({"repository": "localhost:5000/announcer"});
+    renderer.render(&json!({"settings": null, "pools": null, "podLabels": null, "image": image})).map(drop)
 }
