@@ -22,6 +22,8 @@ pub(super) enum Component {
     Metrics,
     /// Add resources for the Prometheus Operator
     PrometheusOperator,
+    /// Add the dashboard for the Grafana operator; use it with prometheus-operator
+    GrafanaOperator,
 }
 
 /// A Linux node, as described by its `status.nodeInfo`.
@@ -319,10 +321,12 @@ mod tests {
     }
 
     #[test]
-    fn every_kustomize_component_has_a_directory() {
-        let directory = Workspace::find().root().join("deploy/components");
-        for component in Component::value_variants() {
-            assert!(directory.join(name(component)).is_dir(), "{component:?}");
-        }
+    fn component_names_match_directories() {
+        let entries = std::fs::read_dir(Workspace::find().root().join("deploy/components")).unwrap();
+        let mut directories: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+        let mut offered: Vec<_> = Component::value_variants().iter().map(name).collect();
+        directories.sort();
+        offered.sort();
+        assert_eq!(offered, directories);
     }
 }
