@@ -7,10 +7,13 @@ use serde_json::json;
 
 use super::browser::Browser;
 use crate::{
-    cases::shared_cluster::FETCH_TIMEOUT,
+    cases::{
+        bgp::{self, router::Router},
+        shared_cluster::FETCH_TIMEOUT,
+    },
     cluster::{Carrier, Cluster, Plugin},
     kube::{Binaries, objects},
-    lab::{Process, Shape, traffic::Prober},
+    lab::{GATEWAY, Process, Shape, traffic::Prober},
     runner::{Case, Scope, Suite, skip},
     wait::{wait_for, wait_until},
 };
@@ -23,7 +26,7 @@ const MARKUP: &str = "<img id=injected>";
 pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Ecosystem, "dashboard_shows_healthy_services_traffic_and_failover", healthy).limit(240),
-        Case::new(Suite::Ecosystem, "dashboard_shows_findings_of_degraded_cluster_as_text", degraded).limit(240),
+        Case::new(Suite::Ecosystem, "dashboard_shows_lost_bgp_session_and_findings_as_text", degraded).limit(240),
         Case::new(Suite::Ecosystem, "dashboard_of_empty_cluster_turns_unknown_without_plugin", empty).limit(240),
     ]
 }
@@ -40,6 +43,13 @@ fn open(scope: &Scope, cluster: &Cluster, plugin: &Plugin) -> anyhow::Result<(Pr
         Ok(Some(url.with_context(|| log.clone())?.to_owned()))
     })?;
     Ok((ui, Browser::open(&chromium, &cluster.lab.lan, &scope.run.directory().join("chromium"), &url)?))
+}
+
+fn ensure_fits_phone(browser: &mut Browser) -> anyhow::Result<()> {
+    browser.emulate((375, 800), "light")?;
+    let overflows = browser.evaluate("document.documentElement.scrollWidth > innerWidth")?;
+    ensure!(overflows == false, "the page is wider than a phone");
+    Ok(())
 }
 
 fn healthy(scope: &mut Scope) -> anyhow::Result<()> {
@@ -78,19 +88,41 @@ fn healthy(scope: &mut Scope) -> anyhow::Result<()> {
         browser.emulate((1280, 880), "dark")?;
         browser.screenshot(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file))?;
     }
-    browser.emulate((375, 800), "light")?;
-    let overflows = browser.evaluate("document.documentElement.scrollWidth > innerWidth")?;
-    ensure!(overflows == false, "the page is wider than a phone");
+    ensure_fits_phone(&mut browser)?;
     clients.into_iter().try_for_each(|client| client.finish().map(drop))
 }
 
 fn degraded(scope: &mut Scope) -> anyhow::Result<()> {
-    let cluster = Cluster::new(scope.run, Shape { nodes: 2, clients: 1 })?;
+    let mut cluster = Cluster::new(scope.run, Shape { nodes: 2, clients: 1 })?;
+    let pods = cluster.add_pods(&[1])?;
+    cluster.wait_served(cluster.serve("web", &pods)?)?;
+    let router = Router::frr(&cluster.lab, &cluster.lab.lan, &bgp::frr("")?)?;
+    bgp::advertise(cluster.api(), json!({"peerAddress": GATEWAY.to_string()}), json!({}))?;
+    let plugin = Plugin::new(&cluster)?;
+    let (_ui, mut browser) = open(scope, &cluster, &plugin)?;
+    let sessions = |browser: &mut Browser, health: &str, state: &str| {
+        for node in ["n1", "n2"] {
+            browser.wait(&format!("[data-session='{GATEWAY}'][data-health={health}]"), node)?;
+            let listed = plugin.json(&["bgp", "--node", node])?;
+            ensure!(listed["items"][0]["node"] == node && listed["items"][0]["state"] == state, "{listed}");
+        }
+        Ok(())
+    };
+    sessions(&mut browser, "healthy", "established")?;
+    browser.wait("[data-overall=healthy]", "")?;
+    browser.wait("#path", "BGP next hop")?;
+
+    // Clients on the LAN can still reach the Service through its leader.
+    drop(router);
+    sessions(&mut browser, "unreachable", "down")?;
+    browser.wait("[data-overall=degraded]", "")?;
+    browser.wait("[data-service='default/web'][data-health=degraded]", "")?;
+    browser.wait("[data-finding=BgpSessionDown]", "default/web")?;
+    ensure_fits_phone(&mut browser)?;
+
     let mut service = objects::service("markup");
     service["metadata"]["annotations"] = json!({"announcer.dev/ips": MARKUP});
     cluster.api().apply(&service)?;
-    let plugin = Plugin::new(&cluster)?;
-    let (_ui, mut browser) = open(scope, &cluster, &plugin)?;
     browser.wait("[data-service='default/markup'][data-health=unreachable]", "")?;
     browser.wait("[data-overall=unreachable]", "")?;
     browser.wait("[data-finding]", MARKUP)?;

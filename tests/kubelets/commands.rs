@@ -7,6 +7,7 @@ use nix::{
     sys::signal::{Signal, killpg},
     unistd::Pid,
 };
+use serde_json::{Value, json};
 
 use super::{kubernetes::Kubernetes, load::REQUEST_TIMEOUT, operator::Operator};
 use crate::{
@@ -56,13 +57,22 @@ pub(super) fn work(scope: &mut Scope) -> anyhow::Result<()> {
     traffic.finish().map(drop)
 }
 
-/// Checks that the `ui` command serves the dashboard, then stops it.
+/// Checks that the `ui` command serves the dashboard with all of its data, but not to other sites, then stops it.
 fn page(kubernetes: &Kubernetes, terminal: &Terminal, line: &str) -> anyhow::Result<()> {
     let mut ui = Process::start(kubernetes.cluster.lab.run, "ui", terminal.command(line)?)?;
     let shown = wait_for("the dashboard is served", TIMEOUT, || {
         let log = ui.log();
         let url = log.split_whitespace().find(|word| word.starts_with("http://")).context("no URL in the output")?;
-        Ok(terminal.run(&format!("curl -sSf --noproxy '*' --max-time 5 {url}"))?.contains("<title>announcer"))
+        let get = |rest: &str| terminal.run(&format!("curl -sS --noproxy '*' --max-time 10 {url}/{rest}"));
+        let cluster: Value = serde_json::from_str(&get("api/cluster")?)?;
+        ensure!(cluster["view"].is_object() && cluster["failovers"].is_array(), "{cluster}");
+        let traffic: Value = serde_json::from_str(&get("api/traffic/0")?)?;
+        ensure!(traffic["samples"][0]["missingNodes"] == json!([]), "{traffic}");
+        for header in ["Host: rebound.example.org", "Sec-Fetch-Site: cross-site"] {
+            let status = get(&format!("api/traffic/0 -H '{header}' -o /dev/null -w '%{{http_code}}'"))?;
+            ensure!(status == "403", "a request with {header} has status {status}");
+        }
+        Ok(get("")?.contains("<title>announcer"))
     });
     killpg(Pid::from_raw(ui.id().cast_signed()), Signal::SIGTERM)?;
     ui.wait(TIMEOUT)?;

@@ -191,9 +191,17 @@ pub(super) fn removed(scope: &mut Scope) -> anyhow::Result<()> {
 
 /// Returns the PID of the agent on a node.
 pub(super) fn agent(kubernetes: &Kubernetes, node: &Node) -> anyhow::Result<u32> {
-    let processes = cgroups::processes(kubernetes.cluster.lab.run, &node.name);
-    let is_agent = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "announcer\n");
-    processes.into_iter().find(is_agent).with_context(|| format!("no agent is running on {}", node.name))
+    let agent = running(kubernetes, node, "agent").into_iter().next();
+    agent.with_context(|| format!("no agent is running on {}", node.name))
+}
+
+/// Returns the PIDs of the processes on a node that run `announcer SUBCOMMAND`.
+pub(super) fn running(kubernetes: &Kubernetes, node: &Node, subcommand: &str) -> Vec<u32> {
+    let runs = |pid: &u32| {
+        let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
+        read("comm") == "announcer\n" && read("cmdline").split('\0').nth(1) == Some(subcommand)
+    };
+    cgroups::processes(kubernetes.cluster.lab.run, &node.name).into_iter().filter(runs).collect()
 }
 
 /// Returns whether the node's interface has an XDP program, and the number of its tcx egress programs.

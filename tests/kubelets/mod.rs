@@ -48,6 +48,7 @@ pub fn all() -> Vec<Case> {
         case("daemonset_runs_with_minimal_privileges_and_preserves_client_source_ip", manifests::run),
         case("kubectl_plugin_works_with_least_privilege_operator_role", manifests::plugin),
         case("kubectl_plugin_views_work_with_read_only_role", operator::read_only),
+        case("killing_plugin_stops_its_commands_in_agent_pods", operator::interrupted),
         case("connectivity_test_detects_faults_and_cleans_up", connectivity::test),
         case("documented_plugin_commands_work_with_operator_role", commands::work),
         case("scaling_deployment_up_and_down_loses_no_requests", scaled),

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     cluster::{SYSTEM, plugin},
-    lab::Namespace,
+    lab::{Namespace, Process},
     pages::{
         Place, Terminal,
         blocks::{ON_A_NODE, OPERATORS_ROLE, VIEWERS_ROLE},
@@ -63,11 +63,15 @@ impl Operator {
         Ok(Self { machine: kubernetes.cluster.lab.lan.clone(), kubectl, path, config })
     }
 
-    /// Runs `kubectl announcer` and returns its exit code and combined output.
-    pub(super) fn run(&self, arguments: &[&str]) -> anyhow::Result<(Option<i32>, String)> {
+    fn command(&self, arguments: &[&str]) -> Command {
         let mut command = self.machine.command(&self.kubectl);
         command.env("PATH", &self.path).args(["announcer", &self.config]).args(arguments);
-        let output = command.output().context("running kubectl announcer")?;
+        command
+    }
+
+    /// Runs `kubectl announcer` and returns its exit code and combined output.
+    pub(super) fn run(&self, arguments: &[&str]) -> anyhow::Result<(Option<i32>, String)> {
+        let output = self.command(arguments).output().context("running kubectl announcer")?;
         let printed = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
         Ok((output.status.code(), printed))
     }
@@ -94,6 +98,24 @@ pub(super) fn read_only(scope: &mut Scope) -> anyhow::Result<()> {
     viewer.expect(&["bgp", "--output", "json"], 0, "{")?;
     for command in [&["top"][..], &["monitor"], &["capture", &vip]] {
         viewer.expect(command, 1, "pods/exec")?;
+    }
+    Ok(())
+}
+
+/// Checks that no command keeps running in an agent's pod after the plugin is gone. The container runtime does not kill
+/// it, and it would count against the agent's memory limit.
+pub(super) fn interrupted(scope: &mut Scope) -> anyhow::Result<()> {
+    let kubernetes = Kubernetes::of(scope)?;
+    let (operator, lab) = (Operator::new(kubernetes)?, &kubernetes.cluster.lab);
+    // No packet has this address, so the commands print nothing.
+    let capture = ["capture", "192.0.2.1", "--node", &lab.node(1).name];
+    for arguments in [&["monitor", "192.0.2.1"][..], &capture, &["top", "--count", "1000"]] {
+        let name = arguments[0];
+        let is_running = || lab.nodes.iter().any(|node| !manifests::running(kubernetes, node, name).is_empty());
+        let mut plugin = Process::start(lab.run, name, operator.command(arguments))?;
+        wait_for(&format!("{name} runs in a pod"), TIMEOUT, || Ok(is_running())).with_context(|| plugin.log())?;
+        plugin.kill();
+        wait_for(&format!("{name} exits in every pod"), Duration::from_secs(20), || Ok(!is_running()))?;
     }
     Ok(())
 }

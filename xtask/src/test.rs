@@ -126,7 +126,7 @@ impl Suite {
             Self::Lab | Self::Environments => &[Need::Build, Need::Kube, Need::Lab, Need::Routers, Need::Proxy],
             Self::Chaos => &[Need::Build, Need::Kube, Need::Lab],
             Self::Vm => &[Need::Build, Need::Kube, Need::Lab, Need::Vm],
-            Self::Ecosystem => &[Need::Build, Need::Kube, Need::Lab, Need::Proxy, Need::Dns],
+            Self::Ecosystem => &[Need::Build, Need::Kube, Need::Lab, Need::Routers, Need::Proxy, Need::Dns],
             Self::Kubelets => &[Need::Build, Need::Kube, Need::Lab, Need::Proxy, Need::Kubelets],
         }
     }
