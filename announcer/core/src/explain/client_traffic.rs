@@ -16,6 +16,9 @@ use crate::state::ClusterState;
 /// Maximum measurement error of a connection's idle time ([`Connection::idle`]).
 const AGE_MARGIN: Duration = Duration::from_secs(8);
 
+/// Maximum idle time of a connection that shows that its client works. An older one may predate the fault.
+const MAX_SUCCESS_AGE: Duration = Duration::from_secs(15);
+
 /// Returns the state in which the client's most recent failed connection stalled. Returns `None` if no connection
 /// failed or a later one succeeded.
 fn failed(observed: &Observation) -> Option<Progress> {
@@ -41,10 +44,17 @@ pub fn of_client(state: &ClusterState, path: &Path, client: IpAddr, observed: &O
     }
     let nodes: Vec<&String> =
         observed.iter().filter(|(_, observed)| !observed.connections.is_empty()).map(|(node, _)| node).collect();
-    if !nodes.is_empty() {
+    let newest = observed.values().flat_map(|observed| observed.connections.values()).map(|one| one.idle).min();
+    let age = newest.map_or(120, |idle| idle.as_secs());
+    if newest.is_some_and(|idle| idle <= MAX_SUCCESS_AGE) {
         return Finding::passed(
             Step::Client,
-            cause!(ClientConnected, "{client} has connections to pods of {service} on {}.", join(nodes)),
+            cause!(
+                ClientConnected,
+                "{client} has connections to pods of {service} on {}, last active {age} s ago. No later \
+                 attempt has reached the nodes.",
+                join(nodes)
+            ),
         );
     }
     let (next_hop, note) = if path.is_routed {
@@ -57,7 +67,7 @@ pub fn of_client(state: &ClusterState, path: &Path, client: IpAddr, observed: &O
         NoClientTraffic,
         Place { path, node: leader, client: Some(client) },
         [Suspect::ClientIdle, next_hop, Suspect::ClientPath, Suspect::ClientNat],
-        "No node has seen a connection from {client} to {vip} in the last two minutes.{note}"
+        "No node has seen a connection from {client} to {vip} in the last {age} s.{note}"
     );
     Finding::new(Step::Client, Verdict::Unknown, text)
 }

@@ -76,11 +76,17 @@ pub(super) fn stalled(state: &ClusterState, place: Place<'_>, observed: &Observa
     }
     // Only the replies of a node on another subnet cross a router that did not see the requests.
     let is_routed = request_link.is_none_or(|link| link.networks().all(|net| !net.contains(vip)));
-    let suspects = [Suspect::SourceFilter, Suspect::ReplyNeighbourEntry, Suspect::ReplyRoute, Suspect::NodeFirewall];
+    let suspects = [
+        Suspect::SourceFilter,
+        Suspect::ReplyNeighbourEntry,
+        Suspect::ReplyRoute,
+        Suspect::NodeFirewall,
+        Suspect::ClientFirewall,
+    ];
     symptom!(
         ReplyDropped,
         place,
         (is_routed && node != path.leader).then_some(Suspect::StatefulFirewall).into_iter().chain(suspects),
-        "Pods on {node} reply from {vip}, but the replies do not reach {client}."
+        "Pods on {node} reply from {vip}, but the handshake with {client} does not complete."
     )
 }

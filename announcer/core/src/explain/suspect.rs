@@ -45,6 +45,7 @@ pub enum Suspect {
     ClientIdle,
     ClientNeighbourEntry,
     ClientPath,
+    ClientFirewall,
     ClientNat,
 }
 
@@ -239,6 +240,10 @@ impl Suspect {
             Self::ClientPath => pair!(
                 "A route or firewall on {client}, or between it and {leader}, drops the packets.",
                 "`kubectl announcer monitor {vip}` shows nothing while the client connects."
+            ),
+            Self::ClientFirewall => pair!(
+                "A firewall on {client}, or in front of it, drops the replies.",
+                "Its connections fail whichever node serves them, and other clients work."
             ),
             Self::ClientNat => pair!(
                 "A router translates the client's source IP.",

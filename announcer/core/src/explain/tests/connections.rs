@@ -190,13 +190,18 @@ fn explain_derives_failure_reason_from_client_connection_states() {
     assert_eq!(judged("192.0.2.77", &recovered).verdict, Verdict::Passed, "a later connection succeeded");
     for (finding, verdict, expected) in [
         (judged("192.0.2.77", &[]), Verdict::Unknown, "NoClientTraffic ARP 192.0.2.200 192.0.2.77"),
+        (judged("192.0.2.77", &[("n1", passed, 40)]), Verdict::Unknown, "NoClientTraffic 40 ClientPath"),
         (judged("203.0.113.7", &[]), Verdict::Unknown, "NoClientTraffic router 203.0.113.7 192.0.2.200"),
         (
             judged("192.0.2.77", &[("n1", passed, 1), ("n2", passed, 3), ("n2", lost, 1)]),
             Verdict::Failed,
             "NoReplyFromPod 192.0.2.77",
         ),
-        (judged("192.0.2.77", &[("n2", Progress::Answered, 1)]), Verdict::Failed, "ReplyDropped n2 192.0.2.200"),
+        (
+            judged("192.0.2.77", &[("n2", Progress::Answered, 1)]),
+            Verdict::Failed,
+            "ReplyDropped n2 192.0.2.200 ClientFirewall",
+        ),
     ] {
         assert!(finding.verdict == verdict && finding.is(expected), "{expected:?}: {finding:?}");
     }

@@ -2,7 +2,7 @@
 
 use std::{io::Write, process::ExitCode};
 
-use announcer_core::explain::{Finding, Report, Verdict};
+use announcer_core::explain::{Finding, Reason, Report, Verdict};
 
 use crate::cli::{Output, show, style};
 
@@ -36,6 +36,11 @@ impl Printer {
             match (first(Verdict::Failed), first(Verdict::Unknown)) {
                 (Some(failed), _) => format!("\nThe {} check failed.", failed.step),
                 (None, Some(_)) => "\nNo check failed, but some were not observable.".to_owned(),
+                (None, None) if report.findings.iter().any(|one| one.reason == Some(Reason::ClientConnected)) => {
+                    "\nAll checks passed. If the client has failed since it was last active, its packets no longer reach \
+                     the nodes."
+                        .to_owned()
+                }
                 (None, None) => {
                     "\nAll checks passed. They cannot see a client whose packets never reach the nodes, or errors in \
                      the application's responses. If a client still fails, connect from it, then run this command with \
