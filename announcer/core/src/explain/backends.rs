@@ -97,7 +97,14 @@ pub fn pods(path: &Path, probes: &NodeProbes) -> Option<Finding> {
     };
     let with = |wanted| all().find(|(.., result)| *result == wanted);
     if let Some((node, pod, _)) = with(ConnectResult::Refused) {
-        return Some(Finding::broken(Step::Pods, refused(Place::on(path, node), &format!("Pod {pod}"))));
+        let mut text = refused(Place::on(path, node), &format!("Pod {pod}"));
+        // A fault of all pods is in the Service or the image; a fault of one is in that pod or its node.
+        let (refusing, tested) =
+            (all().filter(|(.., result)| *result == ConnectResult::Refused).count(), all().count());
+        if tested > 1 {
+            text.text += &format!(" Of {tested} tested pods, {refusing} refused.");
+        }
+        return Some(Finding::broken(Step::Pods, text));
     }
     if let Some((node, pod, _)) = with(ConnectResult::NoRoute) {
         let text = cause!(NoRouteToPod, "{node} has no usable route to {}, its own pod of {service}.", pod.ip());
