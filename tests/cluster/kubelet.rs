@@ -115,7 +115,7 @@ fn exec(container: &Container, command: &[String], connection: &mut Connection) 
     };
     let mut command = container.command()?;
     let mut child =
-        command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+        command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let relayed = relay(&mut child, connection);
     if relayed.is_err() {
         child.kill()?;

@@ -199,7 +199,8 @@ pub(super) fn agent(kubernetes: &Kubernetes, node: &Node) -> anyhow::Result<u32>
 pub(super) fn running(kubernetes: &Kubernetes, node: &Node, subcommand: &str) -> Vec<u32> {
     let runs = |pid: &u32| {
         let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
-        read("comm") == "announcer\n" && read("cmdline").split('\0').nth(1) == Some(subcommand)
+        read("comm") == "announcer\n"
+            && read("cmdline").split('\0').skip(1).find(|word| !word.starts_with('-')) == Some(subcommand)
     };
     cgroups::processes(kubernetes.cluster.lab.run, &node.name).into_iter().filter(runs).collect()
 }

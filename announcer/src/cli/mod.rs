@@ -23,6 +23,9 @@ use crate::{
 #[derive(Debug, Parser)]
 #[command(name = "announcer", version, about)]
 pub struct Cli {
+    /// Exit when standard input is closed, which is how a container runtime signals the end of an exec session
+    #[arg(long, hide = true)]
+    exit_on_eof: bool,
     #[command(subcommand)]
     command: Command,
 }
@@ -115,6 +118,12 @@ impl Health {
 pub fn run() -> ExitCode {
     let matches = command().get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    if cli.exit_on_eof {
+        std::thread::spawn(|| {
+            let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+            std::process::exit(1);
+        });
+    }
     let mut error_code = ExitCode::FAILURE;
     let success = |()| ExitCode::SUCCESS;
     let outcome = match cli.command {

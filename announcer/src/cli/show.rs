@@ -21,8 +21,7 @@ pub(super) fn show<T: Serialize + DeserializeOwned>(
 
 /// Whether the process that reads standard output has disconnected.
 ///
-/// Long-running commands use this to decide when to exit, because they are not killed when the `kubectl exec` session
-/// that started them ends.
+/// Long-running commands use this to exit even if they have nothing to write.
 pub(super) fn is_abandoned() -> bool {
     let output = stdout();
     let mut wait = [PollFd::new(output.as_fd(), PollFlags::empty())];

@@ -250,12 +250,13 @@ impl Agents {
     }
 
     async fn run_within(&self, pod: &AgentPod, args: &[&str], limit: Duration) -> Result<Finished, AgentError> {
-        let run = async { Running::new(pod, self.exec(pod, args).await?, std::future::pending()).finish().await };
+        let run =
+            async { Running::new(pod, self.exec(pod, args, false).await?, std::future::pending()).finish().await };
         timeout(limit, run).await.unwrap_or_else(|_| Err(pod.timed_out(limit)))
     }
 
     /// Starts `announcer ARGS` in `pod`. The command may run for any time; its output ends with an error if the agent
-    /// stops responding to health checks.
+    /// stops responding to health checks. The command exits when the connection closes.
     ///
     /// # Errors
     /// Fails if the command cannot be started.
@@ -269,12 +270,14 @@ impl Agents {
                 }
             }
         };
-        Ok(Running::new(pod, self.exec(pod, args).await?, failure))
+        // When a client disconnects, containerd keeps the command running and its output open. It only closes stdin.
+        let args = [&["--exit-on-eof"], args].concat();
+        Ok(Running::new(pod, self.exec(pod, &args, true).await?, failure))
     }
 
-    async fn exec(&self, pod: &AgentPod, args: &[&str]) -> Result<AttachedProcess, AgentError> {
+    async fn exec(&self, pod: &AgentPod, args: &[&str], has_stdin: bool) -> Result<AttachedProcess, AgentError> {
         let command: Vec<&str> = ["announcer"].iter().chain(args).copied().collect();
-        let parameters = AttachParams::default().container(CONTAINER).max_stdout_buf_size(CHUNK_BYTES);
+        let parameters = AttachParams::default().container(CONTAINER).stdin(has_stdin).max_stdout_buf_size(CHUNK_BYTES);
         let started = timeout(REQUEST_TIMEOUT, self.api.exec(&pod.name, command, &parameters)).await;
         // A WebSocket upgrade is a GET request, so RBAC checks `get`. Newer API servers also check `create`.
         let permission = "`get` and `create` on pods/exec";
