@@ -20,6 +20,31 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use super::{Family, Service};
 use crate::names;
 
+/// Parses a Service's `loadBalancerSourceRanges`. Returns the valid CIDRs (`None` if no ranges are configured) and a
+/// list of the invalid entries.
+///
+/// `annotation` applies only if the field is empty, as in `GetLoadBalancerSourceRanges` (Kubernetes,
+/// `pkg/api/v1/service/util.go`).
+#[must_use]
+pub fn parse(mut texts: Vec<String>, annotation: &str) -> (Option<Vec<IpNet>>, Vec<String>) {
+    if texts.is_empty() && !annotation.trim().is_empty() {
+        texts = annotation.split(',').map(str::to_owned).collect();
+    }
+    if texts.is_empty() {
+        return (None, Vec::new());
+    }
+    let (mut ranges, mut invalid) = (Vec::new(), Vec::new());
+    for text in texts {
+        match text.trim().parse::<IpNet>() {
+            // An IPv4-mapped range would match no IPv4 client, so in a deny list it would silently admit them.
+            Ok(IpNet::V6(range)) if range.network().to_ipv4_mapped().is_some() => invalid.push(text),
+            Ok(range) => ranges.push(range.trunc()),
+            Err(_) => invalid.push(text),
+        }
+    }
+    (Some(ranges), invalid)
+}
+
 /// A configuration error in a Service's source ranges. The caller adds the Service name to the message.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum SourceRangeError {

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use announcer_core::state::{Family, FamilyPolicy, Ingress, Service, ServicePort, TrafficPolicy};
-use ipnet::IpNet;
+use announcer_core::state::{Family, FamilyPolicy, Ingress, Service, ServicePort, TrafficPolicy, source_ranges};
 use k8s_openapi::api::core::v1 as core;
 
 use super::convert::{addresses, port, protocol};
@@ -24,7 +23,7 @@ pub(super) fn read(object: &core::Service) -> Option<Service> {
     let annotated_ranges = annotations.get(announcer_core::names::SOURCE_RANGES_ANNOTATION).map_or("", String::as_str);
     let spec_ranges = spec.load_balancer_source_ranges.unwrap_or_default();
     let has_annotated_ranges = spec_ranges.is_empty() && !annotated_ranges.trim().is_empty();
-    let (source_ranges, bad_source_ranges) = source_ranges(spec_ranges, annotated_ranges);
+    let (source_ranges, bad_source_ranges) = source_ranges::parse(spec_ranges, annotated_ranges);
     let status_annotation = annotations.remove(announcer_core::names::ANNOUNCED_ANNOTATION);
     Some(Service {
         uid: meta.uid.clone().unwrap_or_default(),
@@ -81,30 +80,6 @@ fn family(text: &str) -> Option<Family> {
         "IPv6" => Some(Family::V6),
         _ => None,
     }
-}
-
-/// Parses a Service's `loadBalancerSourceRanges`. Returns the valid CIDRs (`None` if no ranges are configured) and a
-/// list of the invalid entries.
-///
-/// `annotation` applies only if the field is empty, as in `GetLoadBalancerSourceRanges` (Kubernetes,
-/// `pkg/api/v1/service/util.go`).
-fn source_ranges(mut texts: Vec<String>, annotation: &str) -> (Option<Vec<IpNet>>, Vec<String>) {
-    if texts.is_empty() && !annotation.trim().is_empty() {
-        texts = annotation.split(',').map(str::to_owned).collect();
-    }
-    if texts.is_empty() {
-        return (None, Vec::new());
-    }
-    let (mut ranges, mut invalid) = (Vec::new(), Vec::new());
-    for text in texts {
-        match text.trim().parse::<IpNet>() {
-            // An IPv4-mapped range would match no IPv4 client, so in a deny list it would silently admit them.
-            Ok(IpNet::V6(range)) if range.network().to_ipv4_mapped().is_some() => invalid.push(text),
-            Ok(range) => ranges.push(range.trunc()),
-            Err(_) => invalid.push(text),
-        }
-    }
-    (Some(ranges), invalid)
 }
 
 fn service_port(object: &core::ServicePort) -> Option<ServicePort> {

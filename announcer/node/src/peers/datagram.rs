@@ -98,14 +98,14 @@ pub(super) fn max_payload(node: &str) -> usize {
 }
 
 pub(super) fn seal(datagram: &Datagram<'_>, keys: &Keys) -> Vec<u8> {
-    let mut bytes = vec![0; 1 + TAG_LEN];
     // Serializing plain data to memory cannot fail.
-    bytes = postcard::to_extend(datagram, bytes).unwrap_or_default();
-    if let Some((head, body)) = bytes.split_at_mut_checked(1 + TAG_LEN) {
-        head[0] = VERSION;
-        head[1..].copy_from_slice(keys.sign(body).as_ref());
-    }
-    bytes
+    sign(&postcard::to_allocvec(datagram).unwrap_or_default(), keys)
+}
+
+/// Returns `body`, preceded by the version and its tag.
+#[must_use]
+pub fn sign(body: &[u8], keys: &Keys) -> Vec<u8> {
+    [&[VERSION], keys.sign(body).as_ref(), body].concat()
 }
 
 pub(super) fn open<'a>(bytes: &'a [u8], keys: &Keys) -> Result<Datagram<'a>, Refused> {
