@@ -1,0 +1,176 @@
+//! A cluster with two nodes and one Service, as the agent on `n1` sees it. Targets add what they have parsed, and run the
+//! controller on the result.
+
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    time::Duration,
+};
+
+use announcer_core::{
+    bgp,
+    controller::{Controller, Facts, Maps, Settings},
+    forwarding::table_sync::{NodeTables, TableFingerprints},
+    ipam::{self, IpamPlan, IpamSettings},
+    names,
+    state::{
+        AllocatorLease, Block, DhcpServer, Family, Ingress, Lease, Link, LinkReport, Mac, Moment, Node, NodeReport,
+        ObjectName, Policy, Pool, Protocol, Service, ServicePort, SliceEndpoints, StateEvent, VipLease,
+        WatchUpdate::Replace, event::LinkTable,
+    },
+};
+use announcer_ebpf::abi::Ticks;
+use ipnet::IpNet;
+
+pub(crate) const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 200));
+pub(crate) const UNIX_TIME: i64 = 1_800_000_000;
+pub(crate) const NOW: Moment = Moment(Duration::from_secs(1_000));
+
+/// Returns the controller of an agent that has only listed its interfaces.
+pub(crate) fn starting() -> Controller {
+    let settings = Settings {
+        node_name: "n1".to_owned(),
+        hold_time: Duration::from_secs(600),
+        detection_time: Duration::from_millis(300),
+        ..Settings::default()
+    };
+    let mut controller = Controller::new(settings, NOW);
+    let LinkReport { name, mac, addresses, up, mtu, .. } = interface(1);
+    let link = Link { name: name.clone(), index: 2, mac, addresses, up, mtu, ..Link::default() };
+    controller.on_event(StateEvent::Links(LinkTable { links: [(name, link)].into(), ..LinkTable::default() }), NOW);
+    controller
+}
+
+/// Returns the controller of the allocator, after its initial sync. The Service `web` has the address [`VIP`].
+pub(crate) fn synced() -> Controller {
+    let node = |name: &str| (name.to_owned(), Node { ready: true, ..Node::default() });
+    let web = Service { ingress: vec![Ingress { ip: VIP, ip_mode: Some("VIP".to_owned()) }], ..service("web") };
+    let vip =
+        VipLease { services: [name("web")].into(), holder: Some("n2".to_owned()), term: 3, ..VipLease::default() };
+    let allocator = AllocatorLease { holder: Some("n1".to_owned()), ..AllocatorLease::default() };
+    let leases = vec![
+        heartbeat("n1", report(1)),
+        heartbeat("n2", report(2)),
+        (names::vip_lease(VIP), Lease::Vip { ip: VIP, lease: vip }),
+        (names::ALLOCATOR_LEASE.to_owned(), Lease::Allocator(allocator)),
+    ];
+    let block = |text| {
+        let cidr = net(text);
+        Block { first: cidr.network(), last: cidr.broadcast(), cidr: Some(cidr) }
+    };
+    let pool = Pool { max_addresses: 32, ..Pool::default() };
+    let lan =
+        Pool { blocks: vec![block("192.0.2.192/27"), block("2001:db8::100/120")], auto_assign: true, ..pool.clone() };
+    let dhcp = Pool { dhcp: Some(DhcpServer::default()), ..pool };
+    let policy = Policy { load_balancer_ips: true, external_ips: true, ..Policy::default() };
+    let mut controller = starting();
+    for event in [
+        StateEvent::Cluster("uid".to_owned()),
+        StateEvent::Nodes(Replace(vec![node("n1"), node("n2")])),
+        StateEvent::Pools(Replace(vec![("lan".to_owned(), lan), ("dhcp".to_owned(), dhcp)])),
+        StateEvent::Policies(Replace(vec![("all".to_owned(), policy)])),
+        StateEvent::CiliumPools(Replace(Vec::new())),
+        StateEvent::CiliumPolicies(Replace(Vec::new())),
+        StateEvent::BgpClusterConfigs(Replace(vec![("home".to_owned(), Default::default())])),
+        StateEvent::BgpPeerConfigs(Replace(vec![("router".to_owned(), Default::default())])),
+        StateEvent::BgpAdvertisements(Replace(Vec::new())),
+        StateEvent::CiliumBgpClusterConfigs(Replace(Vec::new())),
+        StateEvent::CiliumBgpPeerConfigs(Replace(Vec::new())),
+        StateEvent::CiliumBgpAdvertisements(Replace(Vec::new())),
+        StateEvent::Leases(Replace(leases)),
+        StateEvent::EndpointSlices(Replace(vec![(name("web-1"), slice())])),
+        StateEvent::Services(Replace(vec![(name("web"), web)])),
+    ] {
+        controller.on_event(event, NOW);
+    }
+    controller
+}
+
+/// Returns an EndpointSlice of the Service `web`, with one pod on each node.
+fn slice() -> SliceEndpoints {
+    let endpoint = |node: u8| announcer_core::state::Endpoint {
+        port_name: String::new(),
+        protocol: Protocol::Tcp,
+        ip: [10, 0, node, 1].into(),
+        port: 8_080,
+        node: Some(format!("n{node}")),
+        pod: None,
+        ready: true,
+        serving: true,
+        terminating: false,
+    };
+    SliceEndpoints { service: name("web"), endpoints: vec![endpoint(1), endpoint(2)] }
+}
+
+/// Runs one reconcile and the BGP planner, and returns the allocator's plan.
+pub(crate) fn reconcile(controller: &mut Controller) -> IpamPlan {
+    let now = Moment(NOW.0 + Duration::from_secs(1));
+    let _is_due = controller.tick(&EmptyMaps, now);
+    controller.select_links(now);
+    controller.reconcile(&Facts::default(), &EmptyMaps, now);
+    controller.on_programmed(None, &EmptyMaps, now);
+    let _announcement = controller.update_report(NodeReport::default(), UNIX_TIME, now);
+    let _allocation = controller.allocate(false, UNIX_TIME, now);
+    let _routes = bgp::plan(controller.state(), controller.forwarding(), false, now);
+    ipam::plan(controller.state(), &IpamSettings { unix_time: UNIX_TIME, ..IpamSettings::default() })
+}
+
+pub(crate) fn name(name: &str) -> ObjectName {
+    ObjectName { namespace: "shop".to_owned(), name: name.to_owned() }
+}
+
+pub(crate) fn net(text: &str) -> IpNet {
+    text.parse().expect("the text is a CIDR")
+}
+
+/// Returns a LoadBalancer Service with one port and no address.
+pub(crate) fn service(uid: &str) -> Service {
+    Service {
+        uid: uid.to_owned(),
+        load_balancer: true,
+        class: Some(names::CLASS.to_owned()),
+        families: vec![Family::V4],
+        ports: vec![ServicePort { name: String::new(), protocol: Protocol::Tcp, port: 80, node_port: None }],
+        ..Service::default()
+    }
+}
+
+pub(crate) fn heartbeat(node: &str, report: NodeReport) -> (String, Lease) {
+    let (resource_version, renew_time) = ("1".to_owned(), "1".to_owned());
+    (names::node_lease(node), Lease::Node { node: node.to_owned(), resource_version, renew_time, report })
+}
+
+/// Returns the report of the ready node with this number.
+pub(crate) fn report(node: u8) -> NodeReport {
+    NodeReport { ready: true, links: vec![interface(node)], ..NodeReport::default() }
+}
+
+fn interface(node: u8) -> LinkReport {
+    let addresses = vec![net(&format!("192.0.2.{node}/24")), net(&format!("2001:db8::{node}/64"))];
+    let mac = Mac([2, 0, 0, 0, 0, node]);
+    LinkReport { name: "eth0".to_owned(), mac, addresses, up: true, mtu: 1_500, prefixes: Vec::new() }
+}
+
+/// The maps of a datapath that has just been loaded.
+struct EmptyMaps;
+
+impl Maps for EmptyMaps {
+    fn is_answered(&self, _: IpAddr) -> bool {
+        false
+    }
+
+    fn has_expired(&self) -> bool {
+        false
+    }
+
+    fn agent_silence(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    fn tables(&self, _: &mut TableFingerprints) -> NodeTables {
+        NodeTables::default()
+    }
+
+    fn ticks(&self) -> Ticks {
+        1_000
+    }
+}
