@@ -148,6 +148,22 @@ pub(crate) fn ensure_kubelets(workspace: &Workspace, apt: &mut Apt) -> Result<bo
     build(workspace, apt, &[KUBELETS, HELM])
 }
 
+/// Downloads cosign and actionlint if they are missing. Returns whether anything changed.
+///
+/// If no download is available, only the tests of the release workflow fail.
+///
+/// # Errors
+/// Fails if a downloaded archive cannot be unpacked.
+pub(crate) fn ensure_release_tools(workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
+    let bin = workspace.kube().join("bin");
+    let missing: Vec<&str> = ["cosign", "actionlint"].into_iter().filter(|name| !bin.join(name).is_file()).collect();
+    let fetched = ready::fetch(&bin, apt, &missing)?;
+    for name in missing.iter().filter(|name| !fetched.contains(name)) {
+        eprintln!("setup: cannot download {name}; to test the release workflow, copy it into {}", bin.display());
+    }
+    Ok(!fetched.is_empty())
+}
+
 /// Installs external-dns, MetalLB's speaker and Helm if needed. Returns whether anything changed.
 ///
 /// # Errors

@@ -1,6 +1,7 @@
 //! Downloads prebuilt Kubernetes binaries, which would take minutes to build from source.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -22,7 +23,7 @@ struct Archive<'a> {
 }
 
 /// The archives of prebuilt binaries. Each binary comes from the first reachable archive that contains it.
-const ARCHIVES: [Archive<'_>; 5] = [
+const ARCHIVES: [Archive<'_>; 7] = [
     Archive {
         url: "https://github.com/kubernetes-sigs/controller-tools/releases/download/envtest-v1.34.1/envtest-v1.34.1-linux-amd64.tar.gz",
         digest: "c8500090806ed5ce4064eeeb2a5666476a5168c1f4ff0eadd54fe59b22c4baa7",
@@ -47,6 +48,16 @@ const ARCHIVES: [Archive<'_>; 5] = [
         url: "https://conda.anaconda.org/conda-forge/linux-64/kubernetes-helm-3.19.0-h519d9b9_0.conda",
         digest: "fe3c66055645592d83f85603ad03392cb1df5fa205786f6b3dd5e8548009a899",
         programs: &["helm"],
+    },
+    Archive {
+        url: "https://conda.anaconda.org/conda-forge/linux-64/cosign-3.0.4-ha1ccbab_0.conda",
+        digest: "047e710de2ebe65c847d811f9f9d8cc39fec1ecca160ef2d38522bd5e825793b",
+        programs: &["cosign"],
+    },
+    Archive {
+        url: "https://conda.anaconda.org/conda-forge/linux-64/actionlint-1.7.12-h8bc977c_0.conda",
+        digest: "1fff5ee0d83045ef90104ca83f52b4c44feb4ab2036fc7903fe9733f50721209",
+        programs: &["actionlint"],
     },
 ];
 
@@ -103,12 +114,14 @@ fn unpack(archive: &[u8], bin: &Path, names: &[&str]) -> Result<()> {
     let packed = fresh.join("archive");
     fs::write(&packed, archive).with_context(|| format!("cannot write {}", packed.display()))?;
     bsdtar(&packed, &fresh)?;
-    if let Some(inner) = find(&fresh, &|name| name.starts_with("pkg-")) {
+    if let Some(inner) = find(&fresh, &|name, _| name.starts_with("pkg-")) {
         bsdtar(&inner, &fresh)?;
     }
     for name in names {
-        let program =
-            find(&fresh, &|file| file == *name).with_context(|| format!("the archive does not contain {name}"))?;
+        // A package's shell completion has the same name as its program.
+        let is_executable = |path: &Path| path.metadata().is_ok_and(|file| file.permissions().mode() & 0o111 != 0);
+        let program = find(&fresh, &|file, path| file == *name && is_executable(path))
+            .with_context(|| format!("the archive does not contain {name}"))?;
         fs::rename(program, bin.join(name)).with_context(|| format!("cannot move {name} into the tools directory"))?;
     }
     fs::remove_dir_all(&fresh).with_context(|| format!("cannot remove {}", fresh.display()))
@@ -118,11 +131,11 @@ fn bsdtar(archive: &Path, to: &Path) -> Result<()> {
     progress::step("unpacking the archive", Command::new("bsdtar").arg("-xf").arg(archive).arg("-C").arg(to))
 }
 
-/// Searches `dir` recursively for a file whose name satisfies the predicate `is_it`.
-fn find(dir: &Path, is_it: &dyn Fn(&str) -> bool) -> Option<PathBuf> {
+/// Searches `dir` recursively for a file whose name and path satisfy the predicate `is_it`.
+fn find(dir: &Path, is_it: &dyn Fn(&str, &Path) -> bool) -> Option<PathBuf> {
     let entries: Vec<PathBuf> = fs::read_dir(dir).ok()?.filter_map(|entry| Some(entry.ok()?.path())).collect();
     let of_that_name =
-        |path: &&PathBuf| path.is_file() && path.file_name().is_some_and(|n| is_it(&n.to_string_lossy()));
+        |path: &&PathBuf| path.is_file() && path.file_name().is_some_and(|n| is_it(&n.to_string_lossy(), path));
     let here = entries.iter().find(of_that_name).cloned();
     here.or_else(|| entries.iter().filter(|path| path.is_dir()).find_map(|dir| find(dir, is_it)))
 }
@@ -191,7 +204,7 @@ mod tests {
         for name in ["kubectl-convert", "controller-tools/bin/kubectl"] {
             fs::write(dir.join(name), "").unwrap();
         }
-        let found = [find(&dir, &|name| name == "kubectl"), find(&dir, &|name| name == "etcd")];
+        let found = [find(&dir, &|name, _| name == "kubectl"), find(&dir, &|name, _| name == "etcd")];
         fs::remove_dir_all(&dir).unwrap();
         assert_eq!(found, [Some(dir.join("controller-tools/bin/kubectl")), None]);
     }
