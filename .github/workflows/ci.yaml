@@ -1,10 +1,11 @@
-# Runs lint and the default test suites on pull requests and on the main branch.
+# Runs lint and the default test suites on pull requests, on the main branch and before a release.
 name: ci
 
 on:
   pull_request:
   push:
     branches: [main]
+  workflow_call:
 
 permissions:
   contents: read
@@ -32,13 +33,13 @@ jobs:
       image: rust:1.95.0-bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
       - name: Trust the checkout
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - name: Cache tools, Kubernetes binaries and kernels
-        uses: actions/cache@v4
+        uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
         with:
           path: ~/.cache/announcer
           key: tools-${{ matrix.suite }}-${{ hashFiles('rust-toolchain.toml', 'xtask/src/setup/**', 'xtask/src/kube*', 'xtask/src/kube/**') }}
@@ -54,7 +55,7 @@ jobs:
     timeout-minutes: 30
     container: rust:1.95.0-bookworm
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
       - name: Install the cross-compiler

@@ -30,7 +30,7 @@ jobs:
       # Users then need no Visual C++ runtime.
       CARGO_TARGET_X86_64_PC_WINDOWS_MSVC_RUSTFLAGS: -Ctarget-feature=+crt-static
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
       # A static binary runs on every distribution.
@@ -49,7 +49,7 @@ jobs:
         # This one is cross-compiled.
         if: matrix.platform != 'darwin-amd64'
         run: '"$PROGRAM" --help'
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         with:
           name: ${{ matrix.platform }}
           path: ${{ env.PROGRAM }}

@@ -5,6 +5,7 @@ mod build;
 mod demo;
 mod deploy;
 mod docs;
+mod fuzz;
 mod generate;
 mod image;
 mod kube;
@@ -63,6 +64,8 @@ enum Command {
     },
     /// Build the release artifacts: image, manifests, chart, kubectl plugin, SBOM and checksums
     Release(release::Options),
+    /// Check the dependencies against the RustSec advisory database, which is downloaded from GitHub
+    Advisories,
     /// Install kube-apiserver and etcd if needed, and print their paths, one per line
     KubeApiserver,
     /// Demonstrate a failover on a cluster in network namespaces
@@ -114,6 +117,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Deploy(options) => deploy::run(&workspace, &options),
         Command::Image { platform } => image::run(&workspace, &platform),
         Command::Release(options) => release::run(&workspace, &options),
+        Command::Advisories => lint::advisories(&workspace),
         Command::KubeApiserver => kube::print_paths(&workspace),
         Command::Demo(options) => demo::run(&workspace, &options),
         // The summary must be the last line of output, so a test failure only sets the exit code.

@@ -10,7 +10,7 @@ use clap::ValueEnum;
 use crate::setup::{self, Need};
 use crate::tally::Tally;
 use crate::workspace::{Profile, Workspace};
-use crate::{build, image, lab, lint, progress, release};
+use crate::{build, fuzz, image, lab, lint, progress, release};
 
 /// A test suite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -38,6 +38,8 @@ pub(crate) enum Suite {
     Kubelets,
     /// Image reproducibility and cross-compilation (opt-in)
     Image,
+    /// Coverage-guided fuzzing of the parsers, for --duration each (opt-in); does not require root
+    Fuzz,
 }
 
 /// Options for selecting test cases. They do not apply to `lint` and `unit`.
@@ -58,7 +60,7 @@ pub(crate) struct Selection {
     /// Seed of the random fault schedule. The default is a fixed seed
     #[arg(long)]
     seed: Option<u64>,
-    /// How long to inject random faults, such as 3m or 100h
+    /// How long to inject random faults or to run each fuzz target, such as 3m or 100h
     #[arg(long)]
     duration: Option<String>,
     /// Replay the schedule in this file in the simulator, and print what happens
@@ -86,7 +88,7 @@ impl Selection {
 }
 
 impl Suite {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::Lint,
         Self::Unit,
         Self::Simulation,
@@ -98,9 +100,10 @@ impl Suite {
         Self::Ecosystem,
         Self::Kubelets,
         Self::Image,
+        Self::Fuzz,
     ];
     /// Suites that run only if they are named on the command line.
-    const OPT_IN: [Self; 4] = [Self::Environments, Self::Ecosystem, Self::Kubelets, Self::Image];
+    const OPT_IN: [Self; 5] = [Self::Environments, Self::Ecosystem, Self::Kubelets, Self::Image, Self::Fuzz];
 
     fn name(self) -> &'static str {
         match self {
@@ -115,6 +118,7 @@ impl Suite {
             Self::Ecosystem => "ecosystem",
             Self::Kubelets => "kubelets",
             Self::Image => "image",
+            Self::Fuzz => "fuzz",
         }
     }
 
@@ -122,6 +126,7 @@ impl Suite {
         match self {
             Self::Lint => &[Need::Build, Need::Lint],
             Self::Simulation => &[],
+            Self::Fuzz => &[Need::Fuzz],
             Self::Unit | Self::Packets | Self::Image => &[Need::Build],
             Self::Lab | Self::Environments => &[Need::Build, Need::Kube, Need::Lab, Need::Routers, Need::Proxy],
             Self::Chaos => &[Need::Build, Need::Kube, Need::Lab],
@@ -132,7 +137,7 @@ impl Suite {
     }
 
     fn needs_root(self) -> bool {
-        !matches!(self, Self::Lint | Self::Unit | Self::Simulation | Self::Image)
+        !matches!(self, Self::Lint | Self::Unit | Self::Simulation | Self::Image | Self::Fuzz)
     }
 }
 
@@ -181,6 +186,7 @@ pub(crate) fn run(workspace: &Workspace, named: &[Suite], selection: &Selection)
             Suite::Unit => build::unit(workspace.cargo().args(["test", "--locked", "--workspace", "--no-fail-fast"]))?,
             Suite::Simulation => simulation(workspace, selection)?,
             Suite::Image => image::check::run(workspace)?,
+            Suite::Fuzz => fuzz::run(workspace, selection.filter.as_deref(), selection.duration.as_deref())?,
             Suite::Packets
             | Suite::Lab
             | Suite::Chaos

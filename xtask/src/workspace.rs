@@ -63,6 +63,11 @@ impl Workspace {
         self.target.join("kernels")
     }
 
+    /// Returns the target directory of the fuzz workspace, which also holds the corpus that the fuzzer builds.
+    pub(crate) fn fuzz(&self) -> PathBuf {
+        self.target.join("fuzz")
+    }
+
     /// Returns the path of a workspace binary.
     pub(crate) fn binary(&self, profile: Profile, name: &str) -> PathBuf {
         self.target.join(profile.dir()).join(name)

@@ -1,5 +1,6 @@
 //! `cargo xtask lint`: static checks of the code, the dependencies and the text.
 
+mod actions;
 mod language;
 pub(crate) mod links;
 
@@ -29,8 +30,8 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
 
 /// Runs every check, even if an earlier one fails.
 pub(crate) fn checks(workspace: &Workspace) -> Tally {
-    let checks: [fn(&Workspace) -> Result<()>; 7] =
-        [language::check, links::check, format, clippy, clippy_bpf, rustdoc, dependencies];
+    let checks: [fn(&Workspace) -> Result<()>; 8] =
+        [language::check, links::check, actions::check, format, clippy, clippy_bpf, rustdoc, dependencies];
     let mut tally = Tally::default();
     for check in checks {
         tally += match check(workspace) {
@@ -69,9 +70,23 @@ fn rustdoc(workspace: &Workspace) -> Result<()> {
 }
 
 fn dependencies(workspace: &Workspace) -> Result<()> {
+    cargo_deny(workspace, &["bans", "licenses", "sources"])
+}
+
+/// Checks the dependencies against the RustSec advisory database. This is not one of the [`checks`], because its result
+/// changes without a commit.
+///
+/// # Errors
+/// Fails if the database cannot be downloaded, or a dependency is vulnerable, unmaintained or yanked.
+pub(crate) fn advisories(workspace: &Workspace) -> Result<()> {
+    setup::run(workspace, &[Need::Lint])?;
+    cargo_deny(workspace, &["advisories"])
+}
+
+fn cargo_deny(workspace: &Workspace, checks: &[&str]) -> Result<()> {
     let mut command = Command::new(workspace.tools().join("bin/cargo-deny"));
     command.current_dir(workspace.root());
-    command.args(["--locked", "check", "--hide-inclusion-graph", "bans", "licenses", "sources"]);
+    command.args(["--locked", "check", "--hide-inclusion-graph"]).args(checks);
     progress::step("cargo deny", &mut command)
 }
 

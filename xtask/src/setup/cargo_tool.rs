@@ -11,6 +11,8 @@ use crate::workspace::Workspace;
 
 /// cargo-deny, which checks the dependencies' licences and sources, and finds duplicates.
 pub(crate) const CARGO_DENY: CargoTool = CargoTool { name: "cargo-deny", version: "0.20.2", about: "3 minutes" };
+/// cargo-fuzz, which builds and runs the fuzz targets.
+pub(crate) const CARGO_FUZZ: CargoTool = CargoTool { name: "cargo-fuzz", version: "0.13.2", about: "a minute" };
 /// mdBook, which builds the documentation site.
 pub(crate) const MDBOOK: CargoTool = CargoTool { name: "mdbook", version: "0.5.2", about: "3 minutes" };
 /// The mdBook plugin that renders Mermaid diagrams in the documentation site.

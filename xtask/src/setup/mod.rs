@@ -43,11 +43,13 @@ pub(crate) enum Need {
     Vm,
     /// cargo-deny, which checks the dependencies' licences and sources.
     Lint,
+    /// cargo-fuzz, and the C++ compiler that builds libFuzzer.
+    Fuzz,
 }
 
 impl Need {
-    /// The dependency groups that `cargo xtask setup` installs. `Dns` and `Kubelets` are excluded: they are slow to
-    /// install, and only opt-in test suites need them.
+    /// The dependency groups that `cargo xtask setup` installs. `Dns`, `Kubelets` and `Fuzz` are excluded: they are
+    /// slow to install, and only opt-in test suites need them.
     pub(crate) const DEFAULT: [Self; 7] =
         [Self::Build, Self::Kube, Self::Lab, Self::Routers, Self::Proxy, Self::Vm, Self::Lint];
 }
@@ -77,6 +79,9 @@ const PROXY_TOOLS: &[Tool] = &[Tool::new("nft", "nftables"), Tool::new("iptables
 /// The interpreter that firewalld's scripts name.
 const ECOSYSTEM_TOOLS: &[Tool] = &[Tool::new("/usr/bin/python3", "python3")];
 
+/// The compiler for libFuzzer.
+const FUZZ_TOOLS: &[Tool] = &[Tool::new("c++", "g++")];
+
 /// Installs the missing dependencies of `needs`.
 ///
 /// # Errors
@@ -93,6 +98,7 @@ pub(crate) fn run(workspace: &Workspace, needs: &[Need]) -> Result<()> {
         tools(Need::Proxy, PROXY_TOOLS),
         tools(Need::Dns, ECOSYSTEM_TOOLS),
         tools(Need::Vm, VM_TOOLS),
+        tools(Need::Fuzz, FUZZ_TOOLS),
     ];
     let mut packages: Vec<String> = wanted
         .into_iter()
@@ -133,12 +139,16 @@ pub(crate) fn run(workspace: &Workspace, needs: &[Need]) -> Result<()> {
         changed |= unpacked::CONTAINERD.ensure(workspace, &mut apt)?;
         changed |= unpacked::REGISTRY.ensure(workspace, &mut apt)?;
         changed |= kube::ensure_kubelets(workspace, &mut apt)?;
+        changed |= kube::ensure_release_tools(workspace, &mut apt)?;
     }
     if needs.contains(&Need::Vm) {
         changed |= kernels::ensure(workspace)?;
     }
     if needs.contains(&Need::Lint) {
         changed |= CARGO_DENY.ensure(workspace)?;
+    }
+    if needs.contains(&Need::Fuzz) {
+        changed |= cargo_tool::CARGO_FUZZ.ensure(workspace)?;
     }
     shared::keep(workspace, changed);
     if changed {
