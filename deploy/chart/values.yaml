@@ -12,7 +12,7 @@ commonAnnotations: {}
 
 image:
   repository: announcer
-  # Defaults to the chart's version.
+  # Defaults to the chart's version. May end in a digest, as it does in a released chart: 1.2.3@sha256:0123…
   tag: ""
   # Pins the image, such as sha256:0123…; the container runtime then ignores the tag.
   digest: ""

@@ -13,6 +13,7 @@ mod machine;
 mod manifests;
 mod operator;
 mod own_addresses;
+mod publish;
 mod release;
 
 use std::time::Duration;
@@ -65,6 +66,9 @@ pub fn all() -> Vec<Case> {
         case("custom_image_installs_and_uninstalls_with_documented_commands", release::own_image).group("release"),
         case("xtask_deploy_pushes_image_and_installs_after_confirmation", deploy::installs).group("release"),
         case("release_chart_installs_from_oci_registry", release::chart).group("release chart"),
+        case("release_signatures_verify_and_detect_tampering", publish::signatures).group("release signatures"),
+        case("release_workflow_passes_actionlint_and_builds_without_write_access", publish::workflows)
+            .group("release signatures"),
         case("demo_runs_release_binaries_and_rejects_corrupted_ones", demo::from_release).group("demo"),
         case("release_files_contain_no_placeholders", release::filled_in).group("release chart"),
         case("api_server_vip_survives_control_plane_node_failure", api_server::outlives_its_leader)

@@ -9,6 +9,7 @@ use super::{
     kubernetes::Kubernetes,
     load::REQUEST_TIMEOUT,
     machine::{GUEST, image, program, reference},
+    publish,
 };
 use crate::{
     cluster::{Cluster, SYSTEM},
@@ -29,7 +30,7 @@ use crate::{
 const NETWORKS: (&str, &str) = ("10.0.10.", "10.25.150.");
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn files() -> anyhow::Result<PathBuf> {
+pub(super) fn files() -> anyhow::Result<PathBuf> {
     Ok(image("announcer")?.with_file_name("release-files"))
 }
 
@@ -132,16 +133,16 @@ pub(super) fn own_image(scope: &mut Scope) -> anyhow::Result<()> {
     terminal.write("kustomization.yaml", &OWN_OVERLAY.text()?)?;
     let printed = terminal.run(&INSTALL_OVERLAY.text()?)?;
     ensure!(printed.contains("n1"), "the status lists no node: {printed}");
-    ensure_image(&kubernetes.cluster)?;
+    ensure_image(&kubernetes.cluster, &reference("announcer"))?;
     terminal.write("announcer-cleanup/kustomization.yaml", &CLEANUP_OVERLAY.text()?)?;
     terminal.run(&REMOVE_OVERLAY.text()?)?;
     ensure_removed(kubernetes)
 }
 
-fn ensure_image(cluster: &Cluster) -> anyhow::Result<()> {
+fn ensure_image(cluster: &Cluster, expected: &str) -> anyhow::Result<()> {
     let get = ["--namespace", SYSTEM, "get", "ds/announcer", "--output=jsonpath={..image}"];
     let image = cluster.control.kubectl_checked(&get)?;
-    ensure!(image == format!("localhost:5000/{}", reference("announcer")), "unexpected agent image {image}");
+    ensure!(image == format!("localhost:5000/{expected}"), "unexpected agent image {image}");
     Ok(())
 }
 
@@ -160,27 +161,19 @@ pub(super) fn ensure_removed(kubernetes: &Kubernetes) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Pushes the chart with the release workflow's command, and installs it as the release notes describe.
+/// Publishes the chart with the release workflow's commands, and installs it as the release notes describe.
 pub(super) fn chart(scope: &mut Scope) -> anyhow::Result<()> {
     program("helm")?;
     let cluster = Cluster::bare(scope.run, Shape { nodes: 1, clients: 1 })?;
     let _registry = registry(scope.run, "lan", &cluster.lab.lan)?;
     let (files, notes) = (files()?.display().to_string(), notes()?);
-    let mut terminal = Terminal::new(&cluster)?;
-    // This registry has no TLS.
-    terminal.prelude = r#"helm() { command helm "$@" --plain-http; }"#.to_owned();
-    let workflow = include_str!("../../.github/workflows/release.yaml");
-    let push =
-        workflow.lines().find(|line| line.contains("helm push")).context("the workflow has no `helm push` command")?;
-    let push = push.replace("target/release/files", &files);
-    let push = format!("registry=localhost:5000 version={}\n{push}", env!("CARGO_PKG_VERSION"));
-    wait_for("the registry accepts the chart", TIMEOUT, || terminal.run(&push).map(|_| true))?;
+    let (terminal, digest) = publish::published(&cluster)?;
 
     let blocks = pages::blocks_of("INSTALL.md", &notes);
     let install = CHART_FROM_REGISTRY.text()?.replace("<your registry>", "localhost:5000");
     let commands = blocks.iter().find(|block| block.text.contains(&install));
     terminal.run(&commands.with_context(|| format!("the release notes lack {install}"))?.text)?;
-    ensure_image(&cluster)?;
+    ensure_image(&cluster, &format!("{}@{digest}", reference("announcer")))?;
 
     // The Flux and Argo CD examples must refer to the pushed chart.
     let mut found = 0;
@@ -241,7 +234,7 @@ pub(super) fn filled_in(_: &mut Scope) -> anyhow::Result<()> {
 
 /// Starts an image registry on a machine's loopback interface, because containerd allows plain HTTP for loopback
 /// addresses. All registries in a test run share their storage.
-fn registry(run: RunId, name: &str, machine: &Namespace) -> anyhow::Result<Process> {
+pub(super) fn registry(run: RunId, name: &str, machine: &Namespace) -> anyhow::Result<Process> {
     let settings = run.directory().join("registry.yaml");
     let files = run.directory().join("registry");
     let text = format!(

@@ -20,6 +20,7 @@ const MONITORING: &str = "docs/guides/monitoring.md";
 const OPERATIONS: &str = "docs/guides/operations.md";
 const PROXMOX: &str = "docs/guides/proxmox.md";
 const TALOS: &str = "docs/guides/talos.md";
+const VERIFY: &str = "docs/guides/verify.md";
 const TROUBLESHOOTING: &str = "docs/troubleshooting.md";
 
 /// Declares a constant for each documentation code block that a test runs.
@@ -42,6 +43,7 @@ taken! {
     WHO_ANNOUNCES: FIRST_SERVICE "-o jsonpath=",
     PLUGIN: FIRST_SERVICE "kubectl announcer vips",
     DEMO_OF_RELEASE: INSTALL "demo --release",
+    VERIFY_SIGNATURES: VERIFY "cosign verify",
     XTASK_DEPLOY: INSTALL "deploy --image <your registry>/announcer\n",
     XTASK_DEPLOY_PULL_SECRET: INSTALL "--pull-secret",
     XTASK_DEPLOY_PRINT: INSTALL "--print",
@@ -90,6 +92,8 @@ pub(crate) const NOT_RUN: &[(Place, &str)] = &[
     (Place(INSTALL, "docker buildx build"), "needs Docker and the public Rust image"),
     (Place(INSTALL, "podman build"), "needs Podman and the public Rust image"),
     (Place(INSTALL, "git tag"), "needs GitHub"),
+    (Place(VERIFY, "--certificate-identity"), "needs GitHub and Sigstore; the test uses a local key"),
+    (Place(VERIFY, "gh attestation"), "needs GitHub"),
     (Place(README, "cargo xtask deploy"), "the same command is tested from the installation guide"),
     (Place(README, "cargo xtask test"), "repeats the commands of the demo page"),
     (Place(DEMO, "cargo xtask test"), "runs these tests"),

@@ -1,7 +1,7 @@
 //! Writes a container image as a reproducible OCI archive, without a container engine. containerd, skopeo, Podman and
 //! Docker can read the result.
 
-use std::io::Write as _;
+use std::{fs::File, io::Write as _, path::Path};
 
 use anyhow::{Context as _, Result};
 use flate2::{Compression, GzBuilder};
@@ -85,6 +85,18 @@ pub(crate) fn write(metadata: &Metadata, programs: &[Program]) -> Result<(Vec<u8
         tar.add(&path_of(digest), 0o644, blob)?;
     }
     Ok((tar.finish()?, digest))
+}
+
+/// Returns the digest of the image index in an archive that [`write()`] has produced.
+///
+/// # Errors
+/// Fails if the file cannot be read or is not such an archive.
+pub(crate) fn digest_in(path: &Path) -> Result<String> {
+    let mut archive = tar::Archive::new(File::open(path).with_context(|| format!("cannot read {}", path.display()))?);
+    let index = archive.entries()?.flatten().find(|entry| *entry.path_bytes() == *b"index.json");
+    let index: Option<Value> = index.and_then(|entry| serde_json::from_reader(entry).ok());
+    let digest = index.and_then(|index| Some(index["manifests"][0]["digest"].as_str()?.to_owned()));
+    digest.with_context(|| format!("{} is not an OCI archive; build the image again", path.display()))
 }
 
 /// Returns the path of a descriptor's blob in the archive.

@@ -2,7 +2,7 @@
 //!
 //! The caller provides the image name and the download URL, which are substituted into the manifests, the chart, the
 //! krew manifest and the notes. A release therefore has no placeholders, and the repository does not hard-code an
-//! owner.
+//! owner. The manifests and the chart name the image by digest, so moving its tag does not change what is installed.
 
 mod plugin;
 mod sbom;
@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use crate::image::{
     self, Platform,
-    archive::{Tar, compressed, sha256},
+    archive::{Tar, compressed, digest_in, sha256},
 };
 use crate::setup::{self, Need};
 use crate::workspace::{Profile, Workspace};
@@ -38,7 +38,7 @@ pub(crate) struct Options {
     /// Comma-separated platforms to build for (default: all)
     #[arg(long, value_delimiter = ',')]
     platform: Vec<Platform>,
-    /// Skip the image, which takes most of the build time
+    /// Skip the image, which takes most of the build time. The manifests and the chart then name no digest
     #[arg(long)]
     without_image: bool,
     /// Directory of kubectl plugin binaries, such as darwin-arm64/kubectl-announcer (default: build one for this machine)
@@ -66,12 +66,15 @@ impl Options {
 /// Fails if a build fails or a file cannot be written.
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let files = workspace.binary(Profile::Release, "files");
-    write_files(workspace, options, &files, Profile::Release)?;
+    let platforms = if options.platform.is_empty() { &Platform::ALL[..] } else { &options.platform };
+    let archive = (!options.without_image).then(|| image::build_archive(workspace, platforms)).transpose()?;
+    write_files(workspace, options, archive.as_deref(), &files, Profile::Release)?;
     println!("{}", files.display());
     Ok(())
 }
 
-/// Writes the release files, except the image, for tests that use a registry on loopback.
+/// Writes the release files for tests that use a registry on loopback. They name the image of [`image::for_tests`], but
+/// do not include it.
 ///
 /// # Errors
 /// Fails if a build fails or a file cannot be written.
@@ -79,11 +82,17 @@ pub(crate) fn for_tests(workspace: &Workspace) -> Result<()> {
     let files = workspace.binary(Profile::Debug, "release-files");
     let (image, url) = ("localhost:5000/announcer".to_owned(), files.display().to_string());
     let options = Options { image, url, platform: Vec::new(), without_image: true, plugins: None };
-    write_files(workspace, &options, &files, Profile::Debug)
+    write_files(workspace, &options, Some(&workspace.image(Profile::Debug, "announcer")), &files, Profile::Debug)
 }
 
-/// Writes the release into `files`. `profile` is the build profile of the binaries.
-fn write_files(workspace: &Workspace, options: &Options, files: &Path, profile: Profile) -> Result<()> {
+/// Writes the release into `files`. `archive` is the image, and `profile` is the build profile of the binaries.
+fn write_files(
+    workspace: &Workspace,
+    options: &Options,
+    archive: Option<&Path>,
+    files: &Path,
+    profile: Profile,
+) -> Result<()> {
     if files.exists() {
         fs::remove_dir_all(files).with_context(|| format!("cannot remove {}", files.display()))?;
     }
@@ -92,18 +101,19 @@ fn write_files(workspace: &Workspace, options: &Options, files: &Path, profile: 
         let path = files.join(name);
         fs::write(&path, content).with_context(|| format!("cannot write {}", path.display()))
     };
-    if !options.without_image {
-        let platforms = if options.platform.is_empty() { &Platform::ALL[..] } else { &options.platform };
-        fs::copy(image::build_archive(workspace, platforms)?, files.join("announcer-image.tar"))?;
+    let digest = archive.map(digest_in).transpose()?;
+    let tag = digest.map_or_else(|| VERSION.to_owned(), |digest| format!("{VERSION}@{digest}"));
+    if let Some(archive) = archive.filter(|_| !options.without_image) {
+        fs::copy(archive, files.join("announcer-image.tar"))?;
     }
     for (name, overlay) in
         [("install.yaml", "base"), ("install-talos.yaml", "overlays/talos"), ("cleanup.yaml", "cleanup")]
     {
-        write(name, manifests(workspace, overlay, &options.image)?.as_bytes())?;
+        write(name, manifests(workspace, overlay, &options.image, &tag)?.as_bytes())?;
     }
-    write("viewers.yaml", manifests(workspace, "viewers", &options.image)?.as_bytes())?;
-    write("operators.yaml", manifests(workspace, "operators", &options.image)?.as_bytes())?;
-    write(&format!("announcer-chart-{VERSION}.tgz"), &chart(workspace, options)?)?;
+    write("viewers.yaml", manifests(workspace, "viewers", &options.image, &tag)?.as_bytes())?;
+    write("operators.yaml", manifests(workspace, "operators", &options.image, &tag)?.as_bytes())?;
+    write(&format!("announcer-chart-{VERSION}.tgz"), &chart(workspace, options, &tag)?)?;
     let plugins = match &options.plugins {
         Some(directory) => plugin::Binary::all_in(directory)?,
         None => vec![plugin::Binary::native(build::plugin(workspace, profile)?)?],
@@ -121,16 +131,17 @@ fn write_files(workspace: &Workspace, options: &Options, files: &Path, profile: 
             fs::copy(built, files.join(name)).with_context(|| format!("cannot copy {}", built.display()))?;
         }
     }
-    write("INSTALL.md", notes(options)?.as_bytes())?;
+    write("INSTALL.md", notes(options, &tag)?.as_bytes())?;
     write("sha256sums.txt", sums(files)?.as_bytes())
 }
 
 /// Renders the kustomize directory `overlay`, a path below deploy/, with the agent's image set to the release's image.
-fn manifests(workspace: &Workspace, overlay: &str, image: &str) -> Result<String> {
+/// `tag` may end in a digest.
+fn manifests(workspace: &Workspace, overlay: &str, image: &str, tag: &str) -> Result<String> {
     kustomize(workspace, |deploy| {
         json!({
             "resources": [format!("{deploy}/{overlay}")],
-            "images": [{"name": "announcer", "newName": image, "newTag": VERSION}],
+            "images": [{"name": "announcer", "newName": image, "newTag": tag}],
         })
     })
 }
@@ -168,14 +179,14 @@ fn kubectl(workspace: &Workspace) -> Result<PathBuf> {
 }
 
 /// Packages the Helm chart with the release's image as its default.
-fn chart(workspace: &Workspace, options: &Options) -> Result<Vec<u8>> {
+fn chart(workspace: &Workspace, options: &Options, tag: &str) -> Result<Vec<u8>> {
     let root = workspace.root().join("deploy/chart");
     let mut tar = Tar::new();
     for file in files_below(&root)? {
         let mut content = fs::read(&file)?;
         let name = file.strip_prefix(&root)?.display().to_string();
         if name == "values.yaml" {
-            content = with_image(&String::from_utf8(content)?, &options.image)?.into_bytes();
+            content = with_image(&String::from_utf8(content)?, &options.image, tag)?.into_bytes();
         }
         tar.add(&format!("announcer/{name}"), 0o644, &content)?;
     }
@@ -183,12 +194,20 @@ fn chart(workspace: &Workspace, options: &Options) -> Result<Vec<u8>> {
     compressed(&tar.finish()?)
 }
 
-fn with_image(values: &str, image: &str) -> Result<String> {
-    const LINE: &str = "  repository: announcer\n";
-    if values.matches(LINE).count() != 1 {
-        bail!("cannot set the release image: deploy/chart/values.yaml must contain the line {LINE:?} exactly once");
+/// Sets the image in the chart's values. The digest is part of `image.tag`: in `image.digest`, it would silently
+/// override a tag that the user sets.
+fn with_image(values: &str, image: &str, tag: &str) -> Result<String> {
+    let mut values = values.to_owned();
+    for (line, new) in [
+        ("  repository: announcer\n", format!("  repository: {image}\n")),
+        ("  tag: \"\"\n", format!("  tag: \"{tag}\"\n")),
+    ] {
+        if values.matches(line).count() != 1 {
+            bail!("cannot set the release image: deploy/chart/values.yaml must contain the line {line:?} exactly once");
+        }
+        values = values.replace(line, &new);
     }
-    Ok(values.replace(LINE, &format!("  repository: {image}\n")))
+    Ok(values)
 }
 
 /// Lists the files in a directory recursively, in sorted order.
@@ -228,7 +247,7 @@ fn manual(program: &Path) -> Result<Vec<u8>> {
 }
 
 /// Returns the release notes, which are the installation instructions for this release.
-fn notes(options: &Options) -> Result<String> {
+fn notes(options: &Options, tag: &str) -> Result<String> {
     let (Options { image, url, .. }, charts, page) = (options, options.charts(), options.chart_page());
     let section = |title: &str| {
         let found = page.split("\n## ").find(|section| section.starts_with(title));
@@ -243,8 +262,9 @@ fn notes(options: &Options) -> Result<String> {
          kubectl create namespace announcer-system\n    \
          kubectl label namespace announcer-system pod-security.kubernetes.io/enforce=privileged\n    \
          helm install announcer oci://{charts}/announcer --version {VERSION} --namespace announcer-system\n\n\
-         The chart is also available at {url}/announcer-chart-{VERSION}.tgz. The image is `{image}:{VERSION}`.\n\
-         `sha256sum --check --ignore-missing sha256sums.txt` verifies downloaded files.\n\n## {}\n## {}",
+         The chart is also available at {url}/announcer-chart-{VERSION}.tgz. The image is `{image}:{tag}`.\n\
+         `sha256sum --check --ignore-missing sha256sums.txt` verifies downloaded files. To verify the signatures and \
+         the provenance, see `docs/guides/verify.md` in the repository.\n\n## {}\n## {}",
         section("Flux")?,
         section("Argo CD")?
     ))
@@ -272,7 +292,8 @@ mod tests {
             without_image: true,
             plugins: None,
         };
-        let notes = notes(&options).unwrap();
+        let notes = notes(&options, "1@sha256:abc").unwrap();
+        assert!(notes.contains("ghcr.io/someone/announcer:1@sha256:abc"), "{notes}");
         assert!(notes.contains("    release=https://example.org/v1\n"), "{notes}");
         assert!(notes.contains("repoURL: ghcr.io/someone/charts\n"), "{notes}");
         for text in [&notes, &options.chart_page()] {
@@ -280,7 +301,10 @@ mod tests {
         }
         assert!(notes.contains(" oci://ghcr.io/someone/charts/announcer --version "), "{notes}");
         let values = fs::read_to_string(Workspace::find().root().join("deploy/chart/values.yaml")).unwrap();
-        assert!(with_image(&values, &options.image).unwrap().contains("repository: ghcr.io/someone/announcer\n"));
-        assert!(with_image("image: {}\n", &options.image).is_err());
+        let values = with_image(&values, &options.image, "1@sha256:abc").unwrap();
+        assert!(
+            values.contains("repository: ghcr.io/someone/announcer\n") && values.contains("tag: \"1@sha256:abc\"\n")
+        );
+        assert!(with_image("image: {}\n", &options.image, "1").is_err());
     }
 }
