@@ -1,18 +1,18 @@
 //! Typed access to the datapath's maps.
 
 use std::{
-    fmt,
+    fmt, io,
     os::fd::{AsFd, AsRawFd, BorrowedFd},
 };
 
 use announcer_ebpf::abi::{
-    Addr, AffinityEntry, BloomFilter, EndpointEntry, Event, FlowEntry, FlowKey, FlowTableKey, HalfOpenFlow,
-    HalfOpenPlaces, LinkEntry, NodeEntry, Outcome, PeerEntry, PeerKey, Quota, RangeKey, Runtime, ServiceEntry,
-    ServiceKey, SourceEntry, Ticks, VipCounters, VipEntry, map,
+    Addr, AffinityEntry, BloomFilter, EndpointEntry, Event, FlowEntry, FlowKey, FlowTableKey, HalfOpenPlaces,
+    LinkEntry, NodeEntry, Outcome, PeerEntry, PeerKey, Quota, RangeKey, Runtime, ServiceEntry, ServiceKey, SourceEntry,
+    Ticks, VipCounters, VipEntry, map,
 };
 use announcer_node::map_sync::Error as StoreError;
 use aya::{
-    Ebpf, Pod,
+    Ebpf,
     maps::{HashMap, LpmTrie, Map, MapData, MapError, PerCpuArray, RingBuf, lpm_trie::Key},
 };
 use ipnet::IpNet;
@@ -22,7 +22,7 @@ use super::{
     Contents, Error, OBJECT, Pins, Sizes, Store,
     load::load,
     mmap::{TablesInfo, TablesView, map_tables},
-    sys,
+    retain::{HalfOpenTable, retain},
     tables::Tables,
     upgrade::describe,
 };
@@ -37,7 +37,7 @@ pub struct Maps {
     sources: LpmTrie<MapData, Addr, SourceEntry>,
     ranges: LpmTrie<MapData, RangeKey, u32>,
     flows: MapData,
-    half_open: MapData,
+    half_open: HalfOpenTable,
     affinity: MapData,
     shared_ports: MapData,
     events: RingBuf<MapData>,
@@ -90,8 +90,8 @@ impl Maps {
         let (memory, info) = map_tables(open)?;
         let mut tables = Tables::adopt(TablesView(memory), info.services);
         let half_open = open(map::HALF_OPEN).map_err(named(map::HALF_OPEN))?;
-        let places = half_open.info().map_err(named(map::HALF_OPEN))?.max_entries();
-        init_half_open_table(&mut tables, places)?;
+        let half_open = HalfOpenTable::new(half_open).map_err(|error| Error::of_map(map::HALF_OPEN, error))?;
+        init_half_open_table(&mut tables, half_open.capacity())?;
         Ok(Self {
             info,
             tables,
@@ -117,7 +117,7 @@ impl Maps {
     /// The capacities of the flow table and of the table of half-open connections; 0 if unknown.
     #[must_use]
     pub fn max_flows(&self) -> [u32; 2] {
-        [&self.flows, &self.half_open].map(|map| map.info().map_or(0, |info| info.max_entries()))
+        [self.flows.info().map_or(0, |info| info.max_entries()), self.half_open.capacity()]
     }
 
     /// The current runtime settings in the header of `TABLES`.
@@ -249,6 +249,10 @@ fn check_removed(name: &'static str, result: Result<(), MapError>) -> Result<(),
 
 fn check(name: &'static str, result: Result<(), MapError>) -> Result<(), StoreError> {
     result.map_err(|error| StoreError::of_map(name, error))
+}
+
+fn in_map(name: &'static str) -> impl Fn(io::Error) -> StoreError {
+    move |error| StoreError::of_map(name, error)
 }
 
 impl Store for Maps {
@@ -384,18 +388,17 @@ impl Store for Maps {
     fn retain_flows(&self, keep: &mut dyn FnMut(&FlowTableKey, &FlowEntry, bool) -> bool) -> Result<bool, StoreError> {
         // The datapath may move a flow from `HALF_OPEN` to `FLOWS` at any time, so scanning in the opposite order would
         // miss flows. Expired half-open flows that remain need no further pass, because new flows overwrite them.
-        retain(map::HALF_OPEN, &self.half_open, |_: &u32, place: &HalfOpenFlow| {
-            place.is_free() || keep(&place.key(), &place.flow, true)
-        })?;
-        retain(map::FLOWS, &self.flows, |key, entry| keep(key, entry, false))
+        self.half_open.retain(|slot| keep(&slot.key(), &slot.flow, true)).map_err(in_map(map::HALF_OPEN))?;
+        retain(&self.flows, |key, entry| keep(key, entry, false)).map_err(in_map(map::FLOWS))
     }
 
     fn retain_affinities(&self, keep: &mut dyn FnMut(&FlowKey, &AffinityEntry) -> bool) -> Result<bool, StoreError> {
-        retain(map::AFFINITY, &self.affinity, keep)
+        retain(&self.affinity, keep).map_err(in_map(map::AFFINITY))
     }
 
     fn retain_shared_ports(&self, keep: &mut dyn FnMut(u32, Ticks) -> bool) -> Result<(), StoreError> {
-        retain(map::SHARED_PORTS, &self.shared_ports, |at: &u32, set: &Ticks| *set == 0 || keep(*at, *set)).map(drop)
+        let retained = retain(&self.shared_ports, |at: &u32, set: &Ticks| *set == 0 || keep(*at, *set));
+        retained.map(drop).map_err(in_map(map::SHARED_PORTS))
     }
 
     fn udp_quota(&self, map: usize) -> Quota {
@@ -428,41 +431,6 @@ fn source_key(net: IpNet) -> Key<Addr> {
 
 fn range_key(group: u32, net: IpNet) -> Key<RangeKey> {
     Key::new(GROUP_BITS + bits(net), RangeKey::new(group, net.network().into()))
-}
-
-/// Maximum number of entries to remove from a BPF map in one pass. The limit exists because removal blocks the agent's
-/// event loop.
-const MAX_REMOVED: usize = 16_384;
-
-/// Removes the map entries for which `keep` returns false. An entry is kept if the datapath has changed it since it was
-/// read.
-///
-/// Returns false if `MAX_REMOVED` was reached, in which case there may be more entries to remove.
-fn retain<K: Pod, V: Pod>(
-    name: &'static str,
-    map: &MapData,
-    mut keep: impl FnMut(&K, &V) -> bool,
-) -> Result<bool, StoreError> {
-    let mut removed = Vec::<(K, V)>::new();
-    read_all(name, map, |key: &K, value: &V| {
-        if !keep(key, value) && removed.len() < MAX_REMOVED {
-            removed.push((*key, *value));
-        }
-    })?;
-    let fd = map.fd().as_fd();
-    for (key, value) in &removed {
-        let (key, value) = (sys::bytes_of(key), sys::bytes_of(value));
-        let mut now = vec![0; value.len()];
-        let is_unchanged = sys::lookup(fd, key, &mut now).map(|is_there| is_there && now == value);
-        let done =
-            is_unchanged.and_then(|is_unchanged| if is_unchanged { sys::remove(fd, key, &mut now) } else { Ok(()) });
-        done.map_err(|error| StoreError::of_map(name, error))?;
-    }
-    Ok(removed.len() < MAX_REMOVED)
-}
-
-fn read_all<K: Pod, V: Pod>(name: &'static str, map: &MapData, each: impl FnMut(&K, &V)) -> Result<(), StoreError> {
-    sys::for_each(map.fd().as_fd(), each).map_err(|error| StoreError::of_map(name, error))
 }
 
 #[cfg(test)]

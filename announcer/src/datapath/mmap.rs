@@ -189,7 +189,8 @@ impl<T> Section<T> {
         size_of::<T>() / WORD
     };
 
-    const fn new(offset: usize, len: u32) -> Self {
+    /// Describes an array of `len` elements at a byte offset.
+    pub(super) const fn new(offset: usize, len: u32) -> Self {
         assert!(offset.is_multiple_of(WORD));
         Self { first: offset / WORD, len, of: PhantomData }
     }
@@ -219,6 +220,15 @@ pub(super) const SLOTS: Section<u64> = Section::new(offset_of!(Tables, slots), M
 /// Typed access to [`Tables`].
 #[derive(Debug)]
 pub(super) struct TablesView<W = MappedWords>(pub(super) W);
+
+impl TablesView {
+    /// Returns the indices of the elements whose last word is not zero.
+    pub(super) fn with_last_word_set<T>(&self, section: Section<T>) -> impl Iterator<Item = u32> {
+        let elements = self.0.words()[section.first..].chunks_exact(Section::<T>::STRIDE);
+        let is_set = |words: &[AtomicU64]| words[Section::<T>::STRIDE - 1].load(Ordering::Acquire) != 0;
+        (0..section.len).zip(elements).filter(move |(_, words)| is_set(words)).map(|(index, _)| index)
+    }
+}
 
 impl<W: WordStore> TablesView<W> {
     /// Reads an element, or returns `None` if the index is out of bounds. Only individual words are read atomically.

@@ -16,6 +16,7 @@ mod maps;
 mod mmap;
 mod object;
 mod packet_log;
+mod retain;
 mod sizes;
 pub mod sync;
 mod sys;
