@@ -109,6 +109,7 @@ impl FailureDetector {
         // Probes that were sent on an interface that has since been replaced will not be answered.
         for peer in self.peers.values_mut() {
             peer.paths.retain(|name, _| segments.contains_key(name));
+            peer.skip_until = Moment::default();
         }
         for (name, port) in &targets.links {
             let segment = segments.entry(name.clone()).or_insert_with(|| Segment::new(*port, self.timing));
@@ -154,8 +155,9 @@ impl FailureDetector {
 
     /// Probes `node` immediately, because a peer has reported that `node` stopped or resumed answering probes.
     pub fn probe_now(&mut self, node: &str) {
-        let paths = self.peers.get_mut(node).into_iter().flat_map(|peer| peer.paths.values_mut());
-        paths.for_each(|path| path.is_urgent = true);
+        let Some(peer) = self.peers.get_mut(node) else { return };
+        peer.skip_until = Moment::default();
+        peer.paths.values_mut().for_each(|path| path.is_urgent = true);
     }
 
     /// Handles a frame received on an interface. Returns whether it is a valid reply to one of this node's probes.
@@ -236,7 +238,7 @@ impl FailureDetector {
         self.segments.values_mut().for_each(|segment| segment.needs_witness = false);
         let is_full_mesh = watch_ring::is_full_mesh(&self.targets);
         let mut urgent = false;
-        for (node, peer) in &mut self.peers {
+        for (node, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.skip_until <= now) {
             let before = peer.health;
             peer.update(&self.segments, now, self.stalled);
             if peer.health != before {
@@ -257,6 +259,10 @@ impl FailureDetector {
         let mut next = self.changed.map(|changed| Moment(changed.0 + DEBOUNCE));
         let mut no_later_than = |at: Option<Moment>| next = next.into_iter().chain(at).min();
         for peer in self.peers.values_mut() {
+            if peer.skip_until > now {
+                no_later_than(Some(peer.skip_until));
+                continue;
+            }
             no_later_than(peer.send_probes(&mut self.segments, now, &mut self.outbox));
             no_later_than(peer.send_states(&self.targets.states, &self.segments, now, &mut self.outbox));
         }

@@ -154,7 +154,7 @@ impl PeerPath {
             match peer.closely_watched {
                 _ if peer.is_dead => RECOVERY_INTERVAL,
                 true if needs_witness => timeout,
-                true => self.timing.close_interval(),
+                true => self.timing.until_next_round(last_sent_at),
                 false => RARE_INTERVAL + self.rare_spread(),
             }
         } else if peer.phase == ProbePhase::Suspected || (silence < self.timing.unknown_after() && !peer.is_dead) {

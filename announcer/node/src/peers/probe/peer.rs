@@ -46,6 +46,9 @@ pub(super) struct ProbedPeer {
     recovered_at: Option<Moment>,
     /// When the peer was removed from the probe targets.
     pub(super) untargeted_since: Option<Moment>,
+    /// When the next probe is due, if the peer is alive, rarely probed and has answered every probe. Its state cannot
+    /// change before then, so the detector skips it. That applies to most peers in a large cluster.
+    pub(super) skip_until: Moment,
 }
 
 impl ProbedPeer {
@@ -179,9 +182,14 @@ impl ProbedPeer {
                 || self.health.liveness == Liveness::Dead,
         };
         let paths = self.paths.iter_mut();
-        paths
+        let due_at = paths
             .filter_map(|(name, path)| Some(path.send_probes(state, (name, segments.get_mut(name)?), now, outbox)))
-            .min()
+            .min();
+        let is_quiet = !self.closely_watched
+            && self.health.liveness == Liveness::Alive
+            && self.paths.values().all(|path| path.probes.is_empty());
+        self.skip_until = due_at.filter(|_| is_quiet).unwrap_or_default();
+        due_at
     }
 
     /// Sends the states of all nodes to the peer's datapath, if the peer's agent is not running and an update is due.

@@ -37,7 +37,9 @@ fn probes_notify_recovering_peer_that_it_was_considered_dead() {
     lan.run_for(SECOND);
     lan.machine(1).is_on = true;
     lan.run_until(SECOND, |lan| lan.sees(0, 1) == Liveness::Alive);
-    assert_eq!(take(&mut lan, PROBE).iter().map(LivenessMessage::is_not_up).collect::<Vec<_>>(), [true, true]);
+    // The next round of probes may begin before the recovery is reported.
+    let flags: Vec<bool> = take(&mut lan, PROBE).iter().map(LivenessMessage::is_not_up).collect();
+    assert!(matches!(flags[..], [true, true] | [true, true, false]), "{flags:?}");
     lan.run_for(SECOND);
     let probes = take(&mut lan, PROBE);
     assert!(probes.len() > 10 && !probes.iter().any(LivenessMessage::is_not_up));

@@ -5,6 +5,8 @@
 
 use std::{ops::RangeInclusive, time::Duration};
 
+use announcer_core::state::Moment;
+
 /// The failure detector's timers that scale with the configured detection time. They affect only this node's own
 /// probes, so nodes with different values interoperate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,6 +40,13 @@ impl Timing {
     /// Probe interval for responsive peers that this node monitors closely; 50 ms by default.
     pub(super) fn close_interval(self) -> Duration {
         self.probe_timeout * 5 / 2
+    }
+
+    /// Returns the time from `at` to the next multiple of the close interval. All responsive peers are probed at these
+    /// times, so that one wakeup serves them all.
+    pub(super) fn until_next_round(self, at: Moment) -> Duration {
+        let interval = self.close_interval();
+        interval - Duration::from_nanos((at.0.as_nanos() % interval.as_nanos()) as u64)
     }
 
     /// Probe interval for a peer that stays unresponsive, until [`LONG_SILENCE`]; 200 ms by default.
