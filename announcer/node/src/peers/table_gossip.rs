@@ -141,8 +141,10 @@ impl TableGossip {
         }
         self.prune_tables();
         let spread = CHANGE_SPREAD.0.min(CHANGE_SPREAD.1 * u32::try_from(self.peers.len()).unwrap_or(u32::MAX));
-        for peer in self.peers.values_mut() {
-            peer.digest_at = peer.digest_at.min(Moment(now.0 + spread.mul_f64(self.random.random())));
+        // A digest that is already due within the spread reports this change too. Drawing again would move it forward
+        // at every change, so that the number of datagrams would grow with the rate of changes.
+        for peer in self.peers.values_mut().filter(|peer| peer.digest_at.since(now) > spread) {
+            peer.digest_at = Moment(now.0 + spread.mul_f64(self.random.random()));
         }
         self.wake_by(now);
     }
