@@ -28,15 +28,13 @@ use super::{
     datagram::MAX_DATAGRAM,
     key::{KeyError, Keys},
     probe::SuspectChannels,
-    protocol::{Now, PeerProtocol, PeerSnapshot},
+    protocol::{Now, PeerProtocol, PeerSnapshot, SNAPSHOT_DEBOUNCE},
     rpc::{PeerClient, PendingRequests, RequestHandler},
 };
 use crate::datapath;
 
 /// How often the key file is read.
 const KEY_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay before a change in peer state is published to the agent's event loop, so that bursts of changes are combined.
-const DEBOUNCE: Duration = Duration::from_millis(10);
 /// Maximum number of datagrams to read before running the timers.
 const BATCH: usize = 1_024;
 
@@ -323,7 +321,7 @@ impl Task {
                 }
             }
             if protocol.has_changed() {
-                publish_at.get_or_insert_with(|| Instant::now() + DEBOUNCE);
+                publish_at.get_or_insert_with(|| Instant::now() + SNAPSHOT_DEBOUNCE);
             }
             if publish_at.is_some_and(|at| at <= Instant::now()) {
                 publish_at = None;

@@ -44,12 +44,16 @@ pub(crate) struct ApiServer {
     pub(crate) events: Vec<ObjectEvent>,
     /// Number of write requests from agents, other than renewals of the heartbeat and allocator Leases.
     pub(crate) writes: usize,
+    /// Number of renewals of the heartbeat and allocator Leases.
+    pub(crate) renewals: usize,
 }
 
 impl ApiServer {
     pub(crate) fn new(schedule: &Schedule) -> Self {
         let [a, b, c] = if schedule.bgp { [198, 51, 100] } else { [192, 0, 2] };
-        let block = Block { first: [a, b, c, 100].into(), last: [a, b, c, 199].into(), cidr: None };
+        // An exhausted pool would be a finding.
+        let last = if schedule.services.len() < 50 { 199 } else { 254 };
+        let block = Block { first: [a, b, c, 100].into(), last: [a, b, c, last].into(), cidr: None };
         let pool = Pool {
             uid: "pool".to_owned(),
             generation: 1,
@@ -165,6 +169,7 @@ impl ApiServer {
     }
 
     pub(crate) fn renew_heartbeat(&mut self, node: &str, report: NodeReport) {
+        self.renewals += 1;
         let (resource_version, renew_time) = (String::new(), self.next_version());
         self.put_lease(
             names::node_lease(node),
@@ -178,6 +183,7 @@ impl ApiServer {
             Some(Lease::Allocator(lease)) if lease.holder.as_deref() == Some(node) => {
                 let renewed = AllocatorLease { renew_time: Some(self.next_version()), ..lease.clone() };
                 self.put_lease(names::ALLOCATOR_LEASE.to_owned(), Lease::Allocator(renewed));
+                self.renewals += 1;
                 true
             }
             _ => false,

@@ -87,7 +87,8 @@ impl Kubernetes {
     }
 
     pub(crate) fn add_pod(&mut self, service: usize, node: NodeId) {
-        let ip = [10, 244, node as u8, self.pods.len() as u8 + 1].into();
+        let neighbours = self.pods.iter().filter(|pod| pod.node == node).count();
+        let ip = [10, 244, node as u8, neighbours as u8 + 1].into();
         self.pods.push(Pod { service, node, ip, deleted_at: None, is_gone: false, is_ready: false });
     }
 

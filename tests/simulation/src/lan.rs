@@ -19,8 +19,11 @@ pub(crate) fn mac(port: Port) -> Mac {
     Mac([2, 0, 0, 0, 0, port as u8 + 1])
 }
 
+/// The prefix length of the LAN. Its lower half has the VIPs, and its upper half the nodes and the router.
+pub(crate) const PREFIX_LENGTH: u8 = 23;
+
 pub(crate) fn address(port: Port) -> IpAddr {
-    Ipv4Addr::new(192, 0, 2, port as u8 + 1).into()
+    Ipv4Addr::new(192, 0, 3, port as u8 + 1).into()
 }
 
 /// Returns the switch port of the machine with this MAC address, or `None` for the broadcast address.
@@ -29,7 +32,8 @@ pub(crate) fn port_of_mac(mac: Mac) -> Option<Port> {
 }
 
 pub(crate) fn port_of_address(address: IpAddr) -> Option<Port> {
-    (0..=ROUTER).find(|port| self::address(*port) == address)
+    let IpAddr::V4(ipv4) = address else { return None };
+    usize::from(ipv4.octets()[3]).checked_sub(1).filter(|port| *port <= ROUTER && self::address(*port) == address)
 }
 
 /// The faults that are currently active in the simulated cluster.

@@ -56,6 +56,12 @@ struct Options {
     /// Replay only the schedule in this file, and print what happens
     #[arg(long)]
     replay: Option<PathBuf>,
+    /// Measure failover and traffic with 100 Services on 5 and on 200 nodes, or on --nodes, and run nothing else
+    #[arg(long)]
+    scale: bool,
+    /// With --scale, advertise the VIPs over BGP instead of ARP
+    #[arg(long, requires = "scale")]
+    bgp: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -95,6 +101,10 @@ fn run(options: &Options) -> Result<Tally, Error> {
     let playback = Playback { oracle: options.oracle, ..Playback::default() };
     if let Some(path) = &options.replay {
         return replay(path, Playback { is_traced: true, ..playback });
+    }
+    if options.scale {
+        let sizes = options.nodes.map_or(vec![5, 200], |nodes| vec![usize::from(nodes)]);
+        return Ok(scenarios::scale::measure(&sizes, options.bgp));
     }
     let files = std::fs::read_dir(SAVED).map_err(|error| Error::Read(SAVED.into(), error))?;
     let mut paths: Vec<PathBuf> = files.flatten().map(|file| file.path()).collect();

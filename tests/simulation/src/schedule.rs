@@ -17,7 +17,7 @@ use std::{fmt, str::FromStr, time::Duration};
 pub(crate) type NodeId = usize;
 
 /// Maximum number of nodes in a simulated cluster.
-pub(crate) const MAX_NODES: usize = 16;
+pub(crate) const MAX_NODES: usize = 250;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Schedule {

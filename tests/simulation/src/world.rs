@@ -1,7 +1,7 @@
 //! The simulation's event loop, with one thread, one clock and one random number generator.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     time::Duration,
 };
@@ -31,7 +31,7 @@ pub(crate) const STEP: Duration = Duration::from_millis(10);
 /// Interval at which the simulated Kubernetes controllers and the cluster-wide invariant checks run.
 const SLOW_STEP: Duration = Duration::from_millis(250);
 /// Time for which the simulation continues after the last fault has ended.
-const COOL_DOWN: Duration = Duration::from_secs(47);
+pub(crate) const COOL_DOWN: Duration = Duration::from_secs(47);
 /// Maximum number of frames that a hypervisor queues for a paused VM.
 const MAX_QUEUED_FRAMES: usize = 256;
 /// Maximum number of times that the agents may run without simulated time advancing. Exceeding it is treated as a busy
@@ -45,6 +45,17 @@ pub(crate) enum Message {
     Frame(Vec<u8>),
     Datagram(Vec<u8>),
     GratuitousArp(IpAddr),
+}
+
+/// What all nodes together have sent to each other.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Traffic {
+    /// Number of liveness messages and ARP probes, including the replies.
+    pub(crate) frames: usize,
+    /// Number of peer protocol datagrams.
+    pub(crate) datagrams: usize,
+    /// Total UDP payload of the datagrams.
+    pub(crate) datagram_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -64,6 +75,7 @@ pub(crate) struct World {
     /// The messages in transit, each with its source and destination port, ordered by arrival time and sequence number.
     wire: BTreeMap<(Duration, u64), (Port, Port, Message)>,
     sent: u64,
+    pub(crate) traffic: Traffic,
     /// The messages queued for each paused node until it resumes.
     pub(crate) queued: Vec<Vec<(Port, Message)>>,
 }
@@ -130,6 +142,7 @@ impl World {
             playback,
             wire: BTreeMap::new(),
             sent: 0,
+            traffic: Traffic::default(),
             queued: (0..schedule.nodes).map(|_| Vec::new()).collect(),
         };
         schedule.services.iter().for_each(|spec| world.kubernetes.add_service(spec, &mut world.api, Duration::ZERO));
@@ -154,22 +167,36 @@ impl World {
     /// Delivers messages and runs the agents, in time order, until `end`.
     fn run_until(&mut self, end: Duration) {
         let (mut output, mut runs) = (Vec::new(), 0);
+        let mut due: Vec<Option<Duration>> = (0..self.nodes.len()).map(|node| self.agent_due(node)).collect();
+        let mut queue: BTreeSet<(Duration, NodeId)> =
+            due.iter().enumerate().filter_map(|(node, at)| Some(((*at)?, node))).collect();
         loop {
-            let agents = (0..self.nodes.len()).filter_map(|node| Some((self.agent_due(node)?, Some(node))));
+            let agent = queue.first().map(|(at, node)| (*at, Some(*node)));
             let arrival = self.wire.first_key_value().map(|((at, _), _)| (*at, None));
-            let Some((at, node)) = agents.chain(arrival).min().filter(|(at, _)| *at < end) else { break };
+            let Some((at, node)) = agent.into_iter().chain(arrival).min().filter(|(at, _)| *at < end) else { break };
             runs = if at > self.now { 0 } else { runs + 1 };
             if runs > MAX_RUNS_PER_INSTANT * self.nodes.len() {
                 return self.violate(Oracle::BusyLoop, "an agent keeps running without waiting for input".to_owned());
             }
             self.now = at;
-            if let Some(id) = node {
+            let affected = if let Some(id) = node {
                 let node = &mut self.nodes[id];
                 let uptime = node.uptime(at);
                 node.agent.iter_mut().for_each(|agent| agent.run(&mut node.run_directory, uptime, &mut output));
                 output.drain(..).for_each(|output| self.send(id, output));
-            } else if let Some((_, (from, to, message))) = self.wire.pop_first() {
+                id
+            } else {
+                let Some((_, (from, to, message))) = self.wire.pop_first() else { break };
                 self.receive(from, to, message);
+                to
+            };
+            if affected != ROUTER {
+                let at = self.agent_due(affected);
+                let before = std::mem::replace(&mut due[affected], at);
+                if before != at {
+                    before.into_iter().for_each(|before| _ = queue.remove(&(before, affected)));
+                    queue.extend(at.map(|at| (at, affected)));
+                }
             }
         }
         self.now = end;
@@ -200,12 +227,12 @@ impl World {
                 node.endpoints_received_at = self.now;
             }
             // After a reboot, an agent learns of the other nodes and the VIPs only from their Leases.
-            let lacks = |lacked: bool, is_missing: bool| {
-                lacked && !self.faults.reaches_api(id) || (lacked || node.endpoints_version == 0) && is_missing
+            let lacks = |lacked: bool, is_missing: &dyn Fn() -> bool| {
+                lacked && !self.faults.reaches_api(id) || (lacked || node.endpoints_version == 0) && is_missing()
             };
             (node.lacks_nodes, node.lacks_vips) = (
-                lacks(node.lacks_nodes, self.api.heartbeats() < self.schedule.nodes),
-                lacks(node.lacks_vips, is_vip_lease_missing),
+                lacks(node.lacks_nodes, &|| self.api.heartbeats() < self.schedule.nodes),
+                lacks(node.lacks_vips, &|| is_vip_lease_missing),
             );
             if node.lacks_nodes || node.lacks_vips {
                 node.endpoints_received_at = self.now;
@@ -244,6 +271,14 @@ impl World {
     }
 
     fn transmit(&mut self, from: Port, to: Port, message: Message) {
+        match &message {
+            Message::Frame(_) => self.traffic.frames += 1,
+            Message::Datagram(bytes) => {
+                self.traffic.datagrams += 1;
+                self.traffic.datagram_bytes += bytes.len();
+            }
+            Message::GratuitousArp(_) => {}
+        }
         if self.faults.carries(from, to, &mut self.random) {
             let delay = Duration::from_micros(self.random.random_range(50..400));
             self.sent += 1;

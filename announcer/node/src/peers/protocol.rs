@@ -25,6 +25,9 @@ use super::{
     table_gossip::{self, TableGossip},
 };
 
+/// Delay from a change in peer state to [`PeerProtocol::take_snapshot`], so that bursts of changes are combined.
+pub const SNAPSHOT_DEBOUNCE: Duration = Duration::from_millis(10);
+
 /// The current time on both the agent's clock and the datapath's clock.
 #[derive(Debug, Clone, Copy)]
 pub struct Now {

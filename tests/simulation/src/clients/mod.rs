@@ -63,8 +63,7 @@ impl World {
     fn run_service_clients(&mut self, service: usize, vip: IpAddr, clients: &mut ServiceClients) {
         if clients.next_short_connection <= self.now {
             clients.next_short_connection = self.now + SHORT_CONNECTION_INTERVAL;
-            let flow = self.new_flow(vip, ip::TCP);
-            let path = self.request_once(flow);
+            let path = self.connect(vip);
             self.check_new_flow(service, &path);
             // Long-lived clients come and go, so that some of them start during each fault.
             if clients.connections.len() < LONG_CONNECTIONS {
@@ -79,6 +78,12 @@ impl World {
         }
         clients.connections.retain_mut(|connection| connection.run(self));
         clients.bound.retain_mut(|client| client.run(self));
+    }
+
+    /// Opens and closes one connection from a new client, and returns the path of its SYN.
+    pub(crate) fn connect(&mut self, vip: IpAddr) -> path::Path {
+        let flow = self.new_flow(vip, ip::TCP);
+        self.request_once(flow)
     }
 
     /// Returns a flow from a new client address.

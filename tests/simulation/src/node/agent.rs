@@ -23,7 +23,7 @@ use announcer_node::{
         addresses,
         key::Keys,
         probe::{FailureDetector, ProbeTargets, Timing},
-        protocol::{Now, PeerProtocol},
+        protocol::{Now, PeerProtocol, SNAPSHOT_DEBOUNCE},
     },
 };
 use rand::RngExt;
@@ -111,6 +111,8 @@ pub(crate) struct Agent {
     datapath_events: Vec<DatapathEvent>,
     controller_due: Moment,
     peers_due: Option<Moment>,
+    /// When the changes in the peers' state are passed to the controller.
+    peer_snapshot_due: Option<Moment>,
     /// The node uptime at which the agent's next timer expires.
     due: Duration,
 }
@@ -155,6 +157,7 @@ impl Agent {
             datapath_events: Vec::new(),
             controller_due: now.at,
             peers_due: Some(now.at),
+            peer_snapshot_due: None,
             due: uptime,
         }
     }
@@ -183,7 +186,7 @@ impl Agent {
             mac: lan::mac(self.id),
             mtu: 1_500,
             up,
-            addresses: ipnet::IpNet::new(address, 24).into_iter().collect(),
+            addresses: ipnet::IpNet::new(address, lan::PREFIX_LENGTH).into_iter().collect(),
             gateways: vec![(Family::V4, gateway)],
             attached: None,
         };
@@ -247,6 +250,10 @@ impl Agent {
         self.detector.tick();
         output.extend(self.detector.take_outgoing().into_iter().map(|outgoing| Output::Frame(outgoing.frame)));
         self.events.extend(self.detector.take_events());
+        for suspect in self.detector.take_suspects() {
+            self.peers.iter_mut().for_each(|peers| peers.report_suspect(&suspect));
+            self.peers_due = Some(self.now());
+        }
     }
 
     fn run_peer_protocol(&mut self, output: &mut Vec<Output>) {
@@ -256,11 +263,19 @@ impl Agent {
         self.datagrams.drain(..).for_each(|(from, bytes)| _ = peers.receive(from, &bytes, now));
         peers.tick(now);
         output.extend(peers.take_outgoing().into_iter().map(|(to, bytes)| Output::Datagram(to, bytes)));
-        if let Some(snapshot) = peers.take_snapshot() {
+        if peers.has_changed() {
+            self.peer_snapshot_due.get_or_insert(Moment(now.at.0 + SNAPSHOT_DEBOUNCE));
+        }
+        if let Some(snapshot) = self.peer_snapshot_due.take_if(|at| *at <= now.at).and_then(|_| peers.take_snapshot()) {
             self.controller.on_peer_tables(snapshot.tables, now.at);
             self.events.push(StateEvent::Peers(Peering { error: None, peers: snapshot.peers }));
         }
-        self.peers_due = peers.wakes_at();
+        self.peers_due = peers.wakes_at().into_iter().chain(self.peer_snapshot_due).min();
+        let suspects = peers.take_suspects();
+        if !suspects.is_empty() {
+            suspects.iter().for_each(|node| self.detector.probe_now(node));
+            self.run_detector(output);
+        }
     }
 
     fn run_controller(&mut self, files: &mut RunDirectory, output: &mut Vec<Output>) {

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// Maximum time for traffic to recover from a fault.
-const FAILOVER: Duration = Duration::from_millis(250);
+pub(crate) const FAILOVER: Duration = Duration::from_millis(250);
 /// Maximum time for traffic to recover during a network partition. The two sides may disagree about the next leader,
 /// which then takes over only after the first candidate's time slot of one second.
 const SPLIT_FAILOVER: Duration = Duration::from_millis(3_500);

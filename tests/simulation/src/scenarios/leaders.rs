@@ -52,6 +52,12 @@ fn vip_moves_to_node_of_sole_pod_without_packet_loss() {
     let scaled_down = cluster.world.now;
     (0..3).filter(|pod| *pod != kept).for_each(|pod| cluster.delete_pod(pod));
     cluster.wait_for_pods(&[kept]);
+    // Until then, a node may accept a UDP flow for its terminating pod.
+    cluster.wait_for("all nodes have applied the change", TIMEOUT, |cluster| {
+        let (_, version) = cluster.world.kubernetes.services[0].changed;
+        cluster.world.nodes.iter().all(|node| node.endpoints_version >= version)
+    });
+    cluster.run_for(Duration::from_millis(100));
     cluster.start_load();
     cluster.wait_for("the pod's node is the leader", HANDOVER_DELAY + TIMEOUT, |cluster| {
         cluster.recorded_leader() == Some(kept)

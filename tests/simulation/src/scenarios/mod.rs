@@ -9,6 +9,7 @@ mod cluster;
 mod flows;
 mod leaders;
 mod peers;
+pub(crate) mod scale;
 
 use std::panic::catch_unwind;
 
@@ -27,7 +28,14 @@ use scenarios;
 
 /// Runs the scenarios whose name contains `filter`.
 pub(crate) fn run(filter: &str) -> Tally {
-    let all = [allocation::SCENARIOS, api_server::SCENARIOS, flows::SCENARIOS, leaders::SCENARIOS, peers::SCENARIOS];
+    let all = [
+        allocation::SCENARIOS,
+        api_server::SCENARIOS,
+        flows::SCENARIOS,
+        leaders::SCENARIOS,
+        peers::SCENARIOS,
+        scale::SCENARIOS,
+    ];
     let mut tally = Tally::default();
     for (name, scenario) in all.into_iter().flatten().filter(|(name, _)| name.contains(filter)) {
         // The panic hook prints the failed assertion and its location.
