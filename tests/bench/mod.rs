@@ -1,4 +1,4 @@
-//! Benchmarks: `cargo xtask bench datapath|lab|scale|failover|routes|ipam|explain`.
+//! Benchmarks: `cargo xtask bench datapath|lab|scale|failover|routes|ipam|explain|idle`.
 //!
 //! Every figure reported as measured comes from the same run.
 
@@ -6,6 +6,7 @@ mod cpu;
 mod datapath;
 mod explain;
 mod failover;
+mod idle;
 mod ipam;
 mod lab;
 mod routes;
@@ -31,6 +32,8 @@ pub enum Command {
     Ipam(ipam::Options),
     /// Measure the time that `explain` takes for a healthy Service.
     Explain,
+    /// Measure the CPU time, wakeups and memory of idle agents.
+    Idle(idle::Options),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -52,6 +55,7 @@ pub fn run(command: &Command) -> Result<()> {
         Command::Routes(options) => routes::run(options),
         Command::Ipam(options) => ipam::run(options),
         Command::Explain => explain::run(),
+        Command::Idle(options) => idle::run(options),
     }
 }
 

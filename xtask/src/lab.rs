@@ -7,7 +7,7 @@ use clap::ValueEnum;
 
 use crate::setup::{self, Need};
 use crate::workspace::{Profile, Workspace};
-use crate::{build, kube};
+use crate::{build, kube, test};
 
 /// A benchmark that `cargo xtask bench` can run.
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -26,6 +26,10 @@ pub(crate) enum Bench {
     Ipam,
     /// Time that `explain` takes for a healthy Service
     Explain,
+    /// CPU time, wakeups and memory of an idle agent
+    Idle,
+    /// Failover and traffic per node with 200 simulated agents; does not require root
+    Nodes,
 }
 
 /// A subcommand of `cargo xtask vm`.
@@ -56,7 +60,6 @@ pub(crate) fn vm(workspace: &Workspace, Vm::Shell { kernel }: &Vm) -> Result<()>
 /// # Errors
 /// Fails if the user is not root, or if a build or the benchmark fails.
 pub(crate) fn bench(workspace: &Workspace, what: Bench, arguments: &[String]) -> Result<()> {
-    setup::require_root("cargo xtask bench")?;
     let (what, needs, profile): (_, &[Need], _) = match what {
         // The kernel takes the measurement, so the build profile does not matter.
         Bench::Datapath => ("datapath", &[Need::Build], Profile::Debug),
@@ -68,7 +71,10 @@ pub(crate) fn bench(workspace: &Workspace, what: Bench, arguments: &[String]) ->
         }
         Bench::Explain => ("explain", &[Need::Build, Need::Kube, Need::Lab], Profile::Release),
         Bench::Ipam => ("ipam", &[Need::Build, Need::Kube, Need::Lab], Profile::Release),
+        Bench::Idle => ("idle", &[Need::Build, Need::Kube, Need::Lab], Profile::Release),
+        Bench::Nodes => return run(test::simulator(workspace).arg("--scale").args(arguments)),
     };
+    setup::require_root("cargo xtask bench")?;
     setup::run(workspace, needs)?;
     if what == "routes" {
         build::next_layout(workspace)?;

@@ -214,9 +214,15 @@ fn cases(workspace: &Workspace, suite: Suite, selection: &Selection) -> Result<T
     run_suite(suite, &mut command)
 }
 
-fn simulation(workspace: &Workspace, selection: &Selection) -> Result<Tally> {
+/// Returns a command that builds and runs the simulator. Further arguments are passed to the simulator.
+pub(crate) fn simulator(workspace: &Workspace) -> Command {
     let mut command = workspace.cargo();
     command.args(["run", "--locked", "--profile", "simulation", "--package", "announcer-simulation", "--"]);
+    command
+}
+
+fn simulation(workspace: &Workspace, selection: &Selection) -> Result<Tally> {
+    let mut command = simulator(workspace);
     command.args(selection.schedule_arguments()).args(selection.filter.iter().map(|text| format!("--filter={text}")));
     if let Some(file) = &selection.replay {
         command.arg("--replay").arg(path::absolute(file)?);

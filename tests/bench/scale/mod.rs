@@ -109,7 +109,7 @@ fn apart(nodes: u8, options: &Options) -> Result<Row> {
 }
 
 /// Returns the maps pinned in `directory` and their sizes in bytes, largest first.
-fn pinned(directory: &Path) -> Result<Vec<(String, u64)>> {
+pub(super) fn pinned(directory: &Path) -> Result<Vec<(String, u64)>> {
     let mut maps = Vec::new();
     for entry in std::fs::read_dir(directory).with_context(|| directory.display().to_string())? {
         let path = entry?.path();
