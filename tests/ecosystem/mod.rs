@@ -17,6 +17,7 @@ mod visitor;
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
+use announcer_core::state::Passthrough;
 use anyhow::{Context, ensure};
 
 use crate::{
@@ -93,7 +94,9 @@ fn found_by_name(home: &mut Home) -> anyhow::Result<()> {
         wait_for("endpoints without a node use passthrough mode", PROPAGATION_TIMEOUT, || {
             let services = agent.json("services")?;
             let shown = services.as_array().into_iter().flatten().find(|service| service["name"] == gateway::NAME);
-            Ok(shown.context("the Gateway's Service is not shown")?["forwarding"]["mode"] == "passthrough")
+            // The TLS listener has no IPv6 endpoint, so the datapath keeps that one port.
+            let forwarding = &shown.context("the Gateway's Service is not shown")?["forwarding"];
+            Ok(forwarding["why"].as_str().is_some_and(|why| why.contains(&Passthrough::NoNode.to_string())))
         })?;
     }
     for (listener, port) in gateway::LISTENERS {

@@ -65,7 +65,8 @@ pub(crate) const WIRESHARK: Unpacked =
 /// installed.
 pub(crate) const CHROMIUM: Unpacked = Unpacked {
     name: "chromium",
-    packages: &["chromium-headless-shell"],
+    // The browser looks for its data files next to itself, even if the host has them.
+    packages: &["chromium-headless-shell", "chromium-common"],
     programs: &["chromium-headless-shell"],
     about: "chromium-headless-shell",
 };
