@@ -59,6 +59,7 @@ mod service_fields;
 pub(crate) mod shared_cluster;
 mod sharing;
 mod status;
+mod tenant_limits;
 mod tenants;
 mod through_node;
 mod top;
@@ -96,6 +97,7 @@ pub fn all() -> Vec<Case> {
         ipv6::cases(),
         advertised_prefix::cases(),
         dhcp::cases(),
+        tenant_limits::cases(),
         tenants::cases(),
         conflicts::cases(),
         datapath_tampering::cases(),

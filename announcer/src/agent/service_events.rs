@@ -26,7 +26,7 @@ pub(super) struct ServiceModes(BTreeMap<ObjectName, ForwardingStatus>);
 /// Returns the forwarding mode of each Service that has an IP address from announcer.
 pub(super) fn service_modes(state: &ClusterState, forwarding: &Forwarding) -> BTreeMap<ObjectName, ForwardingStatus> {
     let mut reasons = BTreeMap::<&ObjectName, Vec<Option<Passthrough>>>::new();
-    for backend in forwarding.services.values() {
+    for (_, backend) in forwarding.backends() {
         reasons.entry(&backend.service).or_default().push(backend.passthrough);
     }
     let claimed: BTreeSet<&ObjectName> = state.vip_leases.values().flat_map(|lease| &lease.services).collect();

@@ -376,6 +376,10 @@ impl Store for Maps {
         self.tables.write_slots(base, slots);
     }
 
+    fn used_services(&mut self, now: Ticks) -> u32 {
+        self.tables.used_services(now)
+    }
+
     fn max_services(&self) -> u32 {
         // One entry is never used.
         self.info.services - 1

@@ -2,7 +2,8 @@
 
 use std::fs;
 
-use announcer_ebpf::abi::{HALF_OPEN_FLOWS, MAX_SERVICES, MAX_SLOTS, SLOTS_PER_WORD, map};
+use announcer_core::state::limits::SERVICE_ENTRIES;
+use announcer_ebpf::abi::{HALF_OPEN_FLOWS, MAX_SLOTS, SLOTS_PER_WORD, map};
 use aya::maps::MapInfo;
 
 use super::Pins;
@@ -14,7 +15,7 @@ pub struct Sizes {
     pub flows: u32,
     /// Number of slots in `HALF_OPEN`, a power of two. Preallocated, 64 bytes each.
     pub half_open: u32,
-    /// Number of entries in `SERVICES`, at most [`MAX_SERVICES`]. Preallocated, 256 bytes each.
+    /// Number of entries in `SERVICES`, the same on every node. Preallocated, 256 bytes each.
     pub services: u32,
     /// Number of Maglev table slots, at most [`MAX_SLOTS`]. Preallocated, 2 bytes each.
     pub slots: u32,
@@ -52,7 +53,7 @@ impl Sizes {
             GIB..7_516_192_768 => 8,
             _ => 1,
         };
-        // The largest maps take 92 MiB, and an upgrade has two sets of them.
+        // The largest maps take 80 MiB, and an upgrade has two sets of them.
         let by_limit = match limit / MIB {
             0..192 => 16,
             192..512 => 8,
@@ -62,7 +63,7 @@ impl Sizes {
         // Cap the flow table at a third of the limit, so that a flood cannot starve the agent of memory.
         let flows = flows.min(u32::try_from(limit / 3 / FLOW_BYTES).unwrap_or(u32::MAX));
         let half_open = if part == 1 { HALF_OPEN_FLOWS } else { HALF_OPEN_FLOWS / 4 };
-        Self { flows, half_open, services: MAX_SERVICES / part, slots: MAX_SLOTS / part }
+        Self { flows, half_open, services: SERVICE_ENTRIES, slots: MAX_SLOTS / part }
     }
 }
 
@@ -99,16 +100,16 @@ mod tests {
     #[test]
     fn map_sizes_scale_with_node_memory() {
         let at = |gib: u64| Sizes::for_memory(7, gib * GIB, u64::MAX);
-        assert_eq!((at(8).services, at(8).slots), (MAX_SERVICES, MAX_SLOTS));
-        assert_eq!((at(4).services, at(4).slots), (8_192, 2_097_152));
-        assert_eq!((at(0).services, at(0).slots), (4_096, 1_048_576));
+        assert_eq!((at(8).services, at(8).slots), (SERVICE_ENTRIES, MAX_SLOTS));
+        assert_eq!((at(4).services, at(4).slots), (SERVICE_ENTRIES, 2_097_152));
+        assert_eq!((at(0).services, at(0).slots), (SERVICE_ENTRIES, 1_048_576));
         assert!(memory_of_node().is_some_and(|bytes| bytes > GIB / 4));
     }
 
     #[test]
     fn map_sizes_fit_within_pod_memory_limit() {
         let under = |mib: u64| Sizes::for_memory(262_144, 16 * GIB, mib * MIB);
-        assert_eq!([96, 256, 512].map(|mib| under(mib).services), [4_096, 8_192, MAX_SERVICES]);
+        assert_eq!([96, 256, 512].map(|mib| under(mib).slots), [1_048_576, 2_097_152, MAX_SLOTS]);
         assert_eq!([48, 96, 512].map(|mib| under(mib).flows), [131_072, 262_144, 262_144]);
     }
 }

@@ -67,6 +67,12 @@ impl<W: WordStore> Tables<W> {
         (services, vips)
     }
 
+    /// Returns the number of Service entries that are not free at `now`.
+    pub(super) fn used_services(&mut self, now: Ticks) -> u32 {
+        self.service_indices.reclaim(now);
+        self.service_indices.used()
+    }
+
     /// Inserts or replaces a Service's entry.
     ///
     /// # Errors

@@ -82,7 +82,7 @@ impl Cluster {
                 terminating: false,
             }
         };
-        (slice(&service), SliceEndpoints { service, endpoints: chosen.into_iter().map(endpoint).collect() })
+        (slice(&service), SliceEndpoints::of(service, chosen.into_iter().map(endpoint).collect()))
     }
 
     fn service(&self, number: u32) -> (ObjectName, Service) {

@@ -141,7 +141,7 @@ impl ApiServer {
 
     /// Replaces a Service's EndpointSlice, and returns whether it changed.
     pub(crate) fn put_endpoints(&mut self, service: &ObjectName, endpoints: Vec<Endpoint>) -> bool {
-        let slice = SliceEndpoints { service: service.clone(), endpoints };
+        let slice = SliceEndpoints::of(service.clone(), endpoints);
         let changed = self.slices.insert(service.clone(), slice.clone()).as_ref() != Some(&slice);
         self.log.extend(changed.then(|| StateEvent::EndpointSlices(WatchUpdate::Apply(service.clone(), slice))));
         changed

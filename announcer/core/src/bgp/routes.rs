@@ -205,8 +205,8 @@ pub(super) struct ServedAddresses<'s>(Vec<ServedAddress<'s>>);
 impl<'s> ServedAddresses<'s> {
     pub(super) fn new(state: &'s ClusterState, forwarding: &'s Forwarding, cilium_first: bool) -> Self {
         let mut addresses: HashMap<(IpAddr, &ObjectName), BTreeSet<NodeName>> = HashMap::new();
-        for (frontend, backend) in &forwarding.services {
-            let (ip, name) = (frontend.vip, &backend.service);
+        for (ip, backend) in forwarding.backends() {
+            let name = &backend.service;
             // Passthrough mode can also reach endpoints outside the nodes that run announcer.
             let is_served = || {
                 let mut endpoints = state.endpoints.get(name).into_iter().flatten();

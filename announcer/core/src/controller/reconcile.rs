@@ -7,7 +7,7 @@ use super::{Action, Controller, Maps};
 use crate::{
     election::{ElectionSettings, additional_links::additional_links},
     forwarding::{DatapathOptions, tunnels},
-    state::{Moment, ProxyProbes, StateEvent},
+    state::{ChangeSet, Moment, ProxyProbes, StateEvent},
 };
 
 /// The inputs of a reconcile that the agent observes on its own node, outside the cluster state.
@@ -45,6 +45,7 @@ impl Controller {
     /// duplicate address detection probes.
     pub fn reconcile(&mut self, facts: &Facts, maps: &impl Maps, now: Moment) {
         self.cilium_first = facts.cilium_first;
+        self.admit();
         self.state.observe_proxies(facts.proxies, !maps.has_expired());
         let settings = self.election_settings();
         self.election_cache.update(&mut self.elected, &self.state, now, &settings);
@@ -88,6 +89,12 @@ impl Controller {
     /// Starts the cooldown after a reconcile that finished at `now` and lasted `took`, including all its side effects.
     pub fn on_reconciled(&mut self, took: Duration, now: Moment) {
         self.debounce.reconciled(now, took);
+    }
+
+    /// Decides which Services are admitted to the datapath. The allocator reports the others in their conditions.
+    fn admit(&mut self) {
+        let specs = self.state.admit();
+        self.allocation.changed(ChangeSet { specs, ..ChangeSet::default() });
     }
 
     pub(super) fn election_settings(&self) -> ElectionSettings {

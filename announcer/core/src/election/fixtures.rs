@@ -100,7 +100,7 @@ pub(super) fn place_pods(state: &mut ClusterState, n: usize, nodes: &[usize], no
 }
 
 pub(super) fn set_endpoints(state: &mut ClusterState, n: usize, endpoints: Vec<Endpoint>, now: Moment) {
-    let slice = SliceEndpoints { service: service(n), endpoints };
+    let slice = SliceEndpoints::of(service(n), endpoints);
     state.apply(StateEvent::EndpointSlices(WatchUpdate::Apply(service(n), slice)), now);
 }
 

@@ -158,7 +158,7 @@ fn election_reruns_when_endpoints_move_under_local_traffic_policy() {
     state.services.get_mut(&service(0)).unwrap().traffic_policy = TrafficPolicy::Local;
     let (mut cache, mut election) = (ElectionCache::default(), Election::default());
     for (on, reason) in [(0, Reason::HolderStays), (1, Reason::HolderIneligible), (0, Reason::HolderStays)] {
-        let slice = SliceEndpoints { service: service(0), endpoints: vec![endpoint(Some(on), true)] };
+        let slice = SliceEndpoints::of(service(0), vec![endpoint(Some(on), true)]);
         state.apply(StateEvent::EndpointSlices(WatchUpdate::Apply(service(0), slice)), at(NOW));
         cache.update(&mut election, &state, at(NOW), &cilium);
         assert_eq!(election.vips[&vip(0)].reason, reason);

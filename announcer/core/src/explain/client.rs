@@ -76,7 +76,11 @@ impl Chain<'_> {
         let is_pod = || {
             let ranges = self.state.nodes.values().flat_map(|node| &node.pod_cidrs);
             ranges.into_iter().any(|range| range.contains(&client))
-                || self.state.endpoints.values().flatten().any(|endpoint| endpoint.ip == client)
+                || self
+                    .state
+                    .services_with_endpoints()
+                    .flat_map(|name| self.state.endpoint_addresses(name))
+                    .any(|(ip, _)| ip == client)
         };
         node.map(|(name, _)| format!("node {name}")).or_else(|| is_pod().then(|| "a pod".to_owned()))
     }

@@ -47,9 +47,12 @@ pub(super) fn judge(
         if of_family().next().is_none() {
             return Err(cause!(EndpointFamilyMismatch, "{name} has an {family} address, but its pods do not."));
         }
-        for port in ports {
-            let has_port =
-                |endpoint: &&Endpoint| (&endpoint.port_name, endpoint.protocol) == (&port.name, port.protocol);
+        // For a Service that is not admitted, the endpoints of some ports may be unknown.
+        let is_whole = state.over_limit(service).is_some();
+        for port in ports.iter().take(if is_whole { 1 } else { usize::MAX }) {
+            let has_port = |endpoint: &&Endpoint| {
+                is_whole || (&endpoint.port_name, endpoint.protocol) == (&port.name, port.protocol)
+            };
             let pods: Vec<&Endpoint> = of_family().filter(has_port).collect();
             if pods.is_empty() {
                 return Err(cause!(

@@ -12,7 +12,7 @@ use std::{
 use super::{Backend, addresses::PodRanges, local_proxy::ProxyNodes};
 use crate::state::{
     ClusterState, Endpoint, Family, ForwardingSettings, NodeName, ObjectName, Passthrough, Protocol, Service,
-    ServicePort, source_ranges::SourceRangeError,
+    ServicePort, endpoint_slices::by_port, source_ranges::SourceRangeError,
 };
 
 /// The node information needed to compute a Service's backends, such as which nodes run announcer.
@@ -82,9 +82,9 @@ pub(super) struct CachedBackends {
 }
 
 impl CachedBackends {
-    pub(super) fn new(revision: Option<u64>, roles: &NodeRoles, endpoints: &[Endpoint]) -> Self {
-        let is_pod = |endpoint: &&Endpoint| endpoint.node.as_ref().is_some_and(|node| roles.nodes.contains(node));
-        let pods = endpoints.iter().filter(is_pod).map(|endpoint| endpoint.ip);
+    pub(super) fn new(revision: Option<u64>, roles: &NodeRoles, state: &ClusterState, name: &ObjectName) -> Self {
+        let is_pod = |(_, node): &(IpAddr, Option<&String>)| node.is_some_and(|node| roles.nodes.contains(node));
+        let pods = state.endpoint_addresses(name).filter(is_pod).map(|(ip, _)| ip);
         Self {
             revision,
             pods_outside_ranges: pods.filter(|address| !roles.pod_ranges.contains(*address)).collect(),
@@ -114,16 +114,13 @@ fn backends(
     vip: IpAddr,
 ) -> Vec<Arc<Backend>> {
     let family = Family::of(vip);
-    let mut by_port = BTreeMap::<(&str, Protocol), Vec<&Endpoint>>::new();
-    for endpoint in endpoints.iter().filter(|endpoint| Family::of(endpoint.ip) == family) {
-        by_port.entry((&endpoint.port_name, endpoint.protocol)).or_default().push(endpoint);
-    }
+    let by_port = by_port(endpoints.iter().filter(|endpoint| Family::of(endpoint.ip) == family));
     let ranges = service.admitted_ranges(family);
     // Cilium would read a mistyped deny list as an allow list, so the datapath must drop these packets itself.
     let denies_all = service.source_range_errors().iter().any(SourceRangeError::denies_all);
     // In passthrough mode, an allow list in the spec is left to the proxy. kube-proxy admits more clients than the
     // datapath would: all those of an IP family without ranges, and all those of an external IP.
-    let may_proxy_misread = denies_all || service.has_deny_list() || service.has_annotated_ranges;
+    let may_proxy_misread = service.may_proxy_misread_ranges();
     let backend = |port: &ServicePort| {
         let endpoints = by_port.get(&(port.name.as_str(), port.protocol)).map(Vec::as_slice).unwrap_or_default();
         let passthrough = match port.protocol {
@@ -156,6 +153,27 @@ fn backends(
         })
     };
     service.ports.iter().map(backend).collect()
+}
+
+/// Returns the backend that stands for all ports of a Service that is not admitted, and is passed through for `reason`.
+pub(super) fn without_entries(
+    roles: &NodeRoles,
+    (name, service): (&ObjectName, &Service),
+    endpoints: &[Endpoint],
+    (vip, reason): (IpAddr, Option<Passthrough>),
+) -> Backend {
+    let endpoints: Vec<&Endpoint> = endpoints.iter().filter(|one| Family::of(one.ip) == Family::of(vip)).collect();
+    let (weights, _) = count_endpoints(roles, service, &endpoints);
+    Backend {
+        service: name.clone(),
+        weights: weights.into_iter().map(|(node, endpoints)| (node.clone(), endpoints)).collect(),
+        has_endpoints: endpoints.iter().any(|endpoint| service.can_use(endpoint)),
+        local: BTreeMap::new(),
+        affinity: None,
+        ranges: None,
+        node_port: None,
+        passthrough: reason,
+    }
 }
 
 /// Returns the number of endpoints on each node that accept new flows, and this node's own endpoints. Each of this

@@ -79,6 +79,7 @@ impl Planner {
                 let frontends: Vec<Frontend> =
                     plan.services.range(frontends_of(*vip)).map(|(frontend, _)| *frontend).collect();
                 frontends.iter().for_each(|frontend| _ = plan.services.remove(frontend));
+                plan.over_limit.remove(vip);
                 self.add_vip(plan, state, election, &reserved, (*vip, lease));
             }
         }

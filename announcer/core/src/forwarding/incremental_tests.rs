@@ -67,7 +67,7 @@ impl Change {
             }
             Self::DeleteService(n) => StateEvent::Services(WatchUpdate::Delete(name(n))),
             Self::ApplySlice(n, endpoints) => {
-                StateEvent::EndpointSlices(WatchUpdate::Apply(name(n), SliceEndpoints { service: name(n), endpoints }))
+                StateEvent::EndpointSlices(WatchUpdate::Apply(name(n), SliceEndpoints::of(name(n), endpoints)))
             }
             Self::DeleteSlice(n) => StateEvent::EndpointSlices(WatchUpdate::Delete(name(n))),
             Self::Allocate(n) => {
@@ -133,7 +133,7 @@ proptest! {
 #[test]
 fn node_state_change_updates_forwarding_without_recomputing_backends() {
     let (mut state, mut election) = cluster();
-    let slice = SliceEndpoints { service: web(), endpoints: vec![endpoint("n2", "10.244.2.5")] };
+    let slice = SliceEndpoints::of(web(), vec![endpoint("n2", "10.244.2.5")]);
     state.apply(StateEvent::EndpointSlices(WatchUpdate::Apply(web(), slice)), Moment::default());
     state.apply(StateEvent::Cluster("other".to_owned()), Moment::default());
     let mut planner = Planner::default();

@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-use announcer_ebpf::abi::{SourceKind, Ticks, ticks_of_ms};
+use announcer_ebpf::abi::{MAX_SOURCES, SourceKind, Ticks, ticks_of_ms};
 use ipnet::IpNet;
 
 use self::{
@@ -35,8 +35,13 @@ use self::{
 pub use crate::state::Passthrough;
 use crate::{
     election::{Election, VipDecision},
-    state::{ClusterState, Mac, NodeName, NodeState, ObjectName, Protocol, Service, Sharing, VipLease},
+    state::{
+        ClusterState, Mac, NodeName, NodeState, ObjectName, Protocol, Service, Sharing, VipLease, admission::Fallback,
+    },
 };
+
+/// Maximum number of one namespace's pod IPs outside the pod CIDRs that the datapath recognizes.
+const MAX_POD_SOURCES_PER_NAMESPACE: usize = MAX_SOURCES as usize / 4;
 
 /// The desired state of one node's datapath.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -46,6 +51,9 @@ pub struct Forwarding {
     pub vips: BTreeMap<IpAddr, Vip>,
     /// The backend for each frontend. Unchanged backends are shared between successive forwarding plans.
     pub services: BTreeMap<Frontend, Arc<Backend>>,
+    /// The Services that are passed through without map entries because they are not admitted, by VIP. One backend
+    /// stands for all ports of a Service.
+    pub over_limit: BTreeMap<IpAddr, Vec<Arc<Backend>>>,
     /// The local interfaces, by name.
     pub links: BTreeMap<String, OwnLink>,
     /// All nodes that run announcer, including this node and nodes that are Suspect or Down.
@@ -208,6 +216,12 @@ pub enum ServiceRefusal {
 }
 
 impl Forwarding {
+    /// Returns the backends of all Services that are served, with or without map entries, each with its VIP.
+    pub fn backends(&self) -> impl Iterator<Item = (IpAddr, &Arc<Backend>)> {
+        let over_limit = self.over_limit.iter().flat_map(|(vip, all)| all.iter().map(|backend| (*vip, backend)));
+        self.services.iter().map(|(frontend, backend)| (frontend.vip, backend)).chain(over_limit)
+    }
+
     /// Returns the frontends whose packets the datapath translates, which excludes those in passthrough mode and those
     /// of a node-local proxy. Only these need nftables rules.
     pub fn translated_services(&self) -> impl Iterator<Item = (&Frontend, &Arc<Backend>)> {
@@ -280,7 +294,8 @@ impl Planner {
             self.add_vip(&mut plan, state, election, &reserved, (*vip, lease));
         }
         plan.sources = self.sources(state, &plan);
-        self.backends.retain(|name, _| state.services.contains_key(name) || state.endpoints.contains_key(name));
+        self.backends
+            .retain(|name, _| state.services.contains_key(name) || state.inputs.endpoint_slices.contains_key(name));
         plan
     }
 
@@ -325,9 +340,22 @@ impl Planner {
             check_conflict: false,
             pass_requests: state.cilium.announces && decision.is_none_or(VipDecision::is_vacant),
         };
+        let mut is_closed = false;
         for (name, service) in services {
-            entry.passthrough |= self.serve(plan, state, vip, name, service);
+            match state.over_limit(service).map(|over| over.fallback) {
+                None => entry.passthrough |= self.serve(plan, state, vip, name, service),
+                Some(Fallback::Closed) => is_closed = true,
+                Some(Fallback::Passthrough | Fallback::Unaffected) => {
+                    let endpoints = state.endpoints.get(name).map(Vec::as_slice).unwrap_or_default();
+                    let reason = state.passthrough(service);
+                    let backend = backends::without_entries(&self.roles, (name, service), endpoints, (vip, reason));
+                    plan.over_limit.entry(vip).or_default().push(Arc::new(backend));
+                    entry.passthrough = true;
+                }
+            }
         }
+        // The closed Service's ports have no entries, so passing unknown ports to the kernel would open them.
+        entry.passthrough &= !is_closed;
         plan.vips.insert(vip, entry);
     }
 
@@ -372,10 +400,13 @@ impl Planner {
     fn sources(&mut self, state: &ClusterState, plan: &Forwarding) -> BTreeMap<IpNet, Source> {
         let pod = || Source { kind: SourceKind::Pod, node: None };
         let mut sources = BTreeMap::new();
-        for name in state.endpoints.keys() {
+        let mut by_namespace = BTreeMap::<&str, BTreeSet<IpAddr>>::new();
+        for name in state.services_with_endpoints() {
             let pods = &cached_backends(&mut self.backends, &self.roles, state, name).pods_outside_ranges;
-            sources.extend(pods.iter().map(|address| (IpNet::from(*address), pod())));
+            by_namespace.entry(&name.namespace).or_default().extend(pods);
         }
+        let pods = by_namespace.into_values().flat_map(|pods| pods.into_iter().take(MAX_POD_SOURCES_PER_NAMESPACE));
+        sources.extend(pods.map(|address| (IpNet::from(address), pod())));
         sources.extend(self.roles.pod_ranges.iter().map(|range| (range, pod())));
         let routers = plan.bfd_routers.iter().flatten();
         sources.extend(routers.map(|router| (IpNet::from(*router), Source { kind: SourceKind::Router, node: None })));
@@ -405,8 +436,7 @@ fn cached_backends<'k>(
     let revision = state.inputs.revisions.of_service(name);
     let is_current = cache.get(name).is_some_and(|cached| revision.is_some() && cached.revision == revision);
     if !is_current {
-        let endpoints = state.endpoints.get(name).map(Vec::as_slice).unwrap_or_default();
-        cache.insert(name.clone(), CachedBackends::new(revision, roles, endpoints));
+        cache.insert(name.clone(), CachedBackends::new(revision, roles, state, name));
     }
     cache.entry(name.clone()).or_default()
 }

@@ -10,10 +10,10 @@ use std::{
 
 use ipnet::IpNet;
 
-use super::{Forwarding, Frontend};
+use super::{Backend, Forwarding, Frontend};
 use crate::{
     stable_hash::{FNV_OFFSET_BASIS, finalise, fnv1a},
-    state::{ClusterState, Endpoint, Family, Protocol},
+    state::{ClusterState, Endpoint, Family, Protocol, Service, endpoint_slices::by_port},
 };
 
 /// Maximum number of endpoints per frontend in a node's nftables rules. Each node selects its own subset.
@@ -35,29 +35,37 @@ pub struct NodeService {
 
 /// Returns the frontends that need nftables rules.
 ///
-/// Rules are needed only if the node has a tunnel interface, or if some Service has `ipMode: Proxy`, which makes
-/// kube-proxy ignore that Service's VIP. Otherwise, the result is empty.
+/// On a node with a tunnel interface, all Services need rules. On other nodes, only a VIP with `ipMode: Proxy` does,
+/// because kube-proxy ignores it.
 #[must_use]
 pub fn node_services(state: &ClusterState, plan: &Forwarding) -> BTreeMap<Frontend, NodeService> {
-    let is_proxy = |mode: &Option<String>| mode.as_deref() == Some("Proxy");
-    let has_proxy_mode =
-        || state.services.values().flat_map(|service| &service.ingress).any(|at| is_proxy(&at.ip_mode));
-    if state.tunnels.is_empty() && !has_proxy_mode() {
-        return BTreeMap::new();
+    let ingress = state.services.values().flat_map(|service| &service.ingress);
+    let proxied: BTreeSet<_> = ingress.filter(|at| at.ip_mode.as_deref() == Some("Proxy")).map(|at| at.ip).collect();
+    let mut by_service = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
+    for (frontend, backend) in plan.translated_services() {
+        if !state.tunnels.is_empty() || proxied.contains(&frontend.vip) {
+            let ports = by_service.entry(&backend.service).or_default();
+            ports.entry((frontend.protocol, frontend.port)).or_default().push((frontend, backend));
+        }
     }
-    let served = plan.translated_services();
-    served.filter_map(|(frontend, backend)| Some((*frontend, node_service(state, frontend, backend)?))).collect()
+    let mut rules = BTreeMap::new();
+    for (name, frontends) in by_service {
+        let Some(service) = state.services.get(name) else { continue };
+        let endpoints = by_port(state.endpoints.get(name).into_iter().flatten());
+        for port in &service.ports {
+            let Some(endpoints) = endpoints.get(&(port.name.as_str(), port.protocol)) else { continue };
+            for (frontend, backend) in frontends.get(&(port.protocol, port.port)).into_iter().flatten() {
+                let all = endpoints.iter().copied().filter(|one| Family::of(one.ip) == Family::of(frontend.vip));
+                let selected = node_service(state, service, &all.collect::<Vec<_>>(), backend);
+                rules.extend(selected.map(|selected| (**frontend, selected)));
+            }
+        }
+    }
+    rules
 }
 
-/// Selects the endpoints for a frontend's nftables rules. Returns `None` if no endpoint accepts new connections.
-fn node_service(state: &ClusterState, frontend: &Frontend, backend: &super::Backend) -> Option<NodeService> {
-    let service = state.services.get(&backend.service)?;
-    let port = service.ports.iter().find(|port| (port.protocol, port.port) == (frontend.protocol, frontend.port))?;
-    let is_of_port = |endpoint: &&Endpoint| {
-        (&endpoint.port_name, endpoint.protocol) == (&port.name, port.protocol)
-            && Family::of(endpoint.ip) == Family::of(frontend.vip)
-    };
-    let all: Vec<&Endpoint> = state.endpoints.get(&backend.service)?.iter().filter(is_of_port).collect();
+/// Selects the endpoints for a frontend's nftables rules from `all`. Returns `None` if none accepts new connections.
+fn node_service(state: &ClusterState, service: &Service, all: &[&Endpoint], backend: &Backend) -> Option<NodeService> {
     let addresses = |takes_new: &dyn Fn(&Endpoint) -> bool| -> Vec<SocketAddr> {
         all.iter().filter(|one| takes_new(one)).map(|one| SocketAddr::new(one.ip, one.port)).collect()
     };
@@ -108,6 +116,11 @@ mod tests {
         let mut state = with_pods(2, |_| true);
         assert_eq!(chosen(&state).len(), 2);
         state.tunnels.clear();
+        assert!(chosen(&state).is_empty());
+        // Another Service's ipMode makes no difference.
+        let other = Ingress { ip: [10, 25, 150, 9].into(), ip_mode: Some("Proxy".to_owned()) };
+        let name = crate::state::ObjectName { name: "other".to_owned(), ..web() };
+        state.services.insert(name, Service { ingress: vec![other], ..Service::default() });
         assert!(chosen(&state).is_empty());
         let ingress = Ingress { ip: VIP, ip_mode: Some("Proxy".to_owned()) };
         state.services.get_mut(&web()).unwrap().ingress.push(ingress);

@@ -207,6 +207,25 @@ impl History {
         step
     }
 
+    /// Removes the tables for which `is_stored` returns false, because the datapath has no room for them.
+    ///
+    /// If that includes the newest table, the previous one takes its place, provided that all of its nodes still have
+    /// endpoints in `weights`. Otherwise, new flows go to `node`, whose single-node table needs no room. The next
+    /// [`Self::advance`] tries the full table again.
+    pub fn keep_stored(&mut self, is_stored: impl Fn(&Table) -> bool, weights: &Weights, node: Option<&NodeName>) {
+        self.earlier.retain(|earlier| is_stored(&earlier.table));
+        if is_stored(&self.newest) {
+            return;
+        }
+        let is_usable = |table: &&Table| {
+            table.rows() > 1 && table.nodes().is_some_and(|mut nodes| nodes.all(|node| weights.get(node) > 0))
+        };
+        let previous = self.earlier.first().map(|earlier| &earlier.table).filter(is_usable);
+        self.newest = previous.cloned().or_else(|| node.cloned().map(Table::single)).unwrap_or_default();
+        self.earlier.retain(|earlier| earlier.table != self.newest);
+        (self.weights, self.adding_since) = (Weights::default(), None);
+    }
+
     /// Replaces the previous Maglev tables with single-node tables, one for each node. The datapath then searches every
     /// node for a flow, regardless of the flow's hash.
     ///

@@ -12,7 +12,10 @@ use super::{
 use crate::{
     names,
     problem::{ObjectKind, Problem, ProblemKind},
-    state::{ClusterState, Condition, Endpoint, Family, ObjectName, Service, TrafficPolicy},
+    state::{
+        ClusterState, Condition, Endpoint, Family, ObjectName, Service, TrafficPolicy, admission::Fallback,
+        endpoint_slices::by_port,
+    },
     status_reason::StatusReason,
 };
 
@@ -83,6 +86,13 @@ impl ServiceCheck<'_, '_> {
         };
         let (published, unpublished): (Vec<IpAddr>, Vec<IpAddr>) = leased.iter().copied().partition(is_published);
         let is_refused = self.check_allocation(&mut subject, &published, &unpublished);
+        if let Some(over) = self.state.over_limit(service).filter(|over| over.fallback == Fallback::Closed) {
+            // The allocator may not have written the condition yet, and writes none for external IPs.
+            if !is_refused {
+                subject.add(ProblemKind::ServiceConditionFailed, over.to_string(), Verdict::Unreachable);
+            }
+            return subject.findings.conclude(name, true, subject.effects);
+        }
         let mut is_unreachable = is_refused || !published.is_empty();
         for vip in published {
             is_unreachable &= !self.check_vip(&mut subject, vip);
@@ -183,13 +193,15 @@ impl ServiceCheck<'_, '_> {
         }
         let all = self.state.endpoints.get(name).map(Vec::as_slice).unwrap_or_default();
         let (mut is_served, mut unserved) = (service.ports.is_empty(), Vec::new());
-        for port in &service.ports {
-            let endpoints = all.iter().filter(|endpoint| {
-                (Family::of(endpoint.ip), &endpoint.port_name, endpoint.protocol) == (family, &port.name, port.protocol)
-            });
+        let of_family: Vec<&Endpoint> = all.iter().filter(|endpoint| Family::of(endpoint.ip) == family).collect();
+        let groups = by_port(of_family.iter().copied());
+        // A Service that is not admitted is assessed as a whole, because the endpoints of some ports may be unknown.
+        let is_whole = self.state.over_limit(service).is_some();
+        for port in service.ports.iter().take(if is_whole { 1 } else { usize::MAX }) {
+            let endpoints = if is_whole { Some(&of_family) } else { groups.get(&(port.name.as_str(), port.protocol)) };
             let first = subject.effects.len();
             let mut has_endpoint = false;
-            for endpoint in endpoints {
+            for endpoint in endpoints.into_iter().flatten() {
                 has_endpoint |= self.check_endpoint(subject, endpoint, entry);
             }
             let effects = &mut subject.effects[first..];

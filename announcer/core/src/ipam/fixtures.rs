@@ -17,7 +17,7 @@ pub(super) fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-pub(super) fn name(text: &str) -> ObjectName {
+pub(crate) fn name(text: &str) -> ObjectName {
     ObjectName { namespace: "shop".into(), name: text.into() }
 }
 
@@ -42,7 +42,7 @@ pub(crate) fn pool(blocks: &[&str]) -> Pool {
     }
 }
 
-pub(super) fn state<'a>(pools: impl IntoIterator<Item = (&'a str, Pool)>) -> ClusterState {
+pub(crate) fn state<'a>(pools: impl IntoIterator<Item = (&'a str, Pool)>) -> ClusterState {
     let mut state = ClusterState { node_name: "n1".into(), ..ClusterState::default() };
     state.pools = pools.into_iter().map(|(name, pool)| (name.to_owned(), pool)).collect();
     state.nodes.insert("n1".into(), Node { addresses: vec![ip("192.0.2.1")], ready: true, ..Node::default() });
@@ -50,7 +50,7 @@ pub(super) fn state<'a>(pools: impl IntoIterator<Item = (&'a str, Pool)>) -> Clu
 }
 
 /// Returns a LoadBalancer Service with announcer's `loadBalancerClass`.
-pub(super) fn service() -> Service {
+pub(crate) fn service() -> Service {
     Service { uid: "uid".into(), load_balancer: true, class: Some(names::CLASS.into()), ..Service::default() }
 }
 
@@ -206,7 +206,7 @@ pub(super) fn plans(state: &mut ClusterState, settings: &IpamSettings) -> Vec<Ip
 }
 
 /// Runs the allocator until the state converges, and returns all plans merged into one.
-pub(super) fn settle(state: &mut ClusterState) -> IpamPlan {
+pub(crate) fn settle(state: &mut ClusterState) -> IpamPlan {
     plans(state, &SETTINGS).into_iter().fold(IpamPlan::default(), |mut all, next| {
         all.releases.extend(next.releases);
         all.grants.extend(next.grants);
@@ -217,12 +217,12 @@ pub(super) fn settle(state: &mut ClusterState) -> IpamPlan {
 }
 
 /// The addresses in the Service's status.
-pub(super) fn shown(state: &ClusterState, service: &str) -> Vec<String> {
+pub(crate) fn shown(state: &ClusterState, service: &str) -> Vec<String> {
     state.services[&name(service)].ingress.iter().map(|ingress| ingress.ip.to_string()).collect()
 }
 
 /// Returns the reason and message of the Service's `IPAMRequestSatisfied` condition.
-pub(super) fn condition(state: &ClusterState, service: &str) -> (String, String) {
+pub(crate) fn condition(state: &ClusterState, service: &str) -> (String, String) {
     let conditions = &state.services[&name(service)].conditions;
     let ours = conditions.iter().find(|condition| condition.kind == names::CONDITION_IPAM);
     ours.map(|condition| (condition.reason.clone(), condition.message.clone())).unwrap_or_default()

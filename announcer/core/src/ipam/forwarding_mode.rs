@@ -1,9 +1,10 @@
-//! Reports a forwarding mode annotation that is invalid or has no effect, in the Service's IPAM condition.
+//! Reports a forwarding mode annotation that is invalid or has no effect, or a Service that is not admitted to the
+//! datapath, in the Service's IPAM condition.
 
 use super::{assignments::Assignments, refusal::Refusal};
 use crate::{
     names,
-    state::{CiliumXdp, ClusterState, ForwardingMode, Passthrough, Service},
+    state::{CiliumXdp, ClusterState, ForwardingMode, Passthrough, Service, admission::Fallback},
 };
 
 impl Assignments<'_, '_> {
@@ -11,7 +12,11 @@ impl Assignments<'_, '_> {
     /// addresses.
     pub(super) fn check_forwarding_modes(&mut self, state: &ClusterState) {
         for claim in &mut self.claims {
-            claim.refusals.extend(refusal(state, claim.named.1));
+            match state.over_limit(claim.named.1).filter(|over| over.fallback != Fallback::Unaffected) {
+                // The first refusal gives the condition its reason, on which admission relies.
+                Some(over) => claim.refusals.insert(0, Refusal::over_limit(over)),
+                None => claim.refusals.extend(refusal(state, claim.named.1)),
+            }
         }
     }
 }

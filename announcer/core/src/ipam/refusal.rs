@@ -7,7 +7,7 @@ use super::{
     sharing::{MAX_SERVICES, SharingConflict},
 };
 use crate::{
-    state::{Family, ForwardingMode, ObjectName},
+    state::{Family, ForwardingMode, ObjectName, admission::OverLimit},
     status_reason::StatusReason,
 };
 
@@ -136,6 +136,11 @@ impl Refusal {
     /// annotation or field to the start of `message`.
     pub(super) fn malformed(message: &str) -> Self {
         Self::new(StatusReason::MalformedRequest, message.to_owned())
+    }
+
+    /// Reports that the Service is not admitted to the datapath.
+    pub(super) fn over_limit(over: OverLimit) -> Self {
+        Self::new(StatusReason::LimitExceeded, over.to_string())
     }
 
     /// Reports that the Service is in `mode`, for the reason `why`, although it requests the other mode.

@@ -9,8 +9,8 @@ use std::{
 
 use self::update::{apply_update, apply_update_of_owner};
 use super::{
-    BgpObjects, CiliumXdp, ClusterState, Endpoint, Moment, ObjectName, Policy,
-    event::{ChangeSet, Delivery, Kind, Lease, LinkTable, SliceEndpoints, StateEvent, WatchUpdate},
+    BgpObjects, CiliumXdp, ClusterState, Moment, ObjectName, Policy,
+    event::{ChangeSet, Delivery, Kind, Lease, LinkTable, StateEvent, WatchUpdate},
 };
 use crate::names;
 
@@ -25,7 +25,8 @@ impl ClusterState {
         let mut change = match event {
             StateEvent::Services(update) => {
                 self.mark_listed(Kind::Services, &update);
-                let names = update.names();
+                let mut names = update.names();
+                let is_list = matches!(update, WatchUpdate::Replace(_));
                 let is_status = |(name, new)| self.services.get(name).is_some_and(|old| old.equals_except_status(new));
                 let specs = !matches!(&update, WatchUpdate::Apply(name, new) if is_status((name, new)));
                 if let WatchUpdate::Apply(name, new) = &update
@@ -38,7 +39,12 @@ impl ClusterState {
                     names.iter().for_each(|service| self.bump_revision(service));
                 }
                 let cluster = changed && self.derive_api_endpoints();
-                ChangeSet { services: changed, specs: changed && specs, loss, cluster, ..ChangeSet::default() }
+                if is_list {
+                    names = self.inputs.endpoint_slices.keys().cloned().collect();
+                }
+                let mut change = self.follow_service_types(names);
+                change |= ChangeSet { services: changed, specs: changed && specs, loss, cluster, ..change };
+                change
             }
             StateEvent::EndpointSlices(update) => {
                 self.mark_listed(Kind::EndpointSlices, &update);
@@ -195,82 +201,9 @@ impl ClusterState {
         ChangeSet { bgp: changed || self.knows_bgp() != knew, ..ChangeSet::default() }
     }
 
-    fn apply_slices(&mut self, update: WatchUpdate<ObjectName, SliceEndpoints>) -> ChangeSet {
-        let mut services = BTreeSet::new();
-        match update {
-            WatchUpdate::Replace(list) => {
-                services.extend(self.inputs.endpoint_slices.keys().cloned());
-                self.inputs.endpoint_slices.clear();
-                self.inputs.service_of_slice.clear();
-                for (name, slice) in list {
-                    services.insert(slice.service.clone());
-                    self.insert_slice(name, slice);
-                }
-            }
-            WatchUpdate::Apply(name, slice) => {
-                services.extend(self.remove_slice(&name));
-                services.insert(slice.service.clone());
-                self.insert_slice(name, slice);
-            }
-            WatchUpdate::Delete(name) => services.extend(self.remove_slice(&name)),
-        }
-        let mut change = ChangeSet::default();
-        for service in services {
-            change |= self.merge_slices(&service);
-        }
-        if change.endpoints {
-            change.cluster = self.derive_api_endpoints();
-        }
-        change
-    }
-
-    fn insert_slice(&mut self, name: ObjectName, mut slice: SliceEndpoints) {
-        let is_remote = |node: &Option<String>| !self.node_name.is_empty() && node.as_ref() != Some(&self.node_name);
-        for endpoint in slice.endpoints.iter_mut().filter(|endpoint| is_remote(&endpoint.node)) {
-            endpoint.pod = None;
-        }
-        self.inputs
-            .endpoint_slices
-            .entry(slice.service.clone())
-            .or_default()
-            .insert(name.name.clone(), slice.endpoints);
-        self.inputs.service_of_slice.insert(name, slice.service);
-    }
-
-    /// Removes an EndpointSlice and returns the name of its Service.
-    fn remove_slice(&mut self, name: &ObjectName) -> Option<ObjectName> {
-        let service = self.inputs.service_of_slice.remove(name)?;
-        if let Some(slices) = self.inputs.endpoint_slices.get_mut(&service) {
-            slices.remove(&name.name);
-            if slices.is_empty() {
-                self.inputs.endpoint_slices.remove(&service);
-            }
-        }
-        Some(service)
-    }
-
-    fn merge_slices(&mut self, service: &ObjectName) -> ChangeSet {
-        let merged = self.inputs.endpoint_slices.get(service).map(merge).unwrap_or_default();
-        let before = if merged.is_empty() {
-            self.endpoints.remove(service).unwrap_or_default()
-        } else {
-            match self.endpoints.get(service) {
-                Some(before) if *before == merged => return ChangeSet::default(),
-                _ => self.endpoints.insert(service.clone(), merged).unwrap_or_default(),
-            }
-        };
-        let after = self.endpoints.get(service).map(Vec::as_slice).unwrap_or_default();
-        let changed = before != after;
-        let loss = before.iter().any(|old| !after.contains(old) && !after.iter().any(|new| serves_as_well(old, new)));
-        if changed {
-            self.bump_revision(service);
-        }
-        ChangeSet { endpoints: changed, loss, ..ChangeSet::default() }
-    }
-
     /// Invalidates the cached data that was derived from `service`.
-    fn bump_revision(&mut self, service: &ObjectName) {
-        if self.services.contains_key(service) || self.endpoints.contains_key(service) {
+    pub(super) fn bump_revision(&mut self, service: &ObjectName) {
+        if self.services.contains_key(service) || self.inputs.endpoint_slices.contains_key(service) {
             self.inputs.revisions.bump_service(service);
         } else {
             self.inputs.revisions.remove_service(service);
@@ -402,41 +335,15 @@ impl ClusterState {
 
     /// Collects the API server's addresses, from the kubeconfig and from Service default/kubernetes. Returns whether
     /// they changed.
-    fn derive_api_endpoints(&mut self) -> bool {
+    pub(super) fn derive_api_endpoints(&mut self) -> bool {
         let kubernetes = ObjectName { namespace: "default".to_owned(), name: "kubernetes".to_owned() };
         let mut addresses = self.inputs.api_server.clone();
         addresses.extend(self.services.get(&kubernetes).into_iter().flat_map(|service| &service.cluster_ips));
-        addresses.extend(self.endpoints.get(&kubernetes).into_iter().flatten().map(|endpoint| endpoint.ip));
+        addresses.extend(self.endpoint_addresses(&kubernetes).map(|(ip, _)| ip));
         let changed = self.api_endpoints != addresses;
         self.api_endpoints = addresses;
         changed
     }
-}
-
-/// Whether `new` is the same endpoint as `old`, and is still ready if `old` was ready and still serving if `old` was
-/// serving.
-fn serves_as_well(old: &Endpoint, new: &Endpoint) -> bool {
-    old.ip == new.ip
-        && old.port == new.port
-        && old.protocol == new.protocol
-        && old.port_name == new.port_name
-        && old.node == new.node
-        && (new.ready || !old.ready)
-        && (new.serving || !old.serving)
-}
-
-/// Merges EndpointSlices into one sorted, deduplicated endpoint list.
-fn merge(slices: &BTreeMap<String, Vec<Endpoint>>) -> Vec<Endpoint> {
-    let mut all: Vec<Endpoint> = slices.values().flatten().cloned().collect();
-    // An endpoint may briefly be in two slices. Keep the healthier entry.
-    let rank = |e: &Endpoint| (!e.ready, !e.serving, e.terminating);
-    all.sort_by(|a, b| identity(a).cmp(&identity(b)).then_with(|| rank(a).cmp(&rank(b))).then_with(|| a.cmp(b)));
-    all.dedup_by(|b, a| identity(a) == identity(b));
-    all
-}
-
-fn identity(endpoint: &Endpoint) -> impl Ord + '_ {
-    (&endpoint.port_name, endpoint.protocol, endpoint.ip, endpoint.port)
 }
 
 #[cfg(test)]

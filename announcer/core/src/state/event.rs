@@ -7,10 +7,11 @@ use std::{
     ops::BitOrAssign,
 };
 
+pub use super::endpoint_slices::SliceEndpoints;
 use super::{
     AdvertisedPrefix, AllocatorLease, BgpAdvertisement, BgpClusterConfig, BgpPeerConfig, CiliumSettings,
-    DatapathHealth, DhcpAnswer, Endpoint, HypervisorFirewall, Link, Mac, Node, NodeReport, ObjectName, Peering, Policy,
-    Pool, Service, VipLease, snapshot::Snapshot,
+    DatapathHealth, DhcpAnswer, HypervisorFirewall, Link, Mac, Node, NodeReport, ObjectName, Peering, Policy, Pool,
+    Service, VipLease, snapshot::Snapshot,
 };
 
 /// A state change reported by a watcher.
@@ -208,14 +209,6 @@ impl fmt::Display for Kind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
-}
-
-/// The endpoints of one EndpointSlice.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct SliceEndpoints {
-    /// The Service that owns the slice, from the `kubernetes.io/service-name` label.
-    pub service: ObjectName,
-    pub endpoints: Vec<Endpoint>,
 }
 
 /// A Lease in announcer's namespace. The label `announcer.dev/kind` gives its type.

@@ -12,7 +12,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterState, Service};
+use super::{ClusterState, Service, limits::Limit};
 use crate::names;
 
 /// A value of [`names::FORWARDING_ANNOTATION`] or `--forwarding`.
@@ -63,13 +63,15 @@ pub enum Passthrough {
     CiliumFirst,
     #[error("announcer's datapath does not support SCTP")]
     Sctp,
+    #[error("{0}")]
+    OverLimit(Limit),
 }
 
 impl Passthrough {
     /// Whether a user would be surprised that the Service is in passthrough mode for this reason, and needs a warning.
     #[must_use]
     pub fn is_unexpected(self) -> bool {
-        matches!(self, Self::OtherProxy | Self::NoAnnouncer | Self::CiliumFirst | Self::Sctp)
+        matches!(self, Self::OtherProxy | Self::NoAnnouncer | Self::CiliumFirst | Self::Sctp | Self::OverLimit(_))
     }
 }
 
@@ -129,10 +131,12 @@ impl ClusterState {
         self.own_forwarding.or_else(|| Some(self.allocator_report()?.forwarding)).unwrap_or_default()
     }
 
-    /// Returns why all ports of `service` are in passthrough mode. See [`ForwardingSettings::passthrough`].
+    /// Returns why all ports of `service` are in passthrough mode: see [`ForwardingSettings::passthrough`] and
+    /// [`super::admission`].
     #[must_use]
     pub fn passthrough(&self, service: &Service) -> Option<Passthrough> {
-        self.forwarding_settings().passthrough(service, self.cilium.proxy_name.as_deref())
+        let chosen = self.forwarding_settings().passthrough(service, self.cilium.proxy_name.as_deref());
+        chosen.or_else(|| self.over_limit(service).map(|over| Passthrough::OverLimit(over.limit)))
     }
 }
 

@@ -6,11 +6,13 @@
 //! All times are [`Moment`]s of this agent's own monotonic clock. Timestamps of other machines are never compared with
 //! it.
 
+pub mod admission;
 mod apply;
 mod bgp;
 pub(crate) mod bgp_peers;
 mod cilium;
 mod dhcp;
+pub mod endpoint_slices;
 pub mod event;
 #[cfg(test)]
 mod fixtures;
@@ -19,6 +21,7 @@ mod former_addresses;
 mod forwarding_mode;
 mod heartbeats;
 mod leadership;
+pub mod limits;
 pub mod link_pattern;
 mod links;
 pub mod liveness;
@@ -102,8 +105,11 @@ pub struct ClusterState {
     pub own_forwarding: Option<ForwardingSettings>,
     pub services: BTreeMap<ObjectName, Service>,
     pub overwrites: overwrites::Overwrites,
-    /// Each Service's endpoints, merged from its EndpointSlices, deduplicated and sorted.
+    /// The endpoints of each Service that can have a VIP, merged from its EndpointSlices, deduplicated and sorted. For a
+    /// Service with too many, it has only one port of each slice; see [`endpoint_slices`].
     pub endpoints: BTreeMap<ObjectName, Vec<Endpoint>>,
+    /// Which Services the datapath has room for. Read it with [`Self::over_limit`].
+    pub admission: admission::Admission,
     pub nodes: BTreeMap<String, Node>,
     pub pools: BTreeMap<String, Pool>,
     pub policies: BTreeMap<String, Policy>,
@@ -191,7 +197,8 @@ pub struct WatchInputs {
     /// The current error message of each failing watch.
     pub watch_errors: BTreeMap<Kind, String>,
     /// The EndpointSlices of each Service, by the slice's name.
-    pub endpoint_slices: BTreeMap<ObjectName, BTreeMap<String, Vec<Endpoint>>>,
+    pub endpoint_slices: BTreeMap<ObjectName, BTreeMap<String, SliceEndpoints>>,
+    pub endpoint_usage: endpoint_slices::EndpointUsage,
     /// Maps each EndpointSlice to its Service. This is needed because a delete event names only the slice, and because
     /// a slice's Service label may change.
     pub service_of_slice: BTreeMap<ObjectName, ObjectName>,

@@ -4,6 +4,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     net::{IpAddr, Ipv4Addr},
+    sync::Arc,
     time::Duration,
 };
 
@@ -235,7 +236,7 @@ pub struct ServicePort {
 }
 
 /// One address and port combination from an EndpointSlice.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Endpoint {
     /// Name of the Service's port that this endpoint serves.
     pub port_name: String,
@@ -245,7 +246,7 @@ pub struct Endpoint {
     /// The name of the endpoint's node, or `None` if the endpoint is outside the cluster.
     pub node: Option<String>,
     /// The pod's name. An agent stores it only for endpoints on its own node.
-    pub pod: Option<Box<str>>,
+    pub pod: Option<Arc<str>>,
     pub ready: bool,
     pub serving: bool,
     pub terminating: bool,

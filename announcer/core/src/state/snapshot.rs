@@ -33,8 +33,7 @@ impl Snapshot {
     pub fn of(state: &ClusterState) -> Option<Self> {
         let cluster = state.cluster_uid.clone().filter(|_| state.is_complete())?;
         let slices = state.inputs.service_of_slice.iter().filter_map(|(name, service)| {
-            let endpoints = state.inputs.endpoint_slices.get(service)?.get(&name.name)?.clone();
-            Some((name.clone(), SliceEndpoints { service: service.clone(), endpoints }))
+            Some((name.clone(), state.inputs.endpoint_slices.get(service)?.get(&name.name)?.clone()))
         });
         let vips = state
             .served_vip_leases()
@@ -193,7 +192,7 @@ mod tests {
             StateEvent::Services(WatchUpdate::Replace(vec![(name("web"), service)])),
             StateEvent::EndpointSlices(WatchUpdate::Replace(vec![(
                 name("web-1"),
-                SliceEndpoints { service: name("web"), endpoints: vec![endpoint] },
+                SliceEndpoints::of(name("web"), vec![endpoint]),
             )])),
             StateEvent::Nodes(WatchUpdate::Replace(vec![("n1".to_owned(), Node { ready: true, ..Node::default() })])),
             StateEvent::Pools(WatchUpdate::Replace(vec![(

@@ -20,6 +20,9 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use super::{Family, Service};
 use crate::names;
 
+/// Maximum number of invalid source ranges that are kept and reported for one Service.
+const MAX_INVALID_RANGES: usize = 8;
+
 /// Parses a Service's `loadBalancerSourceRanges`. Returns the valid CIDRs (`None` if no ranges are configured) and a
 /// list of the invalid entries.
 ///
@@ -42,6 +45,8 @@ pub fn parse(mut texts: Vec<String>, annotation: &str) -> (Option<Vec<IpNet>>, V
             Err(_) => invalid.push(text),
         }
     }
+    invalid.truncate(MAX_INVALID_RANGES);
+    invalid.shrink_to_fit();
     (Some(ranges), invalid)
 }
 
@@ -90,6 +95,13 @@ impl Service {
     #[must_use]
     pub fn has_deny_list(&self) -> bool {
         matches!(self.source_ranges_policy(), Policy::Deny)
+    }
+
+    /// Whether kube-proxy or Cilium may admit clients that the source ranges exclude, so that the datapath must enforce
+    /// them even in passthrough mode.
+    #[must_use]
+    pub fn may_proxy_misread_ranges(&self) -> bool {
+        !matches!(self.source_ranges_policy(), Policy::Allow) || self.has_annotated_ranges
     }
 
     /// Returns the configuration errors in the Service's source ranges.

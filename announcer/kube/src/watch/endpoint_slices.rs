@@ -1,12 +1,17 @@
 //! Converts EndpointSlices to the agent's internal endpoint type.
 
-use announcer_core::state::{Endpoint, ObjectName, event::SliceEndpoints};
+use announcer_core::state::{
+    ObjectName,
+    endpoint_slices::{SliceEndpoint, SliceEndpoints, SlicePort},
+};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use super::convert::{addresses, port, protocol};
 
 /// The label whose value is the name of the slice's Service.
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
+/// Maximum length of a pod name (RFC 1123). The API server does not validate the name in `targetRef`.
+const MAX_NAME_BYTES: usize = 253;
 
 /// Extracts the endpoints of an EndpointSlice. Returns `None` if the slice does not belong to a Service or has
 /// `addressType: FQDN`.
@@ -21,10 +26,14 @@ pub(super) fn read(object: &EndpointSlice) -> Option<SliceEndpoints> {
         .flatten()
         .filter_map(|port_object| {
             let name = port_object.name.clone().unwrap_or_default();
-            Some((name, protocol(port_object.protocol.as_deref())?, port(port_object.port?)?))
+            Some(SlicePort {
+                name,
+                protocol: protocol(port_object.protocol.as_deref())?,
+                port: port(port_object.port?)?,
+            })
         })
         .collect();
-    let mut endpoints = Vec::new();
+    let mut endpoints = Vec::with_capacity(object.endpoints.len());
     for endpoint in &object.endpoints {
         let conditions = endpoint.conditions.clone().unwrap_or_default();
         // Absent means unknown, which the API tells consumers to treat as ready. `serving` defaults to `ready`.
@@ -33,21 +42,18 @@ pub(super) fn read(object: &EndpointSlice) -> Option<SliceEndpoints> {
         let ip = addresses(&endpoint.addresses).into_iter().next();
         let Some(ip) = ip.filter(|ip| ip.is_ipv4() == (object.address_type == "IPv4")) else { continue };
         let target = endpoint.target_ref.as_ref().filter(|target| target.kind.as_deref() == Some("Pod"));
-        let pod: Option<Box<str>> = target.and_then(|target| target.name.as_deref()).map(Box::from);
-        endpoints.extend(ports.iter().map(|(name, protocol, port)| Endpoint {
-            port_name: name.clone(),
-            protocol: *protocol,
+        let pod = target.and_then(|target| target.name.as_deref()).filter(|name| name.len() <= MAX_NAME_BYTES);
+        endpoints.push(SliceEndpoint {
             ip,
-            port: *port,
             node: endpoint.node_name.clone().filter(|node| !node.is_empty()),
-            pod: pod.clone(),
+            pod: pod.map(Box::from),
             ready,
             serving: conditions.serving.unwrap_or(ready),
             terminating: conditions.terminating.unwrap_or(false),
-        }));
+        });
     }
     let namespace = object.metadata.namespace.clone().unwrap_or_default();
-    Some(SliceEndpoints { service: ObjectName { namespace, name: service.clone() }, endpoints })
+    Some(SliceEndpoints { service: ObjectName { namespace, name: service.clone() }, ports, endpoints })
 }
 
 #[cfg(test)]
@@ -59,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn creates_endpoint_for_each_address_and_port() {
+    fn parses_ports_endpoints_and_conditions() {
         let slice = slice(serde_json::json!({
             "metadata": {"name": "web-1", "namespace": "shop", "labels": {SERVICE_LABEL: "web"}}, "addressType": "IPv4",
             "ports": [{"name": "http", "port": 8080}, {"name": "dns", "protocol": "UDP", "port": 53}],
@@ -68,10 +74,10 @@ mod tests {
         }))
         .unwrap();
         assert_eq!(slice.service.to_string(), "shop/web");
-        assert_eq!(slice.endpoints.len(), 4);
+        assert_eq!((slice.ports.len(), slice.endpoints.len()), (2, 2));
         assert_eq!(slice.endpoints[0].node.as_deref(), Some("n1"));
         assert_eq!(slice.endpoints[0].pod.as_deref(), Some("web-7"));
-        let last = &slice.endpoints[3];
+        let last = &slice.endpoints[1];
         assert!(!last.ready && last.serving && last.terminating && last.node.is_none());
     }
 
@@ -83,7 +89,7 @@ mod tests {
             "endpoints": [{"addresses": []}, {"addresses": ["pod.example"]}, {"addresses": ["fd00::1"]}, {"addresses": ["10.0.0.1", "10.0.0.2"]}]
         }))
         .unwrap();
-        assert_eq!(slice.endpoints.len(), 1);
+        assert_eq!((slice.ports.len(), slice.endpoints.len()), (1, 1));
         assert!(slice.endpoints[0].ready && slice.endpoints[0].serving);
     }
 

@@ -91,6 +91,7 @@ pub async fn read(api: &ApiServer, namespace: &str, optional: &[Kind]) -> Result
     for event in events {
         state.apply(event, now);
     }
+    state.admit();
     Ok(state)
 }
 

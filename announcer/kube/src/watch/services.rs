@@ -10,6 +10,8 @@ use crate::crd::conditions;
 
 /// The API server's default timeout for ClientIP session affinity, in seconds.
 const DEFAULT_AFFINITY_TIMEOUT: i32 = 10_800;
+/// The annotation in which `kubectl apply` stores a copy of the whole object.
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 pub(super) fn read(object: &core::Service) -> Option<Service> {
     let meta = &object.metadata;
@@ -24,6 +26,7 @@ pub(super) fn read(object: &core::Service) -> Option<Service> {
     let spec_ranges = spec.load_balancer_source_ranges.unwrap_or_default();
     let has_annotated_ranges = spec_ranges.is_empty() && !annotated_ranges.trim().is_empty();
     let (source_ranges, bad_source_ranges) = source_ranges::parse(spec_ranges, annotated_ranges);
+    annotations.remove(LAST_APPLIED);
     let status_annotation = annotations.remove(announcer_core::names::ANNOUNCED_ANNOTATION);
     Some(Service {
         uid: meta.uid.clone().unwrap_or_default(),

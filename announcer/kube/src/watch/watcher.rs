@@ -20,8 +20,8 @@ use tokio::{
 
 use super::errors;
 
-/// Number of objects per list page. Pagination bounds memory use in large clusters.
-const PAGE_SIZE: u32 = 500;
+/// Number of objects per list page. A page is held in memory, and a tenant's objects can take 1.5 MiB each.
+const PAGE_SIZE: u32 = 50;
 /// Maximum delay before a failed watch is retried. kube's default of 30 s is too long, because a node is declared dead
 /// if no heartbeat is seen for 25 s.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);

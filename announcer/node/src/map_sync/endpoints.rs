@@ -3,7 +3,10 @@
 //! A pod has a separate index for each Service and protocol, so removing it from one does not affect its flows in the
 //! others. Each index has a generation counter, which invalidates old flows when the index is reused.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use announcer_core::{
     forwarding::Forwarding,
@@ -11,7 +14,7 @@ use announcer_core::{
 };
 use announcer_ebpf::abi::{ENDPOINT_PRESENT, ENDPOINT_READY, ENDPOINT_SERVICE, EndpointEntry, MAX_ENDPOINTS, Ticks};
 
-use super::{Refusal, SyncPass};
+use super::{Refusal, SyncPass, reserve::Reserve};
 use crate::map_sync::{Contents, Error, IndexPool, Store};
 
 /// The endpoints programmed in the maps.
@@ -19,6 +22,7 @@ use crate::map_sync::{Contents, Error, IndexPool, Store};
 pub(super) struct Endpoints {
     index_of: BTreeMap<EndpointKey, u16>,
     indices: IndexPool,
+    reserve: Reserve,
     entries: Vec<EndpointEntry>,
 }
 
@@ -61,7 +65,8 @@ impl Endpoints {
     pub(super) fn adopt(contents: &Contents) -> Self {
         let mut entries = contents.endpoints.clone();
         entries.resize(MAX_ENDPOINTS as usize, EndpointEntry::default());
-        let mut endpoints = Self { index_of: BTreeMap::new(), indices: IndexPool::new(MAX_ENDPOINTS), entries };
+        let (indices, reserve) = (IndexPool::new(MAX_ENDPOINTS), Reserve::new(MAX_ENDPOINTS));
+        let mut endpoints = Self { index_of: BTreeMap::new(), indices, reserve, entries };
         for (index, entry) in endpoints.entries.iter().enumerate() {
             if entry.flags & ENDPOINT_PRESENT != 0 {
                 endpoints.indices.reserve(index as u32, 1);
@@ -79,6 +84,7 @@ impl Endpoints {
     /// Frees the endpoint indices whose grace period has expired.
     pub(super) fn reclaim(&mut self, now: Ticks) {
         self.indices.reclaim(now);
+        self.reserve.advance(now);
     }
 
     /// Whether the endpoint at `index` exists and has the given generation. If so, a flow entry that refers to this
@@ -96,18 +102,22 @@ impl Endpoints {
         store: &mut impl Store,
         pass: &mut SyncPass,
     ) -> Result<(), Error> {
+        let mut held = BTreeMap::<&str, usize>::new();
+        if self.reserve.is_reached(self.indices.used() as usize + wanted.len()) {
+            wanted.values().for_each(|(_, service)| *held.entry(&service.namespace).or_default() += 1);
+        }
+        let mut refused = BTreeSet::new();
         for (key, (takes_new, service)) in wanted {
             let (address, tag) = key;
             let flags = ENDPOINT_PRESENT | if *takes_new { ENDPOINT_READY } else { 0 } | tag;
             let known = self.index(key);
-            let Some(index) = known.or_else(|| self.indices.take(1).map(|index| index as u16)) else {
-                pass.refused.insert(Refusal::Full {
-                    of: "endpoints",
-                    most: MAX_ENDPOINTS,
-                    what: format!("endpoint {address}"),
-                    remedy: "reduce the number of LoadBalancer Service endpoints on this node",
-                    service: Some((*service).clone()),
-                });
+            let take = || {
+                let (namespace, used) = (service.namespace.as_str(), self.indices.used() as usize);
+                let is_granted = self.reserve.grant(namespace, 1, used, held.get(namespace).copied().unwrap_or(0));
+                is_granted.then(|| self.indices.take(1)).flatten().map(|index| index as u16)
+            };
+            let Some(index) = known.or_else(take) else {
+                refused.insert(*service);
                 continue;
             };
             let current = self.entries[usize::from(index)];
@@ -123,7 +133,19 @@ impl Endpoints {
                 self.entries[usize::from(index)] = entry;
                 pass.writes += 1;
             }
-            self.index_of.insert(*key, index);
+            if known.is_none() {
+                self.index_of.insert(*key, index);
+            }
+        }
+        for service in refused {
+            pass.retry_soon();
+            pass.refused.insert(Refusal::Full {
+                of: "endpoints",
+                most: MAX_ENDPOINTS,
+                what: format!("some endpoints of Service {service}"),
+                remedy: "reduce the number of LoadBalancer Service endpoints on this node",
+                service: Some(service.clone()),
+            });
         }
         Ok(())
     }

@@ -39,6 +39,7 @@ use super::{
     leader_change::LeaderChange,
     links::Links,
     nodes::Nodes,
+    reserve::Reserve,
     services::{self, ArenaAccess, ProgrammedService},
     source_ranges::Ranges,
     sources::Sources,
@@ -58,6 +59,11 @@ impl SyncPass {
     /// Schedules another sync pass at `at`, unless an earlier one is already scheduled.
     pub(super) fn recheck_at(&mut self, at: Option<Moment>) {
         self.applied.recheck_at = self.applied.recheck_at.into_iter().chain(at).min();
+    }
+
+    /// Schedules another sync pass for when the entries that were replaced until now are free again.
+    pub(super) fn retry_soon(&mut self) {
+        self.recheck_at(Some(Moment(self.now.0 + Duration::from_secs(1))));
     }
 }
 
@@ -85,6 +91,7 @@ pub struct MapSync<S> {
     /// The index and BPF map entry of each programmed VIP, by address.
     pub(super) vips: BTreeMap<Addr, (u32, VipEntry)>,
     pub(super) services: BTreeMap<ServiceKey, ProgrammedService>,
+    service_reserve: Reserve,
     pub(super) arena: TableArena,
     pub(super) nodes: Nodes,
     pub(super) endpoints: Endpoints,
@@ -129,6 +136,7 @@ impl<S: Store> MapSync<S> {
             links: Links::adopt(&contents, &names.links),
             vips: vips.iter().map(|(index, entry)| (entry.addr, (*index, *entry))).collect(),
             services,
+            service_reserve: Reserve::new(store.max_services()),
             arena,
             nodes,
             endpoints: Endpoints::adopt(&contents),
@@ -186,7 +194,7 @@ impl<S: Store> MapSync<S> {
             ranges: &self.ranges,
             vips: &|addr| vips.get(&addr).map(|(index, _)| *index),
         };
-        services::write(&mut self.services, plan, access, pass)?;
+        services::write(&mut self.services, plan, access, &mut self.service_reserve, pass)?;
         self.write_leadership(plan, &slots, pass)?;
 
         let exact = self.wanted_filter(plan, &endpoints);

@@ -61,12 +61,6 @@ impl IndexPool {
             self.free.release(first, count);
         }
     }
-
-    /// Whether any freed indices are still in their grace period, and will soon be available for reuse.
-    #[must_use]
-    pub fn is_reclaiming(&self) -> bool {
-        !self.retired.is_empty()
-    }
 }
 
 #[cfg(test)]
@@ -80,9 +74,9 @@ mod tests {
         let then = Ticks::MAX - 3;
         pool.retire(0, 1, then);
         pool.reclaim(then.wrapping_add(GRACE));
-        assert_eq!((pool.take(1), pool.is_reclaiming()), (None, true));
+        assert_eq!(pool.take(1), None);
         pool.reclaim(then.wrapping_add(GRACE + 1));
-        assert_eq!((pool.take(1), pool.is_reclaiming()), (Some(0), false));
+        assert_eq!(pool.take(1), Some(0));
     }
 
     #[test]

@@ -13,6 +13,8 @@ mod leader_change;
 mod links;
 mod nodes;
 mod queries;
+mod reserve;
+mod service_tables;
 mod services;
 mod source_ranges;
 mod sources;

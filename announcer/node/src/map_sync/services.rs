@@ -7,13 +7,13 @@ use announcer_core::{
     forwarding::{
         Backend, Forwarding, Frontend,
         next_tables::{CurrentTables, NextTables},
-        table_history::{self, FlowCounts, History, Table},
+        table_history::{FlowCounts, History, Table},
     },
-    state::{Moment, ObjectName, Protocol},
+    state::{ObjectName, Protocol},
 };
 use announcer_ebpf::abi::{
-    Addr, EarlierTable, MAX_EARLIER_TABLES, SERVICE_AFFINITY, SERVICE_LOCAL_PROXY, SERVICE_NO_ENDPOINTS,
-    SERVICE_PASSTHROUGH, SERVICE_SOURCE_RANGES, ServiceEntry, ServiceKey, TableRef,
+    Addr, SERVICE_AFFINITY, SERVICE_LOCAL_PROXY, SERVICE_NO_ENDPOINTS, SERVICE_PASSTHROUGH, SERVICE_SOURCE_RANGES,
+    ServiceEntry, ServiceKey, TableRef,
 };
 
 use super::{
@@ -21,6 +21,8 @@ use super::{
     endpoints::{self, Endpoints},
     journal::IndexJournal,
     nodes::Nodes,
+    reserve::Reserve,
+    service_tables::{held_slots, place_history, place_local},
     source_ranges::Ranges,
     table_arena::{ArenaFull, TableArena},
 };
@@ -40,9 +42,22 @@ pub(super) struct ProgrammedService {
 }
 
 /// A Service entry that is ready to be written to the BPF map.
-struct StagedService {
+struct StagedService<'p> {
     key: ServiceKey,
+    name: &'p ObjectName,
     service: ProgrammedService,
+}
+
+/// The desired state of one Service entry.
+#[derive(Clone, Copy)]
+struct Wanted<'a> {
+    plan: &'a Forwarding,
+    frontend: &'a Frontend,
+    /// The index of the VIP.
+    vip: u32,
+    backend: &'a Arc<Backend>,
+    /// The number of arena slots that the Service's namespace holds, or 0 while the arena has plenty of room.
+    held_slots: usize,
 }
 
 /// The state needed to build Service entries and allocate slots for their Maglev tables.
@@ -83,6 +98,7 @@ pub(super) fn write<S: Store>(
     services: &mut BTreeMap<ServiceKey, ProgrammedService>,
     plan: &Forwarding,
     mut access: ArenaAccess<'_, S>,
+    reserve: &mut Reserve,
     pass: &mut SyncPass,
 ) -> Result<(), Error> {
     let current = |frontend: &Frontend, backend: &Arc<Backend>| {
@@ -96,23 +112,16 @@ pub(super) fn write<S: Store>(
     };
     let next_tables = plan.next_tables(current, pass.now, pass.ticks);
     let mut staged = Vec::new();
-    let mut new = 0;
+    let held = if access.arena.is_nearly_full() { held_slots(services, plan) } else { BTreeMap::new() };
     for (frontend, tables) in next_tables {
         let Some(backend) = plan.services.get(&frontend) else { continue };
         let key = key(&frontend);
-        let current = services.get_mut(&key);
         let Some(vip) = (access.vips)(key.addr) else { continue };
-        if current.is_none() {
-            let most = access.store.max_services();
-            if services.len() + new >= most as usize {
-                refuse(of_services(most), &frontend, &backend.service, pass);
-                continue;
-            }
-            new += 1;
-        }
+        let held_slots = held.get(backend.service.namespace.as_str()).copied().unwrap_or(0);
         let current = services.get_mut(&key);
-        match stage(current.as_deref(), (&frontend, vip), backend, tables, &mut access, pass) {
-            Staged::Entry(next) => staged.push(StagedService { key, service: *next }),
+        let wanted = Wanted { plan, frontend: &frontend, vip, backend, held_slots };
+        match stage(current.as_deref(), wanted, tables, &mut access, pass) {
+            Staged::Entry(next) => staged.push(StagedService { key, name: &backend.service, service: *next }),
             Staged::Unchanged { complete } => {
                 if let Some(current) = current {
                     current.backend = complete.then(|| Arc::clone(backend));
@@ -121,21 +130,19 @@ pub(super) fn write<S: Store>(
         }
     }
     let mut written = access.journal.flush();
-    for StagedService { key, service: next } in staged {
+    reserve.advance(pass.ticks);
+    for StagedService { key, name, service: next } in staged {
         let mut done = written.is_ok();
         if done && services.get(&key).is_none_or(|current| current.entry != next.entry) {
-            match access.store.set_service(&next.entry, pass.ticks) {
-                Ok(()) => pass.writes += 1,
-                Err(Error::Full { .. }) => {
+            let used = access.store.used_services(pass.ticks) as usize;
+            let is_granted = reserve.grant(&name.namespace, 1, used, 0);
+            match is_granted.then(|| access.store.set_service(&next.entry, pass.ticks)) {
+                Some(Ok(())) => pass.writes += 1,
+                None | Some(Err(Error::Full { .. })) => {
                     done = false;
-                    let frontend = frontend(&key);
-                    if let Some(backend) = plan.services.get(&frontend) {
-                        refuse(of_services(access.store.max_services()), &frontend, &backend.service, pass);
-                    }
-                    // Entries that other changes have replaced are free again soon.
-                    pass.recheck_at(Some(Moment(pass.now.0 + table_history::ADDITION_BATCH_DELAY)));
+                    refuse(of_services(access.store.max_services()), name, pass);
                 }
-                Err(error) => (done, written) = (false, Err(error)),
+                Some(Err(error)) => (done, written) = (false, Err(error)),
             }
         }
         // Staging has added a user to each table of the new entry. So release the tables of the replaced entry, or
@@ -192,8 +199,7 @@ enum Staged {
 
 fn stage<S: Store>(
     current: Option<&ProgrammedService>,
-    (frontend, vip): (&Frontend, u32),
-    backend: &Arc<Backend>,
+    Wanted { plan, frontend, vip, backend, held_slots }: Wanted<'_>,
     tables: NextTables,
     access: &mut ArenaAccess<'_, S>,
     pass: &mut SyncPass,
@@ -208,39 +214,30 @@ fn stage<S: Store>(
     let mut next = ProgrammedService { history: tables.history, ..current.cloned().unwrap_or_default() };
     let mut complete = group.is_some();
     pass.recheck_at(tables.recheck_at);
-    let mut has_users = false;
-    if tables.changed || current.is_none() {
-        match place_tables(&next.history, access) {
-            Ok((newest, earlier_len, earlier)) => {
-                next.entry =
-                    ServiceEntry { newest, earlier_len, earlier, table_added: next.history.added, ..next.entry };
-                has_users = true;
-                if let Some(flows) = tables.lost_flows {
-                    pass.dropped.push(DroppedTable { frontend: *frontend, flows });
-                }
-            }
-            Err(ArenaFull) => {
-                complete = false;
-                arena_full(frontend, backend, access, pass);
-                // An existing Service keeps its tables. A new one is not served.
-                match current {
-                    Some(current) => next.history = current.history.clone(),
-                    None => return Staged::Unchanged { complete },
-                }
-            }
+    let has_users = tables.changed || current.is_none();
+    if has_users {
+        let ((newest, earlier_len, earlier), fits) =
+            place_history(&mut next.history, (plan, backend), held_slots, access);
+        if !fits {
+            complete = false;
+            arena_full(backend, access, pass);
+            // A table that could not be added is no reason to write the entry again.
+            let unchanged = current.filter(|current| current.history.newest == next.history.newest);
+            next.history.added = unchanged.map_or(next.history.added, |current| current.history.added);
         }
+        next.entry = ServiceEntry { newest, earlier_len, earlier, table_added: next.history.added, ..next.entry };
+        pass.dropped.extend(tables.lost_flows.map(|flows| DroppedTable { frontend: *frontend, flows }));
     }
-    let local = local_indices(backend, frontend.protocol, access.endpoints);
-    complete &= local.len() == backend.local.values().filter(|takes_new| **takes_new).count();
+    let mut local = local_indices(backend, frontend.protocol, access.endpoints);
     if local != next.local {
-        match access.arena.place_slice(&local, access.store) {
-            Ok(at) => (next.entry.local_endpoints, next.local) = (at, local),
-            Err(ArenaFull) => {
-                complete = false;
-                arena_full(frontend, backend, access, pass);
-            }
+        let count = local.len();
+        next.entry.local_endpoints = place_local(&mut local, &backend.service.namespace, access);
+        if local.len() < count {
+            arena_full(backend, access, pass);
         }
+        next.local = local;
     }
+    complete &= next.local.len() == backend.local.values().filter(|takes_new| **takes_new).count();
     let flag = |set: bool, flag: u16| if set { flag } else { 0 };
     next.entry.key = key(frontend);
     next.entry.vip = vip;
@@ -254,6 +251,9 @@ fn stage<S: Store>(
         | flag(backend.is_local_proxy(frontend), SERVICE_LOCAL_PROXY)
         | flag(backend.ranges.is_some(), SERVICE_SOURCE_RANGES);
     if current.is_some_and(|current| current.entry == next.entry && current.history == next.history) {
+        if has_users {
+            next.history.tables().for_each(|table| access.arena.release(table, pass.ticks));
+        }
         return Staged::Unchanged { complete };
     }
     if !has_users {
@@ -269,30 +269,6 @@ fn add_table_user<S: Store>(table: &Table, access: &mut ArenaAccess<'_, S>) {
     let _placed: Result<TableRef, ArenaFull> = access.arena.place(table, access.nodes, access.store, access.journal);
 }
 
-/// References to a Service's Maglev tables, as (newest table, number of previous tables, previous tables).
-type TableRefs = (TableRef, u16, [EarlierTable; MAX_EARLIER_TABLES]);
-
-/// Allocates slots for every Maglev table in a table history. If any table does not fit, the allocations made so far
-/// are undone.
-fn place_tables<S: Store>(history: &History, access: &mut ArenaAccess<'_, S>) -> Result<TableRefs, ArenaFull> {
-    let mut placed = Vec::new();
-    for table in history.tables() {
-        match access.arena.place(table, access.nodes, access.store, access.journal) {
-            Ok(at) => placed.push((table, at)),
-            Err(ArenaFull) => {
-                placed.into_iter().for_each(|(table, _)| access.arena.release(table, history.added));
-                return Err(ArenaFull);
-            }
-        }
-    }
-    let mut earlier = [EarlierTable::default(); MAX_EARLIER_TABLES];
-    let newest = placed.first().map(|(_, at)| *at).unwrap_or_default();
-    for ((to, (_, at)), from) in earlier.iter_mut().zip(placed.iter().skip(1)).zip(&history.earlier) {
-        *to = EarlierTable { table: *at, superseded: from.superseded };
-    }
-    Ok((newest, history.earlier.len().min(MAX_EARLIER_TABLES) as u16, earlier))
-}
-
 /// Returns the indices of the local endpoints that accept new flows, sorted by address.
 fn local_indices(backend: &Backend, protocol: Protocol, endpoints: &Endpoints) -> Vec<u16> {
     let tag = endpoints::tag(&backend.service, protocol);
@@ -300,12 +276,10 @@ fn local_indices(backend: &Backend, protocol: Protocol, endpoints: &Endpoints) -
     takes_new.filter_map(|(address, _)| endpoints.index(&(*address, tag))).collect()
 }
 
-fn arena_full<S: Store>(frontend: &Frontend, backend: &Backend, access: &ArenaAccess<'_, S>, pass: &mut SyncPass) {
+fn arena_full<S: Store>(backend: &Backend, access: &ArenaAccess<'_, S>, pass: &mut SyncPass) {
     let [_, most] = access.arena.slots();
-    refuse(("Maglev table rows", most, "reduce the number of nodes or Services"), frontend, &backend.service, pass);
-    if access.arena.is_reclaiming() {
-        pass.recheck_at(Some(Moment(pass.now.0 + table_history::ADDITION_BATCH_DELAY)));
-    }
+    let remedy = "new connections may all go to one node or pod; use a node with more memory, or fewer Services";
+    refuse(("Maglev table rows", most, remedy), &backend.service, pass);
 }
 
 /// A capacity limit for use in error messages, as (resource name, capacity, suggested remedy).
@@ -315,9 +289,11 @@ fn of_services(most: u32) -> Limit {
     ("Service ports", most, "reduce the number of Service ports")
 }
 
-fn refuse((of, most, remedy): Limit, frontend: &Frontend, service: &ObjectName, pass: &mut SyncPass) {
-    let what = format!("Service {service} ({} port {}/{})", frontend.vip, frontend.port, frontend.protocol);
+/// Reports that a Service is not fully programmed, and retries once replaced entries are free again.
+fn refuse((of, most, remedy): Limit, service: &ObjectName, pass: &mut SyncPass) {
+    let what = format!("Service {service}");
     pass.refused.insert(Refusal::Full { of, most, what, remedy, service: Some(service.clone()) });
+    pass.retry_soon();
 }
 
 /// Removes the Service entries that are not in the forwarding plan.

@@ -13,7 +13,7 @@ use announcer_core::{forwarding::Forwarding, state::Moment};
 use announcer_ebpf::abi::{MAX_RANGES, MAX_SERVICES, SERVICE_SOURCE_RANGES, ServiceEntry, Ticks, ticks_of_ms};
 use ipnet::IpNet;
 
-use super::{Refusal, SyncPass};
+use super::{Refusal, SyncPass, reserve::Reserve};
 use crate::map_sync::{Contents, Error, IndexPool, Store};
 
 /// Time to keep a source range group after the last Service stops using it, because the datapath may still be looking
@@ -30,6 +30,7 @@ type RangeSet = BTreeSet<IpNet>;
 pub(super) struct Ranges {
     groups: BTreeMap<RangeSet, u32>,
     indices: IndexPool,
+    reserve: Reserve,
     /// Number of ranges in the map.
     used: usize,
     /// Unused groups in their grace period, as (time retired, group index, ranges).
@@ -53,6 +54,7 @@ impl Ranges {
         let mut ranges = Self {
             groups: BTreeMap::new(),
             indices,
+            reserve: Reserve::new(MAX_RANGES),
             used: contents.ranges.len(),
             retired: VecDeque::new(),
             is_full: false,
@@ -97,7 +99,8 @@ impl Ranges {
         self.is_full = false;
         for backend in plan.services.values() {
             let Some(set) = backend.ranges.as_ref().filter(|set| self.group(set).is_none()) else { continue };
-            let room = self.used + set.len() <= MAX_RANGES as usize;
+            let room = self.used + set.len() <= MAX_RANGES as usize
+                && self.reserve.grant(&backend.service.namespace, set.len(), self.used, 0);
             let Some(group) = room.then(|| self.indices.take(1)).flatten() else {
                 self.is_full = true;
                 pass.refused.insert(Refusal::Full {
@@ -145,6 +148,7 @@ impl Ranges {
     /// Removes unused source range groups from the BPF map once their grace period has expired.
     fn reclaim(&mut self, store: &mut impl Store, pass: &mut SyncPass) -> Result<(), Error> {
         self.indices.reclaim(pass.ticks);
+        self.reserve.advance(pass.ticks);
         while let Some((since, group, set)) = self.retired.front()
             && pass.ticks.wrapping_sub(*since) > GRACE
         {

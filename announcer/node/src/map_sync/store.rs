@@ -61,6 +61,8 @@ pub trait Store {
     fn write_slots(&mut self, base: u32, slots: &[u16]);
     /// Maximum number of Service ports.
     fn max_services(&self) -> u32;
+    /// Number of Service entries that are in use, or were replaced so recently that they are not free at `now`.
+    fn used_services(&mut self, now: Ticks) -> u32;
     /// Reads a Maglev or endpoint table slot. Returns `None` if the index is out of bounds.
     fn slot(&self, slot: u32) -> Option<u16>;
     /// Removes the flow table entries for which `keep` returns false, unless the datapath changed them concurrently.

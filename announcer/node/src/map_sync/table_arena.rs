@@ -12,7 +12,7 @@ use announcer_core::{
 };
 use announcer_ebpf::abi::{NO_NODE, SLOTS_PER_WORD, TableRef, Ticks};
 
-use super::{journal::IndexJournal, nodes::Nodes};
+use super::{journal::IndexJournal, nodes::Nodes, reserve::Reserve};
 use crate::map_sync::{IndexPool, Store};
 
 /// Error returned when there are not enough contiguous free slots for a Maglev or endpoint table.
@@ -31,6 +31,7 @@ pub(super) struct TableArena {
     /// The underlying allocator. It allocates whole words, each of which holds four slots.
     pool: IndexPool,
     words: u32,
+    reserve: Reserve,
     tables: BTreeMap<Table, TableUsers>,
 }
 
@@ -51,7 +52,7 @@ pub(super) fn slots_of(weights: &Weights, at: TableRef, indices: &[u16]) -> Vec<
 impl TableArena {
     pub(super) fn new(slots: u32) -> Self {
         let words = slots / SLOTS_PER_WORD;
-        Self { pool: IndexPool::new(words), words, tables: BTreeMap::new() }
+        Self { pool: IndexPool::new(words), words, reserve: Reserve::new(slots), tables: BTreeMap::new() }
     }
 
     /// Returns the number of used slots and the total number of slots.
@@ -67,11 +68,22 @@ impl TableArena {
     /// Makes the slots of removed tables available for reuse once their grace period has expired.
     pub(super) fn reclaim(&mut self, now: Ticks) {
         self.pool.reclaim(now);
+        self.reserve.advance(now);
     }
 
-    /// Whether any slots of removed tables are still in their grace period, and will soon be available for reuse.
-    pub(super) fn is_reclaiming(&self) -> bool {
-        self.pool.is_reclaiming()
+    /// Whether the arena is so full that [`Self::grant`] depends on what a namespace holds.
+    pub(super) fn is_nearly_full(&self) -> bool {
+        self.reserve.is_reached(self.slots()[0] as usize * 16 / 15)
+    }
+
+    /// Whether `namespace`, which holds `held` slots, may allocate `count` more. See [`Reserve::grant`].
+    pub(super) fn grant(&mut self, namespace: &str, count: usize, held: usize) -> bool {
+        self.reserve.grant(namespace, count, self.slots()[0] as usize, held)
+    }
+
+    /// Whether a Maglev table can be placed without allocating slots.
+    pub(super) fn has(&self, table: &Table) -> bool {
+        table.rows() < 2 || matches!(table, Table::Adopted(_)) || self.tables.contains_key(table)
     }
 
     /// Adds a reference to a Maglev table that is already stored at `at`. Returns false if that conflicts with another

@@ -176,6 +176,10 @@ impl Store for PinnedMaps {
         (base..).zip(slots).for_each(|(index, slot)| set(arena, index, *slot));
     }
 
+    fn used_services(&mut self, _now: Ticks) -> u32 {
+        self.0.borrow().services.len() as u32
+    }
+
     fn max_services(&self) -> u32 {
         1_024
     }

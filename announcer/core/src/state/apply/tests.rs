@@ -4,8 +4,8 @@ use super::*;
 use crate::{
     names,
     state::{
-        AllocatorLease, AttachMode, Ingress, Link, Mac, NodeReport, Pool, PoolCounts, Protocol, Service, VipLease,
-        liveness::HEARTBEAT_TIMEOUT,
+        AllocatorLease, AttachMode, Endpoint, Ingress, Link, Mac, NodeReport, Pool, PoolCounts, Protocol, Service,
+        SliceEndpoints, VipLease, liveness::HEARTBEAT_TIMEOUT,
     },
 };
 
@@ -32,10 +32,11 @@ fn endpoint(last: u8, ready: bool) -> Endpoint {
 }
 
 fn slice(service: &str, endpoints: &[Endpoint]) -> SliceEndpoints {
-    SliceEndpoints { service: name(service), endpoints: endpoints.to_vec() }
+    SliceEndpoints::of(name(service), endpoints.to_vec())
 }
 
 fn apply_slice(state: &mut ClusterState, slice_name: &str, slice: SliceEndpoints) -> ChangeSet {
+    state.services.insert(slice.service.clone(), Service { load_balancer: true, ..Service::default() });
     state.apply(StateEvent::EndpointSlices(WatchUpdate::Apply(name(slice_name), slice)), at(0))
 }
 
@@ -253,7 +254,7 @@ fn api_server_addresses_come_from_kubeconfig_and_service() {
     state.apply(StateEvent::ApiServer(BTreeSet::from(["192.0.2.1".parse().unwrap()])), at(0));
     let service = Service { cluster_ips: vec!["10.96.0.1".parse().unwrap()], ..Service::default() };
     assert!(state.apply(StateEvent::Services(WatchUpdate::Apply(kubernetes.clone(), service)), at(0)).cluster);
-    let slice = SliceEndpoints { service: kubernetes.clone(), endpoints: vec![endpoint(9, true)] };
+    let slice = SliceEndpoints::of(kubernetes.clone(), vec![endpoint(9, true)]);
     assert!(state.apply(StateEvent::EndpointSlices(WatchUpdate::Apply(kubernetes, slice)), at(0)).cluster);
     let known: Vec<String> = state.api_endpoints.iter().map(ToString::to_string).collect();
     assert_eq!(known, ["10.0.0.9", "10.96.0.1", "192.0.2.1"]);

@@ -254,6 +254,10 @@ impl Store for Fake {
         }
     }
 
+    fn used_services(&mut self, _now: Ticks) -> u32 {
+        self.0.borrow().services.len() as u32
+    }
+
     fn max_services(&self) -> u32 {
         1_000
     }

@@ -1,3 +1,4 @@
+mod capacity;
 mod fake;
 mod flow_scan;
 mod lost_journal;
@@ -324,25 +325,6 @@ fn services_with_equal_weights_share_one_maglev_table() {
     agent.apply(&plan(&all));
     assert_eq!(agent.map_sync.arena.len(), 1);
     assert_eq!(agent.entry(1).newest, agent.entry(50).newest);
-}
-
-#[test]
-fn new_services_are_rejected_when_maglev_slots_are_exhausted() {
-    let mut agent = Agent::new();
-    let all: Vec<Change> =
-        (1..=100).flat_map(|port| [Pods(port, 1, 1), Pods(port, 2, port.into()), Pods(port, 3, 1)]).collect();
-    let applied = agent.apply(&plan(&all));
-    let served = agent.fake.0.borrow().services.len();
-    assert!((45..55).contains(&served), "{served} tables of 1,021 rows and their fallbacks fit");
-    assert_eq!(applied.refused.len(), 100 - served);
-    let refused = applied.refused.first().unwrap().to_string();
-    assert!(refused.contains("shop/web-") && refused.contains("65536"), "{refused}");
-    // Freed room is used again.
-    let fewer = plan(&all[..60]);
-    agent.apply(&fewer);
-    agent.wait(Duration::from_secs(2));
-    let other = plan(&[&all[..60], &all[270..]].concat());
-    assert!(agent.apply(&other).refused.is_empty());
 }
 
 #[test]

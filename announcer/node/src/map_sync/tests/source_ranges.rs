@@ -44,7 +44,7 @@ fn source_ranges_fail_closed_while_their_bpf_map_is_full() {
         let mut agent = Agent::new();
         let filled = |clients: &[usize]| {
             let mut plan = restricted(clients);
-            let hosts = (before.len() as u32..MAX_RANGES).map(|n| IpNet::from(IpAddr::from(Ipv4Addr::from(n))));
+            let hosts = (before.len() as u32..MAX_RANGES / 8 * 7).map(|n| IpNet::from(IpAddr::from(Ipv4Addr::from(n))));
             Arc::make_mut(plan.services.get_mut(&frontend(81)).unwrap()).ranges = Some(hosts.collect());
             plan
         };

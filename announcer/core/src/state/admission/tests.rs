@@ -1,0 +1,192 @@
+use std::net::Ipv4Addr;
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::{
+    election::Election,
+    forwarding::{DatapathOptions, Forwarding, Planner},
+    ipam::fixtures,
+    state::{
+        Condition, Lease, Moment, Protocol, ServicePort, SliceEndpoints, StateEvent, VipLease, WatchUpdate,
+        endpoint_slices::{SliceEndpoint, SlicePort},
+        limits::Scope,
+    },
+};
+
+/// Services 0 to 7 are in one namespace, and the others in a second one. A lower number means an older Service.
+fn name(n: u8) -> ObjectName {
+    ObjectName { namespace: format!("team-{}", n / 8), name: format!("s{n}") }
+}
+
+fn vip(n: u8) -> IpAddr {
+    [10, 0, 0, n].into()
+}
+
+fn service(n: u8, ports: u16) -> Service {
+    let port = |port: u16| ServicePort { name: format!("p{port}"), protocol: Protocol::Tcp, port, node_port: None };
+    let ports = (1..=ports).map(port).collect();
+    Service { uid: n.to_string(), created: n.into(), load_balancer: true, ports, ..Service::default() }
+}
+
+fn put(state: &mut ClusterState, n: u8, service: Service) {
+    let lease = Lease::Vip { ip: vip(n), lease: VipLease { services: [name(n)].into(), ..VipLease::default() } };
+    state.apply(StateEvent::Services(WatchUpdate::Apply(name(n), service)), Moment::default());
+    state.apply(StateEvent::Leases(WatchUpdate::Apply(n.to_string(), lease)), Moment::default());
+    state.admit();
+}
+
+fn put_slice(state: &mut ClusterState, n: u8, ports: u16, endpoints: u32) {
+    let port = |port: u16| SlicePort { name: format!("p{port}"), protocol: Protocol::Tcp, port };
+    let endpoint = |index: u32| SliceEndpoint {
+        ip: Ipv4Addr::from_bits(0x0AF4_0000 + index).into(),
+        node: Some("n1".to_owned()),
+        pod: None,
+        ready: true,
+        serving: true,
+        terminating: false,
+    };
+    let (ports, endpoints) = ((1..=ports).map(port).collect(), (0..endpoints).map(endpoint).collect());
+    let slice = SliceEndpoints { service: name(n), ports, endpoints };
+    state.apply(StateEvent::EndpointSlices(WatchUpdate::Apply(name(n), slice)), Moment::default());
+    state.admit();
+}
+
+fn exceeded(state: &ClusterState, n: u8) -> Option<(Resource, Scope)> {
+    let limit = state.over_limit(state.services.get(&name(n))?)?.limit;
+    Some((limit.resource, limit.scope))
+}
+
+fn plan(state: &ClusterState) -> Forwarding {
+    Planner::default().plan(state, &Election::default(), DatapathOptions::default())
+}
+
+fn hosts(count: u32) -> Option<Vec<ipnet::IpNet>> {
+    Some((0..count).map(|n| IpAddr::from(Ipv4Addr::from_bits(2 * n)).into()).collect())
+}
+
+#[test]
+fn service_with_too_many_ports_is_passed_through_without_map_entries() {
+    let mut state = ClusterState::new("n1");
+    put(&mut state, 0, service(0, 8_200));
+    put_slice(&mut state, 0, 8_200, 1);
+    assert_eq!(exceeded(&state, 0), Some((Resource::Ports, Scope::Service)));
+    let plan = plan(&state);
+    assert!(plan.services.is_empty() && plan.vips[&vip(0)].passthrough);
+    assert!(plan.backends().any(|(at, backend)| at == vip(0) && backend.has_endpoints), "BGP must advertise the VIP");
+    assert!(state.is_passthrough_service(&name(0)));
+}
+
+#[test]
+fn source_ranges_of_refused_service_fail_closed() {
+    let mut state = ClusterState::new("n1");
+    put(&mut state, 0, Service { source_ranges: hosts(65_535), ..service(0, 1) });
+    assert_eq!(exceeded(&state, 0), Some((Resource::SourceRanges, Scope::Service)));
+    // A Service in passthrough mode on the same VIP must not open the refused Service's ports.
+    let annotations = [(names::FORWARDING_ANNOTATION.to_owned(), "passthrough".to_owned())].into();
+    let mut other = Service { annotations, ..service(1, 2) };
+    other.ports.remove(0);
+    state.services.insert(name(1), other);
+    state.vip_leases.get_mut(&vip(0)).unwrap().services.insert(name(1));
+    let plan = plan(&state);
+    assert!(!plan.vips[&vip(0)].passthrough);
+    assert!(plan.backends().all(|(_, backend)| backend.service == name(1)));
+}
+
+#[test]
+fn older_service_that_grows_is_refused_and_stays_so_after_restart() {
+    let mut state = ClusterState::new("n1");
+    put(&mut state, 0, service(0, 1));
+    (1..=5).for_each(|n| put(&mut state, n, service(n, 2_040)));
+    put(&mut state, 0, service(0, 100));
+    assert_eq!((exceeded(&state, 0), exceeded(&state, 5)), (Some((Resource::Ports, Scope::Namespace)), None));
+
+    let condition = Condition {
+        kind: names::CONDITION_IPAM.to_owned(),
+        status: false,
+        reason: StatusReason::LimitExceeded.name().to_owned(),
+        message: String::new(),
+        observed_generation: None,
+        last_transition: None,
+    };
+    // An agent that starts before the condition is written refuses the newest Service, until it sees the condition.
+    state.admission = Admission::default();
+    state.admit();
+    assert_eq!((exceeded(&state, 0).is_some(), exceeded(&state, 5).is_some()), (false, true));
+    put(&mut state, 0, Service { conditions: vec![condition], ..service(0, 100) });
+    assert_eq!((exceeded(&state, 0).is_some(), exceeded(&state, 5).is_some()), (true, false));
+
+    put(&mut state, 5, service(5, 1));
+    assert_eq!(exceeded(&state, 0), None, "there is room now");
+}
+
+#[test]
+fn allocator_reports_exceeded_limit_unless_service_requests_passthrough() {
+    for (mode, reason) in [("dsr", "LimitExceeded"), ("passthrough", "Satisfied")] {
+        let mut state = fixtures::state([("p", fixtures::pool(&["10.0.0.0/28"]))]);
+        let annotations = [(names::FORWARDING_ANNOTATION.to_owned(), mode.to_owned())].into();
+        let rtp = Service { ports: service(0, 3_000).ports, annotations, ..fixtures::service() };
+        state.services.insert(fixtures::name("rtp"), rtp);
+        fixtures::settle(&mut state);
+        assert!(state.admit());
+        fixtures::settle(&mut state);
+        assert_eq!(fixtures::condition(&state, "rtp").0, reason);
+        assert_eq!(fixtures::shown(&state, "rtp").len(), 1);
+    }
+}
+
+#[test]
+fn slice_is_expanded_only_while_its_service_can_have_vip() {
+    let mut state = ClusterState::new("n1");
+    put_slice(&mut state, 0, 2, 3);
+    assert!(state.endpoints.is_empty());
+    assert_eq!(state.endpoint_addresses(&name(0)).count(), 3);
+    put(&mut state, 0, service(0, 2));
+    assert_eq!(state.endpoints[&name(0)].len(), 6);
+    put(&mut state, 0, Service { load_balancer: false, ..service(0, 2) });
+    assert!(state.endpoints.is_empty());
+}
+
+#[test]
+fn oversized_slice_is_expanded_for_one_port() {
+    let mut state = ClusterState::new("n1");
+    put(&mut state, 0, service(0, 1));
+    put_slice(&mut state, 0, 20_000, 1_000);
+    assert_eq!(state.endpoints[&name(0)].len(), 1_000);
+    assert_eq!(exceeded(&state, 0), Some((Resource::Endpoints, Scope::Service)));
+}
+
+#[test]
+fn endpoints_beyond_namespace_limit_are_admitted_once_there_is_room() {
+    let mut state = ClusterState::new("n1");
+    for n in [1, 2, 3, 0, 8] {
+        put(&mut state, n, service(n, 30));
+        put_slice(&mut state, n, 30, 1_000);
+    }
+    let refused = |state: &ClusterState| [0, 1, 2, 3, 8].map(|n| exceeded(state, n));
+    assert_eq!(refused(&state), [Some((Resource::Endpoints, Scope::Namespace)), None, None, None, None]);
+    put_slice(&mut state, 3, 30, 1);
+    assert_eq!(refused(&state), [None; 5]);
+    assert_eq!(state.endpoints[&name(0)].len(), 30_000);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(16))]
+
+    #[test]
+    fn admitted_services_fit_and_are_displaced_only_by_own_growth(
+        changes in prop::collection::vec((0_u8..16, 1_000_u16..2_200, 0_u32..12), 20..40),
+    ) {
+        let mut state = ClusterState::new("n1");
+        for (n, ports, ranges) in changes {
+            let before = state.admission.admitted.clone();
+            put(&mut state, n, Service { source_ranges: hosts(ranges).filter(|_| ranges > 6), ..service(n, ports) });
+            let admitted = &state.admission.admitted;
+            prop_assert!(before.keys().all(|other| *other == name(n) || admitted.contains_key(other)));
+            let mut total = Amounts::default();
+            admitted.values().for_each(|amounts| total.add(*amounts));
+            let maximum = |resource| Limit { resource, scope: Scope::Cluster }.maximum();
+            prop_assert!(total.ports <= maximum(Resource::Ports) && total.ranges <= maximum(Resource::SourceRanges));
+        }
+    }
+}

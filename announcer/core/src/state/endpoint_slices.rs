@@ -1,0 +1,277 @@
+//! Stores EndpointSlices as they arrive, and expands them to one [`Endpoint`] for each address and port.
+//!
+//! An EndpointSlice of 128 KiB can list two million combinations. Slices are therefore expanded only for Services that
+//! can have a VIP, and only within the [limits](super::limits). For a Service beyond them, only the first port of each
+//! slice is expanded. That shows which nodes run its pods, which is all that elections and BGP need.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    ChangeSet, ClusterState, Endpoint, ObjectName, Protocol, WatchUpdate,
+    limits::{Limit, Resource},
+};
+
+/// Length of a node name, in bytes, from which an endpoint counts twice, because each record has a copy of the name.
+const LONG_NODE_NAME: usize = 64;
+
+/// The contents of one EndpointSlice. Each endpoint serves all of the ports.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SliceEndpoints {
+    /// The Service that owns the slice, from the `kubernetes.io/service-name` label.
+    pub service: ObjectName,
+    pub ports: Vec<SlicePort>,
+    pub endpoints: Vec<SliceEndpoint>,
+}
+
+/// One port of an EndpointSlice.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SlicePort {
+    /// The name of the Service port.
+    pub name: String,
+    pub protocol: Protocol,
+    /// The port on which the endpoints listen.
+    pub port: u16,
+}
+
+/// One endpoint of an EndpointSlice. The fields have the same meaning as those of [`Endpoint`].
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SliceEndpoint {
+    pub ip: IpAddr,
+    pub node: Option<String>,
+    pub pod: Option<Box<str>>,
+    pub ready: bool,
+    pub serving: bool,
+    pub terminating: bool,
+}
+
+impl SliceEndpoints {
+    /// Builds the slice in which each address in `records` serves each port in `records`.
+    #[must_use]
+    pub fn of(service: ObjectName, records: Vec<Endpoint>) -> Self {
+        let split = |Endpoint { port_name: name, protocol, ip, port, node, pod, ready, serving, terminating }| {
+            let pod = pod.as_deref().map(Box::from);
+            (SlicePort { name, protocol, port }, SliceEndpoint { ip, node, pod, ready, serving, terminating })
+        };
+        let (ports, endpoints): (BTreeSet<_>, BTreeSet<_>) = records.into_iter().map(split).unzip();
+        Self { service, ports: ports.into_iter().collect(), endpoints: endpoints.into_iter().collect() }
+    }
+
+    /// Returns the slice's amount of [`Resource::Endpoints`].
+    fn size(&self) -> usize {
+        let weight = |endpoint: &SliceEndpoint| 1 + endpoint.node.as_ref().map_or(0, String::len) / LONG_NODE_NAME;
+        self.ports.len() * self.endpoints.iter().map(weight).sum::<usize>()
+    }
+
+    /// Returns a record for each endpoint and each of the first `max_ports` ports.
+    fn records(&self, max_ports: usize) -> impl Iterator<Item = Endpoint> {
+        self.endpoints.iter().flat_map(move |endpoint| {
+            let pod: Option<Arc<str>> = endpoint.pod.as_deref().map(Arc::from);
+            self.ports.iter().take(max_ports).map(move |port| Endpoint {
+                port_name: port.name.clone(),
+                protocol: port.protocol,
+                ip: endpoint.ip,
+                port: port.port,
+                node: endpoint.node.clone(),
+                pod: pod.clone(),
+                ready: endpoint.ready,
+                serving: endpoint.serving,
+                terminating: endpoint.terminating,
+            })
+        })
+    }
+}
+
+/// The amount of [`Resource::Endpoints`] that each Service and namespace uses. A Service keeps its share until its own
+/// endpoints change.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct EndpointUsage {
+    services: BTreeMap<ObjectName, usize>,
+    namespaces: BTreeMap<String, usize>,
+    /// The Services that do not fit, each with the amount that it needs and the limit that it exceeds.
+    pub(super) refused: BTreeMap<ObjectName, (usize, Limit)>,
+}
+
+impl EndpointUsage {
+    fn exceeded_by(&self, name: &ObjectName, size: usize) -> Option<Limit> {
+        Resource::Endpoints.exceeded_by(size, self.namespaces.get(&name.namespace).copied().unwrap_or(0), 0)
+    }
+
+    fn contains(&self, name: &ObjectName) -> bool {
+        self.services.contains_key(name) || self.refused.contains_key(name)
+    }
+
+    /// Replaces a Service's amount. `None` removes the Service.
+    fn set(&mut self, name: &ObjectName, size: Option<usize>) {
+        self.refused.remove(name);
+        if let (Some(old), Some(used)) = (self.services.remove(name), self.namespaces.get_mut(&name.namespace)) {
+            *used -= old;
+            if *used == 0 {
+                self.namespaces.remove(&name.namespace);
+            }
+        }
+        let Some(size) = size else { return };
+        if let Some(limit) = self.exceeded_by(name, size) {
+            self.refused.insert(name.clone(), (size, limit));
+        } else {
+            self.services.insert(name.clone(), size);
+            if size > 0 {
+                *self.namespaces.entry(name.namespace.clone()).or_default() += size;
+            }
+        }
+    }
+}
+
+impl ClusterState {
+    /// Returns the Services that have endpoints, whether or not [`Self::endpoints`] lists them.
+    pub fn services_with_endpoints(&self) -> impl Iterator<Item = &ObjectName> {
+        let others = self.inputs.endpoint_slices.keys().filter(|name| !self.endpoints.contains_key(name));
+        self.endpoints.keys().chain(others)
+    }
+
+    /// Returns the IP and node of each endpoint of a Service of any type. An endpoint may occur more than once.
+    pub fn endpoint_addresses(&self, service: &ObjectName) -> impl Iterator<Item = (IpAddr, Option<&String>)> {
+        let slices = self.inputs.endpoint_slices.get(service);
+        let listed = slices.into_iter().flat_map(BTreeMap::values).flat_map(|slice| &slice.endpoints);
+        let records = self.endpoints.get(service).filter(|_| slices.is_none()).into_iter().flatten();
+        listed.map(|one| (one.ip, one.node.as_ref())).chain(records.map(|one| (one.ip, one.node.as_ref())))
+    }
+
+    pub(super) fn apply_slices(&mut self, update: WatchUpdate<ObjectName, SliceEndpoints>) -> ChangeSet {
+        let mut services = BTreeSet::new();
+        match update {
+            WatchUpdate::Replace(list) => {
+                let before = std::mem::take(&mut self.inputs.endpoint_slices);
+                self.inputs.service_of_slice.clear();
+                list.into_iter().for_each(|(name, slice)| self.insert_slice(name, slice));
+                let after = &self.inputs.endpoint_slices;
+                let names = before.keys().chain(after.keys());
+                services.extend(names.filter(|name| before.get(name) != after.get(name)).cloned());
+            }
+            WatchUpdate::Apply(name, slice) => {
+                let (old, service) = (self.remove_slice(&name), slice.service.clone());
+                self.insert_slice(name.clone(), slice);
+                if old.as_ref() != self.inputs.endpoint_slices.get(&service).and_then(|all| all.get(&name.name)) {
+                    services.extend(old.map(|old| old.service).into_iter().chain([service]));
+                }
+            }
+            WatchUpdate::Delete(name) => services.extend(self.remove_slice(&name).map(|old| old.service)),
+        }
+        self.expand_all(services.into_iter().collect())
+    }
+
+    /// Expands or discards the endpoints of those of `services` that were created, deleted or changed their type.
+    pub(super) fn follow_service_types(&mut self, mut services: Vec<ObjectName>) -> ChangeSet {
+        services.retain(|name| self.slices_to_expand(name).is_some() != self.inputs.endpoint_usage.contains(name));
+        self.expand_all(services)
+    }
+
+    fn insert_slice(&mut self, name: ObjectName, mut slice: SliceEndpoints) {
+        let is_remote = |node: &Option<String>| !self.node_name.is_empty() && node.as_ref() != Some(&self.node_name);
+        for endpoint in slice.endpoints.iter_mut().filter(|endpoint| is_remote(&endpoint.node)) {
+            endpoint.pod = None;
+        }
+        self.inputs.service_of_slice.insert(name.clone(), slice.service.clone());
+        self.inputs.endpoint_slices.entry(slice.service.clone()).or_default().insert(name.name, slice);
+    }
+
+    fn remove_slice(&mut self, name: &ObjectName) -> Option<SliceEndpoints> {
+        let service = self.inputs.service_of_slice.remove(name)?;
+        let slices = self.inputs.endpoint_slices.get_mut(&service)?;
+        let removed = slices.remove(&name.name);
+        if slices.is_empty() {
+            self.inputs.endpoint_slices.remove(&service);
+        }
+        removed
+    }
+
+    /// Returns a Service's slices, if it has any and can have a VIP.
+    fn slices_to_expand(&self, name: &ObjectName) -> Option<&BTreeMap<String, SliceEndpoints>> {
+        self.services.get(name).filter(|service| service.load_balancer || !service.external_ips.is_empty())?;
+        self.inputs.endpoint_slices.get(name)
+    }
+
+    fn expand_all(&mut self, mut services: Vec<ObjectName>) -> ChangeSet {
+        let mut change = ChangeSet::default();
+        if services.is_empty() {
+            return change;
+        }
+        // After a restart, the Services that were admitted before come first.
+        services.sort_by_cached_key(|name| self.services.get(name).map(|one| (one.has_limit_condition(), one.created)));
+        for service in &services {
+            change |= self.expand(service);
+        }
+        let usage = &self.inputs.endpoint_usage;
+        let fitting = usage.refused.iter().filter(|(name, (size, _))| usage.exceeded_by(name, *size).is_none());
+        for service in fitting.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+            change |= self.expand(&service);
+        }
+        change.cluster = change.endpoints && self.derive_api_endpoints();
+        change
+    }
+
+    /// Recomputes one Service's entry in [`Self::endpoints`].
+    fn expand(&mut self, service: &ObjectName) -> ChangeSet {
+        let exceeded = |state: &Self| state.inputs.endpoint_usage.refused.get(service).map(|(_, limit)| *limit);
+        let size = self.slices_to_expand(service).map(|slices| slices.values().map(SliceEndpoints::size).sum());
+        let exceeded_before = exceeded(self);
+        self.inputs.endpoint_usage.set(service, size);
+        let max_ports = if exceeded(self).is_some() { 1 } else { usize::MAX };
+        let after = self.slices_to_expand(service).map(|slices| merge(slices, max_ports)).unwrap_or_default();
+        let before = self.endpoints.remove(service).unwrap_or_default();
+        let is_kept = |old: &Endpoint| {
+            after.binary_search_by(|new| identity(new).cmp(&identity(old))).is_ok_and(|at| is_as_good(&after[at], old))
+        };
+        let change = ChangeSet {
+            // The pod IPs of all Services matter, because the datapath recognizes traffic from pods by them.
+            endpoints: before != after || size.is_none() || exceeded(self).is_some(),
+            specs: exceeded(self) != exceeded_before,
+            loss: !before.iter().all(is_kept),
+            ..ChangeSet::default()
+        };
+        if !after.is_empty() {
+            self.endpoints.insert(service.clone(), after);
+        }
+        if change.any() {
+            self.bump_revision(service);
+        }
+        change
+    }
+}
+
+/// Whether `new`, a later version of the endpoint `old`, is on the same node, is still ready if `old` was ready, and is
+/// still serving if `old` was serving.
+fn is_as_good(new: &Endpoint, old: &Endpoint) -> bool {
+    old.node == new.node && (new.ready || !old.ready) && (new.serving || !old.serving)
+}
+
+/// Merges the first `max_ports` ports of each slice into one deduplicated list, sorted by [`identity`].
+fn merge(slices: &BTreeMap<String, SliceEndpoints>, max_ports: usize) -> Vec<Endpoint> {
+    let mut all: Vec<Endpoint> = slices.values().flat_map(|slice| slice.records(max_ports)).collect();
+    // An endpoint may briefly be in two slices. Keep the healthier entry.
+    let rank = |e: &Endpoint| (!e.ready, !e.serving, e.terminating);
+    all.sort_unstable_by(|a, b| identity(a).cmp(&identity(b)).then(rank(a).cmp(&rank(b))).then_with(|| a.cmp(b)));
+    all.dedup_by(|b, a| identity(a) == identity(b));
+    all.shrink_to_fit();
+    all
+}
+
+fn identity(endpoint: &Endpoint) -> (&str, Protocol, IpAddr, u16) {
+    (&endpoint.port_name, endpoint.protocol, endpoint.ip, endpoint.port)
+}
+
+/// Groups endpoints by the name and protocol of the Service port that they serve.
+pub(crate) fn by_port<'e>(
+    endpoints: impl IntoIterator<Item = &'e Endpoint>,
+) -> BTreeMap<(&'e str, Protocol), Vec<&'e Endpoint>> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for endpoint in endpoints {
+        groups.entry((endpoint.port_name.as_str(), endpoint.protocol)).or_default().push(endpoint);
+    }
+    groups
+}

@@ -1,0 +1,81 @@
+//! How much of the resources that all Services share one Service, one namespace and the cluster may use.
+//!
+//! The limits are the same on every node, so a node that joins cannot change which Services are admitted.
+//! `docs/limits.md` lists them for users.
+
+use std::fmt;
+
+/// Number of entries in every node's Service map. Each port of each VIP needs one. A quarter is never admitted, because
+/// entries are updated by copy-on-write.
+pub const SERVICE_ENTRIES: u32 = 16_384;
+
+/// A resource that all Services share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Resource {
+    /// Ports, counted once for each VIP.
+    Ports,
+    /// Admitted client prefixes, counted once for each port and VIP.
+    SourceRanges,
+    /// Endpoints, counted once for each port of their EndpointSlice.
+    Endpoints,
+}
+
+/// The set of Services to which a limit applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Scope {
+    Service,
+    Namespace,
+    Cluster,
+}
+
+/// One limit. `Display` describes a Service that exceeds it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Limit {
+    pub resource: Resource,
+    pub scope: Scope,
+}
+
+impl Limit {
+    /// Returns the maximum amount of the resource.
+    #[must_use]
+    pub const fn maximum(self) -> usize {
+        match (self.resource, self.scope) {
+            (Resource::Ports, Scope::Service) => 2_048,
+            (Resource::Ports, Scope::Namespace) => 10_240,
+            (Resource::Ports, Scope::Cluster) => SERVICE_ENTRIES as usize / 4 * 3,
+            (Resource::SourceRanges, Scope::Service | Scope::Namespace) => 24_576,
+            (Resource::SourceRanges, Scope::Cluster) => announcer_ebpf::abi::MAX_RANGES as usize / 4 * 3,
+            (Resource::Endpoints, Scope::Service) => 32_768,
+            (Resource::Endpoints, Scope::Namespace) => 102_400,
+            // Endpoints take only the agent's memory, and the administrator decides how many namespaces there are.
+            (Resource::Endpoints, Scope::Cluster) => usize::MAX,
+        }
+    }
+}
+
+impl Resource {
+    /// Returns the first limit that is exceeded if a Service takes `amount`, in addition to what the other Services of
+    /// its namespace and of the cluster use.
+    pub(super) fn exceeded_by(self, amount: usize, namespace: usize, cluster: usize) -> Option<Limit> {
+        [(Scope::Service, 0), (Scope::Namespace, namespace), (Scope::Cluster, cluster)]
+            .map(|(scope, used)| (Limit { resource: self, scope }, used.saturating_add(amount)))
+            .into_iter()
+            .find_map(|(limit, total)| (total > limit.maximum()).then_some(limit))
+    }
+}
+
+impl fmt::Display for Limit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let what = match self.resource {
+            Resource::Ports => "ports (counted for each IP)",
+            Resource::SourceRanges => "source ranges (counted for each port)",
+            Resource::Endpoints => "endpoints (counted for each port)",
+        };
+        let scope = match self.scope {
+            Scope::Service => "Service",
+            Scope::Namespace => "namespace",
+            Scope::Cluster => "cluster",
+        };
+        write!(f, "the Service does not fit within the limit of {} {what} per {scope}", self.maximum())
+    }
+}
