@@ -179,7 +179,7 @@ impl Work {
 }
 
 /// Returns the number of mutating API requests that the agent has sent.
-fn writes(agent: &Agent) -> Result<u64> {
+pub(super) fn writes(agent: &Agent) -> Result<u64> {
     let metrics = agent.metrics()?;
     let requests = metrics.lines().filter(|line| line.starts_with("announcer_api_requests_total{"));
     let writing: String =

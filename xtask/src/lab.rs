@@ -64,7 +64,7 @@ pub(crate) fn bench(workspace: &Workspace, what: Bench, arguments: &[String]) ->
         // The kernel takes the measurement, so the build profile does not matter.
         Bench::Datapath => ("datapath", &[Need::Build], Profile::Debug),
         Bench::Lab => ("lab", &[Need::Build, Need::Kube, Need::Lab, Need::Proxy], Profile::Release),
-        Bench::Scale => ("scale", &[Need::Build, Need::Lab], Profile::Release),
+        Bench::Scale => ("scale", &[Need::Build, Need::Kube, Need::Lab], Profile::Release),
         Bench::Failover => ("failover", &[Need::Build, Need::Kube, Need::Lab], Profile::Release),
         Bench::Routes => {
             ("routes", &[Need::Build, Need::Kube, Need::Lab, Need::Routers, Need::Proxy], Profile::Release)

@@ -50,6 +50,7 @@ impl Agent {
         self.allocate();
         self.publish_path_events();
         let after = self.clock.now();
+        self.metrics.reconcile_seconds.observe(after.since(now).as_secs_f64());
         self.controller.on_reconciled(after.since(now), after);
     }
 

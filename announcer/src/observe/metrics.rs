@@ -123,6 +123,7 @@ pub struct Metrics {
     pub plan_seconds: Histogram,
     pub allocation_seconds: Histogram,
     pub apply_seconds: Histogram,
+    pub reconcile_seconds: Histogram,
     api_requests: Family<Request, Counter>,
     peer_datagrams: Family<Datagram, Counter>,
     takeovers: Family<Takeover, Counter>,
@@ -139,6 +140,8 @@ impl Default for Metrics {
         // 50 us to 1.6 s.
         let durations = || Histogram::new(exponential_buckets(0.000_05, 2.0, 16));
         let [plan_seconds, allocation_seconds, apply_seconds] = [(); 3].map(|()| durations());
+        // 3 ms to 1.6 s, with a bound at the goal of 50 ms.
+        let reconcile_seconds = Histogram::new(exponential_buckets(0.003_125, 2.0, 10));
         let takeover_seconds = Histogram::new(exponential_buckets(0.001, 2.0, 17));
         let api_requests = Family::<Request, Counter>::default();
         let peer_datagrams = Family::<Datagram, Counter>::default();
@@ -165,6 +168,9 @@ impl Default for Metrics {
         let help = "Time taken to allocate IPs to Services";
         registry.register_with_unit("allocation", help, Unit::Seconds, allocation_seconds.clone());
         registry.register_with_unit("apply", "Time taken to write the BPF maps", Unit::Seconds, apply_seconds.clone());
+        let help =
+            "Time taken to apply a batch of changes, from the end of the debounce until all of its effects are done";
+        registry.register_with_unit("reconcile", help, Unit::Seconds, reconcile_seconds.clone());
         let help = "Number of times this node became the leader for a VIP, by reason";
         registry.register("takeovers", help, takeovers.clone());
         let node_state_changes = Family::<StateChange, Counter>::default();
@@ -198,6 +204,7 @@ impl Default for Metrics {
             plan_seconds,
             allocation_seconds,
             apply_seconds,
+            reconcile_seconds,
             api_requests,
             peer_datagrams,
             takeovers,

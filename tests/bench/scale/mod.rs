@@ -1,10 +1,12 @@
 //! `announcer-tests bench scale`: the agent's time and memory for 10,000 ports with 100,000 endpoints.
 //!
 //! Runs the agent's own code against real BPF maps: it applies watch events to the cluster state, elects leaders, plans
-//! forwarding and writes the maps. Only the API client and its network traffic are left out.
+//! forwarding and writes the maps. Only the API client and its network traffic are left out. `--live` runs a whole agent
+//! against a real API server instead.
 
 mod agent;
 mod cluster;
+mod live;
 
 use std::{path::Path, process::Command};
 
@@ -34,11 +36,14 @@ pub struct Options {
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=200))]
     nodes: Option<u8>,
     /// Number of Services, with one port each.
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=16_000))]
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=12_288))]
     services: u32,
     /// Number of sequential changes. Each removes one endpoint.
     #[arg(long, default_value_t = 21, value_parser = clap::value_parser!(u32).range(1..))]
     changes: u32,
+    /// Run a real agent and API server, with 100 endpoint changes per second. `--nodes` then defaults to 200.
+    #[arg(long, conflicts_with_all = ["changes", "output"])]
+    live: bool,
     #[arg(long, value_enum, default_value_t = Output::Table)]
     output: Output,
 }
@@ -85,6 +90,9 @@ impl Steps {
 /// Fails if the datapath cannot be set up or rejects an entry.
 pub(super) fn run(options: &Options) -> Result<()> {
     reaper::remove_stale();
+    if options.live {
+        return live::run(&cluster::Cluster { nodes: options.nodes.unwrap_or(200), services: options.services });
+    }
     let rows = match options.nodes {
         Some(nodes) => vec![agent::measure(nodes, options.services, options.changes)?],
         None => NODES.into_iter().map(|nodes| apart(nodes, options)).collect::<Result<_>>()?,
