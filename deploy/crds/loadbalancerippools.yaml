@@ -164,6 +164,15 @@ spec:
                   Service has a separate lease, so the server's reservations and DNS registration work.
                 nullable: true
                 properties:
+                  allowedMACs:
+                    description: |-
+                      The MAC addresses that Services may set in the annotation `announcer.dev/dhcp-mac`. Defaults to none. Do not
+                      list the MAC address of a host, because a Service would take its lease. Removing an entry keeps existing leases.
+                    items:
+                      maxLength: 17
+                      type: string
+                    maxItems: 256
+                    type: array
                   interface:
                     description: |-
                       Regular expression for the interface that reaches the DHCP server. It must match the whole interface name.
@@ -171,7 +180,35 @@ spec:
                     maxLength: 64
                     nullable: true
                     type: string
+                  ranges:
+                    description: |-
+                      The networks, in CIDR notation, that must contain a leased address. Defaults to the subnets of the interface. If
+                      the interface has no IPv4 subnet either, any unicast address except a ClusterIP or a pod's IP is accepted.
+                    items:
+                      maxLength: 18
+                      type: string
+                    maxItems: 16
+                    type: array
+                  servers:
+                    description: |-
+                      The DHCP servers whose leases are accepted, by server identifier (option 54). Behind a relay agent, this is
+                      usually the server's own address. Defaults to all servers.
+                    items:
+                      maxLength: 15
+                      type: string
+                    maxItems: 16
+                    type: array
                 type: object
+                x-kubernetes-validations:
+                - fieldPath: .servers
+                  message: each server must be an IPv4 address, such as 192.168.1.1
+                  rule: "!has(self.servers) || self.servers.all(s, isIP(s) && ip(s).family() == 4)"
+                - fieldPath: .ranges
+                  message: each range must be an IPv4 network in CIDR notation, such as 192.168.1.0/24
+                  rule: "!has(self.ranges) || self.ranges.all(r, isCIDR(r) && cidr(r).ip().family() == 4)"
+                - fieldPath: .allowedMACs
+                  message: each entry must be a unicast MAC address, such as 02:00:00:00:00:01
+                  rule: "!has(self.allowedMACs) || self.allowedMACs.all(m, m.matches('^[0-9a-fA-F][02468aceACE](:[0-9a-fA-F]{2}){5}$'))"
               disabled:
                 default: false
                 description: If true, the pool allocates no new addresses. Existing assignments are kept.
@@ -192,6 +229,38 @@ spec:
                   oldest pool.
                 format: int32
                 type: integer
+              routerAdvertisements:
+                description: |-
+                  Restricts the advertised prefixes that IPv6 suffix blocks are combined with. By default, every global /64 prefix
+                  from every router on the LAN is used.
+                nullable: true
+                properties:
+                  ranges:
+                    description: |-
+                      The networks, in CIDR notation, that must contain an advertised prefix, such as your ISP's allocation. Defaults
+                      to all global unicast addresses.
+                    items:
+                      maxLength: 43
+                      type: string
+                    maxItems: 16
+                    type: array
+                  routers:
+                    description: >-
+                      The link-local addresses of the routers whose prefixes are used. Defaults to
+                      all routers.
+                    items:
+                      maxLength: 39
+                      type: string
+                    maxItems: 16
+                    type: array
+                type: object
+                x-kubernetes-validations:
+                - fieldPath: .routers
+                  message: each router must be a link-local IPv6 address, such as fe80::1
+                  rule: "!has(self.routers) || self.routers.all(r, isIP(r) && ip(r).family() == 6 && ip(r).isLinkLocalUnicast())"
+                - fieldPath: .ranges
+                  message: each range must be an IPv6 network of /64 or larger, such as 2001:db8::/32
+                  rule: "!has(self.ranges) || self.ranges.all(r, isCIDR(r) && cidr(r).ip().family() == 6 && cidr(r).prefixLength() <= 64)"
               serviceSelector:
                 description: |-
                   Selects the Services that can use this pool. If omitted or empty, all Services are selected. In addition to a

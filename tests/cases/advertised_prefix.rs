@@ -1,5 +1,7 @@
 //! Tests a pool whose IPs are derived from the IPv6 prefix in router advertisements, while that prefix changes.
 
+mod rogue;
+
 use std::{
     fs,
     net::{IpAddr, Ipv6Addr, SocketAddr},
@@ -26,15 +28,16 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-const WITHIN: Duration = Duration::from_secs(30);
+const WITHIN: Duration = Duration::from_secs(45);
 /// Valid lifetime of an advertised IPv6 prefix, in seconds.
-const VALID: u32 = 20;
+const VALID: u32 = 30;
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "service_ips_are_renumbered_when_advertised_ipv6_prefix_changes", followed)
             .long()
-            .limit(180),
+            .limit(300),
+        Case::new(Suite::Lab, "rogue_router_advertisements_leave_no_lasting_state", rogue::contained).long().limit(240),
     ]
 }
 

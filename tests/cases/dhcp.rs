@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     cluster::{Carrier, Cluster},
@@ -37,12 +37,17 @@ fn address(last: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 25, 150, last)
 }
 
+/// Creates or replaces the pool, with `dhcp` as its `spec.dhcp`.
+fn set_pool(cluster: &Cluster, dhcp: &Value) -> anyhow::Result<()> {
+    let spec = json!({"dhcp": dhcp, "cooldownSeconds": 0});
+    cluster.api().apply(&json!({"kind": "LoadBalancerIPPool", "metadata": {"name": "home"}, "spec": spec})).map(drop)
+}
+
 /// Creates a cluster with one pod and a pool that gets its addresses from DHCP.
 fn home(scope: &Scope, nodes: u8) -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes, clients: 2 })?;
     cluster.add_pods(&[1])?;
-    let spec = json!({"dhcp": {}, "cooldownSeconds": 0});
-    cluster.api().apply(&json!({"kind": "LoadBalancerIPPool", "metadata": {"name": "home"}, "spec": spec}))?;
+    set_pool(&cluster, &json!({}))?;
     cluster.restart_agents(&[])?;
     Ok(cluster)
 }
@@ -59,6 +64,7 @@ fn dnsmasq(scope: &mut Scope) -> anyhow::Result<()> {
     let lab = &cluster.lab;
     let leases = lab.run.directory().join("dnsmasq.leases");
     let reserved = "02:aa:bb:cc:dd:07";
+    set_pool(&cluster, &json!({"allowedMACs": [reserved]}))?;
     // A host uses the first address of the server's range, and the server does not ping before offering it.
     lab.clients[1].ip(&[format!("addr add {}/32 dev eth0", address(60))])?;
     let mut command = lab.lan.command(Binaries::other("dnsmasq").context("set-up has not fetched dnsmasq")?);

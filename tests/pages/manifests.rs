@@ -61,7 +61,7 @@ fn complete(mut part: Value) -> anyhow::Result<Manifest> {
         let mut patch = object("apps/v1", "DaemonSet", &json!({"template": {"spec": {"containers": [part]}}}));
         patch["metadata"] = json!({"name": "announcer", "namespace": crate::cluster::SYSTEM});
         complete(json!({"patches": [{"patch": patch.to_string()}]}))?
-    } else if has("/spec/blocks") {
+    } else if has("/spec/blocks") || has("/spec/dhcp") {
         Manifest::Object(object("announcer.dev/v1alpha1", "LoadBalancerIPPool", &part["spec"]))
     } else if has("/spec/loadBalancerIPs") {
         Manifest::Object(object("announcer.dev/v1alpha1", "L2AnnouncementPolicy", &part["spec"]))

@@ -4,6 +4,10 @@
 //! leader. All messages are therefore broadcast, and leases are renewed from the INIT-REBOOT state, so that any node
 //! can renew them when it becomes the allocator.
 //!
+//! Any host on the LAN can reply. An offer or acknowledgement therefore counts only if it answers an outstanding
+//! message and passes [`AllowedLeases::check`]. Lease and renewal times are bounded, and a client whose server has
+//! disappeared looks for another.
+//!
 //! | Phase | Sends | Event | Next phase |
 //! | --- | --- | --- | --- |
 //! | Discovering | DHCPDISCOVER, with the previous address | acceptable DHCPOFFER | Requesting |
@@ -12,15 +16,21 @@
 //! | | | DHCPNAK from that server, or no reply | Requesting |
 //! | Requesting | DHCPREQUEST to the offering server | DHCPACK | Bound |
 //! | | | DHCPNAK from that server, or no reply | Discovering |
-//! | Bound | DHCPREQUEST, from T1 | DHCPACK from any server | Bound |
+//! | Bound | DHCPREQUEST, from T1; also DHCPDISCOVER if the lease's server stays silent | DHCPACK from the lease's server, or from any after two retransmissions | Bound |
+//! | | | acceptable DHCPOFFER | as from Discovering |
 //! | | | DHCPNAK from the lease's server | Discovering; the lease ends within 15 s |
 //! | | | the lease expires, or is declined or released | Discovering |
 
+mod message;
+
 use std::{collections::BTreeMap, net::Ipv4Addr, time::Duration};
 
+use ipnet::Ipv4Net;
+
+pub use self::message::{DhcpMessage, DhcpReply, MessageKind, ReplyKind};
 use crate::{
     stable_hash::{FNV_OFFSET_BASIS, finalise, fnv1a},
-    state::{DhcpAnswer, DhcpClientId, DhcpLease, Mac},
+    state::{AllowedLeases, DhcpAnswer, DhcpClientId, DhcpLease, Mac, UnacceptableReply},
 };
 
 /// Initial retransmission timeout, doubled after each attempt. RFC 2131 section 4.1 suggests 4 s, for slower networks.
@@ -38,6 +48,23 @@ const MAX_DECLINED: u32 = 3;
 /// RFC 2131 section 4.4.5 requires a client to stop using the address immediately. However, a server that has lost its
 /// leases often grants the same address again, and removing it from the Service in between would reset all connections.
 const NAK_GRACE_PERIOD: Duration = Duration::from_secs(15);
+/// Minimum lease time, as in dhcpcd. Shorter leases would make the Service lose its address between two renewals.
+const MIN_LEASE_TIME: Duration = Duration::from_secs(20);
+/// Maximum lease time, and so the maximum time for which a Service keeps an address that no server confirms.
+pub const MAX_LEASE_TIME: Duration = Duration::from_secs(24 * 3_600);
+/// Minimum renewal time (T1), which limits how often a server can change a VIP Lease.
+const MIN_RENEWAL_TIME: Duration = Duration::from_secs(10);
+/// Maximum renewal time (T1), which limits how long it takes to notice that a rogue server is gone.
+const MAX_RENEWAL_TIME: Duration = Duration::from_secs(600);
+/// A renewal changes the recorded expiry only if it adds at least 1/`PRECISION` of the lease time.
+const PRECISION: i64 = 8;
+/// Number of unanswered renewals (15 s) after which a client looks for another server, if its lease is disputed.
+const MAX_UNANSWERED_IF_DISPUTED: u32 = 4;
+/// Number of unanswered renewals (8 minutes) after which any client looks for another server. A router reboots faster.
+const MAX_UNANSWERED_RENEWALS: u32 = 13;
+/// Number of DHCPDISCOVERs (one minute) after which a declined address is acceptable again. The conflicting host may be
+/// gone by then.
+const MAX_DISCOVERS_WITHOUT_DECLINED: u32 = 6;
 
 /// A Service's request for a DHCP lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,53 +73,13 @@ pub struct DhcpLeaseRequest {
     /// Anchored regular expression that selects the interface on which to send DHCP messages. If `None`, the agent's
     /// first interface is used.
     pub interface: Option<String>,
+    pub allowed: AllowedLeases,
     /// The address to request. If `None`, any offered address is accepted.
     pub address: Option<Ipv4Addr>,
     /// The address and DHCP lease that were obtained by the previous IP allocator, if any.
     pub held: Option<(Ipv4Addr, DhcpLease)>,
     /// An address to decline because another host uses it.
     pub declined: Option<Ipv4Addr>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MessageKind {
-    Discover,
-    Request,
-    Decline,
-    Release,
-}
-
-/// A DHCP message that the client sends. The server replies by broadcast.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DhcpMessage {
-    pub kind: MessageKind,
-    pub transaction: u32,
-    pub client: DhcpClientId,
-    pub interface: Option<String>,
-    /// The address being requested, declined or released.
-    pub address: Option<Ipv4Addr>,
-    pub server: Option<Ipv4Addr>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReplyKind {
-    Offer,
-    Ack,
-    Nak,
-}
-
-/// A reply from a DHCP server.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DhcpReply {
-    pub kind: ReplyKind,
-    pub transaction: u32,
-    pub mac: Mac,
-    pub address: Ipv4Addr,
-    pub server: Ipv4Addr,
-    /// Lease time in seconds; `u32::MAX` means infinite.
-    pub lease: u32,
-    /// Renewal time (T1) in seconds, if the server sent one.
-    pub renew: Option<u32>,
 }
 
 /// All DHCP clients, keyed by hardware address.
@@ -116,6 +103,11 @@ struct Client {
     declined: u32,
     /// Whether [`Phase::Reclaiming`] may be entered. That is allowed once between two successful renewals.
     may_reclaim: bool,
+    /// Why the first reply since the last reported problem was ignored. It is reported only with a retransmission, so
+    /// that a flood of replies causes no API writes.
+    ignored: Option<UnacceptableReply>,
+    /// Whether the current renewal got a DHCPNAK from another server, or an unacceptable DHCPACK.
+    is_disputed: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -176,10 +168,11 @@ impl DhcpClients {
         self.0.values().any(|client| client.sent > 0)
     }
 
-    /// Processes a server reply. Replies for other clients are ignored.
-    pub fn receive(&mut self, reply: &DhcpReply, now: Duration) {
+    /// Processes a server reply that arrived on an interface with the addresses `on_link`. Replies for other clients
+    /// are ignored.
+    pub fn receive(&mut self, reply: &DhcpReply, on_link: &[Ipv4Net], now: Duration) {
         if let Some(client) = self.0.get_mut(&reply.mac).filter(|client| client.transaction == reply.transaction) {
-            client.receive(reply, now);
+            client.receive(reply, on_link, now);
         }
     }
 
@@ -207,11 +200,16 @@ impl Client {
             problem: None,
             declined: 0,
             may_reclaim: true,
+            ignored: None,
+            is_disputed: false,
         }
     }
 
     fn change(&mut self, desired: DhcpLeaseRequest, now: Duration) -> Option<DhcpMessage> {
         let old = self.address();
+        if desired.allowed != self.desired.allowed {
+            (self.next, self.ignored) = (now, None);
+        }
         // A server may offer the same address again.
         self.desired = DhcpLeaseRequest { declined: desired.declined.or(self.desired.declined), ..desired };
         let is_declined = old.is_some() && old == self.desired.declined;
@@ -248,6 +246,7 @@ impl Client {
 
     fn enter(&mut self, phase: Phase, next: Duration) {
         (self.phase, self.sent, self.next) = (phase, 0, next);
+        (self.ignored, self.is_disputed) = (None, false);
     }
 
     /// Builds a DHCPDECLINE or DHCPRELEASE for the leased address. Returns `None` if the client has no lease.
@@ -261,8 +260,12 @@ impl Client {
         DhcpMessage { kind, transaction: self.transaction, client, interface, address, server }
     }
 
-    /// Drops the lease if it has expired.
+    /// Drops the lease if it has expired. Shortens a lease that exceeds [`MAX_LEASE_TIME`], such as one that an older
+    /// version recorded.
     fn expire(&mut self, now: Duration) {
+        if let Some((_, lease)) = &mut self.lease {
+            lease.expires_at = lease.expires_at.min(unix_secs(now + MAX_LEASE_TIME));
+        }
         let Some((address, _)) = self.lease.take_if(|(_, lease)| expiry(lease) <= now) else { return };
         self.problem.get_or_insert_with(|| format!("the DHCP lease for {address} has expired"));
         if self.phase == Phase::Bound {
@@ -278,15 +281,19 @@ impl Client {
             self.enter(Phase::Discovering, now);
         }
         if self.sent >= MAX_UNANSWERED {
-            self.problem = Some(match self.address() {
-                Some(address) => format!(
+            self.problem = Some(match (self.ignored.take(), self.address()) {
+                (Some(ignored), _) => ignored.to_string(),
+                (None, Some(address)) => format!(
                     "no DHCP server responded to the renewal of {address}; check that the server is running and \
                      reachable"
                 ),
-                None => "no DHCP server responded; check that a DHCP server is running on the LAN, or use a pool with \
-                         static ranges (spec.blocks)"
+                (None, None) => "no DHCP server responded; check that a DHCP server is running on the LAN, or use a \
+                                 pool with static ranges (spec.blocks)"
                     .to_owned(),
             });
+        }
+        if self.phase == Phase::Discovering && self.sent >= MAX_DISCOVERS_WITHOUT_DECLINED {
+            self.desired.declined = None;
         }
         // The request for an offer continues the offer's transaction (RFC 2131 section 4.4.1).
         if self.sent == 0 && !matches!(self.phase, Phase::Requesting(..) | Phase::Reclaiming(..)) {
@@ -300,6 +307,9 @@ impl Client {
             Phase::Discovering => self.message(MessageKind::Discover, self.desired.address.or(self.previous), None),
             Phase::Requesting(address, server) => self.message(MessageKind::Request, Some(address), Some(server)),
             Phase::Reclaiming(_, server) => self.message(MessageKind::Request, self.previous, Some(server)),
+            Phase::Bound if self.is_searching() && self.sent % 3 == 2 => {
+                self.message(MessageKind::Discover, self.desired.address, None)
+            }
             // A server that has lost its leases ignores INIT-REBOOT requests (RFC 2131 section 4.3.2). Every second
             // attempt therefore names the server, like the request that obtained the lease. A DHCPDISCOVER would not
             // keep the address: dnsmasq pings an address before offering it, and the VIP replies (2.90, rfc2131.c).
@@ -310,40 +320,58 @@ impl Client {
         }
     }
 
-    fn receive(&mut self, reply: &DhcpReply, now: Duration) {
+    /// Whether a client that is renewing its lease also looks for another server.
+    fn is_searching(&self) -> bool {
+        let is_forbidden =
+            |(address, lease): &(Ipv4Addr, DhcpLease)| self.desired.allowed.check(lease.server, *address, &[]).is_err();
+        let is_disputed = self.is_disputed || self.lease.as_ref().is_some_and(is_forbidden);
+        self.sent > if is_disputed { MAX_UNANSWERED_IF_DISPUTED } else { MAX_UNANSWERED_RENEWALS }
+    }
+
+    /// Checks the server and the address of a DHCPOFFER or DHCPACK.
+    fn check(&self, reply: &DhcpReply, on_link: &[Ipv4Net]) -> Result<(), UnacceptableReply> {
+        self.desired.allowed.check(reply.server, reply.address, on_link)?;
+        match reply.kind {
+            ReplyKind::Offer if self.desired.address.is_some_and(|wanted| wanted != reply.address) => {
+                Err(UnacceptableReply::NotRequested(reply.address))
+            }
+            ReplyKind::Offer if self.desired.declined == Some(reply.address) => {
+                Err(UnacceptableReply::Declined(reply.address))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn receive(&mut self, reply: &DhcpReply, on_link: &[Ipv4Net], now: Duration) {
         let DhcpReply { address, server, .. } = *reply;
+        // Proxy DHCP servers send offers without an address.
+        if self.sent == 0 || reply.kind == ReplyKind::Offer && address.is_unspecified() {
+            return;
+        }
+        if reply.kind != ReplyKind::Nak
+            && let Err(why) = self.check(reply, on_link)
+        {
+            self.ignored.get_or_insert(why);
+            self.is_disputed = true;
+            return;
+        }
+        let is_own_server = self.server() == Some(server);
+        // Another server, such as a failover partner, may acknowledge a request only if the expected server is silent.
+        let is_overdue = self.sent >= MAX_UNANSWERED;
         match (self.phase, reply.kind) {
-            // Proxy DHCP servers send offers without an address.
-            (Phase::Discovering, ReplyKind::Offer) if !address.is_unspecified() => {
-                let refused = if self.desired.address.is_some_and(|wanted| wanted != address) {
-                    Some(format!(
-                        "the DHCP server offered {address} instead of the requested address; add a reservation on \
-                         the server, or remove the address request from the Service"
-                    ))
-                } else if self.desired.declined == Some(address) {
-                    Some(format!(
-                        "the DHCP server offered {address}, which is in use by another host; remove the address \
-                         from that host"
-                    ))
+            (phase, ReplyKind::Offer)
+                if phase == Phase::Discovering || phase == Phase::Bound && self.is_searching() =>
+            {
+                if is_own_server && self.address() != Some(address) && self.may_reclaim {
+                    self.may_reclaim = false;
+                    self.enter(Phase::Reclaiming(address, server), now);
                 } else {
-                    None
-                };
-                let is_renumbered = self.server() == Some(server) && self.address() != Some(address);
-                match refused {
-                    None if is_renumbered && self.may_reclaim => {
-                        self.may_reclaim = false;
-                        self.enter(Phase::Reclaiming(address, server), now);
-                    }
-                    None => self.enter(Phase::Requesting(address, server), now),
-                    problem => {
-                        self.problem = problem;
-                        // The conflicting host may be gone by the next attempt.
-                        self.desired.declined = None;
-                        self.enter(Phase::Discovering, now + MAX_RETRY_INTERVAL);
-                    }
+                    self.enter(Phase::Requesting(address, server), now);
                 }
             }
-            (Phase::Reclaiming(..), ReplyKind::Ack) if self.previous == Some(address) => {
+            (Phase::Reclaiming(_, selected), ReplyKind::Ack)
+                if selected == server && self.previous == Some(address) =>
+            {
                 self.hold(reply, now);
                 // dnsmasq grants this request even if the reservation has changed, but rejects the renewal.
                 self.next = now + INITIAL_RETRY_INTERVAL;
@@ -351,18 +379,21 @@ impl Client {
             (Phase::Reclaiming(offered, selected), ReplyKind::Nak) if selected == server => {
                 self.enter(Phase::Requesting(offered, server), now);
             }
-            (Phase::Requesting(wanted, _), ReplyKind::Ack) if wanted == address => self.hold(reply, now),
+            (Phase::Requesting(wanted, selected), ReplyKind::Ack)
+                if wanted == address && (selected == server || is_overdue) =>
+            {
+                self.hold(reply, now)
+            }
             // All requests are broadcast, so a second server on the LAN may reject those that are meant for the first.
             (Phase::Requesting(_, selected), ReplyKind::Nak) if selected == server => {
                 self.enter(Phase::Discovering, now + INITIAL_RETRY_INTERVAL);
             }
-            (Phase::Bound, ReplyKind::Ack) if self.address() == Some(address) => {
+            (Phase::Bound, ReplyKind::Ack) if self.address() == Some(address) && (is_own_server || is_overdue) => {
                 (self.declined, self.may_reclaim) = (0, true);
                 self.hold(reply, now);
             }
-            (Phase::Bound, ReplyKind::Ack | ReplyKind::Nak) if self.sent > 0 && self.server() == Some(server) => {
-                self.on_renewal_rejected(reply, now);
-            }
+            (Phase::Bound, ReplyKind::Ack | ReplyKind::Nak) if is_own_server => self.on_renewal_rejected(reply, now),
+            (Phase::Bound, ReplyKind::Nak) => self.is_disputed = true,
             _ => {}
         }
     }
@@ -386,14 +417,16 @@ impl Client {
 
     /// Handles a DHCPACK that grants or renews the lease.
     fn hold(&mut self, reply: &DhcpReply, now: Duration) {
-        let length = Duration::from_secs(reply.lease.into());
-        // T1 must be earlier than the expiry, and defaults to half of the lease time (RFC 2131 section 4.4.5).
-        let renew = reply.renew.filter(|seconds| *seconds < reply.lease);
-        let renew = renew.map_or(length / 2, |seconds| Duration::from_secs(seconds.into()));
-        let expires_at = unix_secs(now + length);
+        let length = Duration::from_secs(reply.lease.into()).clamp(MIN_LEASE_TIME, MAX_LEASE_TIME);
+        // T1 defaults to half of the lease time (RFC 2131 section 4.4.5). A client may renew earlier.
+        let renew = reply.renew.map_or(length, |seconds| Duration::from_secs(seconds.into())).min(length / 2);
+        let granted = unix_secs(now + length);
+        let recorded = self.lease.as_ref().filter(|(address, _)| *address == reply.address);
+        let is_close = |old: &i64| (0..unix_secs(length) / PRECISION).contains(&granted.saturating_sub(*old));
+        let expires_at = recorded.map(|(_, lease)| lease.expires_at).filter(is_close).unwrap_or(granted);
         let lease = DhcpLease { client: self.desired.client.clone(), server: reply.server, expires_at };
         (self.lease, self.previous, self.problem) = (Some((reply.address, lease)), Some(reply.address), None);
-        self.enter(Phase::Bound, now + renew.max(INITIAL_RETRY_INTERVAL));
+        self.enter(Phase::Bound, now + renew.clamp(MIN_RENEWAL_TIME, MAX_RENEWAL_TIME));
     }
 
     fn answer(&self) -> DhcpAnswer {
@@ -409,5 +442,7 @@ fn expiry(lease: &DhcpLease) -> Duration {
     Duration::from_secs(lease.expires_at.unsigned_abs())
 }
 
+#[cfg(test)]
+mod rogue_tests;
 #[cfg(test)]
 mod tests;

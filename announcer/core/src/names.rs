@@ -46,7 +46,7 @@ pub const CONFLICT_ANNOTATION: &str = "announcer.dev/conflict";
 /// identity, the server's address and the expiry time.
 pub const DHCP_ANNOTATION: &str = "announcer.dev/dhcp";
 /// The client MAC address for the Service's DHCP requests, for example to match an existing reservation on the DHCP
-/// server. It must be a locally administered unicast address, such as `02:00:00:00:00:01`, that no other Service uses.
+/// server. The pool must list the address in `spec.dhcp.allowedMACs`, and no other Service may use it.
 /// A change takes effect the next time the Service obtains an address. By default, announcer derives a stable MAC
 /// address from the cluster, the pool, and the Service's namespace and name.
 pub const DHCP_MAC_ANNOTATION: &str = "announcer.dev/dhcp-mac";

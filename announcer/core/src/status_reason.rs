@@ -51,6 +51,7 @@ reasons! {
          with ipMode VIP.",
     CIDROverlap: "The pool's blocks overlap each other or an older pool.",
     ConflictingRequests: "Two annotations or fields request different IP addresses or pools.",
+    DHCPMACNotAllowed: "The pool does not list the MAC address in the Service's `announcer.dev/dhcp-mac` annotation.",
     DHCPNotSupported: "The Service requests an IPv6 address over DHCP, which is not supported.",
     DHCPRenewalFailed: "The DHCP lease could not be renewed; the Service keeps its IP address until the lease expires.",
     DataPathFull: "The Service cannot be added to the datapath because a BPF map is full.",

@@ -1,7 +1,7 @@
 //! Attaches the datapath to this node's interfaces, and detaches it from those that announcer no longer uses.
 
 use announcer_core::problem::{ObjectKind, ProblemKind};
-use announcer_core::state::{BgpPeer, BgpPeerAddress, CiliumXdp, Link, Moment};
+use announcer_core::state::{BgpPeer, BgpPeerAddress, CiliumXdp, Link, Moment, prefixes::PrefixFilter};
 use tracing::info;
 
 use super::{tick::Agent, xdp_turn};
@@ -110,6 +110,7 @@ impl Agent {
         let has_pool = self.controller.state().pools.values().any(|pool| !pool.suffixes.is_empty());
         let has_peer = self.controller.state().bgp.clusters.values().flat_map(|cluster| &cluster.peers).any(is_by_link);
         if let Some(advertisements) = self.advertisements.as_mut().filter(|_| has_pool || has_peer) {
+            advertisements.set_filter(PrefixFilter::of(self.controller.state()));
             let others = self.controller.state().other_links.values().filter(|_| has_peer);
             let links = self.controller.state().links.values().chain(others).filter(|link| link.up);
             advertisements.solicit(links.map(|link| link.index));

@@ -113,9 +113,11 @@ async fn run(mut desired: watch::Receiver<Option<DesiredState>>, events: mpsc::S
                     None => clients.hand_over(),
                 }
             }
-            frame = wire.receive() => {
-                if let Some(reply) = wire::reply(&frame) {
-                    clients.receive(&reply, now());
+            (index, frame) = wire.receive() => {
+                if let Some(reply) = wire::reply(&frame)
+                    && let Some(link) = wire.link_of(reply.mac).filter(|link| link.index == index)
+                {
+                    clients.receive(&reply, &link.networks, now());
                 }
             }
             () = tokio::time::sleep(sleep) => {}
@@ -125,7 +127,9 @@ async fn run(mut desired: watch::Receiver<Option<DesiredState>>, events: mpsc::S
             wire.listen();
         }
         due.iter().for_each(|message| wire.send(message));
-        let answers = clients.answers().into_iter().map(|(mac, answer)| (mac, wire.explain(mac, answer))).collect();
+        let answers: BTreeMap<_, _> =
+            clients.answers().into_iter().map(|(mac, answer)| (mac, wire.explain(mac, answer))).collect();
+        wire.last_sent.retain(|mac, _| answers.contains_key(mac));
         if reported != answers {
             reported.clone_from(&answers);
             if events.send(StateEvent::Dhcp(answers)).await.is_err() {
@@ -144,8 +148,8 @@ fn now() -> Duration {
 struct Wire {
     links: Vec<DhcpLink>,
     sockets: BTreeMap<u32, AsyncFd<Socket>>,
-    /// The last error that occurred when sending a message for each DHCP client, keyed by client MAC address.
-    unsent: BTreeMap<Mac, String>,
+    /// The result of sending each DHCP client's last message: the interface index, or the error. Keyed by client MAC.
+    last_sent: BTreeMap<Mac, Result<u32, String>>,
 }
 
 impl Wire {
@@ -173,13 +177,17 @@ impl Wire {
 
     fn send(&mut self, message: &DhcpMessage) {
         let result = self.try_send(message);
-        match result {
-            Ok(()) => _ = self.unsent.remove(&message.client.mac),
-            Err(error) => _ = self.unsent.insert(message.client.mac, error),
-        }
+        self.last_sent.insert(message.client.mac, result);
     }
 
-    fn try_send(&self, message: &DhcpMessage) -> Result<(), String> {
+    /// Returns the interface on which the client sent its last message. Replies on other interfaces are not valid.
+    fn link_of(&self, mac: Mac) -> Option<&DhcpLink> {
+        let index = self.last_sent.get(&mac)?.as_ref().ok()?;
+        self.links.iter().find(|link| link.index == *index)
+    }
+
+    /// Sends a message, and returns the index of the interface.
+    fn try_send(&self, message: &DhcpMessage) -> Result<u32, String> {
         let pattern =
             message.interface.as_deref().map(LinkPattern::parse).transpose().map_err(|error| error.to_string())?;
         let is_chosen = |link: &&DhcpLink| pattern.as_ref().is_none_or(|pattern| pattern.matches(&link.name));
@@ -204,16 +212,17 @@ impl Wire {
             debug!(link = link.name, "cannot send a DHCP message to this node's own address: {error}");
         }
         let sent = socket.get_ref().send(&frame);
-        sent.map(drop).map_err(|error| format!("cannot send DHCP message on {}: {error}", link.name))
+        sent.map(|_| link.index).map_err(|error| format!("cannot send DHCP message on {}: {error}", link.name))
     }
 
     fn explain(&self, mac: Mac, answer: DhcpAnswer) -> DhcpAnswer {
-        DhcpAnswer { problem: self.unsent.get(&mac).cloned().or(answer.problem), ..answer }
+        let unsent = self.last_sent.get(&mac).and_then(|result| result.clone().err());
+        DhcpAnswer { problem: unsent.or(answer.problem), ..answer }
     }
 
-    /// Receives the next frame for a DHCP client. Never completes if no socket is open.
-    async fn receive(&self) -> Vec<u8> {
-        let reads = self.sockets.values().map(|socket| Box::pin(read(socket)));
+    /// Receives the next frame for a DHCP client, with its interface index. Never completes if no socket is open.
+    async fn receive(&self) -> (u32, Vec<u8>) {
+        let reads = self.sockets.iter().map(|(index, socket)| Box::pin(async move { (*index, read(socket).await) }));
         if self.sockets.is_empty() {
             return std::future::pending().await;
         }

@@ -7,6 +7,7 @@ use crate::{
     state::{
         AdvertisedPrefix, AttachMode, ChangeSet, ClusterState, Kind, Link, LinkReport, Moment, NodeAnnouncement,
         NodeReport,
+        prefixes::{MAX_PREFIXES_PER_LINK, PrefixFilter},
     },
 };
 
@@ -111,18 +112,23 @@ fn prefixes(state: &ClusterState, link: &Link, unix_time: i64) -> Vec<Advertised
     if state.additional_links.contains(&link.name) {
         return Vec::new();
     }
-    let mut prefixes = state.advertised.get(&link.index).cloned().unwrap_or_default();
-    let before = state.heartbeats.get(&state.node_name).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
+    let filter = PrefixFilter::of(state);
+    let is_usable = |prefix: &AdvertisedPrefix| prefix.is_valid(unix_time) && filter.allows(prefix);
+    let mut prefixes: Vec<_> =
+        state.advertised.get(&link.index).into_iter().flatten().copied().filter(is_usable).collect();
     let has_advertisement = !prefixes.is_empty();
-    for old in before.filter(|report| report.name == link.name).flat_map(|report| &report.prefixes) {
-        if prefixes.iter().all(|known| known.net != old.net) {
-            // A router that lost power may have forgotten the prefix without deprecating it.
-            let preferred_until = if has_advertisement { 0 } else { old.preferred_until };
-            prefixes.push(AdvertisedPrefix { preferred_until, ..*old });
-        }
+    let before = state.heartbeats.get(&state.node_name).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
+    let before = before.filter(|report| report.name == link.name).flat_map(|report| &report.prefixes);
+    // An older version may have recorded any lifetime.
+    let mut before: Vec<_> = before.map(|old| old.capped(unix_time)).filter(is_usable).collect();
+    before.retain(|old| prefixes.iter().all(|known| known.net != old.net));
+    before.sort_by_key(|old| std::cmp::Reverse(old.valid_until));
+    for old in before.into_iter().take(MAX_PREFIXES_PER_LINK.saturating_sub(prefixes.len())) {
+        // A router that lost power may have forgotten the prefix without deprecating it.
+        let preferred_until = if has_advertisement { 0 } else { old.preferred_until };
+        prefixes.push(AdvertisedPrefix { preferred_until, ..old });
     }
-    prefixes.retain(|prefix| prefix.is_valid(unix_time));
-    prefixes.sort_unstable_by_key(|prefix| prefix.net);
+    prefixes.sort_unstable_by_key(|prefix| (prefix.net, prefix.router));
     prefixes
 }
 
@@ -158,6 +164,23 @@ mod tests {
         state.advertised.insert(2, vec![new]);
         let prefixes = &report(&state, true, false, 1).links[0].prefixes;
         assert_eq!(prefixes.iter().map(|prefix| prefix.is_preferred(1)).collect::<Vec<_>>(), [false, true]);
+    }
+
+    #[test]
+    fn prefixes_of_previous_report_are_capped_in_lifetime_and_number() {
+        let mut state = state(true, Some(AttachMode::Native));
+        let mut before = report(&state, true, false, 0);
+        let forever = |number: u16| {
+            let net = format!("2001:db8:{number}::/64").parse().unwrap();
+            AdvertisedPrefix { net, valid_until: i64::MAX, preferred_until: i64::MAX, router: None }
+        };
+        before.links[0].prefixes = (0..100).map(forever).collect();
+        state.heartbeats.entry("n1".to_owned()).or_default().report = before;
+        let capped = report(&state, true, false, 0);
+        assert_eq!(capped.links[0].prefixes.len(), MAX_PREFIXES_PER_LINK);
+        state.set_own_report(&capped);
+        assert_eq!(report(&state, true, false, 60), capped);
+        assert_eq!(report(&state, true, false, 90 * 60).links[0].prefixes, []);
     }
 
     #[test]

@@ -3,9 +3,14 @@
 //! Such a pool's blocks are suffixes, such as `::1:10`. A Service has the same suffix under each prefix: after
 //! renumbering it gets an address under the new prefix, and keeps the old address until its valid lifetime expires.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv6Addr},
+};
 
-use crate::state::{ClusterState, SuffixBlock, link_pattern::LinkPattern};
+use ipnet::Ipv6Net;
+
+use crate::state::{AdvertisedPrefix, AllowedPrefixes, ClusterState, SuffixBlock, link_pattern::LinkPattern};
 
 /// The first three bits of a global unicast address (2000::/3). An ISP can renumber only these addresses, and not
 /// others such as unique local addresses (ULAs).
@@ -42,8 +47,8 @@ pub(super) fn has_suffix(ip: IpAddr, suffix: u64) -> bool {
 /// The prefixes that the nodes have received in router advertisements.
 #[derive(Debug, Default)]
 pub(super) struct Prefixes<'s> {
-    /// Each received /64 prefix, as (interface name, prefix, whether the prefix is preferred rather than deprecated).
-    received: Vec<(&'s str, u64, bool)>,
+    /// For each interface name, /64 prefix and router: whether the prefix is preferred rather than deprecated.
+    received: BTreeMap<(&'s str, Ipv6Net, Option<Ipv6Addr>), bool>,
     /// When the next prefix lifetime expires, in Unix seconds.
     pub(super) next_change: Option<i64>,
 }
@@ -61,16 +66,13 @@ impl<'s> Prefixes<'s> {
             reports.flat_map(|(node, heartbeat)| heartbeat.report.links.iter().map(move |link| (is_up(node), link)));
         let all =
             links.flat_map(|(is_up, link)| link.prefixes.iter().map(move |prefix| (is_up, link.name.as_str(), prefix)));
-        let (mut received, mut changes) = (Vec::<(&str, u64, bool)>::new(), Vec::new());
-        for (is_up, link, prefix) in all.filter(|(.., prefix)| prefix.is_valid(now)) {
-            let (first, is_preferred) = (split(prefix.net.network()).0, is_up && prefix.is_preferred(now));
+        let (mut received, mut changes) = (BTreeMap::<_, bool>::new(), Vec::new());
+        // A running agent caps the lifetimes in its own report, but the report of a node that is down never changes.
+        let is_usable = |prefix: &AdvertisedPrefix| prefix.is_valid(now) && !prefix.is_uncapped(now);
+        for (is_up, link, prefix) in all.filter(|(.., prefix)| is_usable(prefix)) {
             changes.extend([prefix.valid_until, prefix.preferred_until].into_iter().filter(|at| *at > now));
-            match received.iter_mut().find(|(of, other, _)| (*of, *other) == (link, first)) {
-                Some((_, _, known)) => *known |= is_preferred,
-                None => received.push((link, first, is_preferred)),
-            }
+            *received.entry((link, prefix.net, prefix.router)).or_default() |= is_up && prefix.is_preferred(now);
         }
-        received.sort_unstable();
         Self { received, next_change: changes.into_iter().min() }
     }
 }
@@ -85,15 +87,18 @@ pub(super) struct Suffixes {
 }
 
 impl Suffixes {
-    pub(super) fn new(block: &SuffixBlock, prefixes: &Prefixes<'_>) -> Self {
+    pub(super) fn new(block: &SuffixBlock, allowed: &AllowedPrefixes, prefixes: &Prefixes<'_>) -> Self {
         let pattern = block.interface.as_deref().map(LinkPattern::parse);
         let is_on_link = |link: &str| match &pattern {
             None => true,
             Some(pattern) => pattern.as_ref().is_ok_and(|pattern| pattern.matches(link)),
         };
-        let received = prefixes.received.iter().filter(|(link, ..)| is_on_link(link));
+        let received = prefixes
+            .received
+            .iter()
+            .filter(|((link, net, router), _)| is_on_link(link) && allowed.allows(*router, *net));
         let mut prefixes: Vec<(u64, bool)> =
-            received.map(|(_, prefix, is_preferred)| (*prefix, *is_preferred)).collect();
+            received.map(|((_, net, _), is_preferred)| (split(net.network()).0, *is_preferred)).collect();
         prefixes.sort_unstable_by_key(|(prefix, is_preferred)| (*prefix, !is_preferred));
         prefixes.dedup_by_key(|(prefix, _)| *prefix);
         // If no prefix is preferred, fall back to the deprecated ones.
@@ -143,7 +148,9 @@ mod tests {
             IpamSettings,
             fixtures::{SETTINGS, asking, condition, ip, name, plans, pool, service, shown, state},
         },
-        state::{AdvertisedPrefix, ClusterState, Family, Heartbeat, LinkReport, Pool, Service, SuffixBlock},
+        state::{
+            AdvertisedPrefix, AllowedPrefixes, ClusterState, Family, Heartbeat, LinkReport, Pool, Service, SuffixBlock,
+        },
     };
 
     const NOW: i64 = 1_000;
@@ -216,6 +223,48 @@ mod tests {
         state.services.insert(name("other"), of_v6(asking("::1:10")));
         allocate(&mut state, NOW);
         assert_eq!(condition(&state, "other").0, "AlreadyAllocated");
+    }
+
+    fn reported(state: &mut ClusterState) -> &mut [AdvertisedPrefix] {
+        &mut state.heartbeats.get_mut("n1").unwrap().report.links[0].prefixes
+    }
+
+    #[test]
+    fn rogue_prefix_is_removed_once_pool_names_its_router_or_range() {
+        let router = "fe80::1".parse().unwrap();
+        let by_router = AllowedPrefixes { routers: vec![router], ranges: vec![] };
+        let by_range = AllowedPrefixes { routers: vec![], ranges: vec!["2001:db8::/32".parse().unwrap()] };
+        for allowed in [by_router, by_range] {
+            let mut state = cluster(None);
+            advertise(&mut state, &[("2001:db8:1::/64", 600, 600), ("2000:bad::/64", 600, 600)]);
+            reported(&mut state)[0].router = Some(router);
+            allocate(&mut state, NOW);
+            assert_eq!(shown(&state, "web").len(), 2);
+            state.pools.get_mut("provider").unwrap().allowed_prefixes = allowed;
+            allocate(&mut state, NOW);
+            assert_eq!(shown(&state, "web"), ["2001:db8:1::1:10"]);
+        }
+    }
+
+    #[test]
+    fn address_outside_pool_range_is_released_while_no_router_advertises() {
+        let mut state = cluster(None);
+        advertise(&mut state, &[("2000:bad::/64", 600, 600)]);
+        allocate(&mut state, NOW);
+        assert_eq!(shown(&state, "web"), ["2000:bad::1:10"]);
+        state.pools.get_mut("provider").unwrap().allowed_prefixes.ranges = vec!["2001:db8::/32".parse().unwrap()];
+        allocate(&mut state, NOW);
+        assert!(shown(&state, "web").is_empty());
+    }
+
+    #[test]
+    fn uncapped_prefix_in_report_of_older_version_is_ignored() {
+        let mut state = cluster(None);
+        advertise(&mut state, &[("2001:db8:1::/64", 600, 600), ("2000:bad::/64", 600, 600)]);
+        allocate(&mut state, NOW);
+        reported(&mut state)[1].valid_until = NOW + i64::from(u32::MAX);
+        allocate(&mut state, NOW);
+        assert_eq!(shown(&state, "web"), ["2001:db8:1::1:10"]);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use crate::{
     dhcp::DhcpLeaseRequest,
     names,
     stable_hash::{FNV_OFFSET_BASIS, finalise, fnv1a},
-    state::{ClusterState, DhcpAnswer, DhcpClientId, DhcpLease, Family, Mac, ObjectName, Service},
+    state::{ClusterState, DhcpAnswer, DhcpClientId, DhcpLease, DhcpServer, Family, Mac, ObjectName, Service},
 };
 
 /// All known DHCP leases.
@@ -24,6 +24,10 @@ pub(super) struct DhcpLeases<'s> {
     /// The Services that use each DHCP client MAC address, as recorded in the VIP Leases.
     users: BTreeMap<Mac, &'s BTreeSet<ObjectName>>,
     answers: Option<&'s BTreeMap<Mac, DhcpAnswer>>,
+    /// The newly leased addresses that are [internal to the cluster](internal).
+    internal: BTreeSet<IpAddr>,
+    /// The DHCP settings of each pool, by name.
+    servers: BTreeMap<&'s str, &'s DhcpServer>,
     cluster: &'s str,
     /// The current time in Unix seconds.
     now: i64,
@@ -37,8 +41,12 @@ impl<'s> DhcpLeases<'s> {
         let recorded = recorded.filter_map(|(ip, lease)| Some((*ip, lease.dhcp.as_ref()?)));
         let answered = state.dhcp.values().filter_map(|answer| answer.lease.as_ref());
         let answered = answered.map(|(ip, lease)| (IpAddr::from(*ip), lease));
+        let internal = internal(state, answered.clone().map(|(ip, _)| ip));
+        let servers = state.pools.iter().filter_map(|(name, pool)| Some((name.as_str(), pool.dhcp.as_ref()?)));
         Self {
-            by_address: recorded.chain(answered).collect(),
+            by_address: recorded.chain(answered.filter(|(ip, _)| !internal.contains(ip))).collect(),
+            internal,
+            servers: servers.collect(),
             users,
             answers: Some(&state.dhcp),
             cluster: state.cluster_uid.as_deref().unwrap_or_default(),
@@ -75,21 +83,26 @@ impl<'s> DhcpLeases<'s> {
         self.answers?.get(&mac)
     }
 
+    /// Returns a request for any address, with the settings of the client's pool.
+    fn request(&self, client: DhcpClientId) -> DhcpLeaseRequest {
+        let server = self.servers.get(client.pool.as_str());
+        let interface = server.and_then(|server| server.interface.clone());
+        let allowed = server.map(|server| server.allowed.clone()).unwrap_or_default();
+        DhcpLeaseRequest { client, interface, allowed, address: None, held: None, declined: None }
+    }
+
     /// Returns the Service's DHCP client identity (MAC address and host name). The identity is stable, so that the DHCP
     /// server can match the Service to a reservation or to an earlier lease.
     fn client_id(&self, name: &ObjectName, service: &Service, pool: &str) -> Result<DhcpClientId, Refusal> {
         let mac = match service.annotations.get(names::DHCP_MAC_ANNOTATION) {
             Some(text) => {
-                // Require a locally administered unicast MAC: a real NIC's address could steal that host's lease.
-                const LOCAL_NOT_GROUP: u8 = 2;
-                let mac = text.trim().parse::<Mac>().ok().filter(|mac| mac.0[0] & 3 == LOCAL_NOT_GROUP);
-                let refused = |why| Refusal::malformed(why).at(names::DHCP_MAC_ANNOTATION, text);
-                let mac = mac.ok_or_else(|| {
-                    refused(
-                        "is not a locally administered unicast MAC address; use one that starts with 02, such as \
-                         02:00:00:00:00:01",
-                    )
-                })?;
+                let refused = |why: &str| Refusal::malformed(why).at(names::DHCP_MAC_ANNOTATION, text);
+                let mac = text.trim().parse::<Mac>();
+                let mac = mac.map_err(|_| refused("is not a MAC address; use the form 02:00:00:00:00:01"))?;
+                // Any MAC may belong to a host, whose lease the Service would take. VMs have locally administered ones.
+                if !self.servers.get(pool).is_some_and(|server| server.allowed_macs.contains(&mac)) {
+                    return Err(Refusal::mac_not_allowed(pool).at(names::DHCP_MAC_ANNOTATION, text));
+                }
                 if self.users.get(&mac).is_some_and(|users| !users.contains(name)) {
                     return Err(refused("is already used by another Service; choose a different MAC address"));
                 }
@@ -106,6 +119,20 @@ impl<'s> DhcpLeases<'s> {
         };
         Ok(DhcpClientId { mac, host: name.name.clone(), pool: pool.to_owned() })
     }
+}
+
+/// Returns those `leased` addresses that have no VIP Lease yet and are a ClusterIP, or are in a pod CIDR but not on the
+/// LAN. The DHCP client rejects such addresses itself, unless its interface has no subnet.
+fn internal(state: &ClusterState, leased: impl Iterator<Item = IpAddr>) -> BTreeSet<IpAddr> {
+    let new: BTreeSet<IpAddr> = leased.filter(|ip| !state.vip_leases.contains_key(ip)).collect();
+    if new.is_empty() {
+        return new;
+    }
+    // Some CNI plugins ignore the Nodes' pod CIDRs, which may then overlap the LAN.
+    let is_on_lan = |ip: &IpAddr| state.links.values().flat_map(|link| &link.addresses).any(|net| net.contains(ip));
+    let is_of_pod = |ip: &IpAddr| state.nodes.values().flat_map(|node| &node.pod_cidrs).any(|net| net.contains(ip));
+    let cluster_ips = state.services.values().flat_map(|service| &service.cluster_ips).filter(|ip| new.contains(*ip));
+    new.iter().filter(|ip| !is_on_lan(ip) && is_of_pod(ip)).chain(cluster_ips).copied().collect()
 }
 
 /// Derives a stable, locally administered MAC address from `text`.
@@ -140,12 +167,13 @@ impl Assignments<'_, '_> {
             answer.and_then(|answer| answer.lease.as_ref()).filter(|(_, lease)| lease.client.pool == view.name);
         let leased = of_pool.map(|(ip, _)| *ip);
         let is_contested = |ip: IpAddr| {
-            self.contested.contains_key(&ip) || self.freed.is_contested(ip) || self.foreign_ips.contains_key(&ip)
+            self.contested.contains_key(&ip)
+                || self.freed.is_contested(ip)
+                || self.foreign_ips.contains_key(&ip)
+                || leases.internal.contains(&ip)
         };
-        let interface = view.pool.dhcp.as_ref().and_then(|server| server.interface.clone());
         let declined = leased.filter(|ip| is_contested((*ip).into()));
-        self.dhcp_requests
-            .insert(client.mac, DhcpLeaseRequest { client, interface, address: wanted, held: None, declined });
+        self.dhcp_requests.insert(client.mac, DhcpLeaseRequest { address: wanted, declined, ..leases.request(client) });
         let usable = leased.filter(|ip| declined.is_none() && wanted.is_none_or(|wanted| wanted == *ip));
         let Some(ip) = usable.map(IpAddr::from) else {
             return Err(Refusal::awaits_dhcp(answer.and_then(|answer| answer.problem.as_deref())));
@@ -190,7 +218,7 @@ impl Assignments<'_, '_> {
         let (name, service) = self.claims[index].named;
         self.pools.dhcp.of(ip).is_some_and(|lease| {
             let own = self.pools.dhcp.client_id(name, service, &lease.client.pool);
-            !self.users.contains_key(&ip) && own.is_ok_and(|own| own.mac != lease.client.mac)
+            !self.users.contains_key(&ip) && !own.is_ok_and(|own| own.mac == lease.client.mac)
         })
     }
 
@@ -200,10 +228,6 @@ impl Assignments<'_, '_> {
     /// A deleted Service's DHCP lease is released only after the pool's cooldown, in case the Service is re-created.
     /// Returns the time of the next such release, in Unix seconds.
     pub(super) fn keep_dhcp_leases(&mut self) -> Option<i64> {
-        let interface = |pool: &str| {
-            let view = self.pools.list.iter().find(|view| view.name == pool)?;
-            view.pool.dhcp.as_ref()?.interface.clone()
-        };
         // A migrating Service still has its old address in its status.
         let shown: BTreeSet<IpAddr> = self.claims.iter().flat_map(|claim| status_addresses(claim.named)).collect();
         let mut next_return = None;
@@ -215,10 +239,8 @@ impl Assignments<'_, '_> {
                 continue;
             }
             next_return = next_return.into_iter().chain(kept_until).min();
-            let client = lease.client.clone();
             let held = Some((address, (*lease).clone()));
-            let request =
-                DhcpLeaseRequest { interface: interface(&client.pool), client, address: None, held, declined: None };
+            let request = DhcpLeaseRequest { held, ..self.pools.dhcp.request(lease.client.clone()) };
             self.dhcp_requests.insert(request.client.mac, request);
             let problem = self.pools.dhcp.answer(lease.client.mac).and_then(|answer| answer.problem.as_deref());
             for user in self.users.get(ip).into_iter().flatten() {
@@ -235,219 +257,4 @@ pub(super) fn gives(pool: &crate::state::Pool, family: Family) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use crate::{
-        dhcp::DhcpLeaseRequest,
-        ipam::{
-            IpamSettings,
-            fixtures::{SETTINGS, asking, condition, having, ip, name, plans, pool, selecting, service, shown, state},
-            plan,
-        },
-        names,
-        state::{ClusterState, ConflictingHost, DhcpAnswer, DhcpLease, DhcpServer, Pool, Service},
-    };
-
-    fn at(unix_time: i64) -> IpamSettings {
-        IpamSettings { unix_time, ..SETTINGS }
-    }
-
-    /// Returns a cluster with a DHCP pool and the Service `web`.
-    fn cluster() -> ClusterState {
-        let mut state = state([("home", Pool { dhcp: Some(DhcpServer::default()), cooldown: 60, ..pool(&[]) })]);
-        state.services.insert(name("web"), service());
-        state
-    }
-
-    fn requests(state: &mut ClusterState, now: i64) -> Vec<DhcpLeaseRequest> {
-        plans(state, &at(now));
-        plan(state, &at(now)).dhcp
-    }
-
-    /// Simulates the DHCP server granting the client a 100 s lease for `address`.
-    fn answer(state: &mut ClusterState, request: &DhcpLeaseRequest, address: &str, now: i64) {
-        let server = "10.0.0.1".parse().unwrap();
-        let lease = DhcpLease { client: request.client.clone(), server, expires_at: now + 100 };
-        let lease = Some((address.parse().unwrap(), lease));
-        state.dhcp.insert(request.client.mac, DhcpAnswer { lease, problem: None });
-        plans(state, &at(now));
-    }
-
-    #[test]
-    fn dhcp_lease_survives_allocator_failover() {
-        let mut state = cluster();
-        let [request] = &requests(&mut state, 0)[..] else { panic!() };
-        assert_eq!((request.client.host.as_str(), request.client.mac.0[0], &request.held), ("web", 2, &None));
-        assert_eq!(condition(&state, "web").0, "WaitingForDHCP");
-        answer(&mut state, request, "10.0.0.50", 0);
-        assert_eq!(shown(&state, "web"), ["10.0.0.50"]);
-        answer(&mut state, request, "10.0.0.50", 50);
-        assert_eq!(state.vip_leases[&ip("10.0.0.50")].dhcp.as_ref().unwrap().expires_at, 150);
-
-        state.dhcp.clear();
-        let [held] = &requests(&mut state, 60)[..] else { panic!() };
-        assert_eq!(
-            (&held.client, held.held.as_ref().map(|(ip, _)| ip.to_string())),
-            (&request.client, Some("10.0.0.50".into()))
-        );
-        assert_eq!(plan(&state, &at(60)).recheck_at, Some(150));
-        assert!(requests(&mut state, 150)[0].held.is_none());
-        assert!(shown(&state, "web").is_empty());
-    }
-
-    #[test]
-    fn dhcp_address_is_declined_if_unmanaged_service_uses_it() {
-        let mut state = cluster();
-        let theirs = Service { class: Some("other/class".into()), ..service() };
-        state.services.insert(name("theirs"), having(theirs, &["10.0.0.50"]));
-        let request = requests(&mut state, 0).remove(0);
-        answer(&mut state, &request, "10.0.0.50", 0);
-        assert!(shown(&state, "web").is_empty());
-        assert_eq!(requests(&mut state, 0)[0].declined, "10.0.0.50".parse().ok());
-    }
-
-    #[test]
-    fn dhcp_lease_of_deleted_service_is_released_only_after_cooldown() {
-        let mut state = cluster();
-        let request = requests(&mut state, 0).remove(0);
-        answer(&mut state, &request, "10.0.0.50", 0);
-        state.services.remove(&name("web"));
-        assert_eq!(requests(&mut state, 10).len(), 1);
-        state.services.insert(name("other"), service());
-        let other = requests(&mut state, 10);
-        assert!(other.len() == 2 && shown(&state, "other").is_empty(), "the other Service needs a separate lease");
-        state.services.remove(&name("other"));
-        state.services.insert(name("web"), service());
-        requests(&mut state, 20);
-        assert_eq!(shown(&state, "web"), ["10.0.0.50"]);
-        state.services.remove(&name("web"));
-        requests(&mut state, 30);
-        assert_eq!(plan(&state, &at(30)).recheck_at, Some(90));
-        assert!(requests(&mut state, 90).is_empty() && state.freed_addresses.is_empty());
-    }
-
-    #[test]
-    fn dhcp_renewal_failure_is_reported_in_service_condition() {
-        let mut state = cluster();
-        let request = requests(&mut state, 0).remove(0);
-        answer(&mut state, &request, "10.0.0.50", 0);
-        state.dhcp.get_mut(&request.client.mac).unwrap().problem = Some("renewal timed out".to_owned());
-        plans(&mut state, &at(60));
-        let (reason, message) = condition(&state, "web");
-        assert_eq!((shown(&state, "web"), reason.as_str()), (vec!["10.0.0.50".to_owned()], "DHCPRenewalFailed"));
-        assert!(message.contains("renewal timed out"), "{message}");
-    }
-
-    #[test]
-    fn service_follows_its_client_to_new_dhcp_address() {
-        // The reservation has changed. The old lease has not expired yet.
-        let mut state = cluster();
-        let request = requests(&mut state, 0).remove(0);
-        answer(&mut state, &request, "10.0.0.50", 0);
-        answer(&mut state, &request, "10.0.0.40", 10);
-        assert_eq!(shown(&state, "web"), ["10.0.0.40"]);
-        let [held] = &requests(&mut state, 10)[..] else { panic!() };
-        assert_eq!(held.held.as_ref().map(|(ip, _)| ip.to_string()), Some("10.0.0.40".into()));
-        assert!(!state.vip_leases.contains_key(&ip("10.0.0.50")) && state.freed_addresses.is_empty());
-    }
-
-    #[test]
-    fn conflicting_dhcp_address_is_declined() {
-        let mut state = cluster();
-        let request = requests(&mut state, 0).remove(0);
-        let host = ConflictingHost { mac: Default::default(), node: "n1".into(), link: "eth0".into() };
-        answer(&mut state, &request, "10.0.0.50", 0);
-        state.vip_leases.get_mut(&ip("10.0.0.50")).unwrap().conflict = Some(host);
-        state.services.get_mut(&name("web")).unwrap().ingress.clear();
-        let declined = requests(&mut state, 1).remove(0);
-        assert_eq!(declined.declined, Some("10.0.0.50".parse().unwrap()));
-        answer(&mut state, &request, "10.0.0.51", 2);
-        assert_eq!(shown(&state, "web"), ["10.0.0.51"]);
-        assert!(!state.freed_addresses.contains_key(&ip("10.0.0.50")), "the server may offer the address again");
-    }
-
-    #[test]
-    fn dhcp_mac_annotation_must_be_unique_locally_administered_and_unicast() {
-        let with_mac = |mac: &str| {
-            let mut service = service();
-            service.annotations.insert(names::DHCP_MAC_ANNOTATION.into(), mac.into());
-            service
-        };
-        let mut state = cluster();
-        state.services.insert(name("web"), with_mac("02:00:00:00:00:09"));
-        let request = requests(&mut state, 0).remove(0);
-        answer(&mut state, &request, "10.0.0.50", 0);
-        state.services.insert(name("thief"), with_mac("02:00:00:00:00:09"));
-        state.services.insert(name("host"), with_mac("00:11:22:33:44:55"));
-        state.services.insert(name("group"), with_mac("03:00:00:00:00:01"));
-        assert_eq!(requests(&mut state, 1).len(), 1, "web's");
-        assert_eq!(shown(&state, "web"), ["10.0.0.50"]);
-        for refused in ["thief", "host", "group"] {
-            assert_eq!(condition(&state, refused).0, "MalformedRequest");
-        }
-    }
-
-    #[test]
-    fn changing_dhcp_pool_requests_new_dhcp_lease() {
-        let mut state = cluster();
-        let request = requests(&mut state, 0).remove(0);
-        answer(&mut state, &request, "10.0.0.50", 0);
-        state.pools.insert("other".into(), Pool { dhcp: Some(DhcpServer::default()), ..pool(&[]) });
-        state.services.get_mut(&name("web")).unwrap().annotations.insert(names::POOL_ANNOTATION.into(), "other".into());
-        let [new] = &requests(&mut state, 1)[..] else { panic!() };
-        assert!(new.client.pool == "other" && new.client.mac != request.client.mac);
-        answer(&mut state, new, "10.0.1.60", 1);
-        assert_eq!(shown(&state, "web"), ["10.0.1.60"]);
-    }
-
-    #[test]
-    fn service_that_stops_sharing_ip_gets_its_own_dhcp_lease() {
-        let mut state = cluster();
-        let request = requests(&mut state, 0).remove(0);
-        answer(&mut state, &request, "10.0.0.50", 0);
-        let lease = state.vip_leases.get_mut(&ip("10.0.0.50")).unwrap();
-        lease.services = [name("other")].into();
-        let mut other = service();
-        other.ingress = state.services[&name("web")].ingress.clone();
-        state.services.insert(name("other"), other);
-        state.services.get_mut(&name("web")).unwrap().ingress.clear();
-        let all = requests(&mut state, 1);
-        assert!(all.len() == 2 && all[0].client.mac != all[1].client.mac, "{all:?}");
-    }
-
-    #[test]
-    fn allocator_falls_back_to_static_pool_when_no_dhcp_server_responds() {
-        let mut state = cluster();
-        let request = requests(&mut state, 0).remove(0);
-        state.pools.insert("static".into(), pool(&["10.0.1.0/30"]));
-        assert!(requests(&mut state, 1).len() == 1 && shown(&state, "web").is_empty(), "the server has time to answer");
-        state
-            .dhcp
-            .insert(request.client.mac, DhcpAnswer { lease: None, problem: Some("no DHCP server responded".into()) });
-        requests(&mut state, 9);
-        assert_eq!(shown(&state, "web"), ["10.0.1.0"]);
-        assert!(requests(&mut state, 9).is_empty(), "the lease is no longer needed");
-    }
-
-    #[test]
-    fn dhcp_address_that_lies_inside_static_pool_is_rejected() {
-        let mut state = cluster();
-        let request = requests(&mut state, 0).remove(0);
-        let small = Pool { selector: selecting("app", "other"), ..pool(&["10.0.0.50/32"]) };
-        state.pools.insert("static".into(), small);
-        answer(&mut state, &request, "10.0.0.50", 0);
-        assert!(shown(&state, "web").is_empty());
-        assert_eq!(condition(&state, "web").0, "PoolConflict");
-    }
-
-    #[test]
-    fn dhcp_client_asks_for_requested_ip_unless_another_service_has_it() {
-        let mut state = cluster();
-        let request = requests(&mut state, 0).remove(0);
-        answer(&mut state, &request, "10.0.0.50", 0);
-        state.services.insert(name("asks"), asking("10.0.0.60"));
-        state.services.insert(name("thief"), asking("10.0.0.50"));
-        let wanted: Vec<_> = requests(&mut state, 0).iter().filter_map(|request| request.address).collect();
-        assert_eq!(wanted, ["10.0.0.60".parse::<std::net::Ipv4Addr>().unwrap()]);
-        assert_eq!(condition(&state, "thief").0, "AlreadyAllocated");
-    }
-}
+mod tests;

@@ -156,7 +156,8 @@ fn conflicts(list: &[PoolView<'_>], overlays: [&Overlay; 2]) -> BTreeMap<usize, 
 
 impl<'w> PoolView<'w> {
     fn new(name: &'w str, pool: &'w Pool, prefixes: &Prefixes<'_>, dhcp: &DhcpLeases<'_>) -> Self {
-        let suffixes: Vec<Suffixes> = pool.suffixes.iter().map(|block| Suffixes::new(block, prefixes)).collect();
+        let suffixes: Vec<Suffixes> =
+            pool.suffixes.iter().map(|block| Suffixes::new(block, &pool.allowed_prefixes, prefixes)).collect();
         let of = |family: Family, unusable: &[(u128, u128)], edges: bool, only_new: bool| -> Ranges {
             let ranges = pool.blocks.iter().filter(|block| Family::of(block.first) == family).map(|block| {
                 let (first, last) = (number(block.first), number(block.last));
@@ -192,7 +193,8 @@ impl<'w> PoolView<'w> {
     /// suffix block for which no router has advertised a prefix yet.
     pub(super) fn may_hold(&self, ip: IpAddr) -> bool {
         let awaits = |block: &Suffixes| block.is_waiting() && block.of(ip).is_some();
-        !self.pool.errors.is_empty() || self.suffixes.iter().any(awaits)
+        let is_in_range = matches!(ip, IpAddr::V6(ip) if self.pool.allowed_prefixes.is_in_range(ip));
+        !self.pool.errors.is_empty() || is_in_range && self.suffixes.iter().any(awaits)
     }
 
     /// Returns why the pool cannot allocate new addresses, or `None` if it can.

@@ -58,7 +58,8 @@ impl Refusal {
             StatusReason::NoAdvertisedPrefix,
             format!(
                 "pool {pool} needs an IPv6 prefix, but no node has received one in a Router Advertisement; check \
-                 that the router advertises a prefix, or use full addresses in the pool"
+                 that the router advertises a prefix that spec.routerAdvertisements allows, or \
+                 use full addresses in the pool"
             ),
         )
     }
@@ -171,6 +172,14 @@ impl Refusal {
     /// Reports that the renewal of a DHCP lease failed. The Service keeps its address until the lease expires.
     pub(super) fn dhcp_problem(problem: &str) -> Self {
         Self::new(StatusReason::DHCPRenewalFailed, problem.to_owned())
+    }
+
+    /// Reports that the pool does not list the MAC address that the Service requests for its DHCP client.
+    pub(super) fn mac_not_allowed(pool: &str) -> Self {
+        Self::new(
+            StatusReason::DHCPMACNotAllowed,
+            format!("is not listed in spec.dhcp.allowedMACs of pool {pool}; add it there, or remove the annotation"),
+        )
     }
 
     pub(super) fn one_by_dhcp() -> Self {

@@ -2,12 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, Ipv6Addr},
 };
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv6Net};
 
-use super::{Condition, PoolSelection};
+use super::{AllowedLeases, Condition, Mac, PoolSelection};
 
 /// An IP pool with parsed address blocks. Invalid blocks that pass the CRD's schema validation are reported in
 /// `errors`.
@@ -21,6 +21,9 @@ pub struct Pool {
     /// IPv6 interface identifiers (the low 64 bits), combined with the prefix that the LAN's router advertises.
     #[serde(default)]
     pub suffixes: Vec<SuffixBlock>,
+    /// The routers and prefixes that `suffixes` may be combined with.
+    #[serde(default)]
+    pub allowed_prefixes: AllowedPrefixes,
     /// If set, addresses are leased from the LAN's DHCP server.
     #[serde(default)]
     pub dhcp: Option<DhcpServer>,
@@ -59,6 +62,33 @@ pub struct DhcpServer {
     /// Anchored regular expression for the interface that reaches the DHCP server. `None` selects the first interface
     /// that announcer uses.
     pub interface: Option<String>,
+    pub allowed: AllowedLeases,
+    /// The client MAC addresses that Services may choose by annotation.
+    pub allowed_macs: BTreeSet<Mac>,
+}
+
+/// A pool's restrictions on Router Advertisements. An empty list does not restrict anything.
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct AllowedPrefixes {
+    /// The link-local addresses of the routers.
+    pub routers: Vec<Ipv6Addr>,
+    /// The ranges that must contain an advertised prefix.
+    pub ranges: Vec<Ipv6Net>,
+}
+
+impl AllowedPrefixes {
+    /// Whether `net` may be used if `router` advertises it. `None` is an unknown router.
+    #[must_use]
+    pub fn allows(&self, router: Option<Ipv6Addr>, net: Ipv6Net) -> bool {
+        let is_named = router.is_some_and(|router| self.routers.contains(&router));
+        (self.routers.is_empty() || is_named) && self.is_in_range(net.network())
+    }
+
+    /// Whether `ip` may be under an allowed prefix.
+    #[must_use]
+    pub fn is_in_range(&self, ip: Ipv6Addr) -> bool {
+        self.ranges.is_empty() || self.ranges.iter().any(|range| range.contains(&ip))
+    }
 }
 
 /// An inclusive range of IPv6 interface identifiers (the low 64 bits).

@@ -1,13 +1,28 @@
 //! IPv6 prefixes from Router Advertisements. The agent processes these itself, because the kernel usually ignores them
 //! when forwarding is enabled.
+//!
+//! Any host on the LAN can send an advertisement. A prefix is therefore recorded only if a pool allows it and its router
+//! repeats it, and it expires soon after the last advertisement, whatever lifetime was advertised.
 
-use std::{collections::BTreeMap, net::Ipv6Addr};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    net::Ipv6Addr,
+};
 
 use ipnet::Ipv6Net;
 
-/// A Router Advertisement cannot shorten a prefix's valid lifetime to less than this number of seconds. This protects
-/// against spoofed advertisements (RFC 4862 section 5.5.3 (e)).
-const MIN_VALID_LIFETIME_SECS: i64 = 2 * 3_600;
+use super::{AllowedPrefixes, ClusterState};
+
+/// Maximum valid lifetime in seconds (`ND_VALID_LIMIT` of RFC 9096). Routers advertise at least every 1,800 s.
+pub const MAX_VALID_LIFETIME_SECS: u32 = 5_400;
+/// Maximum preferred lifetime in seconds (`ND_PREFERRED_LIMIT` of RFC 9096).
+pub const MAX_PREFERRED_LIFETIME_SECS: u32 = 2_700;
+/// Minimum time between the first advertisement of a prefix and the one that confirms it, in seconds.
+const CONFIRMATION_DELAY_SECS: i64 = 3;
+/// Maximum number of new prefixes that are remembered for confirmation. The oldest is forgotten first.
+const MAX_NEW_PREFIXES: usize = 256;
+/// Remaining preferred lifetime below which a prefix's router is solicited, in seconds.
+const SOLICITATION_MARGIN_SECS: i64 = 600;
 /// A prefix's expiry time is updated only if it changes by at least 1/`PRECISION` of the lifetime. As a result, most
 /// Router Advertisements do not change the cluster state.
 const PRECISION: i64 = 8;
@@ -16,6 +31,8 @@ const PRECISION: i64 = 8;
 const MAX_ROUTERS: usize = 4;
 /// Maximum number of prefixes tracked per router.
 const MAX_PREFIXES: usize = 4;
+/// Maximum number of prefixes per interface in a node's report.
+pub const MAX_PREFIXES_PER_LINK: usize = MAX_ROUTERS * MAX_PREFIXES;
 /// Number of consecutive advertisements that must omit a prefix before it is deprecated. A router may spread its
 /// prefixes over several advertisements (RFC 4861 section 6.2.3).
 const MAX_MISSES: u8 = 2;
@@ -29,13 +46,35 @@ pub struct AdvertisedPrefix {
     pub valid_until: i64,
     /// End of the preferred lifetime, in Unix seconds.
     pub preferred_until: i64,
+    /// The router's link-local address. `None` in the report of a version that did not cap lifetimes.
+    #[serde(default)]
+    pub router: Option<Ipv6Addr>,
 }
 
 impl AdvertisedPrefix {
-    /// Creates a prefix from its advertised valid and preferred lifetimes, in seconds. `now` is in Unix seconds.
+    /// Creates a prefix from its advertised valid and preferred lifetimes, in seconds, and caps them. `now` is in Unix
+    /// seconds.
     #[must_use]
     pub fn new(net: Ipv6Net, valid: u32, preferred: u32, now: i64) -> Self {
-        Self { net: net.trunc(), valid_until: now + i64::from(valid), preferred_until: now + i64::from(preferred) }
+        let (valid_until, preferred_until) = (now + i64::from(valid), now + i64::from(preferred));
+        Self { net: net.trunc(), valid_until, preferred_until, router: None }.capped(now)
+    }
+
+    /// Returns the prefix with its remaining lifetimes limited to the maximums.
+    #[must_use]
+    pub fn capped(self, now: i64) -> Self {
+        Self {
+            valid_until: self.valid_until.min(now + i64::from(MAX_VALID_LIFETIME_SECS)),
+            preferred_until: self.preferred_until.min(now + i64::from(MAX_PREFERRED_LIFETIME_SECS)),
+            ..self
+        }
+    }
+
+    /// Whether an older version reported the prefix with a lifetime that exceeds the maximum. The maximum is doubled to
+    /// allow for clock skew between nodes.
+    #[must_use]
+    pub fn is_uncapped(&self, now: i64) -> bool {
+        self.router.is_none() && self.valid_until > now + 2 * i64::from(MAX_VALID_LIFETIME_SECS)
     }
 
     #[must_use]
@@ -50,25 +89,39 @@ impl AdvertisedPrefix {
 
     /// Returns the prefix with its lifetimes updated from a new Router Advertisement.
     fn renewed(self, new: Self, now: i64) -> Self {
-        let (left, valid) = (self.valid_until - now, new.valid_until - now);
-        let valid_until = if valid > MIN_VALID_LIFETIME_SECS || valid > left {
-            new.valid_until
-        } else if left <= MIN_VALID_LIFETIME_SECS {
-            self.valid_until
-        } else {
-            now + MIN_VALID_LIFETIME_SECS
-        };
+        // An advertisement may be spoofed, so it cannot shorten a valid lifetime of less than two hours (RFC 4862
+        // section 5.5.3 (e)).
+        let valid_until = self.valid_until.max(new.valid_until);
         let settled = |old: i64, new: i64| if (new - old).abs() * PRECISION < new - now { old } else { new };
         let is_deprecated_still = !self.is_preferred(now) && !new.is_preferred(now);
         Self {
-            net: self.net,
             valid_until: settled(self.valid_until, valid_until),
             preferred_until: if is_deprecated_still {
                 self.preferred_until
             } else {
                 settled(self.preferred_until, new.preferred_until)
             },
+            ..self
         }
+        .capped(now)
+    }
+}
+
+/// Selects the prefixes that nodes record: those that at least one pool with IPv6 suffixes allows. Without such a pool,
+/// it selects all prefixes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PrefixFilter(Vec<AllowedPrefixes>);
+
+impl PrefixFilter {
+    #[must_use]
+    pub fn of(state: &ClusterState) -> Self {
+        let pools = state.pools.values().filter(|pool| !pool.suffixes.is_empty());
+        Self(pools.map(|pool| pool.allowed_prefixes.clone()).collect())
+    }
+
+    #[must_use]
+    pub fn allows(&self, prefix: &AdvertisedPrefix) -> bool {
+        self.0.is_empty() || self.0.iter().any(|pool| pool.allows(prefix.router, prefix.net))
     }
 }
 
@@ -78,9 +131,18 @@ pub struct DiscoveredPrefixes {
     /// Prefixes by interface index and router address, each with the number of consecutive advertisements that omitted
     /// it.
     routers: BTreeMap<(u32, Ipv6Addr), Vec<(AdvertisedPrefix, u8)>>,
+    /// Recently seen new prefixes, oldest first: interface index, router and prefix, and when each was first advertised.
+    first_seen: VecDeque<((u32, Ipv6Addr, Ipv6Net), i64)>,
+    filter: PrefixFilter,
 }
 
 impl DiscoveredPrefixes {
+    /// Replaces the filter, and forgets the prefixes that it does not allow.
+    pub fn set_filter(&mut self, filter: PrefixFilter, now: i64) {
+        self.filter = filter;
+        self.forget(now);
+    }
+
     /// Processes a Router Advertisement. `advertised` lists each prefix with its valid and preferred lifetimes in
     /// seconds, and `now` is in Unix seconds.
     ///
@@ -89,17 +151,28 @@ impl DiscoveredPrefixes {
     ///
     /// At the limits, a preferred prefix replaces the prefix that has been deprecated for the longest time, and its
     /// router replaces one that has only deprecated prefixes. Preferred prefixes are never evicted.
-    pub fn on_advertisement(&mut self, link: u32, router: Ipv6Addr, advertised: &[(Ipv6Net, u32, u32)], now: i64) {
+    ///
+    /// Returns whether the advertisement has a new prefix. The caller should then solicit another, to confirm it.
+    pub fn on_advertisement(
+        &mut self,
+        link: u32,
+        router: Ipv6Addr,
+        advertised: &[(Ipv6Net, u32, u32)],
+        now: i64,
+    ) -> bool {
         self.forget(now);
-        let new = advertised.iter().filter(|(net, ..)| is_from_provider(*net));
-        let new: Vec<_> =
-            new.map(|(net, valid, preferred)| AdvertisedPrefix::new(*net, *valid, *preferred, now)).collect();
+        let prefix = |(net, valid, preferred): &(Ipv6Net, u32, u32)| AdvertisedPrefix {
+            router: Some(router),
+            ..AdvertisedPrefix::new(*net, *valid, *preferred, now)
+        };
+        let is_usable = |prefix: &AdvertisedPrefix| is_from_provider(prefix.net) && self.filter.allows(prefix);
+        let new: Vec<_> = advertised.iter().map(prefix).filter(is_usable).collect();
         // Some advertisements only name DNS servers.
-        if new.is_empty() || !self.admit_router(link, router, new.iter().any(|new| new.is_preferred(now)), now) {
-            return;
+        if new.is_empty() {
+            return false;
         }
-        let known = self.routers.entry((link, router)).or_default();
-        for (old, missing) in known.iter_mut() {
+        let known = self.routers.get_mut(&(link, router)).into_iter().flatten();
+        for (old, missing) in known {
             if let Some(new) = new.iter().find(|new| new.net == old.net) {
                 (*old, *missing) = (old.renewed(*new, now), 0);
             } else {
@@ -109,20 +182,41 @@ impl DiscoveredPrefixes {
                 }
             }
         }
-        for new in new {
-            if known.iter().any(|(old, _)| old.net == new.net) {
+        let mut needs_confirmation = false;
+        for new in new.into_iter().filter(|new| new.is_valid(now)) {
+            if self.routers.get(&(link, router)).is_some_and(|known| known.iter().any(|(old, _)| old.net == new.net)) {
                 continue;
             }
-            if known.len() < MAX_PREFIXES {
-                known.push((new, 0));
-            } else if let Some(oldest) = known.iter_mut().min_by_key(|(old, _)| old.preferred_until)
-                && !oldest.0.is_preferred(now)
-                && new.is_preferred(now)
-            {
-                *oldest = (new, 0);
+            let key = (link, router, new.net);
+            match self.first_seen.iter().find(|(other, _)| *other == key) {
+                Some((_, at)) if now - at >= CONFIRMATION_DELAY_SECS => self.insert(link, router, new, now),
+                Some(_) => {}
+                None => {
+                    if self.first_seen.len() >= MAX_NEW_PREFIXES {
+                        self.first_seen.pop_front();
+                    }
+                    self.first_seen.push_back((key, now));
+                    needs_confirmation = true;
+                }
             }
         }
-        self.forget(now);
+        needs_confirmation
+    }
+
+    /// Records a confirmed prefix, if the limits allow it.
+    fn insert(&mut self, link: u32, router: Ipv6Addr, new: AdvertisedPrefix, now: i64) {
+        if !self.admit_router(link, router, new.is_preferred(now), now) {
+            return;
+        }
+        let known = self.routers.entry((link, router)).or_default();
+        if known.len() < MAX_PREFIXES {
+            known.push((new, 0));
+        } else if let Some(oldest) = known.iter_mut().min_by_key(|(old, _)| old.preferred_until)
+            && !oldest.0.is_preferred(now)
+            && new.is_preferred(now)
+        {
+            *oldest = (new, 0);
+        }
     }
 
     /// Returns whether the router's prefixes can be tracked. If the interface is at its limit and `may_evict` is set,
@@ -140,30 +234,29 @@ impl DiscoveredPrefixes {
         evicted.is_some_and(|(_, key)| self.routers.remove(&key).is_some())
     }
 
-    /// Whether a router has advertised a prefix on this interface.
+    /// Whether the preferred lifetime of a prefix on this interface is about to end. Its router may advertise less often
+    /// than the capped lifetime requires, and should be solicited.
     #[must_use]
-    pub fn has_router(&self, link: u32) -> bool {
-        self.routers.keys().any(|(of, _)| *of == link)
+    pub fn needs_refresh(&self, link: u32, now: i64) -> bool {
+        let mut prefixes = self.routers.iter().filter(|((of, _), _)| *of == link).flat_map(|(_, prefixes)| prefixes);
+        prefixes.any(|(prefix, _)| prefix.is_preferred(now) && !prefix.is_preferred(now + SOLICITATION_MARGIN_SECS))
     }
 
-    /// Returns the sorted prefixes of each interface. If several routers advertise a prefix, the longest lifetimes
-    /// apply.
+    /// Returns the sorted prefixes of each interface. A prefix is listed once for each router that advertises it.
     #[must_use]
     pub fn by_link(&self) -> BTreeMap<u32, Vec<AdvertisedPrefix>> {
-        let mut links = BTreeMap::<u32, BTreeMap<Ipv6Net, AdvertisedPrefix>>::new();
+        let mut links = BTreeMap::<u32, Vec<AdvertisedPrefix>>::new();
         for ((link, _), prefixes) in &self.routers {
-            for (new, _) in prefixes {
-                let prefix = links.entry(*link).or_default().entry(new.net).or_insert(*new);
-                prefix.valid_until = prefix.valid_until.max(new.valid_until);
-                prefix.preferred_until = prefix.preferred_until.max(new.preferred_until);
-            }
+            links.entry(*link).or_default().extend(prefixes.iter().map(|(prefix, _)| *prefix));
         }
-        links.into_iter().map(|(link, prefixes)| (link, prefixes.into_values().collect())).collect()
+        links.values_mut().for_each(|prefixes| prefixes.sort_unstable_by_key(|prefix| (prefix.net, prefix.router)));
+        links
     }
 
     fn forget(&mut self, now: i64) {
+        self.first_seen.retain(|(_, at)| (0..i64::from(MAX_VALID_LIFETIME_SECS)).contains(&(now - at)));
         self.routers.retain(|_, prefixes| {
-            prefixes.retain(|(prefix, _)| prefix.is_valid(now));
+            prefixes.retain(|(prefix, _)| prefix.is_valid(now) && self.filter.allows(prefix));
             !prefixes.is_empty()
         });
     }
@@ -176,121 +269,4 @@ fn is_from_provider(net: Ipv6Net) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const NOW: i64 = 1_000_000;
-    const LINK: u32 = 2;
-
-    fn net(text: &str) -> Ipv6Net {
-        text.parse().unwrap()
-    }
-
-    fn router(number: u16) -> Ipv6Addr {
-        Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, number)
-    }
-
-    /// Returns the interface's prefixes after a series of Router Advertisements, each given as (valid lifetime,
-    /// preferred lifetime, time).
-    fn after(advertisements: &[(u32, u32, i64)]) -> Vec<AdvertisedPrefix> {
-        let mut discovered = DiscoveredPrefixes::default();
-        for (valid, preferred, at) in advertisements {
-            discovered.on_advertisement(LINK, router(1), &[(net("2001:db8:1::/64"), *valid, *preferred)], NOW + at);
-        }
-        discovered.by_link().remove(&LINK).unwrap_or_default()
-    }
-
-    #[test]
-    fn zero_lifetime_deprecates_prefix_but_keeps_it_valid_for_two_hours() {
-        let [prefix] = after(&[(86_400, 14_400, 0), (0, 0, 10)])[..] else { panic!() };
-        assert!(!prefix.is_preferred(NOW + 10));
-        assert_eq!(prefix.valid_until, NOW + 10 + 7_200);
-        assert_eq!(
-            after(&[(9_000, 0, 0), (9_000, 0, 60)]),
-            after(&[(9_000, 0, 0)]),
-            "a repeated advertisement changes nothing"
-        );
-        let [prefix] = after(&[(60, 60, 0), (0, 0, 10)])[..] else { panic!() };
-        assert_eq!(prefix.valid_until, NOW + 60, "a short lifetime is not reduced further");
-        assert!(after(&[(0, 0, 0)]).is_empty());
-    }
-
-    #[test]
-    fn small_extension_of_advertised_prefix_lifetime_is_ignored() {
-        let first = after(&[(86_400, 14_400, 0)]);
-        assert_eq!(after(&[(86_400, 14_400, 0), (86_400, 14_400, 600)]), first);
-        assert_ne!(after(&[(86_400, 14_400, 0), (86_400, 14_400, 12_000)]), first);
-    }
-
-    #[test]
-    fn prefix_missing_from_two_advertisements_is_deprecated() {
-        let (old, new) = (net("2001:db8:1::/64"), net("2001:db8:2::/64"));
-        let mut discovered = DiscoveredPrefixes::default();
-        let preferred = |discovered: &DiscoveredPrefixes| -> Vec<Ipv6Net> {
-            let all = discovered.by_link().remove(&LINK).unwrap();
-            all.iter().filter(|prefix| prefix.is_preferred(NOW)).map(|prefix| prefix.net).collect()
-        };
-        discovered.on_advertisement(LINK, router(1), &[(old, 600, 600)], NOW);
-        discovered.on_advertisement(LINK, router(1), &[], NOW);
-        discovered.on_advertisement(LINK, router(2), &[(new, 600, 600)], NOW);
-        discovered.on_advertisement(LINK, router(2), &[(new, 600, 600)], NOW);
-        discovered.on_advertisement(LINK, router(1), &[(new, 600, 600)], NOW);
-        assert_eq!(preferred(&discovered), [old, new], "one omission does not deprecate a prefix");
-        discovered.on_advertisement(LINK, router(1), &[(new, 600, 600)], NOW);
-        assert_eq!(preferred(&discovered), [new]);
-        discovered.on_advertisement(LINK, router(1), &[(old, 600, 600)], NOW);
-        assert_eq!(preferred(&discovered), [old, new], "the prefix is advertised again");
-    }
-
-    fn numbered(number: u16) -> Ipv6Net {
-        net(&format!("2001:db8:{number}::/64"))
-    }
-
-    fn tracked(discovered: &DiscoveredPrefixes) -> Vec<Ipv6Net> {
-        discovered.by_link()[&LINK].iter().map(|prefix| prefix.net).collect()
-    }
-
-    #[test]
-    fn newest_prefix_replaces_longest_deprecated_prefix() {
-        // The router either omits its old prefixes, or advertises them as deprecated (RFC 9096).
-        for lists_old in [false, true] {
-            let mut discovered = DiscoveredPrefixes::default();
-            for number in 1..=6 {
-                let old = (1..number).filter(|_| lists_old).map(|old| (numbered(old), 7_200, 0));
-                let advertised: Vec<_> = old.chain([(numbered(number), 86_400, 14_400)]).collect();
-                for delay in [0, 10] {
-                    discovered.on_advertisement(LINK, router(1), &advertised, NOW + i64::from(number) * 600 + delay);
-                    assert!(tracked(&discovered).contains(&numbered(number)), "prefix {number}");
-                }
-            }
-            assert_eq!(tracked(&discovered), [3, 4, 5, 6].map(numbered));
-        }
-    }
-
-    #[test]
-    fn new_router_replaces_router_with_only_deprecated_prefixes() {
-        // The router has a new link-local address and a new prefix after each reboot.
-        let mut discovered = DiscoveredPrefixes::default();
-        for number in 1..=6 {
-            let now = NOW + i64::from(number) * 600;
-            discovered.on_advertisement(LINK, router(number), &[(numbered(number), 86_400, 900)], now);
-        }
-        assert_eq!(tracked(&discovered), [3, 4, 5, 6].map(numbered));
-    }
-
-    #[test]
-    fn prefix_table_is_bounded_and_ignores_non_global_prefixes() {
-        let mut discovered = DiscoveredPrefixes::default();
-        for number in 0..100 {
-            let nets: Vec<_> = (0..100).map(|n| (net(&format!("2001:db8:{number:x}:{n:x}::/64")), 600, 600)).collect();
-            discovered.on_advertisement(LINK, router(number), &nets, NOW);
-        }
-        assert_eq!(discovered.by_link()[&LINK].len(), MAX_ROUTERS * MAX_PREFIXES);
-        for local in ["fd00:1::/64", "fe80::/64", "2001:db8::/56"] {
-            discovered.on_advertisement(9, router(1), &[(net(local), 600, 600)], NOW);
-        }
-        assert!(!discovered.has_router(9));
-        discovered.on_advertisement(9, router(1), &[(net("2001:db8::/64"), 60, 60)], NOW + 600);
-        assert!(discovered.has_router(9) && !discovered.has_router(LINK), "the old prefixes have expired");
-    }
-}
+mod tests;

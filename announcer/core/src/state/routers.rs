@@ -6,6 +6,9 @@ use std::{collections::BTreeMap, net::Ipv6Addr, time::Duration};
 /// Minimum time for which a discovered router is remembered. A minimum is needed because a router that is not a default
 /// router advertises a Router Lifetime of 0.
 const MIN_LIFETIME: Duration = Duration::from_secs(30);
+/// Maximum time for which a silent router is remembered, so that a rogue router cannot keep its place for 18 hours.
+/// Routers advertise at least every 30 minutes (RFC 4861 section 6.2.1).
+const MAX_LIFETIME: Duration = Duration::from_secs(45 * 60);
 
 /// The IPv6 router on each interface, discovered from Router Advertisements.
 #[derive(Debug, Default)]
@@ -22,7 +25,7 @@ impl DiscoveredRouters {
     pub fn on_advertisement(&mut self, link: u32, router: Ipv6Addr, lifetime: u16, now: Duration) {
         let known = self.routers.entry(link).or_insert((router, now));
         if known.0 == router || known.1 <= now {
-            *known = (router, now + Duration::from_secs(lifetime.into()).max(MIN_LIFETIME));
+            *known = (router, now + Duration::from_secs(lifetime.into()).clamp(MIN_LIFETIME, MAX_LIFETIME));
         }
     }
 
@@ -49,6 +52,8 @@ mod tests {
         assert_eq!(after(second, 90, 1_089), first);
         assert_eq!(after(first, 0, 1_090), first);
         assert_eq!(after(second, 90, 1_119), first, "a lifetime of 0 only means that it is not a default router");
-        assert_eq!(after(second, 90, 1_120), second);
+        assert_eq!(after(second, u16::MAX, 1_120), second);
+        assert_eq!(after(first, 90, 1_120 + 2_699), second);
+        assert_eq!(after(first, 90, 1_120 + 2_700), first, "the lifetime is capped");
     }
 }

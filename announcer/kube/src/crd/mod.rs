@@ -5,6 +5,7 @@
 #![allow(unreachable_pub, reason = "KubeSchema derives public structs inside functions")]
 #![allow(clippy::duplicated_attributes, reason = "several printed columns have the same type")]
 
+pub mod address_sources;
 pub mod bgp;
 pub mod cilium;
 pub mod policy;

@@ -10,7 +10,10 @@ use kube::{CustomResource, KubeSchema, ResourceExt};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::LabelSelector;
+use super::{
+    LabelSelector,
+    address_sources::{DhcpServer, RouterAdvertisements},
+};
 
 /// A pool of IP addresses for Services of type LoadBalancer.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, CustomResource, KubeSchema)]
@@ -47,6 +50,10 @@ pub struct LoadBalancerIPPoolSpec {
     /// Service has a separate lease, so the server's reservations and DNS registration work.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dhcp: Option<DhcpServer>,
+    /// Restricts the advertised prefixes that IPv6 suffix blocks are combined with. By default, every global /64 prefix
+    /// from every router on the LAN is used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub router_advertisements: Option<RouterAdvertisements>,
     /// Selects the Services that can use this pool. If omitted or empty, all Services are selected. In addition to a
     /// Service's labels, the selector can match `io.kubernetes.service.namespace` and `io.kubernetes.service.name`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -80,16 +87,6 @@ pub struct LoadBalancerIPPoolSpec {
     #[serde(default = "default_max_addresses")]
     #[schemars(range(min = 1, max = 32))]
     pub max_addresses_per_service: u8,
-}
-
-/// DHCP client settings.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct DhcpServer {
-    /// Regular expression for the interface that reaches the DHCP server. It must match the whole interface name.
-    /// Defaults to the interface of the default route.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 64))]
-    pub interface: Option<String>,
 }
 
 fn yes() -> bool {
@@ -310,11 +307,8 @@ impl From<&LoadBalancerIPPool> for state::Pool {
                 Err(why) => errors.push(format!("spec.blocks[{i}].{why}")),
             }
         }
-        if let Some(Err(error)) =
-            spec.dhcp.as_ref().and_then(|server| server.interface.as_deref()).map(LinkPattern::parse)
-        {
-            errors.push(format!("spec.dhcp.interface: {error}"));
-        }
+        let dhcp = spec.dhcp.as_ref().map(|server| server.to_state(&mut errors));
+        let allowed_prefixes = spec.router_advertisements.as_ref().map(|allowed| allowed.to_state(&mut errors));
         let selector = LabelSelector::to_state(spec.service_selector.as_ref(), "spec.serviceSelector", &mut errors);
         let counts = pool.status.as_ref().map(|status| state::PoolCounts {
             v4: status.ipv4.unwrap_or_default().to_state(),
@@ -327,7 +321,8 @@ impl From<&LoadBalancerIPPool> for state::Pool {
             labels: pool.labels().clone(),
             blocks,
             suffixes,
-            dhcp: spec.dhcp.as_ref().map(|server| state::DhcpServer { interface: server.interface.clone() }),
+            allowed_prefixes: allowed_prefixes.unwrap_or_default(),
+            dhcp,
             selector,
             disabled: spec.disabled,
             allow_first_last: spec.allow_first_last_ips == YesNo::Yes,

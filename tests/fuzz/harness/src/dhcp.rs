@@ -38,7 +38,7 @@ fn run(input: &[u8]) -> bool {
         if let Some(mut reply) = wire::reply(frame) {
             // Requests are broadcast, so every host on the LAN knows these two.
             (reply.transaction, reply.mac) = (last.transaction, last.client.mac);
-            clients.receive(&reply, now);
+            clients.receive(&reply, &[], now);
         }
         had_lease |= clients.answers().values().any(|answer| answer.lease.is_some());
         now += Duration::from_secs(u64::from(tag).pow(3));

@@ -47,5 +47,5 @@ fn seeds() -> Vec<Vec<u8>> {
     };
     let sequence = [(0, 1), (0x30, 1), (0x31, 2), (0x30, 3), (0x30, 3)];
     let sequence = sequence.map(|(tag, subnet)| records::write(tag, &advertisement(subnet)));
-    vec![sequence[0].clone(), sequence.concat()]
+    vec![sequence[..2].concat(), sequence.concat()]
 }

@@ -1,0 +1,241 @@
+//! Tests of allocation from DHCP pools.
+
+use crate::{
+    dhcp::DhcpLeaseRequest,
+    ipam::{
+        IpamSettings,
+        fixtures::{SETTINGS, asking, condition, having, ip, name, plans, pool, selecting, service, shown, state},
+        plan,
+    },
+    names,
+    state::{ClusterState, ConflictingHost, DhcpAnswer, DhcpLease, DhcpServer, Pool, Service},
+};
+
+fn at(unix_time: i64) -> IpamSettings {
+    IpamSettings { unix_time, ..SETTINGS }
+}
+
+/// Returns a cluster with a DHCP pool and the Service `web`.
+fn cluster() -> ClusterState {
+    let mut state = state([("home", Pool { dhcp: Some(DhcpServer::default()), cooldown: 60, ..pool(&[]) })]);
+    state.services.insert(name("web"), service());
+    state
+}
+
+fn requests(state: &mut ClusterState, now: i64) -> Vec<DhcpLeaseRequest> {
+    plans(state, &at(now));
+    plan(state, &at(now)).dhcp
+}
+
+/// Simulates the DHCP server granting the client a 100 s lease for `address`.
+fn answer(state: &mut ClusterState, request: &DhcpLeaseRequest, address: &str, now: i64) {
+    let server = "10.0.0.1".parse().unwrap();
+    let lease = DhcpLease { client: request.client.clone(), server, expires_at: now + 100 };
+    let lease = Some((address.parse().unwrap(), lease));
+    state.dhcp.insert(request.client.mac, DhcpAnswer { lease, problem: None });
+    plans(state, &at(now));
+}
+
+#[test]
+fn dhcp_lease_survives_allocator_failover() {
+    let mut state = cluster();
+    let [request] = &requests(&mut state, 0)[..] else { panic!() };
+    assert_eq!((request.client.host.as_str(), request.client.mac.0[0], &request.held), ("web", 2, &None));
+    assert_eq!(condition(&state, "web").0, "WaitingForDHCP");
+    answer(&mut state, request, "10.0.0.50", 0);
+    assert_eq!(shown(&state, "web"), ["10.0.0.50"]);
+    answer(&mut state, request, "10.0.0.50", 50);
+    assert_eq!(state.vip_leases[&ip("10.0.0.50")].dhcp.as_ref().unwrap().expires_at, 150);
+
+    state.dhcp.clear();
+    let [held] = &requests(&mut state, 60)[..] else { panic!() };
+    assert_eq!(
+        (&held.client, held.held.as_ref().map(|(ip, _)| ip.to_string())),
+        (&request.client, Some("10.0.0.50".into()))
+    );
+    assert_eq!(plan(&state, &at(60)).recheck_at, Some(150));
+    assert!(requests(&mut state, 150)[0].held.is_none());
+    assert!(shown(&state, "web").is_empty());
+}
+
+#[test]
+fn dhcp_address_is_declined_if_unmanaged_service_uses_it() {
+    let mut state = cluster();
+    let theirs = Service { class: Some("other/class".into()), ..service() };
+    state.services.insert(name("theirs"), having(theirs, &["10.0.0.50"]));
+    let request = requests(&mut state, 0).remove(0);
+    answer(&mut state, &request, "10.0.0.50", 0);
+    assert!(shown(&state, "web").is_empty());
+    assert_eq!(requests(&mut state, 0)[0].declined, "10.0.0.50".parse().ok());
+}
+
+#[test]
+fn dhcp_lease_of_deleted_service_is_released_only_after_cooldown() {
+    let mut state = cluster();
+    let request = requests(&mut state, 0).remove(0);
+    answer(&mut state, &request, "10.0.0.50", 0);
+    state.services.remove(&name("web"));
+    assert_eq!(requests(&mut state, 10).len(), 1);
+    state.services.insert(name("other"), service());
+    let other = requests(&mut state, 10);
+    assert!(other.len() == 2 && shown(&state, "other").is_empty(), "the other Service needs a separate lease");
+    state.services.remove(&name("other"));
+    state.services.insert(name("web"), service());
+    requests(&mut state, 20);
+    assert_eq!(shown(&state, "web"), ["10.0.0.50"]);
+    state.services.remove(&name("web"));
+    requests(&mut state, 30);
+    assert_eq!(plan(&state, &at(30)).recheck_at, Some(90));
+    assert!(requests(&mut state, 90).is_empty() && state.freed_addresses.is_empty());
+}
+
+#[test]
+fn dhcp_renewal_failure_is_reported_in_service_condition() {
+    let mut state = cluster();
+    let request = requests(&mut state, 0).remove(0);
+    answer(&mut state, &request, "10.0.0.50", 0);
+    state.dhcp.get_mut(&request.client.mac).unwrap().problem = Some("renewal timed out".to_owned());
+    plans(&mut state, &at(60));
+    let (reason, message) = condition(&state, "web");
+    assert_eq!((shown(&state, "web"), reason.as_str()), (vec!["10.0.0.50".to_owned()], "DHCPRenewalFailed"));
+    assert!(message.contains("renewal timed out"), "{message}");
+}
+
+#[test]
+fn service_follows_its_client_to_new_dhcp_address() {
+    // The reservation has changed. The old lease has not expired yet.
+    let mut state = cluster();
+    let request = requests(&mut state, 0).remove(0);
+    answer(&mut state, &request, "10.0.0.50", 0);
+    answer(&mut state, &request, "10.0.0.40", 10);
+    assert_eq!(shown(&state, "web"), ["10.0.0.40"]);
+    let [held] = &requests(&mut state, 10)[..] else { panic!() };
+    assert_eq!(held.held.as_ref().map(|(ip, _)| ip.to_string()), Some("10.0.0.40".into()));
+    assert!(!state.vip_leases.contains_key(&ip("10.0.0.50")) && state.freed_addresses.is_empty());
+}
+
+#[test]
+fn conflicting_dhcp_address_is_declined() {
+    let mut state = cluster();
+    let request = requests(&mut state, 0).remove(0);
+    let host = ConflictingHost { mac: Default::default(), node: "n1".into(), link: "eth0".into() };
+    answer(&mut state, &request, "10.0.0.50", 0);
+    state.vip_leases.get_mut(&ip("10.0.0.50")).unwrap().conflict = Some(host);
+    state.services.get_mut(&name("web")).unwrap().ingress.clear();
+    let declined = requests(&mut state, 1).remove(0);
+    assert_eq!(declined.declined, Some("10.0.0.50".parse().unwrap()));
+    answer(&mut state, &request, "10.0.0.51", 2);
+    assert_eq!(shown(&state, "web"), ["10.0.0.51"]);
+    assert!(!state.freed_addresses.contains_key(&ip("10.0.0.50")), "the server may offer the address again");
+}
+
+#[test]
+fn dhcp_mac_annotation_must_be_listed_in_pool_and_unique() {
+    let with_mac = |mac: &str| {
+        let mut service = service();
+        service.annotations.insert(names::DHCP_MAC_ANNOTATION.into(), mac.into());
+        service
+    };
+    let mut state = cluster();
+    state.services.insert(name("web"), with_mac("02:00:00:00:00:09"));
+    assert!(requests(&mut state, 0).is_empty(), "by default, a pool allows no MAC");
+    let server = state.pools.get_mut("home").unwrap().dhcp.as_mut().unwrap();
+    server.allowed_macs.insert("02:00:00:00:00:09".parse().unwrap());
+    let request = requests(&mut state, 0).remove(0);
+    answer(&mut state, &request, "10.0.0.50", 0);
+    state.services.insert(name("thief"), with_mac("02:00:00:00:00:09"));
+    state.services.insert(name("vm"), with_mac("52:54:00:12:34:56"));
+    state.services.insert(name("typo"), with_mac("02:00"));
+    assert_eq!(requests(&mut state, 1).len(), 1, "web's");
+    assert_eq!(shown(&state, "web"), ["10.0.0.50"]);
+    let reasons = ["thief", "vm", "typo"].map(|refused| condition(&state, refused).0);
+    assert_eq!(reasons, ["MalformedRequest", "DHCPMACNotAllowed", "MalformedRequest"]);
+}
+
+#[test]
+fn leased_cluster_ip_or_pod_ip_is_declined() {
+    for address in ["10.96.0.10", "10.244.1.2"] {
+        let mut state = cluster();
+        state.services.insert(name("dns"), Service { cluster_ips: vec![ip("10.96.0.10")], ..Service::default() });
+        state.nodes.get_mut("n1").unwrap().pod_cidrs = vec!["10.244.1.0/24".parse().unwrap()];
+        let request = requests(&mut state, 0).remove(0);
+        answer(&mut state, &request, address, 0);
+        assert!(shown(&state, "web").is_empty() && state.vip_leases.is_empty(), "{address}");
+        assert_eq!(requests(&mut state, 0)[0].declined, address.parse().ok());
+    }
+}
+
+#[test]
+fn pool_restrictions_apply_to_new_and_recorded_dhcp_leases() {
+    let mut state = cluster();
+    let servers = vec!["10.0.0.1".parse().unwrap()];
+    state.pools.get_mut("home").unwrap().dhcp.as_mut().unwrap().allowed.servers.clone_from(&servers);
+    let request = requests(&mut state, 0).remove(0);
+    answer(&mut state, &request, "10.0.0.50", 0);
+    state.dhcp.clear();
+    let renewal = requests(&mut state, 1).remove(0);
+    assert!(renewal.held.is_some() && renewal.allowed.servers == servers && request.allowed.servers == servers);
+}
+
+#[test]
+fn changing_dhcp_pool_requests_new_dhcp_lease() {
+    let mut state = cluster();
+    let request = requests(&mut state, 0).remove(0);
+    answer(&mut state, &request, "10.0.0.50", 0);
+    state.pools.insert("other".into(), Pool { dhcp: Some(DhcpServer::default()), ..pool(&[]) });
+    state.services.get_mut(&name("web")).unwrap().annotations.insert(names::POOL_ANNOTATION.into(), "other".into());
+    let [new] = &requests(&mut state, 1)[..] else { panic!() };
+    assert!(new.client.pool == "other" && new.client.mac != request.client.mac);
+    answer(&mut state, new, "10.0.1.60", 1);
+    assert_eq!(shown(&state, "web"), ["10.0.1.60"]);
+}
+
+#[test]
+fn service_that_stops_sharing_ip_gets_its_own_dhcp_lease() {
+    let mut state = cluster();
+    let request = requests(&mut state, 0).remove(0);
+    answer(&mut state, &request, "10.0.0.50", 0);
+    let lease = state.vip_leases.get_mut(&ip("10.0.0.50")).unwrap();
+    lease.services = [name("other")].into();
+    let mut other = service();
+    other.ingress = state.services[&name("web")].ingress.clone();
+    state.services.insert(name("other"), other);
+    state.services.get_mut(&name("web")).unwrap().ingress.clear();
+    let all = requests(&mut state, 1);
+    assert!(all.len() == 2 && all[0].client.mac != all[1].client.mac, "{all:?}");
+}
+
+#[test]
+fn allocator_falls_back_to_static_pool_when_no_dhcp_server_responds() {
+    let mut state = cluster();
+    let request = requests(&mut state, 0).remove(0);
+    state.pools.insert("static".into(), pool(&["10.0.1.0/30"]));
+    assert!(requests(&mut state, 1).len() == 1 && shown(&state, "web").is_empty(), "the server has time to answer");
+    state.dhcp.insert(request.client.mac, DhcpAnswer { lease: None, problem: Some("no DHCP server responded".into()) });
+    requests(&mut state, 9);
+    assert_eq!(shown(&state, "web"), ["10.0.1.0"]);
+    assert!(requests(&mut state, 9).is_empty(), "the lease is no longer needed");
+}
+
+#[test]
+fn dhcp_address_that_lies_inside_static_pool_is_rejected() {
+    let mut state = cluster();
+    let request = requests(&mut state, 0).remove(0);
+    let small = Pool { selector: selecting("app", "other"), ..pool(&["10.0.0.50/32"]) };
+    state.pools.insert("static".into(), small);
+    answer(&mut state, &request, "10.0.0.50", 0);
+    assert!(shown(&state, "web").is_empty());
+    assert_eq!(condition(&state, "web").0, "PoolConflict");
+}
+
+#[test]
+fn dhcp_client_asks_for_requested_ip_unless_another_service_has_it() {
+    let mut state = cluster();
+    let request = requests(&mut state, 0).remove(0);
+    answer(&mut state, &request, "10.0.0.50", 0);
+    state.services.insert(name("asks"), asking("10.0.0.60"));
+    state.services.insert(name("thief"), asking("10.0.0.50"));
+    let wanted: Vec<_> = requests(&mut state, 0).iter().filter_map(|request| request.address).collect();
+    assert_eq!(wanted, ["10.0.0.60".parse::<std::net::Ipv4Addr>().unwrap()]);
+    assert_eq!(condition(&state, "thief").0, "AlreadyAllocated");
+}
