@@ -1,5 +1,7 @@
 //! Tests IP allocation from the LAN's DHCP server, with dnsmasq (common on home routers) and Kea.
 
+mod rogue;
+
 use std::{
     collections::BTreeSet,
     fs,
@@ -30,6 +32,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "dhcp_leases_are_renewed_after_allocator_failover", dnsmasq).limit(180),
         Case::new(Suite::Lab, "dhcp_address_is_kept_until_expiry_when_renewal_fails", kea).limit(240).long(),
         Case::new(Suite::Lab, "dhcp_client_follows_server_changes_like_dhclient", like_dhclient).limit(300).long(),
+        Case::new(Suite::Lab, "rogue_dhcp_server_leaves_no_lasting_state", rogue::contained).limit(240).long(),
     ]
 }
 
