@@ -27,6 +27,8 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "reapplying_manifests_changes_nothing", applied_again).group("control-plane"),
         Case::new(Suite::Lab, "admission_policy_lets_only_ip_allocator_write_service_status", stolen_token)
             .group("control-plane"),
+        Case::new(Suite::Lab, "admission_policy_lets_agents_create_only_peer_key_secret", secrets)
+            .group("control-plane"),
     ]
 }
 
@@ -109,14 +111,16 @@ fn stolen_token(scope: &mut Scope) -> anyhow::Result<()> {
     // The API server identifies the failed validation only by its message, so take the messages from the policy.
     let policy = include_str!("../../deploy/chart/manifests/admission-policy.yaml");
     let messages: Vec<&str> = policy.lines().filter_map(|line| line.trim().strip_prefix("message: ")).collect();
-    let [lease_deleted, not_allocator, metadata_changed] = messages[..] else {
-        anyhow::bail!("expected three validations: {messages:?}")
+    let [lease_deleted, not_allocator, metadata_changed, _] = messages[..] else {
+        anyhow::bail!("expected four validations: {messages:?}")
     };
     allocate("n1", &n1)?;
     wait_for("the policy is in force", Duration::from_secs(10), || Ok(give(&other).is_err()))?;
     refused(give(&other), not_allocator)?;
     let took = allocate("other", &other)?;
     refused(give(&n1), not_allocator)?;
+    let unbound = Api::new(&cluster.lab.lan, &cluster.control.kubeconfig_of((SYSTEM, "announcer"), "unbound")?)?;
+    refused(give(&unbound), not_allocator)?;
 
     let lease = other.delete(Kind::Lease, Some(SYSTEM), names::ALLOCATOR_LEASE);
     refused(lease.map(|()| Value::Null), lease_deleted)?;
@@ -135,5 +139,34 @@ fn stolen_token(scope: &mut Scope) -> anyhow::Result<()> {
     let left = write(&other, json!({"metadata": marks}))?;
     ensure!(left["metadata"]["annotations"] == json!({"theirs": "1"}), "{left}");
     scope.note(format!("a new allocator may write after {} ms", took.as_millis()));
+    Ok(())
+}
+
+fn secrets(scope: &mut Scope) -> anyhow::Result<()> {
+    let cluster = cluster(scope)?;
+    let kubeconfig = cluster.control.kubeconfig_of((SYSTEM, "announcer"), "secrets")?.display().to_string();
+    // Returns kubectl's error output.
+    let create = |name: &str, kind: &str| {
+        let annotations = json!({"kubernetes.io/service-account.name": "announcer"});
+        let metadata = json!({"name": name, "namespace": SYSTEM, "annotations": annotations});
+        let file = cluster.lab.run.directory().join("secret.json");
+        std::fs::write(
+            &file,
+            json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "type": kind}).to_string(),
+        )?;
+        let file = file.display().to_string();
+        let output =
+            cluster.control.kubectl(&["create", "--kubeconfig", &kubeconfig, "--dry-run=server", "-f", &file])?;
+        anyhow::Ok(String::from_utf8_lossy(&output.stderr).into_owned())
+    };
+    let token = "kubernetes.io/service-account-token";
+    for (name, kind) in [("announcer-bgp", token), ("announcer-peers", token), ("announcer-bgp", "Opaque")] {
+        wait_for(&format!("the policy denies Secret {name} of type {kind}"), Duration::from_secs(10), || {
+            Ok(create(name, kind)?.contains("announcer-secrets"))
+        })?;
+    }
+    // Admission precedes the check for an existing object.
+    let errors = create("announcer-peers", "Opaque")?;
+    ensure!(errors.is_empty() || errors.contains("AlreadyExists"), "{errors}");
     Ok(())
 }

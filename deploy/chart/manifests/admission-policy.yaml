@@ -29,7 +29,7 @@ spec:
     - name: is-agent
       expression: request.userInfo.username == 'system:serviceaccount:' + params.metadata.namespace + ':announcer'
   variables:
-    # A token that is not bound to a pod has no node name.
+    # A token that is not bound to a pod has no node name, and cannot write any status.
     - name: nodes
       expression: request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([])
     - name: old
@@ -47,7 +47,7 @@ spec:
   validations:
     - expression: request.operation == 'UPDATE'
       message: an agent may not delete the allocator's Lease
-    - expression: variables.nodes.all(node, node == params.spec.?holderIdentity.orValue(''))
+    - expression: variables.nodes.exists(node, node == params.spec.?holderIdentity.orValue(''))
       message: only the node that holds Lease allocator may write the status of Services
     # A status write can also change metadata. The allocator may only set its own annotation and remove those of a
     # previous allocator.
@@ -76,4 +76,38 @@ spec:
     # The first agent creates the Lease. Until then, `Deny` would reject all writes, including those of other
     # controllers.
     parameterNotFoundAction: Allow
+  validationActions: [Deny]
+---
+# RBAC cannot restrict `create` to a name or a type. Without this policy, an agent could create a mounted Secret of type
+# kubernetes.io/service-account-token, and so obtain a token that never expires.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: announcer-secrets
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [""]
+        apiVersions: [v1]
+        resources: [secrets]
+        operations: [CREATE]
+        scope: Namespaced
+  matchConditions:
+    - name: is-agent
+      expression: request.userInfo.username == 'system:serviceaccount:' + request.namespace + ':announcer'
+  validations:
+    - expression: object.metadata.name == 'announcer-peers' && object.type == 'Opaque'
+      message: an agent may only create the Opaque Secret announcer-peers
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: announcer-secrets
+spec:
+  policyName: announcer-secrets
+  matchResources:
+    namespaceSelector:
+      matchLabels:
+        kubernetes.io/metadata.name: announcer-system
   validationActions: [Deny]

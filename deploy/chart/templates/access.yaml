@@ -15,8 +15,11 @@
 {{- with $object.roleRef }}{{ $_ := set . "name" (include "announcer.rename" (list $ .name)) }}{{ end }}
 
 {{- if eq $object.kind "ValidatingAdmissionPolicyBinding" }}
-{{- $_ := set $object.spec "policyName" (include "announcer.fullname" $) }}
-{{- $_ := set $object.spec.paramRef "namespace" $.Release.Namespace }}
+{{- $_ := set $object.spec "policyName" (include "announcer.rename" (list $ $object.spec.policyName)) }}
+{{- with $object.spec.paramRef }}{{ $_ := set . "namespace" $.Release.Namespace }}{{ end }}
+{{- with $object.spec.matchResources }}
+{{- $_ := set .namespaceSelector.matchLabels "kubernetes.io/metadata.name" $.Release.Namespace }}
+{{- end }}
 {{- else if eq $object.kind "Secret" }}
 {{- $key := "kubernetes.io/service-account.name" }}
 {{- $_ := set $object.metadata.annotations $key (include "announcer.rename" (list $ (get $object.metadata.annotations $key))) }}
