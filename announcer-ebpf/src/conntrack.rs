@@ -31,6 +31,9 @@
 //!
 //! A FIN or RST also counts before the handshake is complete, but does not extend the lifetime beyond 2 min.
 //!
+//! The pod may discard the client's handshake ACK, for example because of its checksum. Until the pod sends a segment
+//! other than a SYN-ACK, a connection therefore has the lifetime of `ClientReset`.
+//!
 //! A blind attacker cannot end or redirect an established flow, with three exceptions. A spoofed RST shortens the
 //! lifetime of an idle flow. It also removes the entry if the pod retransmits its SYN-ACK next. And after the pod's
 //! FIN, a spoofed SYN or FIN counts as the client's. `model.rs` checks this and the table for every reachable state.
@@ -48,8 +51,8 @@ mod state;
 mod tests;
 
 use self::state::flag::{
-    ADOPTED, AWAITS_INSERT, CLIENT_RESET, CONFIRMED, HALF_OPEN_ONLY, HAS_AFFINITY, MAY_BE_DIRECT, POD_FIN, PROVISIONAL,
-    PROVISIONAL_AFFINITY, RESET_VALIDATED,
+    ADOPTED, AWAITS_INSERT, CLIENT_RESET, CONFIRMED, HALF_OPEN_ONLY, HAS_AFFINITY, MAY_BE_DIRECT, POD_FIN, POD_SILENT,
+    PROVISIONAL, PROVISIONAL_AFFINITY, RESET_VALIDATED,
 };
 pub use self::{
     direct_request::on_direct_request,
@@ -66,8 +69,9 @@ use crate::{
 const TCP_TIMEOUT_MS: u64 = 5 * 24 * 3_600_000;
 /// How long a TCP flow is kept after the pod's FIN. A client that has disappeared never sends its own FIN.
 const POD_FIN_TIMEOUT_MS: u64 = 3_600_000;
-/// How long a flow is kept after the client sends an RST whose sequence number is outside the window. A shorter timeout
-/// applies if TCP connections fill half of the flow table.
+/// How long a flow is kept if the pod may have no socket for it: after a client RST whose sequence number is outside
+/// the window, or if the pod has only sent its SYN-ACK. A shorter timeout applies if TCP connections fill half of the
+/// flow table.
 const CLIENT_RESET_TIMEOUT_MS: u64 = 3_600_000;
 /// How long a flow is kept after a client RST whose sequence number is in the window.
 const VALIDATED_RESET_TIMEOUT_MS: u64 = 60_000;
@@ -202,7 +206,7 @@ pub fn lifetime(state: FlowState, table: Table, protocol: u8, is_crowded: bool) 
         VALIDATED_RESET_TIMEOUT_MS
     } else if !is_connection || table == Table::HalfOpen && !state.has_any(AWAITS_INSERT) {
         UDP_TIMEOUT_MS
-    } else if state.has_any(CLIENT_RESET) {
+    } else if state.has_any(CLIENT_RESET | POD_SILENT) {
         if is_crowded { CLOSED_TIMEOUT_MS } else { CLIENT_RESET_TIMEOUT_MS }
     } else if state.has_any(POD_FIN) {
         POD_FIN_TIMEOUT_MS

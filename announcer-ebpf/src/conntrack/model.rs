@@ -74,7 +74,7 @@ impl Flow {
             }
             Event::Idle { ms } => {
                 entry.seen = entry.seen.min(NOW - ticks_of_ms(ms));
-                if entry.state.has_any(CONTESTED) {
+                if !self.is_tcp && entry.state.has_any(CONTESTED) {
                     entry.answer = entry.answer.min(NOW - ticks_of_ms(ms));
                 }
                 return Some(self);
@@ -321,7 +321,11 @@ fn flow_state_flags_never_contradict_each_other() {
     check(|step| {
         let flow = step.after?;
         let has = |flags| flow.entry.state.has_any(flags);
-        let foreign = if flow.is_tcp { UDP_ONLY } else { !(UDP_ONLY | ANSWERED | ADOPTED | AFFINITY | AWAITS_INSERT) };
+        let foreign = if flow.is_tcp {
+            UDP_ONLY & !POD_SILENT
+        } else {
+            !(UDP_ONLY | ANSWERED | ADOPTED | AFFINITY | AWAITS_INSERT)
+        };
         let implications = [
             (has(CONFIRMED), has(ANSWERED)),
             (has(RESET_VALIDATED), has(CLIENT_RESET) && has(CONFIRMED)),

@@ -4,7 +4,7 @@ use super::{
     INSERT_RETRY_INTERVAL_MS, SEEN_INTERVAL_MS, Segment, Update, WINDOW, is_idle_for,
     state::flag::{
         ADOPTED, ANSWERED, AWAITS_INSERT, CLIENT_RESET, CONFIRMED, DIRECT, MAY_BE_DIRECT, POD_FIN, POD_RESET,
-        PORT_TAKEN, RESET_VALIDATED,
+        POD_SILENT, PORT_TAKEN, RESET_VALIDATED,
     },
 };
 use crate::{
@@ -81,7 +81,7 @@ pub const fn note_port_taken(entry: &mut FlowEntry) {
 pub const fn is_steady_for_reply(entry: &FlowEntry, is_tcp: bool, now: Ticks) -> bool {
     !entry.state.has_any(CLIENT_RESET | DIRECT)
         // Only a race between CPUs can put an unanswered connection into the flow table.
-        && (!is_tcp || entry.state.has_any(ANSWERED))
+        && (!is_tcp || entry.state.among(ANSWERED | POD_SILENT) == ANSWERED)
         && !is_idle_for(entry, SEEN_INTERVAL_MS, now)
 }
 
@@ -108,7 +108,7 @@ pub const fn reply_needs_update(entry: &FlowEntry, segment: Segment, now: Ticks)
     segment.has_any(SYN | FIN | RST)
         // If the pod keeps sending, it has rejected the RST from the client's address.
         || entry.state.has_any(CLIENT_RESET)
-        || segment.is_tcp && (!entry.state.has_any(ANSWERED) || lags_behind(entry, segment.ack))
+        || segment.is_tcp && (entry.state.among(ANSWERED | POD_SILENT) != ANSWERED || lags_behind(entry, segment.ack))
         || is_idle_for(entry, SEEN_INTERVAL_MS, now)
 }
 
@@ -130,6 +130,7 @@ pub const fn on_reply(entry: &mut FlowEntry, may_establish: bool, segment: Segme
     }
     entry.state = state
         .without(CLIENT_RESET | RESET_VALIDATED)
+        .without(if segment.is_tcp && !segment.has_any(SYN) { POD_SILENT } else { 0 })
         .with_if(segment.is_tcp, if segment.has_any(RST) { POD_RESET } else { ANSWERED })
         .with_if(segment.has_any(FIN), POD_FIN);
     // A flow that is waiting for room retries when `seen` is old enough, so a busy pod must not keep refreshing it.

@@ -4,7 +4,7 @@ use super::{
     FlowState, INSERT_RETRY_INTERVAL_MS, Phase, SEEN_INTERVAL_MS, Segment, Table, Update, WINDOW, is_idle_for, is_over,
     state::flag::{
         ADOPTED, ANSWERED, AWAITS_INSERT, CLIENT_FIN, CLIENT_RESET, CONFIRMED, CONTESTED, DIRECT, POD_FIN, POD_RESET,
-        PORT_TAKEN, RESET_VALIDATED,
+        POD_SILENT, PORT_TAKEN, RESET_VALIDATED,
     },
 };
 use crate::{
@@ -73,7 +73,7 @@ pub const fn lacks_answer(entry: &FlowEntry, segment: Segment) -> bool {
 #[inline(always)]
 #[must_use]
 pub fn is_steady_for_request(entry: &FlowEntry, now: Ticks) -> bool {
-    (entry.state == FlowState::default() || entry.state == Phase::Established.into())
+    (entry.state == FlowState::default() || entry.state.without(POD_SILENT) == Phase::Established.into())
         && !is_idle_for(entry, SEEN_INTERVAL_MS, now)
 }
 
@@ -85,7 +85,7 @@ pub fn request_needs_update(entry: &FlowEntry, table: Table, segment: Segment, n
     table == Table::HalfOpen
         || segment.has_any(FIN | RST)
         || is_idle_for(entry, SEEN_INTERVAL_MS, now)
-        || state.has_any(CLIENT_RESET | CONTESTED | DIRECT)
+        || state.has_any(if segment.is_tcp { CLIENT_RESET } else { CONTESTED | DIRECT })
         // Only a race between CPUs can put an unconfirmed connection into the flow table.
         || state.among(ANSWERED | CONFIRMED) == ANSWERED
         || segment.is_syn() && state != FlowState::default()
@@ -128,7 +128,11 @@ const fn state_after(entry: &FlowEntry, segment: Segment) -> FlowState {
     let confirms = is_validated || state.has_any(ADOPTED) && acknowledges_reply(entry, segment, ADOPTED_WINDOW);
     // A pod answers a stray ACK during the handshake with an RST, but keeps waiting (RFC 9293 3.10.7.4). If it has
     // really closed the connection, it resets this segment as well.
-    let state = if confirms && !state.has_any(CONFIRMED) { state.without(POD_RESET) } else { state };
+    let state = if confirms && !state.has_any(CONFIRMED) {
+        state.without(POD_RESET).with_if(!state.has_any(ADOPTED), POD_SILENT)
+    } else {
+        state
+    };
     state
         .with_if(confirms, CONFIRMED)
         .with_if(segment.has_any(FIN), CLIENT_FIN)

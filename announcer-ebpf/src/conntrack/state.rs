@@ -36,6 +36,9 @@ pub(super) mod flag {
     pub(crate) const RESET_VALIDATED: u16 = 1 << 9;
     /// Set on a UDP flow if the client has sent a datagram directly to the pod IP since its last datagram to the VIP.
     pub(crate) const CONTESTED: u16 = 1 << 10;
+    /// Set on a TCP flow from the client's handshake ACK until the pod's next segment other than a SYN-ACK. The pod
+    /// may have discarded that ACK, and then has no socket. Shares its bit with [`CONTESTED`], which is UDP only.
+    pub(crate) const POD_SILENT: u16 = CONTESTED;
     /// Set on a UDP flow if the client now sends to the pod IP instead of the VIP, so the pod's replies are not
     /// translated.
     pub(crate) const DIRECT: u16 = 1 << 11;

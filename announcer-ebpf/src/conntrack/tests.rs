@@ -23,6 +23,23 @@ fn flow_idle_timeout_depends_on_protocol_and_connection_state() {
 }
 
 #[test]
+fn connection_expires_early_until_pod_sends_more_than_syn_ack() {
+    use transport::{ACK, SYN};
+    let lifetimes =
+        |entry: &FlowEntry| [false, true].map(|is_crowded| lifetime(entry.state, Table::Flows, ip::TCP, is_crowded));
+    let syn_ack = Segment::tcp(SYN | ACK, 500, 2);
+    let mut entry = open(Segment::tcp(SYN, 1, 0), NewFlow::default(), 0);
+    let _ = on_reply(&mut entry, true, syn_ack, 0);
+    assert_eq!(on_request(&mut entry, Table::HalfOpen, Segment::tcp(ACK, 2, 501), 0), Update::Establishes);
+    establish(&mut entry, |_| true);
+    let _ = on_reply(&mut entry, false, syn_ack, 0);
+    let _ = on_request(&mut entry, Table::Flows, Segment::tcp(ACK, 2, 501), 0);
+    assert_eq!(lifetimes(&entry), [3_600_000, 10_000].map(ticks_of_ms));
+    let _ = on_reply(&mut entry, false, Segment::tcp(ACK, 501, 2), 0);
+    assert_eq!(lifetimes(&entry), [ticks_of_ms(TCP_TIMEOUT_MS); 2]);
+}
+
+#[test]
 fn udp_flow_avoids_fast_path_while_another_node_may_also_have_it() {
     let mut entry =
         open(Segment::DATAGRAM, NewFlow { has_affinity: true, is_provisional: true, may_be_direct: false }, 0);

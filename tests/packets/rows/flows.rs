@@ -7,9 +7,9 @@ use announcer_ebpf::{
     abi::{
         FlowEntry,
         Outcome::{DeliveredKnown, DeliveredNew, DeliveredUnknown, ReplyNotOurs},
-        QUOTA_AFFINITIES, QUOTA_FLOWS, SERVICE_AFFINITY, ServiceEntry,
+        QUOTA_AFFINITIES, QUOTA_FLOWS, SERVICE_AFFINITY, ServiceEntry, ticks_of_ms,
     },
-    conntrack::Phase,
+    conntrack::{self, Phase},
 };
 use anyhow::{Context, Result, ensure};
 
@@ -55,6 +55,15 @@ fn last_seen(ms: u64) -> impl Fn(&mut Rig) -> Result<()> {
         let key = rig.lan.flow_key(CLIENT_PORT, TCP);
         let entry = rig.flow(Table::Full, key)?.context("no flow")?;
         rig.set_flow(Table::Full, key, FlowEntry { seen: ago(ms)?, ..entry })
+    }
+}
+
+/// Returns a test step that checks the idle timeout of the client's TCP flow in a crowded flow table.
+fn expires_after(ms: u64) -> impl Fn(&mut Rig) -> Result<()> {
+    move |rig| {
+        let state = rig.flow(Table::Full, rig.lan.flow_key(CLIENT_PORT, TCP))?.context("no flow")?.state;
+        ensure!(conntrack::lifetime(state, conntrack::Table::Flows, TCP, true) == ticks_of_ms(ms), "state {state:x?}");
+        Ok(())
     }
 }
 
@@ -112,6 +121,13 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         opened("final handshake ACK promotes half-open flow to established")
             .ingress(data.clone(), known(&data))
             .then("known", only_in(Table::Full, TCP)),
+        opened("connection gets long timeout only after pod confirms it")
+            .ingress(data.clone(), known(&data))
+            .egress(accepted.clone(), sent_on(&accepted))
+            .ingress(data.clone(), known(&data))
+            .then("unconfirmed", expires_after(10_000))
+            .egress(reply.clone(), sent_on(&reply))
+            .then("confirmed", expires_after(432_000_000)),
         Row::new("SYN-ACK alone does not establish flow", here)
             .ingress(syn.clone(), new(&syn))
             .egress(reply.clone(), sent_on(&reply))
@@ -388,6 +404,7 @@ pub fn full_table_keeps_existing_flows() -> Result<()> {
     rig.set_flow(Table::Half, lan.flow_key(last, TCP), FlowEntry { seen: ago(2_000)?, ..waiting })?;
     rig.run(Hook::Xdp, &Packet::tcp(lan.via_leader(), lan.to()).from_port(last).bytes())?;
     let placed = rig.flow(Table::Full, lan.flow_key(last, TCP))?.context("the new flow did not get the free entry")?;
-    ensure!(placed.state == Phase::Established.into(), "state {:x?}", placed.state);
+    let state = placed.state;
+    ensure!(state.phase() == Phase::Established && !state.awaits_insert(), "state {state:x?}");
     Ok(())
 }
