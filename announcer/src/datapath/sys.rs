@@ -4,13 +4,13 @@ use std::{
     ffi::CString,
     io,
     os::{
-        fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd},
+        fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd},
         unix::ffi::OsStrExt,
     },
     path::Path,
 };
 
-use aya::Pod;
+use aya::{Pod, maps::MapData};
 
 // From <linux/bpf.h>, enum bpf_cmd.
 const BPF_MAP_LOOKUP_ELEM: libc::c_int = 1;
@@ -86,6 +86,57 @@ struct LinkInfo {
     _rest: [u32; 27],
 }
 
+/// The leading fields of the kernel's `struct bpf_map_info`.
+#[repr(C)]
+#[derive(Default)]
+struct MapInfo {
+    kind: u32,
+    id: u32,
+    key_size: u32,
+    value_size: u32,
+}
+
+/// A BPF map with the key and value sizes that the kernel reports. The kernel copies that many bytes without knowing
+/// the size of a buffer, so every access checks its buffers first.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Map<'a> {
+    fd: BorrowedFd<'a>,
+    key_size: usize,
+    value_size: usize,
+}
+
+impl<'a> Map<'a> {
+    /// Queries the sizes of a map.
+    ///
+    /// # Errors
+    /// Fails if bpf(2) fails, or if the map is not a hash map, array or trie with one value for each key.
+    pub(super) fn of(map: &'a MapData) -> io::Result<Self> {
+        // From enum bpf_map_type: HASH, ARRAY, LRU_HASH and LPM_TRIE.
+        const KINDS: [u32; 4] = [1, 2, 9, 11];
+        let (fd, mut info) = (map.fd().as_fd(), MapInfo::default());
+        let mut attr = InfoAttr {
+            bpf_fd: fd.as_raw_fd() as u32,
+            info_len: size_of::<MapInfo>() as u32,
+            info: (&raw mut info) as u64,
+        };
+        // SAFETY: info is a live structure of info_len bytes.
+        unsafe { bpf(BPF_OBJ_GET_INFO_BY_FD, &mut attr) }?;
+        if !KINDS.contains(&info.kind) {
+            return Err(io::Error::other(format!("unsupported BPF map type {}", info.kind)));
+        }
+        Ok(Self { fd, key_size: info.key_size as usize, value_size: info.value_size as usize })
+    }
+
+    /// Returns the file descriptor if the key and value sizes are the map's.
+    fn checked(self, key_size: usize, value_size: usize) -> io::Result<u32> {
+        let (given, own) = ((key_size, value_size), (self.key_size, self.value_size));
+        if given != own {
+            return Err(io::Error::other(format!("the map's key and value sizes are {own:?}, not {given:?}")));
+        }
+        Ok(self.fd.as_raw_fd() as u32)
+    }
+}
+
 /// Invokes bpf(2) with `attr` as its `union bpf_attr` argument.
 ///
 /// # Safety
@@ -102,15 +153,15 @@ pub(super) fn bytes_of<T: Pod>(value: &T) -> &[u8] {
     unsafe { std::slice::from_raw_parts(std::ptr::from_ref(value).cast(), size_of::<T>()) }
 }
 
-/// Looks up a key, and returns false if it does not exist. The buffers must match the map's key and value sizes; a
-/// per-CPU map needs a larger value buffer.
+/// Looks up a key, and returns false if it does not exist.
 ///
 /// # Errors
 /// Fails if bpf(2) fails.
-pub(super) fn lookup(map: BorrowedFd<'_>, key: &[u8], value: &mut [u8]) -> io::Result<bool> {
+pub(super) fn lookup(map: Map<'_>, key: &[u8], value: &mut [u8]) -> io::Result<bool> {
+    let map_fd = map.checked(key.len(), value.len())?;
     let (key, value) = (key.as_ptr() as u64, value.as_mut_ptr() as u64);
-    let mut attr = ElementAttr { map_fd: map.as_raw_fd() as u32, key, value, ..ElementAttr::default() };
-    // SAFETY: key and value live until the call returns, and have the map's sizes by the function's contract.
+    let mut attr = ElementAttr { map_fd, key, value, ..ElementAttr::default() };
+    // SAFETY: key and value live until the call returns, and were checked to have the map's sizes.
     match unsafe { bpf(BPF_MAP_LOOKUP_ELEM, &mut attr) } {
         Ok(_) => Ok(true),
         Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(false),
@@ -122,10 +173,11 @@ pub(super) fn lookup(map: BorrowedFd<'_>, key: &[u8], value: &mut [u8]) -> io::R
 ///
 /// # Errors
 /// Fails if bpf(2) fails.
-pub(super) fn update(map: BorrowedFd<'_>, key: &[u8], value: &[u8], flags: u64) -> io::Result<()> {
+pub(super) fn update(map: Map<'_>, key: &[u8], value: &[u8], flags: u64) -> io::Result<()> {
+    let map_fd = map.checked(key.len(), value.len())?;
     let (key, value) = (key.as_ptr() as u64, value.as_ptr() as u64);
-    let mut attr = ElementAttr { map_fd: map.as_raw_fd() as u32, key, value, flags, ..ElementAttr::default() };
-    // SAFETY: the buffers outlive the call, and the function's contract requires them to have the map's sizes.
+    let mut attr = ElementAttr { map_fd, key, value, flags, ..ElementAttr::default() };
+    // SAFETY: the buffers outlive the call, and were checked to have the map's sizes.
     unsafe { bpf(BPF_MAP_UPDATE_ELEM, &mut attr) }.map(drop)
 }
 
@@ -133,9 +185,10 @@ pub(super) fn update(map: BorrowedFd<'_>, key: &[u8], value: &[u8], flags: u64) 
 ///
 /// # Errors
 /// Fails if bpf(2) fails.
-pub(super) fn delete(map: BorrowedFd<'_>, key: &[u8]) -> io::Result<bool> {
-    let mut attr = ElementAttr { map_fd: map.as_raw_fd() as u32, key: key.as_ptr() as u64, ..ElementAttr::default() };
-    // SAFETY: the buffers outlive the call, and the function's contract requires them to have the map's sizes.
+pub(super) fn delete(map: Map<'_>, key: &[u8]) -> io::Result<bool> {
+    let map_fd = map.checked(key.len(), map.value_size)?;
+    let mut attr = ElementAttr { map_fd, key: key.as_ptr() as u64, ..ElementAttr::default() };
+    // SAFETY: the buffers outlive the call, and were checked to have the map's sizes.
     match unsafe { bpf(BPF_MAP_DELETE_ELEM, &mut attr) } {
         Ok(_) => Ok(true),
         Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(false),
@@ -148,7 +201,7 @@ pub(super) fn delete(map: BorrowedFd<'_>, key: &[u8]) -> io::Result<bool> {
 ///
 /// # Errors
 /// Fails if the system call fails.
-pub(super) fn remove(map: BorrowedFd<'_>, key: &[u8], value: &mut [u8]) -> io::Result<()> {
+pub(super) fn remove(map: Map<'_>, key: &[u8], value: &mut [u8]) -> io::Result<()> {
     match delete(map, key) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
             value.fill(0);
@@ -163,7 +216,7 @@ pub(super) fn remove(map: BorrowedFd<'_>, key: &[u8], value: &mut [u8]) -> io::R
 ///
 /// # Errors
 /// Fails if bpf(2) fails.
-pub(super) fn for_each<K: Pod, V: Pod>(map: BorrowedFd<'_>, mut each: impl FnMut(&K, &V)) -> io::Result<()> {
+pub(super) fn for_each<K: Pod, V: Pod>(map: Map<'_>, mut each: impl FnMut(&K, &V)) -> io::Result<()> {
     for_each_entry(map, size_of::<K>(), size_of::<V>(), |key, value| {
         let (key, value) = (key.as_ptr().cast::<K>(), value.as_ptr().cast::<V>());
         // SAFETY: both have as many bytes as their types, which are plain data; read unaligned.
@@ -176,11 +229,12 @@ pub(super) fn for_each<K: Pod, V: Pod>(map: BorrowedFd<'_>, mut each: impl FnMut
 /// # Errors
 /// Fails if the system call fails.
 pub(super) fn for_each_entry(
-    map: BorrowedFd<'_>,
+    map: Map<'_>,
     key_size: usize,
     value_size: usize,
     mut each: impl FnMut(&[u8], &[u8]),
 ) -> io::Result<()> {
+    let map_fd = map.checked(key_size, value_size)?;
     // Entries per call: more than any bucket of a well-distributed map holds. Doubled when the kernel returns ENOSPC.
     let mut batch_size = 4_096_usize;
     let (mut keys, mut values) = (Vec::new(), Vec::new());
@@ -198,12 +252,10 @@ pub(super) fn for_each_entry(
             keys: keys.as_mut_ptr() as u64,
             values: values.as_mut_ptr() as u64,
             count: batch_size as u32,
-            map_fd: map.as_raw_fd() as u32,
+            map_fd,
             ..BatchAttr::default()
         };
-        // SAFETY: `keys` and `values` have room for `count` entries of these sizes. The kernel does not check the
-        // sizes, so they must be the map's: callers either query them from the kernel or open the map with its own
-        // types.
+        // SAFETY: `keys` and `values` have room for `count` entries of these sizes. They were checked to be the map's.
         let result = unsafe { bpf(BPF_MAP_LOOKUP_BATCH, &mut attr) };
         let ended = match result {
             Ok(_) => false,
@@ -274,4 +326,23 @@ pub(super) fn detach_link(link: BorrowedFd<'_>) -> io::Result<()> {
     let mut attr = LinkAttr { link_fd: link.as_raw_fd() as u32 };
     // SAFETY: the structure has no pointers.
     unsafe { bpf(BPF_LINK_DETACH, &mut attr) }.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn map_access_with_wrong_buffer_size_fails_before_system_call() {
+        let stdin = io::stdin();
+        let map = Map { fd: stdin.as_fd(), key_size: 4, value_size: 8 };
+        for error in [
+            lookup(map, &[0; 4], &mut [0; 4]).unwrap_err(),
+            update(map, &[0; 2], &[0; 8], 0).unwrap_err(),
+            delete(map, &[0; 2]).unwrap_err(),
+            for_each(map, |_: &u32, _: &u32| {}).unwrap_err(),
+        ] {
+            assert_eq!(error.raw_os_error(), None, "{error}");
+        }
+    }
 }

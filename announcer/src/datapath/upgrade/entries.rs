@@ -3,12 +3,7 @@
 //! The agent writes the maps for peers, sources and source ranges. The datapath writes those for flows, session
 //! affinities and fragments.
 
-use std::{
-    fs::File,
-    io,
-    mem::offset_of,
-    os::fd::{AsFd, AsRawFd, BorrowedFd},
-};
+use std::{fs::File, io, mem::offset_of, os::fd::AsRawFd};
 
 use announcer_ebpf::abi::{AffinityEntry, FlowEntry, FragmentEntry, HalfOpenFlow, Ticks, map, ticks_of_ms};
 use aya::maps::MapData;
@@ -163,7 +158,6 @@ impl MapCopy {
             let opened = MapData::from_pin(pins.map(kind.map)).and_then(|map| Ok((map.info()?, map)));
             let (info, map) = opened.map_err(|error| Error::of_map(kind.map, error))?;
             let found = (info.key_size() as usize, info.value_size() as usize);
-            // The kernel copies as many bytes as the map's sizes say, so buffers of another size would be unsound.
             if found == expected { Ok(map) } else { Err(Error::layout_mismatch(pins.map(kind.map), found, expected)) }
         };
         Ok(Self { from: open(from, (key.from, value.from))?, to: open(to, (key.to, value.to))?, kind, key, value })
@@ -175,7 +169,8 @@ impl MapCopy {
     /// # Errors
     /// Fails if a map cannot be read or written.
     pub(super) fn copy(&self, since: Option<Ticks>) -> Result<Copied, Error> {
-        let (from, to) = (self.from.fd().as_fd(), self.to.fd().as_fd());
+        let open = |map| sys::Map::of(map).map_err(|error| Error::of_map(self.kind.map, error));
+        let (from, to) = (open(&self.from)?, open(&self.to)?);
         let (mut key, mut value, mut current) = (vec![0; self.key.to], vec![0; self.value.to], vec![0; self.value.to]);
         let (mut copied, mut failed, mut left_out) = (Copied::default(), None, 0_u64);
         let (stamp_at, mut retries) = (self.kind.stamp, RETRIES);
@@ -257,7 +252,7 @@ const RETRIES: u32 = 64;
 /// The kernel does not reclaim memory to allocate a map entry. Under a memory limit, the insertion can therefore fail
 /// if readahead of the agent's binary has filled the page cache. The binary's cached pages are dropped before each
 /// retry.
-fn insert(map: BorrowedFd<'_>, key: &[u8], value: &[u8], retries: &mut u32) -> io::Result<()> {
+fn insert(map: sys::Map<'_>, key: &[u8], value: &[u8], retries: &mut u32) -> io::Result<()> {
     loop {
         match sys::update(map, key, value, sys::BPF_NOEXIST) {
             Err(error) if error.raw_os_error() == Some(libc::ENOMEM) && *retries > 0 => *retries -= 1,

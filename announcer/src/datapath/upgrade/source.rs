@@ -1,7 +1,7 @@
 //! Opens the BPF maps pinned by an agent with a different map layout version, and checks that this version can read
 //! them.
 
-use std::{fs, io, os::fd::AsFd};
+use std::{fs, io};
 
 use announcer_ebpf::abi::{LAYOUT_VERSION, map};
 use aya::maps::{Array, MapData};
@@ -50,7 +50,7 @@ fn read_layout(pins: &Pins) -> Option<Layout> {
         return None;
     }
     let mut value = vec![0; info.value_size() as usize];
-    sys::lookup(pinned.fd().as_fd(), &[0; 4], &mut value).ok()?;
+    sys::lookup(sys::Map::of(&pinned).ok()?, &[0; 4], &mut value).ok()?;
     let text = value.split(|byte| *byte == 0).next()?;
     serde_json::from_slice(text).ok()
 }
