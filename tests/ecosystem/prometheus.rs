@@ -204,11 +204,7 @@ fn closed(monitored: &mut Monitored) -> anyhow::Result<()> {
             let url = format!("https://{}:{PORT}/{path}", node_address(1));
             command.arg(url);
             let expected = if (path, code) == ("healthz", "200") { "404" } else { code };
-            // 429 means that reviews of unknown tokens are rate-limited.
-            let answer = wait_until("the agent has reviewed the token", FIRES_WITHIN, || {
-                let answer = String::from_utf8(command.output()?.stdout)?;
-                Ok(Some(answer).filter(|answer| answer != "429"))
-            })?;
+            let answer = String::from_utf8(command.output()?.stdout)?;
             ensure!(answer == expected, "/{path} with token {token:?}: {answer}, not {expected}");
         }
     }

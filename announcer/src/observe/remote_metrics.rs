@@ -65,7 +65,8 @@ async fn try_serve(port: u16, node: &str, client: &Client, observer: &Observer) 
         Err(_) => TcpListener::bind(SocketAddr::from((Ipv4Addr::UNSPECIFIED, port))).await?,
     };
     observer.health.set_remote_metrics_error(None);
-    let reviewer = Arc::new(Reviewer { client: client.clone(), tokens: Mutex::default() });
+    let reviewer =
+        Arc::new(Reviewer { client: client.clone(), tokens: Mutex::default(), queue: ReviewQueue::default() });
     let app = Router::new()
         .route(PATH, get(http::metrics))
         .layer(middleware::from_fn_with_state(reviewer, authorize))
@@ -89,28 +90,36 @@ fn tls_config(node: &str) -> anyhow::Result<rustls::ServerConfig> {
 struct Reviewer {
     client: Client,
     tokens: Mutex<Tokens>,
+    queue: ReviewQueue,
+}
+
+/// Spaces out the reviews of uncached tokens, in order of arrival.
+///
+/// The connection limits bound the queue, so a client that guesses tokens delays other clients but cannot lock them
+/// out. The mutex holds the time of the last review.
+#[derive(Debug, Default)]
+struct ReviewQueue(tokio::sync::Mutex<Option<Instant>>);
+
+impl ReviewQueue {
+    async fn wait(&self) {
+        let mut last = self.0.lock().await;
+        if let Some(last) = *last {
+            tokio::time::sleep(MIN_REVIEW_INTERVAL.saturating_sub(last.elapsed())).await;
+        }
+        *last = Some(Instant::now());
+    }
 }
 
 #[derive(Debug, Default)]
 struct Tokens {
     /// Time at which each bearer token was last authorized, keyed by the token's SHA-256 digest.
     allowed: BTreeMap<Vec<u8>, Instant>,
-    /// Time of the last TokenReview for a token that was not cached.
-    last_review: Option<Instant>,
 }
 
 impl Tokens {
-    /// Returns whether the bearer token must be verified with the API server, because it is not cached or its entry has
-    /// expired. Fails if the rate limit for uncached tokens is exceeded.
-    fn must_review(&mut self, digest: &[u8], now: Instant) -> Result<bool, Refusal> {
-        if let Some(at) = self.allowed.get(digest) {
-            return Ok(now.duration_since(*at) >= TOKEN_CACHE_TTL);
-        }
-        if self.last_review.is_some_and(|at| now.duration_since(at) < MIN_REVIEW_INTERVAL) {
-            return Err(Refusal::TooMany);
-        }
-        self.last_review = Some(now);
-        Ok(true)
+    /// Returns how long ago the bearer token was last authorized, or `None` if it is not cached.
+    fn age(&self, digest: &[u8], now: Instant) -> Option<Duration> {
+        self.allowed.get(digest).map(|at| now.duration_since(*at))
     }
 
     /// Caches the API server's verdict on a bearer token, and returns whether to allow the request.
@@ -144,8 +153,6 @@ enum Refusal {
     UnknownToken,
     #[error("{0} is not allowed to get {PATH}; grant access by binding the ClusterRole announcer-metrics-reader")]
     NotAllowed(String),
-    #[error("too many requests with unverified bearer tokens; retry later")]
-    TooMany,
     #[error("the TokenReview request to the API server failed: {0}")]
     NoReview(String),
 }
@@ -155,7 +162,6 @@ impl IntoResponse for Refusal {
         let status = match self {
             Self::NoToken | Self::UnknownToken => StatusCode::UNAUTHORIZED,
             Self::NotAllowed(_) => StatusCode::FORBIDDEN,
-            Self::TooMany => StatusCode::TOO_MANY_REQUESTS,
             Self::NoReview(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
         (status, format!("{self}\n")).into_response()
@@ -179,8 +185,11 @@ impl Reviewer {
     async fn check(&self, token: String) -> Result<(), Refusal> {
         let digest = ring::digest::digest(&ring::digest::SHA256, token.as_bytes()).as_ref().to_vec();
         let tokens = || self.tokens.lock().unwrap_or_else(PoisonError::into_inner);
-        if !tokens().must_review(&digest, Instant::now())? {
-            return Ok(());
+        let age = tokens().age(&digest, Instant::now());
+        match age {
+            Some(age) if age < TOKEN_CACHE_TTL => return Ok(()),
+            Some(_) => {}
+            None => self.queue.wait().await,
         }
         let verdict = match timeout(REVIEW_TIMEOUT, self.review(token)).await {
             Ok(verdict) => verdict,
@@ -222,24 +231,30 @@ impl Reviewer {
 mod tests {
     use super::*;
 
+    #[tokio::test]
+    async fn token_guesser_delays_first_scrape_without_failing_it() {
+        let (queue, start, order) = (ReviewQueue::default(), Instant::now(), Mutex::new(Vec::new()));
+        let client = async |name: &'static str, requests: usize| {
+            for _ in 0..requests {
+                queue.wait().await;
+                order.lock().unwrap().push(name);
+            }
+        };
+        tokio::join!(client("guesser", 3), client("scraper", 1));
+        assert_eq!(order.into_inner().unwrap().last(), Some(&"guesser"));
+        assert!(start.elapsed() >= 3 * MIN_REVIEW_INTERVAL);
+    }
+
     #[test]
-    fn unknown_bearer_tokens_are_rate_limited_without_blocking_known_ones() {
+    fn cached_token_stays_valid_until_api_server_rejects_it() {
         let (mut tokens, start) = (Tokens::default(), Instant::now());
-        let after = |millis| start + Duration::from_millis(millis);
-        assert_eq!(tokens.must_review(b"known", start), Ok(true));
+        let later = start + TOKEN_CACHE_TTL;
         assert_eq!(tokens.reviewed(b"known".to_vec(), Ok(()), start), Ok(()));
-        assert_eq!(tokens.must_review(b"guess 1", after(100)), Err(Refusal::TooMany));
-        assert_eq!(tokens.must_review(b"guess 2", after(250)), Ok(true));
-        assert_eq!(tokens.must_review(b"known", after(260)), Ok(false));
-        // A known token is reviewed again after a minute, and stays valid while the API server is unreachable.
-        assert_eq!(tokens.must_review(b"known", after(60_000)), Ok(true));
-        let away = || Err(Refusal::NoReview(String::new()));
-        assert_eq!(tokens.reviewed(b"known".to_vec(), away(), after(60_000)), Ok(()));
-        assert_eq!(tokens.reviewed(b"guess 2".to_vec(), away(), after(60_000)), away());
-        assert_eq!(
-            tokens.reviewed(b"known".to_vec(), Err(Refusal::UnknownToken), after(60_000)),
-            Err(Refusal::UnknownToken)
-        );
-        assert_eq!(tokens.must_review(b"known", after(60_100)), Ok(true));
+        assert_eq!(tokens.age(b"known", later), Some(TOKEN_CACHE_TTL));
+        let unreachable = || Err(Refusal::NoReview(String::new()));
+        assert_eq!(tokens.reviewed(b"known".to_vec(), unreachable(), later), Ok(()));
+        assert_eq!(tokens.reviewed(b"guess".to_vec(), unreachable(), later), unreachable());
+        assert_eq!(tokens.reviewed(b"known".to_vec(), Err(Refusal::UnknownToken), later), Err(Refusal::UnknownToken));
+        assert_eq!(tokens.age(b"known", later), None);
     }
 }
