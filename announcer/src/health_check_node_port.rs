@@ -1,7 +1,7 @@
 //! Serves each Service's `healthCheckNodePort` as kube-proxy does, unless another process on the node already serves
 //! it.
 
-use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, future::ready, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use announcer_core::health_check_node_port::HealthCheck;
 use axum::{
@@ -19,7 +19,7 @@ use tokio::{
 };
 use tracing::{debug, info};
 
-use crate::proxy_health::KUBE_PROXY_PORT;
+use crate::{observe::connections, proxy_health::KUBE_PROXY_PORT};
 
 /// Interval for rechecking whether kube-proxy is running and for retrying ports that are in use.
 const RETRY_DELAY: Duration = if cfg!(test) { Duration::from_millis(100) } else { Duration::from_secs(5) };
@@ -29,6 +29,8 @@ const KUBE_PROXY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ip
 /// Connect timeout. A loopback connection takes less than a millisecond.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const BACKLOG: i32 = 64;
+/// Maximum number of concurrent connections to one port from one client IP.
+const MAX_PER_CLIENT: usize = 8;
 
 /// The state that the health check ports report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -74,7 +76,7 @@ impl Drop for HealthChecks {
 }
 
 /// The HTTP server for one health check port. Dropping it stops the server.
-struct Server(JoinHandle<io::Result<()>>);
+struct Server(JoinHandle<()>);
 
 impl Drop for Server {
     fn drop(&mut self) {
@@ -128,7 +130,8 @@ fn serve(port: u16, checks: watch::Receiver<Arc<Checks>>) -> io::Result<Server> 
         let checks = Arc::clone(&checks.borrow());
         async move { answer(checks.ports.get(&port), checks.healthy) }
     });
-    Ok(Server(tokio::spawn(async move { axum::serve(listener, app).await })))
+    let limits = (MAX_PER_CLIENT, connections::CONNECTION_TIMEOUT);
+    Ok(Server(tokio::spawn(async move { connections::serve(listener, app, limits, |stream| ready(Ok(stream))).await })))
 }
 
 /// Opens a dual-stack listener on all addresses, falling back to IPv4 if the kernel has no IPv6 support.
@@ -235,6 +238,22 @@ mod tests {
         until(port, "503").await;
         checks.set(check(port, 2), false);
         assert!(until(port, "503").await.1.contains("\"serviceProxyHealthy\":false"));
+    }
+
+    #[tokio::test]
+    async fn health_check_port_limits_connections_per_client() {
+        let checks = start(unused_address());
+        let port = free_port();
+        checks.set(check(port, 1), true);
+        until(port, "200").await;
+        let mut idle = Vec::new();
+        for _ in 0..=MAX_PER_CLIENT {
+            idle.push(TcpStream::connect(("127.0.0.1", port)).await.unwrap());
+        }
+        let closed = timeout(connections::CONNECTION_TIMEOUT / 2, idle[MAX_PER_CLIENT].read(&mut [0])).await;
+        assert!(matches!(closed, Ok(Ok(0) | Err(_))), "{closed:?}");
+        drop(idle);
+        until(port, "200").await;
     }
 
     #[tokio::test]

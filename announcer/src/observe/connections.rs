@@ -18,13 +18,13 @@ use tokio::{
 use tracing::debug;
 
 /// Maximum number of concurrent connections. Further connections are closed immediately.
-pub(super) const MAX_CONNECTIONS: usize = 32;
+pub(crate) const MAX_CONNECTIONS: usize = 32;
 /// Maximum lifetime of a connection, from accept to the end of the response.
-pub(super) const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves `app` forever. `max_per_ip` limits the number of concurrent connections per client IP, and `time` limits each
 /// connection's lifetime. `secure` wraps each accepted stream, for example in TLS.
-pub(super) async fn serve<S, F>(
+pub(crate) async fn serve<S, F>(
     listener: TcpListener,
     app: Router,
     (max_per_ip, time): (usize, Duration),

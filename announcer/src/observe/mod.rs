@@ -3,7 +3,7 @@
 //! Each request is passed to the event loop as a [`Query`], so data is collected only on demand. This module does not
 //! depend on the event loop's decision logic.
 
-mod connections;
+pub(crate) mod connections;
 pub mod control;
 pub mod dry_run;
 mod exposition;
