@@ -2,7 +2,9 @@
 //! server is unreachable.
 
 use std::{
-    io,
+    fs::{File, Permissions},
+    io::{self, Write},
+    os::unix::fs::{OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
     sync::Mutex,
     time::Duration,
@@ -16,6 +18,8 @@ use super::tick::Agent;
 
 /// Name of the snapshot file in the run directory.
 pub(crate) const FILE: &str = "cluster";
+/// File mode of the snapshot, which lists the cluster's Services and endpoints.
+const MODE: u32 = 0o600;
 /// Time to wait after startup before loading the saved snapshot, so that peers can report more recent state first.
 const LOAD_DELAY: Duration = Duration::from_secs(3);
 
@@ -60,9 +64,24 @@ pub(crate) fn read(run_dir: &Path) -> Option<Snapshot> {
     Snapshot::from_bytes(&std::fs::read(run_dir.join(FILE)).ok()?)
 }
 
-/// Writes the snapshot file atomically, so that a crash never leaves a partial file.
+/// Writes the snapshot file atomically, so that a crash never leaves a partial file. Only the owner can read it.
 pub(crate) fn write(run_dir: &Path, bytes: &[u8]) -> io::Result<()> {
     let new = run_dir.join(format!("{FILE}.new"));
-    std::fs::write(&new, bytes)?;
+    let mut file = File::options().write(true).create(true).truncate(true).mode(MODE).open(&new)?;
+    // A file that a crash left behind keeps its mode.
+    file.set_permissions(Permissions::from_mode(MODE))?;
+    file.write_all(bytes)?;
     std::fs::rename(new, run_dir.join(FILE))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshot_file_is_readable_only_by_owner() {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), b"state").unwrap();
+        assert_eq!(dir.path().join(FILE).metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    }
 }

@@ -78,8 +78,12 @@ impl FileSettings {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let is_blank =
             |line: &str| line.trim().is_empty() || line.trim_start().starts_with('#') || line.trim() == "---";
-        if text.lines().all(is_blank) {
+        let Some((index, first)) = text.lines().enumerate().find(|(_, line)| !is_blank(line)) else {
             return Ok(Self::default());
+        };
+        // The parser's errors quote the input, which must not happen to a key, token or password file.
+        if !first.contains(": ") && !first.trim_end().ends_with(':') && !first.trim_start().starts_with('{') {
+            return Err(format!("line {} does not have the form `key: value`", index + 1));
         }
         serde_saphyr::from_str(text).map_err(|error| error.to_string())
     }

@@ -147,6 +147,12 @@ fn invalid_flag_is_rejected_with_hint(#[case] line: &[&str], #[case] says: &str)
 }
 
 #[test]
+fn config_error_does_not_quote_key_file() {
+    let error = FileSettings::parse("c0ffee00c0ffee00\ndecafbaddecafbad\n").unwrap_err();
+    assert!(error.contains("line 1") && !error.contains("c0ffee") && !error.contains("decaf"), "{error}");
+}
+
+#[test]
 fn config_file_with_only_comments_yields_default_settings() {
     assert_eq!(file("---\n# nothing yet\n\n"), FileSettings::default());
 }
