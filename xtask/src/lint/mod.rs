@@ -3,6 +3,7 @@
 mod actions;
 mod language;
 pub(crate) mod links;
+mod named_tests;
 
 use std::fs;
 use std::path::Path;
@@ -30,8 +31,8 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
 
 /// Runs every check, even if an earlier one fails.
 pub(crate) fn checks(workspace: &Workspace) -> Tally {
-    let checks: [fn(&Workspace) -> Result<()>; 8] =
-        [language::check, links::check, actions::check, format, clippy, clippy_bpf, rustdoc, dependencies];
+    let checks: [fn(&Workspace) -> Result<()>; 9] =
+        [language::check, links::check, actions::check, named_tests::check, format, clippy, clippy_bpf, rustdoc, dependencies];
     let mut tally = Tally::default();
     for check in checks {
         tally += match check(workspace) {
