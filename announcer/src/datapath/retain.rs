@@ -1,6 +1,6 @@
 //! Scans the maps that the datapath fills, and removes entries from them.
 
-use std::{io, os::fd::AsFd};
+use std::io;
 
 use announcer_ebpf::abi::HalfOpenFlow;
 use aya::{Pod, maps::MapData};
@@ -62,7 +62,7 @@ impl HalfOpenTable {
 /// Fails if bpf(2) fails.
 pub(super) fn retain<K: Pod, V: Pod>(map: &MapData, mut keep: impl FnMut(&K, &V) -> bool) -> io::Result<bool> {
     let mut removed = Vec::<(K, V)>::new();
-    sys::for_each(map.fd().as_fd(), |key: &K, value: &V| {
+    sys::for_each(sys::Map::of(map)?, |key: &K, value: &V| {
         if !keep(key, value) && removed.len() < MAX_REMOVED {
             removed.push((*key, *value));
         }
@@ -72,7 +72,7 @@ pub(super) fn retain<K: Pod, V: Pod>(map: &MapData, mut keep: impl FnMut(&K, &V)
 }
 
 fn remove_unchanged<K: Pod, V: Pod>(map: &MapData, entries: &[(K, V)]) -> io::Result<()> {
-    let fd = map.fd().as_fd();
+    let fd = sys::Map::of(map)?;
     for (key, value) in entries {
         let (key, value) = (sys::bytes_of(key), sys::bytes_of(value));
         let mut now = vec![0; value.len()];

@@ -31,8 +31,17 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
 
 /// Runs every check, even if an earlier one fails.
 pub(crate) fn checks(workspace: &Workspace) -> Tally {
-    let checks: [fn(&Workspace) -> Result<()>; 9] =
-        [language::check, links::check, actions::check, named_tests::check, format, clippy, clippy_bpf, rustdoc, dependencies];
+    let checks: [fn(&Workspace) -> Result<()>; 9] = [
+        language::check,
+        links::check,
+        actions::check,
+        named_tests::check,
+        format,
+        clippy,
+        clippy_bpf,
+        rustdoc,
+        dependencies,
+    ];
     let mut tally = Tally::default();
     for check in checks {
         tally += match check(workspace) {

@@ -98,7 +98,7 @@ fn slice() -> SliceEndpoints {
         serving: true,
         terminating: false,
     };
-    SliceEndpoints { service: name("web"), endpoints: vec![endpoint(1), endpoint(2)] }
+    SliceEndpoints::of(name("web"), vec![endpoint(1), endpoint(2)])
 }
 
 /// Runs one reconcile and the BGP planner, and returns the allocator's plan.
