@@ -110,7 +110,8 @@ pub(super) fn contained(scope: &mut Scope) -> anyhow::Result<()> {
     let planted = address(240);
     let rogue = Rogue::start(host, vec![planted])?;
     is_pending("web", "NoDHCPLease", "spec.dhcp.servers")?;
-    set_pool(&cluster, &json!({}))?;
+    // Server-side apply would remove `dhcp` along with its last field.
+    set_pool(&cluster, &json!({"ranges": ["10.25.150.0/24"]}))?;
     wait_for("web has the rogue server's address", WITHIN, || Ok(shown(&cluster, "web")? == Some(planted)))?;
     let (mut records, flood_end) = (BTreeSet::new(), rogue.sent.load(Ordering::Relaxed) + 2_000);
     wait_for("the rogue server has sent 2,000 more replies", WITHIN, || {
