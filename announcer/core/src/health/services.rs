@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use super::{
     Verdict,
-    findings::{Effect, FindingId, Findings},
+    findings::{Effect, FindingId, Findings, name_some},
     nodes::Nodes,
     settings,
     vips::{Layer2, Route, VipCheck, VipHealth, not_announced},
@@ -215,7 +215,7 @@ impl ServiceCheck<'_, '_> {
         }
         if !unserved.is_empty() {
             let what = if all.iter().any(|endpoint| service.can_use(endpoint)) {
-                format!("{family} endpoints for port {}", unserved.join(", "))
+                format!("{family} endpoints for port {}", name_some(unserved.iter()))
             } else {
                 "endpoints".to_owned()
             };

@@ -18,6 +18,13 @@ use crate::view::{BgpSessionView, ClusterView, DataAge, NodeView, ServiceView, S
 const MAX_FINDINGS: usize = 20;
 /// Maximum number of affected Services that are named for a finding without `-o wide`.
 const MAX_AFFECTED: usize = 5;
+/// Maximum number of a Service's ports in a table. Every row is padded to the widest cell.
+const MAX_PORTS: usize = 12;
+
+fn ports(ports: &[impl std::fmt::Display]) -> String {
+    let shown = list(ports.iter().take(MAX_PORTS));
+    if ports.len() > MAX_PORTS { format!("{shown} and {} more", ports.len() - MAX_PORTS) } else { shown }
+}
 
 /// Formats a verdict in its colour.
 #[must_use]
@@ -154,7 +161,7 @@ pub fn services(services: &[ServiceView], wide: bool) -> String {
             service.object_name().to_string(),
             verdict(service.health),
             list(&service.addresses),
-            list(&service.ports),
+            ports(&service.ports),
             format!("{}/{}", ready.count(), service.endpoints.len()),
             list(service.leaders.iter().chain(&bgp)),
             service.forwarding.mode.to_string(),
@@ -231,4 +238,13 @@ pub fn bgp(sessions: &[BgpSessionView], wide: bool) -> String {
         errors.iter().map(|((name, error), nodes)| paragraph(0, &format!("{name} on {}: {error}", list(nodes))));
     let header = ["NODE", "SESSION", "PEER", "STATE", "PEER ASN", "LOCAL ASN"];
     with_notes(&text(&columns(header, 4, wide, sessions.iter().map(row))), &notes.collect::<String>())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn long_port_list_is_cut_and_counted() {
+        assert_eq!(super::ports(&[80, 443]), "80, 443");
+        assert!(super::ports(&(1..=2_048).collect::<Vec<_>>()).ends_with(" 11, 12 and 2036 more"));
+    }
 }
