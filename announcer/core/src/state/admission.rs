@@ -16,7 +16,7 @@ use std::{collections::BTreeMap, fmt, net::IpAddr};
 
 use super::{
     ClusterState, Family, ObjectName, Service,
-    limits::{Limit, Resource},
+    limits::{Limit, Resource, Scope},
 };
 use crate::{names, status_reason::StatusReason};
 
@@ -45,7 +45,12 @@ impl fmt::Display for OverLimit {
             Fallback::Unaffected | Fallback::Passthrough => "kube-proxy or Cilium forwards its traffic",
         };
         let (limit, key) = (self.limit, names::FORWARDING_ANNOTATION);
-        write!(f, "{limit}, so {effect}; reduce that number, or set the annotation {key}: passthrough")
+        let services = match limit.scope {
+            Scope::Service => "this Service",
+            Scope::Namespace => "the namespace's Services",
+            Scope::Cluster => "the cluster's largest Services",
+        };
+        write!(f, "{limit}, so {effect}; reduce that number in {services}, or set the annotation {key}: passthrough")
     }
 }
 

@@ -10,7 +10,6 @@ use crate::{
     state::{
         Condition, Lease, Moment, Protocol, ServicePort, SliceEndpoints, StateEvent, VipLease, WatchUpdate,
         endpoint_slices::{SliceEndpoint, SlicePort},
-        limits::Scope,
     },
 };
 
