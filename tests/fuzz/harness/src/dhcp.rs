@@ -1,6 +1,6 @@
 //! The DHCP client: parses a sequence of Ethernet frames, and passes the replies to the state machine.
 //!
-//! Each [record](crate::records) is a frame. Its tag determines how much time passes after it.
+//! Each record is a frame. Its tag determines how much time passes after it.
 
 #[path = "../../../../announcer/src/dhcp/wire.rs"]
 #[allow(dead_code, reason = "the agent's sockets use the other items")]

@@ -1,7 +1,7 @@
 //! The peer protocol, against a peer that has the key and has completed the handshake. What the agent learns is passed
 //! on to the controller.
 //!
-//! The low two bits of each [record](crate::records)'s tag select the layer at which its content is injected. The others
+//! The low two bits of each record's tag select the layer at which its content is injected. The others
 //! determine how much time passes before it.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};

@@ -1,6 +1,6 @@
 //! Router Advertisements: parses a sequence of them, and updates the discovered prefixes and routers.
 //!
-//! Each [record](crate::records) is an ICMPv6 message. The low four bits of its tag select the router, and the others
+//! Each record is an ICMPv6 message. The low four bits of its tag select the router, and the others
 //! determine how much time passes before it.
 
 #[path = "../../../../announcer/src/links/router_advertisements/wire.rs"]
