@@ -13,8 +13,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ChangeSet, ClusterState, Endpoint, ObjectName, Protocol, WatchUpdate,
-    limits::{Limit, Resource},
+    ChangeSet, ClusterState, Endpoint, ObjectName, Protocol, Service, WatchUpdate,
+    limits::{Limit, Resource, Scope},
 };
 
 /// Length of a node name, in bytes, from which an endpoint counts twice, because each record has a copy of the name.
@@ -88,7 +88,7 @@ impl SliceEndpoints {
 }
 
 /// The amount of [`Resource::Endpoints`] that each Service and namespace uses. A Service keeps its share until its own
-/// endpoints change.
+/// endpoints change, or the allocator refuses it.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct EndpointUsage {
     services: BTreeMap<ObjectName, usize>,
@@ -198,9 +198,6 @@ impl ClusterState {
 
     fn expand_all(&mut self, mut services: Vec<ObjectName>) -> ChangeSet {
         let mut change = ChangeSet::default();
-        if services.is_empty() {
-            return change;
-        }
         // After a restart, the Services that were admitted before come first.
         services.sort_by_cached_key(|name| self.services.get(name).map(|one| (one.has_limit_condition(), one.created)));
         for service in &services {
@@ -211,8 +208,34 @@ impl ClusterState {
         for service in fitting.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
             change |= self.expand(&service);
         }
+        for (waiting, yielding) in self.refusals_contradicting_allocator() {
+            yielding.iter().for_each(|service| self.inputs.endpoint_usage.set(service, None));
+            for service in std::iter::once(&waiting).chain(&yielding) {
+                change |= self.expand(service);
+            }
+        }
         change.cluster = change.endpoints && self.derive_api_endpoints();
         change
+    }
+
+    /// Returns each Service that fits only if the Services that the allocator has refused give up their endpoints,
+    /// together with those Services.
+    ///
+    /// Which Service exceeds a namespace's limit depends on the order of events, which can differ between nodes.
+    fn refusals_contradicting_allocator(&self) -> Vec<(ObjectName, Vec<ObjectName>)> {
+        let usage = &self.inputs.endpoint_usage;
+        let has_condition = |name: &ObjectName| self.services.get(name).is_some_and(Service::has_limit_condition);
+        let waiting =
+            usage.refused.iter().filter(|(name, (_, limit))| limit.scope != Scope::Service && !has_condition(name));
+        let with_yielding = |(name, (size, _)): (&ObjectName, &(usize, Limit))| {
+            let first = ObjectName { namespace: name.namespace.clone(), name: String::new() };
+            let admitted = usage.services.range(first..).take_while(|(other, _)| other.namespace == name.namespace);
+            let (yielding, kept): (Vec<_>, Vec<_>) = admitted.partition(|(other, _)| has_condition(other));
+            let used = kept.into_iter().map(|(_, size)| size).sum();
+            let fits = Resource::Endpoints.exceeded_by(*size, used, 0).is_none();
+            fits.then(|| (name.clone(), yielding.into_iter().map(|(other, _)| other.clone()).collect()))
+        };
+        waiting.filter_map(with_yielding).collect()
     }
 
     /// Recomputes one Service's entry in [`Self::endpoints`].

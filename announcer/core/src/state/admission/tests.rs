@@ -56,6 +56,17 @@ fn exceeded(state: &ClusterState, n: u8) -> Option<(Resource, Scope)> {
     Some((limit.resource, limit.scope))
 }
 
+fn limit_condition() -> Condition {
+    Condition {
+        kind: names::CONDITION_IPAM.to_owned(),
+        status: false,
+        reason: StatusReason::LimitExceeded.name().to_owned(),
+        message: String::new(),
+        observed_generation: None,
+        last_transition: None,
+    }
+}
+
 fn plan(state: &ClusterState) -> Forwarding {
     Planner::default().plan(state, &Election::default(), DatapathOptions::default())
 }
@@ -100,19 +111,11 @@ fn older_service_that_grows_is_refused_and_stays_so_after_restart() {
     put(&mut state, 0, service(0, 100));
     assert_eq!((exceeded(&state, 0), exceeded(&state, 5)), (Some((Resource::Ports, Scope::Namespace)), None));
 
-    let condition = Condition {
-        kind: names::CONDITION_IPAM.to_owned(),
-        status: false,
-        reason: StatusReason::LimitExceeded.name().to_owned(),
-        message: String::new(),
-        observed_generation: None,
-        last_transition: None,
-    };
     // An agent that starts before the condition is written refuses the newest Service, until it sees the condition.
     state.admission = Admission::default();
     state.admit();
     assert_eq!((exceeded(&state, 0).is_some(), exceeded(&state, 5).is_some()), (false, true));
-    put(&mut state, 0, Service { conditions: vec![condition], ..service(0, 100) });
+    put(&mut state, 0, Service { conditions: vec![limit_condition()], ..service(0, 100) });
     assert_eq!((exceeded(&state, 0).is_some(), exceeded(&state, 5).is_some()), (true, false));
 
     put(&mut state, 5, service(5, 1));
@@ -167,6 +170,28 @@ fn endpoints_beyond_namespace_limit_are_admitted_once_there_is_room() {
     put_slice(&mut state, 3, 30, 1);
     assert_eq!(refused(&state), [None; 5]);
     assert_eq!(state.endpoints[&name(0)].len(), 30_000);
+}
+
+#[test]
+fn node_follows_allocator_on_which_service_exceeds_endpoint_limit() {
+    // This node receives the slice of Service 0 last. The allocator has received that of Service 3 last.
+    for is_condition_first in [false, true] {
+        let mut state = ClusterState::new("n1");
+        let refused_by_allocator = Service { conditions: vec![limit_condition()], ..service(3, 30) };
+        for n in [1, 2, 3, 0] {
+            put(
+                &mut state,
+                n,
+                if n == 3 && is_condition_first { refused_by_allocator.clone() } else { service(n, 30) },
+            );
+            put_slice(&mut state, n, 30, 1_000);
+        }
+        if !is_condition_first {
+            put(&mut state, 3, refused_by_allocator);
+        }
+        assert_eq!([0, 1, 2, 3].map(|n| exceeded(&state, n).is_some()), [false, false, false, true]);
+        assert_eq!([0, 3].map(|n| state.endpoints[&name(n)].len()), [30_000, 1_000]);
+    }
 }
 
 proptest! {
