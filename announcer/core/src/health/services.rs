@@ -1,6 +1,9 @@
 //! Follows each Service's traffic from its IP addresses to its endpoints.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use super::{
     Verdict,
@@ -212,6 +215,19 @@ impl ServiceCheck<'_, '_> {
                 unserved.push(format!("{}/{}", port.port, port.protocol));
             }
             is_served |= has_endpoint;
+        }
+        let usable = of_family.iter().filter(|endpoint| service.can_use(endpoint));
+        let nodes: BTreeSet<Option<&String>> = usable.map(|endpoint| endpoint.node.as_ref()).collect();
+        if is_served
+            && !nodes.is_empty()
+            && nodes.iter().all(|node| node.is_some_and(|node| !self.state.nodes.contains_key(node)))
+        {
+            // The pods of a deleted node are gone, but an EndpointSlice without a selector may just have a wrong name.
+            let message = format!(
+                "all ready endpoints are on nodes that do not exist ({}); check nodeName in the Service's EndpointSlices",
+                name_some(nodes.iter().map(|node| node.map_or("", String::as_str)))
+            );
+            subject.add(ProblemKind::NoEndpoints, message, Verdict::Unknown);
         }
         if !unserved.is_empty() {
             let what = if all.iter().any(|endpoint| service.can_use(endpoint)) {

@@ -107,6 +107,15 @@ fn age(state: &mut ClusterState, ages: &[(&str, u64)]) -> Moment {
 }
 
 #[test]
+fn service_with_endpoints_only_on_missing_node_is_not_healthy() {
+    let mut state = cluster(2, 1, LAN);
+    state.endpoints.insert(name(0), vec![endpoint("gone")]);
+    expect(&state, NOW, Verdict::Unknown, &[(NoEndpoints, 1)]);
+    state.endpoints.insert(name(0), vec![endpoint("gone"), endpoint("n2")]);
+    expect(&state, NOW, Verdict::Healthy, &[]);
+}
+
+#[test]
 fn healthy_cluster_has_no_findings() {
     let mut state = cluster(3, 2, LAN);
     expect(&state, NOW, Verdict::Healthy, &[]);
