@@ -11,6 +11,7 @@ use announcer_core::{
     },
     names,
     state::{ClusterState, ObjectName},
+    status_reason::StatusReason,
 };
 use serde::Serialize;
 
@@ -116,7 +117,8 @@ async fn read(access: &ClusterAccess) -> anyhow::Result<(ClusterState, jiff::Tim
 impl Report {
     fn new(preview: Preview) -> Self {
         let pending = |(name, service): (ObjectName, ServicePreview)| {
-            let unmet = service.unmet?;
+            // A Service that exceeds a datapath limit has all its IPs.
+            let unmet = service.unmet.filter(|unmet| unmet.reason != StatusReason::LimitExceeded.name())?;
             let addresses = service.addresses.into_iter().collect();
             Some(Pending { service: name.to_string(), addresses, reason: unmet.reason, message: unmet.message })
         };
