@@ -355,8 +355,8 @@ impl Refusal {
             SharingConflict::NotShared => Self::new(
                 StatusReason::AlreadyAllocated,
                 format!(
-                    "{ip} is in use by {by}; request a different address, release {ip} from {by}, or give both \
-                     Services the same announcer.dev/sharing-key"
+                    "{ip} is in use by {by}; request a different address, release this one from that Service, or \
+                     give both Services the same announcer.dev/sharing-key"
                 ),
             ),
             SharingConflict::NotServed => Self::new(
