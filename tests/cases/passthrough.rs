@@ -3,11 +3,14 @@
 
 use std::{net::Ipv4Addr, time::Duration};
 
+use announcer_core::state::limits::{self, Limit, Resource};
 use anyhow::ensure;
+use serde_json::{Value, json};
 
 use super::shared_cluster::FETCH_TIMEOUT;
 use crate::{
     cluster::Cluster,
+    kube::objects,
     lab::{POD_PORT, Shape, traffic::fetch},
     runner::{Case, Scope, Suite},
     wait::wait_for,
@@ -20,6 +23,8 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "service_switches_to_ebpf_when_agent_starts_on_backend_node", late_agent).long(),
         Case::new(Suite::Lab, "service_switches_to_kube_proxy_when_pod_moves_to_node_without_agent", moved_pod),
+        Case::new(Suite::Lab, "service_over_limit_is_forwarded_by_kube_proxy_unless_it_has_source_ranges", over_limit)
+            .long(),
     ]
 }
 
@@ -50,6 +55,18 @@ fn wait_pod(cluster: &Cluster, vip: Ipv4Addr, pod: &str) -> anyhow::Result<()> {
     })
 }
 
+/// Installs the rules with which kube-proxy on the first node would forward port 80 of `vip` to the second pod.
+fn proxy_to_second_pod(cluster: &Cluster, vip: Ipv4Addr) -> anyhow::Result<()> {
+    let pod = cluster.pods[1].address;
+    cluster.lab.node(1).namespace.text(&format!(
+        "nft table ip proxy {{ \
+           chain services {{ type nat hook prerouting priority dstnat ; \
+             ip daddr {vip} tcp dport 80 dnat to {pod}:{POD_PORT} ; }} ; \
+           chain leaving {{ type nat hook postrouting priority srcnat ; ip daddr {pod} masquerade ; }} ; }}"
+    ))?;
+    Ok(())
+}
+
 fn late_agent(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = with_one_agent(scope)?;
     let vip = cluster.serve("web", &[1])?;
@@ -64,17 +81,36 @@ fn moved_pod(scope: &mut Scope) -> anyhow::Result<()> {
     let cluster = with_one_agent(scope)?;
     let vip = cluster.serve("web", &[0])?;
     cluster.wait_served(vip)?;
-    let pod = cluster.pods[1].address;
-    cluster.lab.node(1).namespace.text(&format!(
-        "nft table ip proxy {{ \
-           chain services {{ type nat hook prerouting priority dstnat ; \
-             ip daddr {vip} tcp dport 80 dnat to {pod}:{POD_PORT} ; }} ; \
-           chain leaving {{ type nat hook postrouting priority srcnat ; ip daddr {pod} masquerade ; }} ; }}"
-    ))?;
+    proxy_to_second_pod(&cluster, vip)?;
     for (pod, name, mode) in [(1, "p2-1", "passthrough"), (0, "p1-1", "dsr")] {
         cluster.set_pods("web", &[pod])?;
         wait_pod(&cluster, vip, name)?;
         wait_mode(&cluster, mode)?;
     }
     Ok(())
+}
+
+/// The datapath and the proxy's rules select different pods, so the response shows which of them has forwarded a request.
+fn over_limit(scope: &mut Scope) -> anyhow::Result<()> {
+    let cluster = with_one_agent(scope)?;
+    let vip = cluster.serve("web", &[0])?;
+    wait_pod(&cluster, vip, "p1-1")?;
+    proxy_to_second_pod(&cluster, vip)?;
+    let maximum = Limit { resource: Resource::Ports, scope: limits::Scope::Service }.maximum();
+    let mut large = objects::service("web");
+    let extra = (1_000..1_000 + maximum).map(|port| json!({"name": format!("p{port}"), "port": port}));
+    let ports: Value = large["spec"]["ports"].as_array().into_iter().flatten().cloned().chain(extra).collect();
+    large["spec"]["ports"] = ports;
+    cluster.api().apply(&large)?;
+    wait_pod(&cluster, vip, "p2-1")?;
+
+    // The proxy's rules do not check the range, which excludes the client.
+    large["spec"]["loadBalancerSourceRanges"] = json!(["192.0.2.0/24"]);
+    cluster.api().apply(&large)?;
+    wait_for("the Service is closed", SWITCH_TIMEOUT, || {
+        Ok(fetch(cluster.lab.client(), (vip, 80).into(), FETCH_TIMEOUT).is_err())
+    })?;
+
+    cluster.api().apply(&objects::service("web"))?;
+    wait_pod(&cluster, vip, "p1-1")
 }
