@@ -28,7 +28,7 @@ use super::{
     datagram::MAX_DATAGRAM,
     key::{KeyError, Keys},
     probe::SuspectChannels,
-    protocol::{Now, PeerProtocol, PeerSnapshot, SNAPSHOT_DEBOUNCE},
+    protocol::{Now, PeerProtocol, PeerSnapshot},
     rpc::{PeerClient, PendingRequests, RequestHandler},
 };
 use crate::datapath;
@@ -267,13 +267,12 @@ impl Task {
         self.publish(Some(PeerSnapshot::default())).await;
         let mut buffer = vec![0; MAX_DATAGRAM + 1];
         let mut read_key_at = Instant::now() + KEY_INTERVAL;
-        let mut publish_at = None::<Instant>;
         let mut suspect_channels = None::<SuspectChannels>;
         let mut left = false;
         while !left {
             let now = self.now();
             let wake = protocol.wakes_at().map_or(KEY_INTERVAL, |at| at.since(now.at));
-            let wake = (Instant::now() + wake).min(read_key_at).min(publish_at.unwrap_or(read_key_at));
+            let wake = (Instant::now() + wake).min(read_key_at);
             tokio::select! {
                 _ = socket.readable() => {}
                 Ok(()) = self.addresses.changed() => self.update_addresses(&mut protocol),
@@ -320,14 +319,7 @@ impl Task {
                     Err(error) => warn!("{error}; continuing with the previous key"),
                 }
             }
-            if protocol.has_changed() {
-                publish_at.get_or_insert_with(|| Instant::now() + SNAPSHOT_DEBOUNCE);
-            }
-            if publish_at.is_some_and(|at| at <= Instant::now()) {
-                publish_at = None;
-                let snapshot = protocol.take_snapshot();
-                self.publish(snapshot).await;
-            }
+            self.publish(protocol.take_due_snapshot(self.now().at)).await;
         }
     }
 

@@ -1,6 +1,8 @@
 //! Distributes node announcements: each agent's status report and VIP leadership claims.
 //!
-//! An agent sends its whole announcement after each change, and retransmits it until the peer acknowledges it.
+//! An agent sends its whole announcement after each change, and retransmits it until the peer acknowledges it. In a large
+//! cluster, changes that follow each other quickly are sent together. Otherwise, a failure of many nodes would make every
+//! node send every peer one announcement for each of them.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -11,6 +13,11 @@ use super::message::PeerMessage;
 
 /// Retransmission interval for unacknowledged node announcements.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
+
+/// Maximum number of peers up to which every change is sent immediately.
+const MAX_UNPACED_PEERS: usize = 16;
+/// Each further peer adds this much to the minimum interval between two announcements, up to [`RESEND_AFTER`].
+const INTERVAL_PER_PEER: Duration = Duration::from_millis(1);
 
 /// A node announcement with its sequence number. A higher sequence number supersedes a lower one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,8 +40,17 @@ pub struct Announcements {
 struct AnnouncedPeer {
     /// The highest announcement sequence number acknowledged by the peer.
     confirmed: u64,
-    sent_at: Option<Moment>,
+    /// The sequence number of the announcement that was last sent to the peer, and when it was sent.
+    sent: Option<(u64, Moment)>,
     received: Option<(u64, Arc<NodeAnnouncement>)>,
+}
+
+impl AnnouncedPeer {
+    /// Returns when the announcement `number` must be sent to the peer, or `None` if the peer has acknowledged it.
+    fn due(&self, number: u64, min_interval: Duration) -> Option<Moment> {
+        let after = |(sent, at): (u64, Moment)| Moment(at.0 + if sent < number { min_interval } else { RESEND_AFTER });
+        (self.confirmed < number).then(|| self.sent.map(after).unwrap_or_default())
+    }
 }
 
 impl Announcements {
@@ -42,7 +58,6 @@ impl Announcements {
     pub fn set_own(&mut self, text: Vec<u8>) {
         if text != self.text {
             (self.number, self.text) = (self.number + 1, text);
-            self.peers.values_mut().for_each(|peer| peer.sent_at = None);
         }
     }
 
@@ -50,6 +65,11 @@ impl Announcements {
     /// and the peer's sequence numbers start over.
     pub fn on_peer_restarted(&mut self, node: &NodeName) {
         self.peers.insert(node.clone(), AnnouncedPeer::default());
+    }
+
+    /// Starts sending announcements to a peer whose agent has become reachable.
+    pub fn on_peer_joined(&mut self, node: &NodeName) {
+        self.peers.entry(node.clone()).or_default();
     }
 
     pub fn retain(&mut self, keep: impl Fn(&str) -> bool) {
@@ -83,12 +103,11 @@ impl Announcements {
     }
 
     /// Returns the announcements to send to live peers now.
-    pub fn tick<'a>(&mut self, now: Moment, alive: impl Iterator<Item = &'a NodeName>) -> Vec<(NodeName, PeerMessage)> {
-        let mut due = Vec::new();
-        for node in alive {
-            let peer = self.peers.entry(node.clone()).or_default();
-            if peer.confirmed < self.number && peer.sent_at.is_none_or(|at| now.since(at) >= RESEND_AFTER) {
-                peer.sent_at = Some(now);
+    pub fn tick(&mut self, now: Moment, is_alive: impl Fn(&str) -> bool) -> Vec<(NodeName, PeerMessage)> {
+        let (min_interval, mut due) = (self.min_interval(), Vec::new());
+        for (node, peer) in &mut self.peers {
+            if peer.due(self.number, min_interval).is_some_and(|at| at <= now) && is_alive(node) {
+                peer.sent = Some((self.number, now));
                 let message = AnnouncementMessage { number: self.number, text: self.text.clone() };
                 due.push((node.clone(), PeerMessage::Announcement(message)));
             }
@@ -96,11 +115,17 @@ impl Announcements {
         due
     }
 
+    fn min_interval(&self) -> Duration {
+        let further = u32::try_from(self.peers.len().saturating_sub(MAX_UNPACED_PEERS)).unwrap_or(u32::MAX);
+        (INTERVAL_PER_PEER * further).min(RESEND_AFTER)
+    }
+
     /// Returns the next deadline for [`Self::tick`]. A peer that comes up may require an earlier call.
     #[must_use]
     pub fn wakes_at(&self, is_alive: impl Fn(&str) -> bool) -> Option<Moment> {
-        let unconfirmed = self.peers.iter().filter(|(node, peer)| peer.confirmed < self.number && is_alive(node));
-        unconfirmed.map(|(_, peer)| peer.sent_at.map_or(Moment::default(), |at| Moment(at.0 + RESEND_AFTER))).min()
+        let min_interval = self.min_interval();
+        let due = self.peers.iter().filter_map(|(node, peer)| Some((node, peer.due(self.number, min_interval)?)));
+        due.filter(|(node, _)| is_alive(node)).map(|(_, at)| at).min()
     }
 }
 
@@ -116,27 +141,43 @@ mod tests {
     fn node_state_update_is_retransmitted_until_peer_acknowledges_it() {
         let (a, b) = (NodeName::from("a"), NodeName::from("b"));
         let (mut here, mut there) = (Announcements::default(), Announcements::default());
-        assert!(here.tick(at(0), [&b].into_iter()).is_empty(), "nothing to announce yet");
+        here.on_peer_joined(&b);
+        assert!(here.tick(at(0), |_| true).is_empty(), "nothing to announce yet");
         let announcement =
             NodeAnnouncement { claims: [([192, 0, 2, 1].into(), 3)].into(), ..NodeAnnouncement::default() };
         here.set_own(serde_json::to_vec(&announcement).unwrap());
-        let sent = here.tick(at(0), [&b].into_iter());
+        let sent = here.tick(at(0), |_| true);
         assert_eq!(sent.len(), 1);
-        assert!(here.tick(at(199), [&b].into_iter()).is_empty());
+        assert!(here.tick(at(199), |_| true).is_empty());
         assert_eq!(here.wakes_at(|_| true), Some(at(200)));
-        assert_eq!(here.tick(at(200), [&b].into_iter()), sent);
+        assert_eq!(here.tick(at(200), |_| true), sent);
         let PeerMessage::Announcement(message) = &sent[0].1 else { panic!("{sent:?}") };
         let (answer, is_new) = there.on_message(&a, message);
         assert!(is_new && !there.on_message(&a, message).1);
         assert_eq!(*there.of("a").unwrap(), announcement);
         let PeerMessage::AnnouncementReceived(number) = answer else { panic!("{answer:?}") };
         here.on_confirmation("b", number);
-        assert!(here.tick(at(900), [&b].into_iter()).is_empty());
+        assert!(here.tick(at(900), |_| true).is_empty());
         assert_eq!(here.wakes_at(|_| true), None);
         here.set_own(b"{}".to_vec());
-        assert_eq!(here.tick(at(901), [&b].into_iter()).len(), 1);
+        assert_eq!(here.tick(at(901), |_| true).len(), 1);
         here.on_peer_restarted(&b);
-        assert_eq!(here.tick(at(902), [&b].into_iter()).len(), 1);
+        assert_eq!(here.tick(at(902), |_| true).len(), 1);
+    }
+
+    #[test]
+    fn burst_of_changes_is_combined_only_in_large_cluster() {
+        for (peers, rounds) in [(16, 20), (199, 2)] {
+            let mut announcements = Announcements::default();
+            (0..peers).for_each(|peer| announcements.on_peer_joined(&format!("n{peer}").into()));
+            let mut sent = Vec::new();
+            for ms in 0..190_u8 {
+                announcements.set_own(vec![ms.min(19)]);
+                sent.extend(announcements.tick(at(ms.into()), |_| true));
+            }
+            assert_eq!(sent.len(), peers * rounds);
+            assert!(matches!(sent.last(), Some((_, PeerMessage::Announcement(last))) if last.text == [19]));
+        }
     }
 
     #[test]

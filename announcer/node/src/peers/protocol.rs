@@ -25,8 +25,11 @@ use super::{
     table_gossip::{self, TableGossip},
 };
 
-/// Delay from a change in peer state to [`PeerProtocol::take_snapshot`], so that bursts of changes are combined.
-pub const SNAPSHOT_DEBOUNCE: Duration = Duration::from_millis(10);
+/// Delay from a change in peer state to its snapshot, so that bursts of changes are combined.
+const SNAPSHOT_DEBOUNCE: Duration = Duration::from_millis(10);
+/// The minimum interval between two snapshots, for each peer. Applying a snapshot takes time in proportion to the number
+/// of peers, so its share of the CPU does not grow with the cluster.
+const SNAPSHOT_INTERVAL_PER_PEER: Duration = Duration::from_micros(500);
 
 /// The current time on both the agent's clock and the datapath's clock.
 #[derive(Debug, Clone, Copy)]
@@ -45,6 +48,9 @@ pub struct PeerProtocol {
     addresses: PeerAddresses,
     /// Peers whose state has changed since the last [`Self::take_snapshot`].
     changed: BTreeSet<NodeName>,
+    /// When the changes are due to be passed on; see [`Self::take_due_snapshot`].
+    snapshot_due: Option<Moment>,
+    next_snapshot_not_before: Moment,
     peer_tables: BTreeMap<NodeName, Arc<NodeTables>>,
     /// Nodes whose datapath has stopped or resumed replying, as reported by peers.
     suspects: BTreeSet<NodeName>,
@@ -81,6 +87,8 @@ impl PeerProtocol {
             sessions,
             addresses: PeerAddresses::new(),
             changed: BTreeSet::new(),
+            snapshot_due: None,
+            next_snapshot_not_before: Moment::default(),
             peer_tables: BTreeMap::new(),
             suspects: BTreeSet::new(),
             received_rpcs: Vec::new(),
@@ -225,18 +233,18 @@ impl PeerProtocol {
         for (node, message) in self.gossip.tick(now.at, |node| self.membership.is_alive(node)) {
             self.send(&node, &message);
         }
-        for (node, message) in self.announcements.tick(now.at, self.membership.alive()) {
+        for (node, message) in self.announcements.tick(now.at, |node| self.membership.is_alive(node)) {
             self.send(&node, &message);
         }
     }
 
-    /// Returns the next deadline for [`Self::tick`].
+    /// Returns the next deadline for [`Self::tick`] and [`Self::take_due_snapshot`].
     #[must_use]
     pub fn wakes_at(&self) -> Option<Moment> {
         let announcements = self.announcements.wakes_at(|node| self.membership.is_alive(node));
         let membership = self.membership.wakes_at(self.digest_interval());
         let sessions = [self.sessions.next_hello(), self.sessions.next_path_use()];
-        let times = [membership, self.gossip.wakes_at(), announcements].into_iter().chain(sessions);
+        let times = [membership, self.gossip.wakes_at(), announcements, self.snapshot_due].into_iter().chain(sessions);
         times.flatten().min()
     }
 
@@ -258,10 +266,16 @@ impl PeerProtocol {
         self.sessions.take_outgoing()
     }
 
-    /// Whether anything may have changed since the last [`Self::take_snapshot`].
-    #[must_use]
-    pub fn has_changed(&self) -> bool {
-        !self.changed.is_empty()
+    /// Returns the state of all peers if it has changed and the debounce time has passed. Call this after
+    /// [`Self::tick`].
+    pub fn take_due_snapshot(&mut self, now: Moment) -> Option<PeerSnapshot> {
+        if !self.changed.is_empty() {
+            self.snapshot_due.get_or_insert(Moment(now.0 + SNAPSHOT_DEBOUNCE).max(self.next_snapshot_not_before));
+        }
+        self.snapshot_due.take_if(|due| *due <= now)?;
+        let peers = u32::try_from(self.addresses.len()).unwrap_or(u32::MAX);
+        self.next_snapshot_not_before = Moment(now.0 + SNAPSHOT_INTERVAL_PER_PEER * peers);
+        self.take_snapshot()
     }
 
     /// Returns the state of all peers, or `None` if nothing has changed since the last call.
@@ -308,6 +322,7 @@ impl PeerProtocol {
         for node in self.membership.take_changed() {
             if self.membership.is_alive(&node) {
                 self.gossip.on_peer_joined(&node, now.at);
+                self.announcements.on_peer_joined(&node);
             } else {
                 self.sessions.on_peer_silent(&node, now.at);
             }

@@ -23,7 +23,7 @@ use announcer_node::{
         addresses,
         key::Keys,
         probe::{FailureDetector, ProbeTargets, Timing},
-        protocol::{Now, PeerProtocol, SNAPSHOT_DEBOUNCE},
+        protocol::{Now, PeerProtocol},
     },
 };
 use rand::RngExt;
@@ -111,8 +111,6 @@ pub(crate) struct Agent {
     datapath_events: Vec<DatapathEvent>,
     controller_due: Moment,
     peers_due: Option<Moment>,
-    /// When the changes in the peers' state are passed to the controller.
-    peer_snapshot_due: Option<Moment>,
     /// The node uptime at which the agent's next timer expires.
     due: Duration,
 }
@@ -157,7 +155,6 @@ impl Agent {
             datapath_events: Vec::new(),
             controller_due: now.at,
             peers_due: Some(now.at),
-            peer_snapshot_due: None,
             due: uptime,
         }
     }
@@ -263,14 +260,11 @@ impl Agent {
         self.datagrams.drain(..).for_each(|(from, bytes)| _ = peers.receive(from, &bytes, now));
         peers.tick(now);
         output.extend(peers.take_outgoing().into_iter().map(|(to, bytes)| Output::Datagram(to, bytes)));
-        if peers.has_changed() {
-            self.peer_snapshot_due.get_or_insert(Moment(now.at.0 + SNAPSHOT_DEBOUNCE));
-        }
-        if let Some(snapshot) = self.peer_snapshot_due.take_if(|at| *at <= now.at).and_then(|_| peers.take_snapshot()) {
+        if let Some(snapshot) = peers.take_due_snapshot(now.at) {
             self.controller.on_peer_tables(snapshot.tables, now.at);
             self.events.push(StateEvent::Peers(Peering { error: None, peers: snapshot.peers }));
         }
-        self.peers_due = peers.wakes_at().into_iter().chain(self.peer_snapshot_due).min();
+        self.peers_due = peers.wakes_at();
         let suspects = peers.take_suspects();
         if !suspects.is_empty() {
             suspects.iter().for_each(|node| self.detector.probe_now(node));
