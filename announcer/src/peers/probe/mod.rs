@@ -1,6 +1,7 @@
 //! The thread that runs the [`FailureDetector`] and provides its sockets and clock.
 
 mod socket;
+mod timer;
 
 use std::{io, thread, time::Duration};
 
@@ -8,12 +9,9 @@ use announcer_core::state::{Moment, NodeName, StateEvent};
 use announcer_node::peers::probe::FailureDetector;
 pub use announcer_node::peers::probe::{OwnPort, PeerAddress, ProbeTargets, Takeover, Timing};
 use ring::rand::{SecureRandom, SystemRandom};
-use tokio::{
-    sync::{mpsc, watch},
-    time::{Instant, sleep_until},
-};
+use tokio::sync::{mpsc, watch};
 
-use self::socket::Sockets;
+use self::{socket::Sockets, timer::Timer};
 
 /// Maximum time that the probe thread sleeps, so that failed sockets are reopened.
 const IDLE: Duration = Duration::from_secs(1);
@@ -73,9 +71,10 @@ impl Prober {
         let (start_sender, started) = std::sync::mpsc::sync_channel(1);
         thread::Builder::new().name("probe".to_owned()).spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let (runtime, outcome) = runtime.map_or_else(|error| (None, Err(error)), |runtime| (Some(runtime), Ok(())));
+            let parts = runtime.and_then(|runtime| Ok((runtime.block_on(async { Timer::new() })?, runtime)));
+            let (parts, outcome) = parts.map_or_else(|error| (None, Err(error)), |parts| (Some(parts), Ok(())));
             let _waits = start_sender.send(outcome);
-            runtime.map(|runtime| runtime.block_on(task.run()))
+            parts.map(|(timer, runtime)| runtime.block_on(task.run(timer)))
         })?;
         started
             .recv()
@@ -112,7 +111,7 @@ struct Task<N> {
 }
 
 impl<N: Fn() -> Moment> Task<N> {
-    async fn run(mut self) {
+    async fn run(mut self, mut timer: Timer) {
         loop {
             let wake = self.detector.wakes_at().map_or(IDLE, |at| at.since((self.now)()));
             let mut suspects = Vec::new();
@@ -130,7 +129,7 @@ impl<N: Fn() -> Moment> Task<N> {
                 }
                 Some(node) = self.from_peers.recv() => suspects.push(node),
                 () = self.sockets.readable() => {}
-                () = sleep_until(Instant::now() + wake) => {}
+                () = timer.sleep(wake) => {}
             }
             self.detector.advance((self.now)());
             // Process received frames before the timers, so that a slow thread does not declare peers dead.
