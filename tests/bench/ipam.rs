@@ -37,7 +37,7 @@ const IDLE: Duration = Duration::from_secs(30);
 #[derive(Debug, Args)]
 pub struct Options {
     /// Number of LoadBalancer Services.
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(i64::from(SMALL_POOL_SIZE) + 1..=16_000))]
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(i64::from(SMALL_POOL_SIZE) + 1..=10_240))]
     services: u32,
 }
 

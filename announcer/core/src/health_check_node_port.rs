@@ -27,7 +27,14 @@ pub fn plan(state: &ClusterState) -> BTreeMap<u16, HealthCheck> {
     if state.cilium.replaces_kube_proxy {
         return BTreeMap::new();
     }
-    let names: BTreeSet<&ObjectName> = state.served_vip_leases().flat_map(|(_, lease)| &lease.services).collect();
+    let with_port: BTreeSet<&ObjectName> = state
+        .services
+        .iter()
+        .filter(|(_, service)| service.health_check_node_port.is_some())
+        .map(|(name, _)| name)
+        .collect();
+    let leased = state.served_vip_leases_of(&with_port).into_values().flat_map(|lease| &lease.services);
+    let names: BTreeSet<&ObjectName> = leased.collect();
     names
         .into_iter()
         .filter_map(|name| {

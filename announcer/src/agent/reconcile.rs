@@ -48,7 +48,9 @@ impl Agent {
         self.publish_heartbeat(now);
         self.name_captured_packets();
         self.allocate();
-        self.publish_path_events();
+        if !self.controller.is_endpoint_update() {
+            self.publish_path_events();
+        }
         let after = self.clock.now();
         self.metrics.reconcile_seconds.observe(after.since(now).as_secs_f64());
         self.controller.on_reconciled(after.since(now), after);

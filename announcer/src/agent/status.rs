@@ -123,7 +123,7 @@ impl Agent {
             services: self.served_services().count(),
             forwarding: state.forwarding_settings(),
             passthrough_services: self.service_modes.in_passthrough().count(),
-            endpoints: self.endpoint_count(),
+            endpoints: self.endpoint_count(self.served_services()),
             maps: self.counters().map(|counters| self.maps(&counters)).unwrap_or_default(),
             bgp: self.bgp_status(),
         }
@@ -214,9 +214,9 @@ impl Agent {
         health::managed_services(state).into_keys().filter_map(|name| state.services.get_key_value(name))
     }
 
-    /// Returns the total number of endpoints of all Services that announcer manages.
-    fn endpoint_count(&self) -> usize {
-        self.served_services().filter_map(|(name, _)| self.controller.state().endpoints.get(name)).map(Vec::len).sum()
+    /// Returns the total number of endpoints of `services`.
+    fn endpoint_count<'s>(&self, services: impl Iterator<Item = (&'s ObjectName, &'s Service)>) -> usize {
+        services.filter_map(|(name, _)| self.controller.state().endpoints.get(name)).map(Vec::len).sum()
     }
 
     fn counters(&self) -> Option<Counters> {
@@ -262,6 +262,7 @@ impl Agent {
         let unhealthy = health.unhealthy().take(MAX_UNHEALTHY_SERIES);
         let leases = self.controller.state().served_vip_leases();
         let vip_services = leases.flat_map(|(vip, lease)| lease.services.iter().map(|name| (*vip, name.clone())));
+        let served: Vec<_> = self.served_services().collect();
         Readings {
             services_by_health: count_verdicts(&health),
             unhealthy: unhealthy
@@ -275,11 +276,11 @@ impl Agent {
             vips,
             vips_led: self.controller.led_vips(&self.datapath).len(),
             vips_without_leader: self.vips_without_leader(),
-            services: self.served_services().count(),
-            services_waiting: self.served_services().filter(|(_, service)| service.ingress.is_empty()).count(),
+            services: served.len(),
+            services_waiting: served.iter().filter(|(_, service)| service.ingress.is_empty()).count(),
             problems: count_problems(&health),
             pools: self.pool_readings(),
-            endpoints: self.endpoint_count(),
+            endpoints: self.endpoint_count(served.into_iter()),
             passthrough: self.service_modes.in_passthrough().cloned().collect(),
             conflicts: self.controller.conflicting_hosts().map(|(vip, host)| (vip, host.clone())).collect(),
             peers_alive: self

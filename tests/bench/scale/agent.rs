@@ -8,7 +8,7 @@ use announcer::datapath::{
 };
 use announcer_core::{
     election::{Election, ElectionCache, ElectionSettings},
-    forwarding::{DatapathOptions, Planner},
+    forwarding::{DatapathOptions, Forwarding, Planner},
     state::{
         ClusterState, Moment,
         event::{StateEvent, WatchUpdate},
@@ -28,6 +28,7 @@ struct Agent {
     election_cache: ElectionCache,
     election: Election,
     planner: Planner,
+    forwarding: Forwarding,
     forwarder: Datapath,
 }
 
@@ -57,13 +58,13 @@ impl Agent {
         let fold = lap(&mut step)?;
         self.election_cache.update(&mut self.election, &self.state, now(), &ElectionSettings::default());
         let elect = lap(&mut step)?;
-        let forwarding = self.planner.plan(&self.state, &self.election, DatapathOptions::default());
+        self.planner.update(&mut self.forwarding, &self.state, &self.election, DatapathOptions::default());
         let plan = lap(&mut step)?;
-        let applied = self.forwarder.apply(&forwarding, now())?;
+        let applied = self.forwarder.apply(&self.forwarding, now())?;
         let write = lap(&mut step)?;
         let clock = begun.elapsed().as_secs_f64() * 1_000.0;
         ensure!(applied.refused.is_empty(), "refused: {:?}", applied.refused.first());
-        ensure!(forwarding.refused.is_empty(), "refused: {:?}", forwarding.refused.first());
+        ensure!(self.forwarding.refused.is_empty(), "refused: {:?}", self.forwarding.refused.first());
         ensure!(applied.writes > 0, "nothing was written");
         Ok(Steps { clock, fold, elect, plan, write })
     }
@@ -84,6 +85,7 @@ pub(super) fn measure(nodes: u8, services: u32, changes: u32) -> Result<Row> {
         election_cache: ElectionCache::default(),
         election: Election::default(),
         planner: Planner::default(),
+        forwarding: Forwarding::default(),
         forwarder,
     };
     let sync = agent.turn(cluster.lists(link))?;

@@ -72,10 +72,11 @@ fn reconciles(agent: &Agent) -> Result<Vec<(f64, u64)>> {
 fn wait_idle(agent: &Agent) -> Result<()> {
     let (mut last, mut since) = (0, Instant::now());
     wait_for("the agent is idle", TIMEOUT, || {
-        std::thread::sleep(Duration::from_secs(1));
+        // A scrape assesses the health of every Service, so frequent ones would slow the agent down.
+        std::thread::sleep(Duration::from_secs(5));
         let writes = super::super::ipam::writes(agent)?;
-        // A single write is a heartbeat.
-        if writes > std::mem::replace(&mut last, writes) + 2 {
+        // A few writes are Lease renewals.
+        if writes > std::mem::replace(&mut last, writes) + 4 {
             since = Instant::now();
         }
         Ok(since.elapsed() > Duration::from_secs(15))

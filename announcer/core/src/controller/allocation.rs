@@ -57,6 +57,8 @@ pub(super) struct AllocationSchedule {
     leaderless: BTreeSet<(IpAddr, bool, bool)>,
     /// Hash of the current VIP leaders and node eligibility; see [`leaders_hash`].
     leaders: u64,
+    /// The generation of the forwarding plan for which `leaderless` and `leaders` were computed.
+    leaders_generation: Option<u64>,
     /// When the status of Services and policies must be updated to show the current VIP leaders. `None` if it is up to
     /// date.
     leaders_due: Option<Moment>,
@@ -150,12 +152,14 @@ impl Controller {
             self.allocation = AllocationSchedule::default();
             return Allocation::NotAllocator;
         }
-        let vips = self.election.vips.iter().map(|(vip, decision)| {
-            // Between being elected and claiming the VIP, a node runs duplicate address detection.
-            (*vip, decision.leader.is_none(), self.state.leader(*vip).0.is_none())
-        });
-        self.allocation.set_leaderless(vips.filter(|(_, first, second)| *first || *second).collect());
-        self.allocation.set_leaders(leaders_hash(&self.state, now), now);
+        if self.allocation.leaders_generation.replace(self.generation) != Some(self.generation) {
+            let vips = self.election.vips.iter().map(|(vip, decision)| {
+                // Between being elected and claiming the VIP, a node runs duplicate address detection.
+                (*vip, decision.leader.is_none(), self.state.leader(*vip).0.is_none())
+            });
+            self.allocation.set_leaderless(vips.filter(|(_, first, second)| *first || *second).collect());
+            self.allocation.set_leaders(leaders_hash(&self.state, now), now);
+        }
         self.allocation.is_up_to_date &= !self.allocation.health.update(&self.state, now);
         let (due, next_assessment) = (self.allocation.due(now, is_writing), self.allocation.health.next_assessment());
         self.allocation.next_check = Some(due.map_or(next_assessment, |due| due.min(next_assessment)));

@@ -68,21 +68,36 @@ impl Controller {
     ///
     /// These are VIPs that another host uses, and new VIPs that are waiting for duplicate address detection. Detection
     /// never delays a failover.
-    pub(super) fn withhold_contested_vips(&mut self, probing: &BTreeSet<IpAddr>, maps: &impl Maps, now: Moment) {
+    ///
+    /// `is_elected_new` is false if `elected` is the same as in the last call. Returns whether `election` may have changed.
+    pub(super) fn withhold_contested_vips(
+        &mut self,
+        is_elected_new: bool,
+        probing: &BTreeSet<IpAddr>,
+        maps: &impl Maps,
+        now: Moment,
+    ) -> bool {
         let vips = &self.elected.vips;
+        let recorded = self.state.vip_leases.iter().filter_map(|(vip, lease)| Some((vip, lease.conflict.as_ref()?)));
+        let recorded: BTreeMap<_, _> = recorded.collect();
         let mut candidates = BTreeMap::new();
         let announced = vips.iter().filter(|(_, decision)| !decision.leader_links.is_empty());
         for (vip, decision) in announced.filter(|_| self.settings.conflict_detection) {
             let first = decision.reason == Reason::Vacant && !maps.is_answered(*vip);
-            let recorded = self.state.vip_leases.get(vip).and_then(|lease| lease.conflict.clone());
+            let recorded = recorded.get(vip).copied().cloned();
             if first || recorded.is_some() {
                 candidates.insert(*vip, Candidate { first, recorded });
             }
         }
         let announces = |vip: &IpAddr| vips.get(vip).is_some_and(|decision| !decision.leader_links.is_empty());
         let resolved = self.conflicts.detection.update(&candidates, announces, probing, now);
-        self.conflicts.withheld = self.conflicts.detection.withheld().filter(|vip| vips.contains_key(vip)).collect();
-        if self.election != self.elected {
+        let withheld = self.conflicts.detection.withheld().filter(|vip| vips.contains_key(vip)).collect();
+        let before = std::mem::replace(&mut self.conflicts.withheld, withheld);
+        for vip in &before {
+            self.forwarding.vips.entry(*vip).and_modify(|entry| entry.check_conflict = false);
+        }
+        let may_change = is_elected_new || !before.is_empty() || !self.conflicts.withheld.is_empty();
+        if may_change && self.election != self.elected {
             self.election.clone_from(&self.elected);
         }
         for vip in &self.conflicts.withheld {
@@ -108,6 +123,7 @@ impl Controller {
             }
         });
         self.actions.push(Action::RecordConflicts(records.collect()));
+        may_change
     }
 
     /// Configures the datapath to report ARP and NDP replies from other hosts. This applies to each VIP that this node

@@ -114,6 +114,12 @@ pub struct Controller {
     election: Election,
     planner: Planner,
     forwarding: Forwarding,
+    /// See [`Forwarding::generation`].
+    generation: u64,
+    /// See [`Self::is_endpoint_update`].
+    is_endpoint_update: bool,
+    /// Whether [`Self::reconcile_now`] has been called since the last reconcile, which then skips no work.
+    is_reconcile_forced: bool,
     conflicts: AddressConflicts,
     takeovers: Takeovers,
     peer_tables: PeerTables,
@@ -147,6 +153,9 @@ impl Controller {
             election: Election::default(),
             planner: Planner::default(),
             forwarding: Forwarding::default(),
+            generation: 0,
+            is_endpoint_update: false,
+            is_reconcile_forced: false,
             conflicts: AddressConflicts::default(),
             takeovers: Takeovers::default(),
             peer_tables: PeerTables::default(),
@@ -217,6 +226,7 @@ impl Controller {
 
     /// Makes the next [`Self::tick`] request a reconcile, because something outside the cluster state has changed.
     pub fn reconcile_now(&mut self, now: Moment) {
+        self.is_reconcile_forced = true;
         self.debounce.no_later_than(now);
     }
 
@@ -250,7 +260,7 @@ impl Controller {
         }
         self.publish_tables(maps, now);
         if self.has_unneeded_tables(maps, now) {
-            self.reconcile_now(now);
+            self.debounce.no_later_than(now);
         }
     }
 

@@ -48,17 +48,29 @@ impl Controller {
         self.admit();
         self.state.observe_proxies(facts.proxies, !maps.has_expired());
         let settings = self.election_settings();
-        self.election_cache.update(&mut self.elected, &self.state, now, &settings);
-        self.withhold_contested_vips(&facts.probing, maps, now);
+        let is_elected_new = self.election_cache.update(&mut self.elected, &self.state, now, &settings);
+        let is_election_new = self.withhold_contested_vips(is_elected_new, &facts.probing, maps, now);
         // The plan depends on the claims. They hold even if the Leases cannot be written.
         self.claim(now);
-        self.forwarding = self.planner.plan(&self.state, &self.election, self.datapath_options(now));
+        let options = self.datapath_options(now);
+        let is_only_endpoints = self.planner.update(&mut self.forwarding, &self.state, &self.election, options);
+        let is_forced = std::mem::take(&mut self.is_reconcile_forced);
+        self.is_endpoint_update = is_only_endpoints && !is_election_new && !is_forced && self.is_programmed;
+        self.generation += u64::from(!self.is_endpoint_update);
+        self.forwarding.generation = Some(self.generation);
         self.forwarding.peer_tables = self.view_of_peers(now);
         self.report_answers_for_withheld();
         self.note_node_states(maps, now);
         if let Some(at) = self.election.next_check {
             self.debounce.after_cooldown(at);
         }
+    }
+
+    /// Whether the last reconcile changed nothing but endpoints. The caller can then skip the work that depends only on
+    /// VIPs, leaders and forwarding modes, which takes most of the time in a large cluster.
+    #[must_use]
+    pub fn is_endpoint_update(&self) -> bool {
+        self.is_endpoint_update
     }
 
     /// Handles a successful write of the forwarding plan to the BPF maps. The datapath is now ready for traffic, so
@@ -76,7 +88,9 @@ impl Controller {
         }
         self.publish_tables(maps, now);
         self.probe_addresses(now);
-        self.actions.push(Action::Announce(self.announced_links(maps)));
+        if !self.is_endpoint_update {
+            self.actions.push(Action::Announce(self.announced_links(maps)));
+        }
         self.actions.push(Action::WriteHolders(self.holder_writes(maps, now)));
     }
 

@@ -27,8 +27,14 @@ pub struct ElectionCache {
 
 impl ElectionCache {
     /// Updates `election` by calling [`plan`] if the inputs have changed or a timer has expired. `election` must be the
-    /// result of the previous call.
-    pub fn update(&mut self, election: &mut Election, state: &ClusterState, now: Moment, settings: &ElectionSettings) {
+    /// result of the previous call. Returns whether the election ran.
+    pub fn update(
+        &mut self,
+        election: &mut Election,
+        state: &ClusterState,
+        now: Moment,
+        settings: &ElectionSettings,
+    ) -> bool {
         let revisions = &state.inputs.revisions;
         let revision = revisions.cluster_revision();
         let checked_revision = std::mem::replace(&mut self.service_revision, revisions.last());
@@ -43,22 +49,19 @@ impl ElectionCache {
         let digest = |vip: &IpAddr, lease: &VipLease| placement_digest(state, &contests, (*vip, lease), settings);
         let has_placement_changed = || {
             let changed: BTreeSet<_> = revisions.services_changed_since(checked_revision).collect();
-            if changed.is_empty() {
-                return false;
-            }
-            let is_affected = |lease: &VipLease| lease.services.iter().any(|service| changed.contains(service));
-            let mut affected = state.served_vip_leases().filter(|(_, lease)| is_affected(lease));
-            affected.any(|(vip, lease)| self.placements.get(vip) != Some(&digest(vip, lease)))
+            let affected = state.served_vip_leases_of(&changed);
+            affected.iter().any(|(vip, lease)| self.placements.get(vip) != Some(&digest(vip, lease)))
         };
         if self.inputs.as_ref().is_some_and(is_unchanged)
             && election.next_check.is_some_and(|at| now < at)
             && !has_placement_changed()
         {
-            return;
+            return false;
         }
         *election = plan(state, now, settings, &mut self.timers);
         self.inputs = Some((revision, state.links.clone(), settings.clone()));
         self.placements = state.served_vip_leases().map(|(vip, lease)| (*vip, digest(vip, lease))).collect();
+        true
     }
 }
 

@@ -12,10 +12,9 @@ use crate::{
     state::{ClusterState, Link, ObjectName, Protocol},
 };
 
-/// The previous forwarding plan and its inputs.
+/// The inputs of the previous forwarding plan.
 #[derive(Debug)]
-pub(super) struct PreviousPlan {
-    pub(super) plan: Forwarding,
+pub(super) struct PlanInputs {
     /// The cluster revision from which the plan was computed. See `state::revisions`.
     cluster_revision: u64,
     revision: u64,
@@ -24,11 +23,10 @@ pub(super) struct PreviousPlan {
     options: DatapathOptions,
 }
 
-impl PreviousPlan {
-    pub(super) fn new(state: &ClusterState, election: &Election, options: DatapathOptions, plan: Forwarding) -> Self {
+impl PlanInputs {
+    pub(super) fn new(state: &ClusterState, election: &Election, options: DatapathOptions) -> Self {
         let revisions = &state.inputs.revisions;
         Self {
-            plan,
             cluster_revision: revisions.cluster_revision(),
             revision: revisions.last(),
             links: state.links.clone(),
@@ -39,18 +37,14 @@ impl PreviousPlan {
 
     /// Whether only endpoints have changed since this plan was computed. Returns false if the state does not track
     /// revisions.
-    pub(super) fn differs_only_by_endpoints(
-        &self,
-        state: &ClusterState,
-        election: &Election,
-        options: DatapathOptions,
-    ) -> bool {
+    fn differs_only_by_endpoints(&self, state: &ClusterState, election: &Election, options: DatapathOptions) -> bool {
         let revisions = &state.inputs.revisions;
         self.cluster_revision == revisions.cluster_revision()
             && self.cluster_revision != 0
             && self.options == options
             && self.links == state.links
-            && self.election == *election
+            && self.election.node_states == election.node_states
+            && self.election.vips == election.vips
     }
 }
 
@@ -60,28 +54,38 @@ fn frontends_of(vip: IpAddr) -> std::ops::RangeInclusive<Frontend> {
 }
 
 impl Planner {
-    pub(super) fn update_changed(
+    /// Updates `plan`, which must be the last result of this planner, to equal [`Self::plan`]. Returns true if only
+    /// endpoints have changed, and no port has changed its forwarding mode.
+    pub fn update(
         &mut self,
-        mut previous: PreviousPlan,
+        plan: &mut Forwarding,
         state: &ClusterState,
         election: &Election,
-    ) -> PreviousPlan {
+        options: DatapathOptions,
+    ) -> bool {
+        let previous = self.previous.as_mut();
+        let Some(previous) = previous.filter(|previous| previous.differs_only_by_endpoints(state, election, options))
+        else {
+            *plan = self.plan(state, election, options);
+            return false;
+        };
         let revisions = &state.inputs.revisions;
-        let changed: BTreeSet<&ObjectName> = revisions.services_changed_since(previous.revision).collect();
-        previous.revision = revisions.last();
-        let plan = &mut previous.plan;
+        let since = std::mem::replace(&mut previous.revision, revisions.last());
+        let changed: BTreeSet<&ObjectName> = revisions.services_changed_since(since).collect();
         let had_pods_outside = changed
             .iter()
             .any(|name| self.backends.get(*name).is_some_and(|cached| !cached.pods_outside_ranges.is_empty()));
         let reserved = reserved_addresses(state);
-        for (vip, lease) in state.served_vip_leases() {
-            if lease.services.iter().any(|name| changed.contains(name)) {
-                let frontends: Vec<Frontend> =
-                    plan.services.range(frontends_of(*vip)).map(|(frontend, _)| *frontend).collect();
-                frontends.iter().for_each(|frontend| _ = plan.services.remove(frontend));
-                plan.over_limit.remove(vip);
-                self.add_vip(plan, state, election, &reserved, (*vip, lease));
-            }
+        let mut has_same_modes = true;
+        for (vip, lease) in state.served_vip_leases_of(&changed) {
+            let modes = |plan: &Forwarding| -> Vec<_> {
+                plan.services.range(frontends_of(vip)).map(|(frontend, one)| (*frontend, one.passthrough)).collect()
+            };
+            let before = modes(plan);
+            before.iter().for_each(|(frontend, _)| _ = plan.services.remove(frontend));
+            plan.over_limit.remove(&vip);
+            self.add_vip(plan, state, election, &reserved, (vip, lease));
+            has_same_modes &= before == modes(plan);
         }
         let has_pods_outside = |name: &&ObjectName| {
             !cached_backends(&mut self.backends, &self.roles, state, name).pods_outside_ranges.is_empty()
@@ -89,6 +93,6 @@ impl Planner {
         if had_pods_outside || changed.iter().any(has_pods_outside) {
             plan.sources = self.sources(state, plan);
         }
-        previous
+        has_same_modes
     }
 }

@@ -120,12 +120,17 @@ proptest! {
         batches in prop::collection::vec(prop::collection::vec(any_change(), 1..4), 1..20),
     ) {
         let (mut state, mut election) = cluster_with_bfd();
-        let mut planner = Planner::default();
+        let (mut planner, mut plan) = (Planner::default(), Forwarding::default());
         for batch in batches {
             batch.into_iter().for_each(|change| change.apply(&mut state, &mut election));
-            let next = planner.plan(&state, &election, DatapathOptions::default());
-            let mut fresh = Planner::default();
-            prop_assert_eq!(next, fresh.plan(&state, &election, DatapathOptions::default()));
+            state.admit();
+            let before = plan.clone();
+            let is_only_endpoints = planner.update(&mut plan, &state, &election, DatapathOptions::default());
+            prop_assert_eq!(&plan, &Planner::default().plan(&state, &election, DatapathOptions::default()));
+            let modes = |plan: &Forwarding| -> Vec<_> {
+                plan.services.iter().map(|(at, backend)| (*at, backend.passthrough, backend.ranges.clone())).collect()
+            };
+            prop_assert!(!is_only_endpoints || plan.vips == before.vips && modes(&plan) == modes(&before));
         }
     }
 }

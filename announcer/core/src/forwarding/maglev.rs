@@ -15,8 +15,21 @@ use crate::{
 };
 
 /// The number of ready endpoints on each node, sorted by node name. Nodes with no endpoints are omitted.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, Eq, PartialOrd, Ord, Default)]
 pub struct Weights(Arc<[(NodeName, u32)]>);
+
+impl PartialEq for Weights {
+    /// Most comparisons are between clones, and `Arc` does not compare the pointers of slices first.
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0) || self.0 == other.0
+    }
+}
+
+impl std::hash::Hash for Weights {
+    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+        self.0.hash(state);
+    }
+}
 
 impl Weights {
     /// Returns the number of nodes.

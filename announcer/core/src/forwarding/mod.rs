@@ -28,7 +28,7 @@ use ipnet::IpNet;
 use self::{
     addresses::{PodRanges, may_serve_at, reserved_addresses},
     backends::{CachedBackends, NodeRoles},
-    incremental::PreviousPlan,
+    incremental::PlanInputs,
     maglev::Weights,
     table_sync::PeerTableView,
 };
@@ -80,6 +80,9 @@ pub struct Forwarding {
     pub uses_tunnels: bool,
     /// Service settings that were rejected and are not programmed into the datapath.
     pub refused: BTreeSet<ServiceRefusal>,
+    /// Plans with the same generation differ only in endpoints and their Maglev tables. They have the same VIPs, leaders,
+    /// frontends, forwarding modes and source ranges. `None` means that anything may have changed.
+    pub generation: Option<u64>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -252,7 +255,7 @@ pub struct DatapathOptions {
 pub struct Planner {
     roles: NodeRoles,
     backends: BTreeMap<ObjectName, CachedBackends>,
-    previous: Option<PreviousPlan>,
+    previous: Option<PlanInputs>,
 }
 
 impl Planner {
@@ -260,13 +263,8 @@ impl Planner {
     /// leave the same Services to kube-proxy or Cilium.
     #[must_use]
     pub fn plan(&mut self, state: &ClusterState, election: &Election, options: DatapathOptions) -> Forwarding {
-        let previous =
-            self.previous.take().filter(|previous| previous.differs_only_by_endpoints(state, election, options));
-        let previous = match previous {
-            Some(previous) => self.update_changed(previous, state, election),
-            None => PreviousPlan::new(state, election, options, self.plan_all(state, election, options)),
-        };
-        self.previous.insert(previous).plan.clone()
+        self.previous = Some(PlanInputs::new(state, election, options));
+        self.plan_all(state, election, options)
     }
 
     /// Computes the forwarding plan from scratch.

@@ -79,9 +79,9 @@ impl NodeTables {
         fingerprints: &mut TableFingerprints,
     ) -> Self {
         let mut published = Self { complete: true, ..Self::default() };
-        let mut current = BTreeMap::new();
-        for (frontend, history, flows) in histories {
-            let newest = fingerprints.of(frontend, &history.newest, &mut current);
+        let mut lists = Vec::new();
+        for (position, (frontend, history, flows)) in histories.enumerate() {
+            let newest = fingerprints.of(position, &history.newest);
             let hash = finalise(frontend_hash(&frontend));
             let digest = finalise(hash ^ newest);
             published.newest_digests[hash as usize % SHARDS] ^= digest as u32;
@@ -90,11 +90,10 @@ impl NodeTables {
             let earlier = earlier.map(|earlier| finalise(digest ^ earlier.table.fingerprint()));
             published.digest ^= earlier.fold(digest, u64::wrapping_add);
             if !is_plain(history) || flows.displaced > 0 {
-                published.lists.insert(frontend, peer_table_list(history, flows));
+                lists.push((frontend, peer_table_list(history, flows)));
             }
         }
-        fingerprints.0 = current;
-        published
+        Self { lists: lists.into_iter().collect(), ..published }
     }
 }
 
@@ -124,18 +123,19 @@ fn magnitude(flows: u64) -> u64 {
     flows.checked_ilog10().map_or(0, |zeros| 10_u64.pow(zeros))
 }
 
-/// Caches the fingerprint of each frontend's newest Maglev table.
+/// Caches the fingerprint of each frontend's newest Maglev table, by the frontend's position in the list of all.
 #[derive(Debug, Clone, Default)]
-pub struct TableFingerprints(BTreeMap<Frontend, (Table, u64)>);
+pub struct TableFingerprints(Vec<(Table, u64)>);
 
 impl TableFingerprints {
-    fn of(&self, frontend: Frontend, table: &Table, current: &mut BTreeMap<Frontend, (Table, u64)>) -> u64 {
-        let fingerprint = match self.0.get(&frontend) {
-            Some((cached, fingerprint)) if cached == table => *fingerprint,
-            _ => table.fingerprint(),
-        };
-        current.insert(frontend, (table.clone(), fingerprint));
-        fingerprint
+    /// Returns the fingerprint of `table`. The caller must visit the positions in order, starting at 0.
+    fn of(&mut self, position: usize, table: &Table) -> u64 {
+        match self.0.get_mut(position) {
+            Some((cached, _)) if cached == table => {}
+            Some(outdated) => *outdated = (table.clone(), table.fingerprint()),
+            None => self.0.push((table.clone(), table.fingerprint())),
+        }
+        self.0[position].1
     }
 }
 

@@ -12,10 +12,14 @@
 //! A Service that is not admitted has no map entries. It is in passthrough mode, unless that would weaken its source
 //! ranges; then no client is admitted.
 
-use std::{collections::BTreeMap, fmt, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    net::IpAddr,
+};
 
 use super::{
-    ClusterState, Family, ObjectName, Service,
+    ClusterState, Family, ObjectName, Service, VipLease,
     limits::{Limit, Resource, Scope},
 };
 use crate::{names, status_reason::StatusReason};
@@ -73,6 +77,8 @@ pub struct Admission {
     /// The cluster revision from which the result was computed.
     revision: u64,
     admitted: BTreeMap<ObjectName, Amounts>,
+    /// The VIPs whose Leases list each Service.
+    vips: BTreeMap<ObjectName, Vec<IpAddr>>,
     /// The Services that are not admitted, by UID.
     refused: BTreeMap<String, OverLimit>,
     /// The number of admitted IPv4 and IPv6 prefixes of each Service with source ranges, and the Service revision from
@@ -112,6 +118,16 @@ impl ClusterState {
         is_changed
     }
 
+    /// Returns the served VIP Leases that list any of `services`.
+    pub(crate) fn served_vip_leases_of(&self, services: &BTreeSet<&ObjectName>) -> BTreeMap<IpAddr, &VipLease> {
+        if self.admission.revision != 0 && self.admission.revision == self.inputs.revisions.cluster_revision() {
+            let vips = services.iter().filter_map(|name| self.admission.vips.get(*name)).flatten();
+            return vips.filter_map(|vip| Some((*vip, self.served_vip_lease(*vip)?))).collect();
+        }
+        let is_listing = |lease: &VipLease| lease.services.iter().any(|name| services.contains(name));
+        self.served_vip_leases().filter(|(_, lease)| is_listing(lease)).map(|(vip, lease)| (*vip, lease)).collect()
+    }
+
     fn next_admission(&self) -> Admission {
         let mut vips = BTreeMap::<&ObjectName, Vec<IpAddr>>::new();
         for (vip, lease) in self.served_vip_leases() {
@@ -120,6 +136,7 @@ impl ClusterState {
         let mut next = Admission::default();
         let mut requests = Vec::new();
         for (name, vips) in vips {
+            let vips = next.vips.entry(name.clone()).or_insert(vips);
             let Some(service) = self.services.get(name) else { continue };
             let fallback = self.fallback(service);
             let mut ranges = 0;

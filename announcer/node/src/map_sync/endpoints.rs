@@ -36,7 +36,7 @@ pub(super) type WantedEndpoints<'p> = BTreeMap<EndpointKey, (bool, &'p ObjectNam
 /// flows if it does so on any port.
 pub(super) fn wanted(plan: &Forwarding) -> WantedEndpoints<'_> {
     let mut wanted = WantedEndpoints::new();
-    for (frontend, backend) in &plan.services {
+    for (frontend, backend) in plan.services.iter().filter(|(_, backend)| !backend.local.is_empty()) {
         let tag = tag(&backend.service, frontend.protocol);
         for (address, takes_new) in &backend.local {
             wanted.entry((*address, tag)).or_insert((false, &backend.service)).0 |= takes_new;

@@ -9,20 +9,15 @@
 //!
 //! [`MapSync`] keeps a copy of the maps, so that a pass writes only the differences and need not read them back.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use announcer_core::{
-    forwarding::{Forwarding, Vip, table_history::Table},
+    forwarding::{Forwarding, table_history::Table},
     state::Moment,
 };
 use announcer_ebpf::abi::{
     Addr, BloomFilter, CaptureFilter, MAX_VIPS, POLICY_BY_UDP, POLICY_REPLY_BY_LEADER, POLICY_SILENT,
-    RUNTIME_CAPTURING, RUNTIME_EXPIRED, Runtime, ServiceKey, TICK_SHIFT, Ticks, VIP_CONFLICT_CHECK, VIP_PASS_REQUESTS,
-    VIP_PASSTHROUGH, VipEntry, addr_bit, hash_addr, mac_bit,
+    RUNTIME_CAPTURING, RUNTIME_EXPIRED, Runtime, ServiceKey, TICK_SHIFT, Ticks, VipEntry, addr_bit, hash_addr, mac_bit,
 };
 use announcer_ebpf::{
     liveness::{PEER_STATES_AFTER, agent_silence},
@@ -31,7 +26,7 @@ use announcer_ebpf::{
 use tracing::warn;
 
 use super::{
-    Applied, Refusal, adopt,
+    Applied, adopt,
     endpoints::{self, Endpoints},
     flow_key,
     flow_scan::LastScan,
@@ -97,12 +92,14 @@ pub struct MapSync<S> {
     pub(super) endpoints: Endpoints,
     ranges: Ranges,
     filter: BloomFilter,
-    vip_indices: IndexPool,
+    pub(super) vip_indices: IndexPool,
     sources: Sources,
     pub(super) id: u32,
     pub(super) last_scan: LastScan,
     pub(super) leader_change: LeaderChange,
     warned_of_key: bool,
+    /// The generation of the last plan, if all of that plan was written.
+    written_generation: Option<u64>,
 }
 
 impl<S: Store> MapSync<S> {
@@ -148,6 +145,7 @@ impl<S: Store> MapSync<S> {
             last_scan: LastScan::default(),
             leader_change: LeaderChange::default(),
             warned_of_key: false,
+            written_generation: None,
             store,
         })
     }
@@ -158,12 +156,15 @@ impl<S: Store> MapSync<S> {
     /// Fails if a map or the index journal cannot be written. The next call resumes where this one stopped.
     pub fn apply(&mut self, plan: &Forwarding, now: Moment, ticks: Ticks) -> Result<Applied, Error> {
         let mut pass = SyncPass { now, ticks, applied: Applied::default() };
-        let written = self.write(plan, &mut pass);
+        let has_same_vips = self.written_generation.is_some() && self.written_generation == plan.generation;
+        let written = self.write(plan, has_same_vips, &mut pass);
+        self.written_generation = plan.generation.filter(|_| written.is_ok() && pass.refused.is_empty());
         services::fail_closed(&mut self.services, plan, &self.ranges, &mut self.store, &mut pass);
         written.map(|()| pass.applied)
     }
 
-    fn write(&mut self, plan: &Forwarding, pass: &mut SyncPass) -> Result<(), Error> {
+    /// `has_same_vips` means that the maps already have exactly the plan's VIPs, leaders and frontends.
+    fn write(&mut self, plan: &Forwarding, has_same_vips: bool, pass: &mut SyncPass) -> Result<(), Error> {
         let ticks = pass.ticks;
         let slots = self.links.slots();
         self.arena.reclaim(ticks);
@@ -182,7 +183,9 @@ impl<S: Store> MapSync<S> {
         }
         let endpoints = endpoints::wanted(plan);
         self.ranges.write(plan, &mut self.store, pass)?;
-        self.add_vips(plan, pass)?;
+        if !has_same_vips {
+            self.add_vips(plan, pass)?;
+        }
         self.endpoints.write(&endpoints, &mut self.store, pass)?;
         let vips = &self.vips;
         let access = ArenaAccess {
@@ -195,20 +198,26 @@ impl<S: Store> MapSync<S> {
             vips: &|addr| vips.get(&addr).map(|(index, _)| *index),
         };
         services::write(&mut self.services, plan, access, &mut self.service_reserve, pass)?;
-        self.write_leadership(plan, &slots, pass)?;
+        if !has_same_vips {
+            self.write_leadership(plan, &slots, pass)?;
+        }
 
-        let exact = self.wanted_filter(plan, &endpoints);
+        let exact = self.with_peers(self.wanted_filter(plan, has_same_vips, &endpoints));
         self.set_filter(union(&self.filter, &exact), pass)?;
         self.set_filter(exact, pass)?;
-        services::remove(&mut self.services, plan, &mut self.arena, &mut self.store, pass)?;
+        if !has_same_vips {
+            services::remove(&mut self.services, plan, &mut self.arena, &mut self.store, pass)?;
+        }
         self.ranges.remove(self.services.values().map(|service| &service.entry), pass);
-        self.remove_vips(plan, pass)?;
+        if !has_same_vips {
+            self.remove_vips(plan, pass)?;
+        }
         self.endpoints.remove(&endpoints, &mut self.store, pass)?;
         self.release_nodes(plan, ticks);
         self.nodes.remove(plan, &slots, &mut self.store, pass)?;
         self.sources.remove(plan, &mut self.store, pass)?;
         // Update the filter again, because the MACs of departed peers have only just been removed.
-        self.set_filter(self.wanted_filter(plan, &endpoints), pass)?;
+        self.set_filter(self.with_peers(exact), pass)?;
         self.compact_journal()
     }
 
@@ -321,94 +330,26 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Allocates an index for each new VIP and writes its entry, without marking this node as the leader yet. The
-    /// datapath ignores these VIPs until they are added to the Bloom filter.
-    fn add_vips(&mut self, plan: &Forwarding, pass: &mut SyncPass) -> Result<(), Error> {
-        for (vip, wanted) in &plan.vips {
-            let addr = Addr::from(*vip);
-            if self.vips.contains_key(&addr) {
-                continue;
-            }
-            let Some(index) = self.vip_indices.take(1) else {
-                refuse_vip(*vip, plan, pass);
-                continue;
-            };
-            let entry = entry(addr, &Vip { leader_links: BTreeSet::new(), ..wanted.clone() }, &BTreeMap::new());
-            let written = self.store.clear_vip_counters(index).and_then(|()| self.store.set_vip(index, &entry));
-            match written {
-                Ok(()) => _ = self.vips.insert(addr, (index, entry)),
-                Err(error) => {
-                    self.vip_indices.release(index, 1);
-                    let Error::Full { .. } = error else { return Err(error) };
-                    refuse_vip(*vip, plan, pass);
-                }
-            }
-            pass.writes += 1;
-        }
-        Ok(())
-    }
-
-    /// Writes each VIP's election term and flags, and the interfaces on which this node announces it as the leader.
-    fn write_leadership(
-        &mut self,
+    /// Computes the Bloom filter from the VIPs and endpoints in the forwarding plan.
+    fn wanted_filter(
+        &self,
         plan: &Forwarding,
-        slots: &BTreeMap<String, u32>,
-        pass: &mut SyncPass,
-    ) -> Result<(), Error> {
-        for (vip, wanted) in &plan.vips {
-            let addr = Addr::from(*vip);
-            let Some((index, written)) = self.vips.get_mut(&addr) else { continue };
-            let leader = wanted.leader.as_ref().and_then(|name| Some((name, plan.nodes.get(name)?)));
-            // This node's own replies need no detour.
-            let leader = leader.filter(|(_, node)| plan.uses_tunnels && !node.me);
-            let replies_by = leader.and_then(|(name, _)| self.nodes.index(name)).map_or(0, VipEntry::replies_by);
-            let entry = entry(addr, wanted, slots);
-            let entry = VipEntry { flags: entry.flags | replies_by, ..entry };
-            let now = self.store.vip(*index);
-            if is_yielded(written, &now) && entry.leader_links != 0 && entry.term < now.term {
-                // The datapath has yielded to a higher claim that this plan does not reflect yet.
-                continue;
-            }
-            // Compare with the BPF map, not the cached copy, because something else may have changed the map.
-            if now != entry {
-                self.store.set_vip(*index, &entry)?;
-                pass.writes += 1;
-            }
-            *written = entry;
-        }
-        Ok(())
-    }
-
-    /// Whether any VIP's BPF map entry differs from what the agent last wrote. A difference does not count if the
-    /// datapath caused it by giving up the VIP to a node with a higher election term.
-    pub fn was_modified_externally(&self) -> bool {
-        self.vips.values().any(|(index, written)| {
-            let now = self.store.vip(*index);
-            now != *written && !(is_yielded(written, &now) && now.term > written.term)
-        })
-    }
-
-    fn remove_vips(&mut self, plan: &Forwarding, pass: &mut SyncPass) -> Result<(), Error> {
-        let gone: Vec<Addr> = self.vips.keys().filter(|addr| !plan.vips.contains_key(&addr.ip())).copied().collect();
-        for addr in gone {
-            self.store.remove_vip(addr)?;
-            if let Some((index, _)) = self.vips.remove(&addr) {
-                self.vip_indices.retire(index, 1, pass.ticks);
-            }
-            pass.writes += 1;
-        }
-        Ok(())
-    }
-
-    /// Computes the Bloom filter from the VIPs and endpoints in the forwarding plan and the peers in the BPF maps.
-    fn wanted_filter(&self, plan: &Forwarding, endpoints: &endpoints::WantedEndpoints<'_>) -> BloomFilter {
+        has_same_vips: bool,
+        endpoints: &endpoints::WantedEndpoints<'_>,
+    ) -> BloomFilter {
         let mut filter = BloomFilter::default();
-        let is_planned = |vip: &&Addr| plan.vips.contains_key(&vip.ip());
+        let is_planned = |vip: &&Addr| has_same_vips || plan.vips.contains_key(&vip.ip());
         self.vips.keys().filter(is_planned).for_each(|vip| set(&mut filter.vips, addr_bit(hash_addr(*vip))));
         let present = endpoints.keys().filter(|key| self.endpoints.index(key).is_some());
         present.for_each(|(address, _)| set(&mut filter.endpoints, addr_bit(hash_addr(address.ip().into()))));
         let node_ports = plan.services.values().filter(|backend| !backend.local.is_empty()).flat_map(|b| b.node_port);
         node_ports.for_each(|port| set(&mut filter.endpoints, port.to_be().into()));
+        filter
+    }
+
+    /// Replaces the peers in `filter` with those in the BPF maps.
+    fn with_peers(&self, mut filter: BloomFilter) -> BloomFilter {
+        filter.peers.fill(0);
         self.nodes.peer_macs().for_each(|[a, b, c, d, e, f]| {
             set(&mut filter.peers, mac_bit(u64::from_le_bytes([a, b, c, d, e, f, 0, 0])));
         });
@@ -451,33 +392,6 @@ impl<S: Store> MapSync<S> {
         };
         self.journal.rewrite(self.id, &names)
     }
-}
-
-fn refuse_vip(vip: IpAddr, plan: &Forwarding, pass: &mut SyncPass) {
-    let service = plan.services.iter().find(|(frontend, _)| frontend.vip == vip);
-    pass.refused.insert(Refusal::Full {
-        of: "VIPs",
-        most: MAX_VIPS - 1,
-        what: vip.to_string(),
-        remedy: "use fewer VIPs by sharing IP addresses between Services",
-        service: service.map(|(_, backend)| backend.service.clone()),
-    });
-}
-
-fn entry(addr: Addr, vip: &Vip, slots: &BTreeMap<String, u32>) -> VipEntry {
-    VipEntry {
-        addr,
-        leader_links: vip.leader_links.iter().filter_map(|link| slots.get(link)).fold(0, |lead, slot| lead | 1 << slot),
-        flags: if vip.passthrough { VIP_PASSTHROUGH } else { 0 }
-            | if vip.check_conflict { VIP_CONFLICT_CHECK } else { 0 }
-            | if vip.pass_requests { VIP_PASS_REQUESTS } else { 0 },
-        term: vip.term,
-    }
-}
-
-/// Whether the datapath has given up leadership of a VIP since the agent wrote the entry `written`.
-fn is_yielded(written: &VipEntry, now: &VipEntry) -> bool {
-    now.leader_links == 0 && written.leader_links != 0
 }
 
 fn set(bits: &mut [u64], bit: u32) {

@@ -23,6 +23,7 @@ mod table_arena;
 #[cfg(test)]
 mod tests;
 mod types;
+mod vips;
 
 pub use self::{
     error::Error,

@@ -53,12 +53,12 @@ impl ProbeTargets {
 /// addresses.
 fn services_to_try<'f>(frontends: impl Iterator<Item = &'f Frontend>) -> Vec<SocketAddrV4> {
     let tcp = frontends.filter(|frontend| frontend.protocol == Protocol::Tcp);
-    let by_port: BTreeMap<u16, SocketAddrV4> = tcp
-        .filter_map(|frontend| match frontend.vip {
-            IpAddr::V4(vip) => Some((frontend.port, SocketAddrV4::new(vip, frontend.port))),
-            IpAddr::V6(_) => None,
-        })
-        .collect();
+    let mut by_port = BTreeMap::new();
+    for frontend in tcp {
+        if let IpAddr::V4(vip) = frontend.vip {
+            by_port.insert(frontend.port, SocketAddrV4::new(vip, frontend.port));
+        }
+    }
     by_port.into_values().take(MAX_FIREWALL_TEST_SERVICES).collect()
 }
 
