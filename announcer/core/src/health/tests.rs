@@ -225,7 +225,7 @@ fn stale_reports_give_unknown() {
     let now = age(&mut state, &[("n1", 26), ("n3", 9_000)]);
     assert!(expect(&state, now, Verdict::Unknown, &[(ReportsStale, 1)]).has_errors());
 
-    let mut on_agent = cluster(1, 1, LAN);
+    let mut on_agent = cluster(2, 1, LAN);
     on_agent.node_name = "n1".to_owned();
     let health = assess(&on_agent, Moment(NOW.0 + Duration::from_secs(26)));
     assert_eq!(health.findings_of(&name(0)).map(|finding| finding.problem.kind).last(), Some(HeartbeatOverdue));

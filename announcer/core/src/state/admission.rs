@@ -148,7 +148,7 @@ impl ClusterState {
             let amounts = Amounts { ports: service.ports.len() * vips.len(), ranges: service.ports.len() * ranges };
             let before = self.admission.admitted.get(name);
             let has_grown = before.is_none_or(|old| old.ports < amounts.ports || old.ranges < amounts.ranges);
-            let is_last = service.has_limit_condition() || fallback == Fallback::Unaffected;
+            let is_last = self.is_admitted_last(service);
             requests.push(((is_last, has_grown, service.created, name), service, amounts, fallback));
         }
         requests.sort_unstable_by_key(|(order, ..)| *order);
@@ -168,6 +168,11 @@ impl ClusterState {
             }
         }
         next
+    }
+
+    /// Whether `service` must leave its room to others: the allocator has refused it, or a refusal does not affect it.
+    pub(super) fn is_admitted_last(&self, service: &Service) -> bool {
+        service.has_limit_condition() || self.fallback(service) == Fallback::Unaffected
     }
 
     fn fallback(&self, service: &Service) -> Fallback {

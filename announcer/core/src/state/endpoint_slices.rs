@@ -13,7 +13,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ChangeSet, ClusterState, Endpoint, ObjectName, Protocol, Service, WatchUpdate,
+    ChangeSet, ClusterState, Endpoint, ObjectName, Protocol, WatchUpdate,
     limits::{Limit, Resource, Scope},
 };
 
@@ -218,19 +218,18 @@ impl ClusterState {
         change
     }
 
-    /// Returns each Service that fits only if the Services that the allocator has refused give up their endpoints,
-    /// together with those Services.
+    /// Returns each Service that fits only if the Services that are [admitted last](Self::is_admitted_last) give up
+    /// their endpoints, together with those Services.
     ///
     /// Which Service exceeds a namespace's limit depends on the order of events, which can differ between nodes.
     fn refusals_contradicting_allocator(&self) -> Vec<(ObjectName, Vec<ObjectName>)> {
         let usage = &self.inputs.endpoint_usage;
-        let has_condition = |name: &ObjectName| self.services.get(name).is_some_and(Service::has_limit_condition);
-        let waiting =
-            usage.refused.iter().filter(|(name, (_, limit))| limit.scope != Scope::Service && !has_condition(name));
+        let is_last = |name: &ObjectName| self.services.get(name).is_some_and(|service| self.is_admitted_last(service));
+        let waiting = usage.refused.iter().filter(|(name, (_, limit))| limit.scope != Scope::Service && !is_last(name));
         let with_yielding = |(name, (size, _)): (&ObjectName, &(usize, Limit))| {
             let first = ObjectName { namespace: name.namespace.clone(), name: String::new() };
             let admitted = usage.services.range(first..).take_while(|(other, _)| other.namespace == name.namespace);
-            let (yielding, kept): (Vec<_>, Vec<_>) = admitted.partition(|(other, _)| has_condition(other));
+            let (yielding, kept): (Vec<_>, Vec<_>) = admitted.partition(|(other, _)| is_last(other));
             let used = kept.into_iter().map(|(_, size)| size).sum();
             let fits = Resource::Endpoints.exceeded_by(*size, used, 0).is_none();
             fits.then(|| (name.clone(), yielding.into_iter().map(|(other, _)| other.clone()).collect()))

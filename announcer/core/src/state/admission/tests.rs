@@ -194,6 +194,16 @@ fn node_follows_allocator_on_which_service_exceeds_endpoint_limit() {
     }
 }
 
+#[test]
+fn passthrough_service_leaves_endpoint_limit_to_dsr_service() {
+    let mut state = ClusterState::new("n1");
+    let annotations = [(names::FORWARDING_ANNOTATION.to_owned(), "passthrough".to_owned())].into();
+    put(&mut state, 3, Service { annotations, ..service(3, 30) });
+    (0..3).for_each(|n| put(&mut state, n, service(n, 30)));
+    (0..4).rev().for_each(|n| put_slice(&mut state, n, 30, 1_000));
+    assert_eq!([0, 1, 2, 3].map(|n| exceeded(&state, n).is_some()), [false, false, false, true]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
 
