@@ -64,6 +64,8 @@ impl Controller {
     ///
     /// Returns the name of that node, or `None` if the MAC address is unknown.
     pub fn on_yielded(&mut self, vip: IpAddr, to: Mac, term: u64, now: Moment) -> Option<String> {
+        // The gratuitous ARPs must stop even if the new leader is unknown.
+        self.is_reconcile_forced = true;
         let node = self.node_by_mac(to)?.to_owned();
         self.on_event(StateEvent::LeaderClaimed { vip, node: node.clone(), term }, now);
         Some(node)

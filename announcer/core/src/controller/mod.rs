@@ -118,7 +118,7 @@ pub struct Controller {
     generation: u64,
     /// See [`Self::is_endpoint_update`].
     is_endpoint_update: bool,
-    /// Whether [`Self::reconcile_now`] has been called since the last reconcile, which then skips no work.
+    /// Whether something outside the cluster state has changed, so that the next reconcile must skip no work.
     is_reconcile_forced: bool,
     conflicts: AddressConflicts,
     takeovers: Takeovers,

@@ -30,6 +30,8 @@ const SNAPSHOT_DEBOUNCE: Duration = Duration::from_millis(10);
 /// The minimum interval between two snapshots, for each peer. Applying a snapshot takes time in proportion to the number
 /// of peers, so its share of the CPU does not grow with the cluster.
 const SNAPSHOT_INTERVAL_PER_PEER: Duration = Duration::from_micros(500);
+/// Keeps the delay of a claim well below the second for which the other candidates wait for it.
+const MAX_SNAPSHOT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The current time on both the agent's clock and the datapath's clock.
 #[derive(Debug, Clone, Copy)]
@@ -274,7 +276,7 @@ impl PeerProtocol {
         }
         self.snapshot_due.take_if(|due| *due <= now)?;
         let peers = u32::try_from(self.addresses.len()).unwrap_or(u32::MAX);
-        self.next_snapshot_not_before = Moment(now.0 + SNAPSHOT_INTERVAL_PER_PEER * peers);
+        self.next_snapshot_not_before = Moment(now.0 + MAX_SNAPSHOT_INTERVAL.min(SNAPSHOT_INTERVAL_PER_PEER * peers));
         self.take_snapshot()
     }
 
