@@ -266,10 +266,15 @@ impl Client {
         if let Some((_, lease)) = &mut self.lease {
             lease.expires_at = lease.expires_at.min(unix_secs(now + MAX_LEASE_TIME));
         }
-        let Some((address, _)) = self.lease.take_if(|(_, lease)| expiry(lease) <= now) else { return };
-        self.problem.get_or_insert_with(|| format!("the DHCP lease for {address} has expired"));
+        if self.lease.take_if(|(_, lease)| expiry(lease) <= now).is_none() {
+            return;
+        }
         if self.phase == Phase::Bound {
             self.enter(Phase::Discovering, now);
+        }
+        // A problem without a lease makes the allocator use another pool for good. Other servers get their turn first.
+        if self.sent <= MAX_UNANSWERED {
+            self.problem = None;
         }
     }
 

@@ -111,6 +111,21 @@ fn other_server_renews_lease_only_if_its_server_is_silent() {
 }
 
 #[test]
+fn expiry_of_short_rogue_lease_is_no_problem_until_discovery_fails() {
+    let lease = DhcpLease { client: desired().client, server: ROGUE, expires_at: unix_secs(at(20)) };
+    let mut clients = started(DhcpLeaseRequest { held: Some((SECOND, lease)), ..desired() });
+    for now in [0, 1, 3, 7, 15] {
+        due(&mut clients, at(now));
+    }
+    assert!(held(&clients).1.is_some(), "the renewal has failed");
+    for now in [20, 21, 23] {
+        assert_eq!((due(&mut clients, at(now)).kind, held(&clients)), (MessageKind::Discover, (None, None)));
+    }
+    due(&mut clients, at(27));
+    assert!(held(&clients).1.is_some());
+}
+
+#[test]
 fn recorded_lease_is_capped_and_kept_while_no_server_responds() {
     let mut clients = adopting(SECOND, AllowedLeases::default());
     let mut now = at(0);

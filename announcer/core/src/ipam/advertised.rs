@@ -247,6 +247,18 @@ mod tests {
     }
 
     #[test]
+    fn expired_prefix_is_released_although_other_pool_awaits_prefix() {
+        let mut state = cluster(Some("eth0"));
+        let silent = cluster(Some("eth1")).pools["provider"].clone();
+        state.pools.insert("silent".into(), silent);
+        advertise(&mut state, &[("2001:db8:1::/64", 900, 900), ("2000:bad::/64", 600, 600)]);
+        allocate(&mut state, NOW);
+        assert_eq!(shown(&state, "web").len(), 2);
+        allocate(&mut state, NOW + 600);
+        assert_eq!(shown(&state, "web"), ["2001:db8:1::1:10"]);
+    }
+
+    #[test]
     fn address_outside_pool_range_is_released_while_no_router_advertises() {
         let mut state = cluster(None);
         advertise(&mut state, &[("2000:bad::/64", 600, 600)]);

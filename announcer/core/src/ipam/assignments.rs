@@ -294,7 +294,10 @@ impl<'p, 'w> Assignments<'p, 'w> {
         // An invalid part of a pool might contain the address, so nothing is released.
         let is_unreadable = |i: &usize| self.pools.list[*i].may_hold(ip);
         let may_hold = if is_any {
-            self.pools.list.iter().any(|view| view.may_hold(ip))
+            // A pool that waits for a prefix must not preserve every former prefix of another pool.
+            let is_usable = |other: IpAddr| self.pools.holding(other).iter().any(|i| self.selects(*i, index));
+            let is_replaced = || self.pools.with_same_suffix(ip).into_iter().any(is_usable);
+            self.pools.list.iter().any(|view| view.may_hold(ip) && (!view.pool.errors.is_empty() || !is_replaced()))
         } else {
             named_pools.iter().any(is_unreadable)
         };

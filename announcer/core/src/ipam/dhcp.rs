@@ -24,8 +24,8 @@ pub(super) struct DhcpLeases<'s> {
     /// The Services that use each DHCP client MAC address, as recorded in the VIP Leases.
     users: BTreeMap<Mac, &'s BTreeSet<ObjectName>>,
     answers: Option<&'s BTreeMap<Mac, DhcpAnswer>>,
-    /// The newly leased addresses that are [internal to the cluster](internal).
-    internal: BTreeSet<IpAddr>,
+    /// The clients whose leased address is [internal to the cluster](internal), or belongs to another client.
+    rejected: BTreeSet<Mac>,
     /// The DHCP settings of each pool, by name.
     servers: BTreeMap<&'s str, &'s DhcpServer>,
     cluster: &'s str,
@@ -38,14 +38,30 @@ impl<'s> DhcpLeases<'s> {
         let recorded = state.vip_leases.iter().chain(&state.freed_addresses);
         let users = recorded.clone().filter_map(|(_, lease)| Some((lease.dhcp.as_ref()?.client.mac, &lease.services)));
         let users = users.collect();
-        let recorded = recorded.filter_map(|(ip, lease)| Some((*ip, lease.dhcp.as_ref()?)));
+        let mut by_address: BTreeMap<_, _> =
+            recorded.filter_map(|(ip, lease)| Some((*ip, lease.dhcp.as_ref()?))).collect();
         let answered = state.dhcp.values().filter_map(|answer| answer.lease.as_ref());
         let answered = answered.map(|(ip, lease)| (IpAddr::from(*ip), lease));
         let internal = internal(state, answered.clone().map(|(ip, _)| ip));
+        let mut rejected = BTreeSet::new();
+        for (ip, lease) in answered {
+            // A rogue server must not replace one Service's lease by granting its address to another.
+            let is_held_by_other = |other: &&DhcpLease| {
+                let current = state.dhcp.get(&other.client.mac).and_then(|answer| answer.lease.as_ref());
+                let is_in_use = || other.expires_at > now && state.vip_leases.contains_key(&ip);
+                other.client.mac != lease.client.mac
+                    && current.map_or_else(is_in_use, |(at, _)| IpAddr::from(*at) == ip)
+            };
+            if internal.contains(&ip) || by_address.get(&ip).is_some_and(is_held_by_other) {
+                rejected.insert(lease.client.mac);
+            } else {
+                by_address.insert(ip, lease);
+            }
+        }
         let servers = state.pools.iter().filter_map(|(name, pool)| Some((name.as_str(), pool.dhcp.as_ref()?)));
         Self {
-            by_address: recorded.chain(answered.filter(|(ip, _)| !internal.contains(ip))).collect(),
-            internal,
+            by_address,
+            rejected,
             servers: servers.collect(),
             users,
             answers: Some(&state.dhcp),
@@ -170,7 +186,7 @@ impl Assignments<'_, '_> {
             self.contested.contains_key(&ip)
                 || self.freed.is_contested(ip)
                 || self.foreign_ips.contains_key(&ip)
-                || leases.internal.contains(&ip)
+                || leases.rejected.contains(&client.mac)
         };
         let declined = leased.filter(|ip| is_contested((*ip).into()));
         self.dhcp_requests.insert(client.mac, DhcpLeaseRequest { address: wanted, declined, ..leases.request(client) });

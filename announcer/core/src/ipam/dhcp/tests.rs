@@ -166,6 +166,24 @@ fn leased_cluster_ip_or_pod_ip_is_declined() {
 }
 
 #[test]
+fn lease_for_ip_of_other_service_is_declined() {
+    // The clients are processed in the order of their MACs, so try both orders.
+    for (victim, other) in [("web", "new"), ("new", "web")] {
+        let mut state = cluster();
+        state.services = [(name(victim), service())].into();
+        let own = requests(&mut state, 0).remove(0);
+        answer(&mut state, &own, "10.0.0.50", 0);
+        state.services.insert(name(other), service());
+        let of = |state: &mut ClusterState, host| requests(state, 1).into_iter().find(|one| one.client.host == host);
+        let request = of(&mut state, other).unwrap();
+        answer(&mut state, &request, "10.0.0.50", 1);
+        assert_eq!(state.vip_leases[&ip("10.0.0.50")].dhcp.as_ref().unwrap().client, own.client);
+        assert!(of(&mut state, victim).is_some_and(|renewal| renewal.held.is_some()));
+        assert_eq!(of(&mut state, other).unwrap().declined, "10.0.0.50".parse().ok());
+    }
+}
+
+#[test]
 fn pool_restrictions_apply_to_new_and_recorded_dhcp_leases() {
     let mut state = cluster();
     let servers = vec!["10.0.0.1".parse().unwrap()];
