@@ -9,6 +9,7 @@ use axum::{
     http::{StatusCode, header},
     response::{IntoResponse, Response},
 };
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
 use tokio::{
@@ -123,7 +124,19 @@ async fn is_listening(address: SocketAddr) -> bool {
     timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.is_ok_and(|stream| stream.is_ok())
 }
 
+/// Raises the soft limit on file descriptors to the hard limit, as the Go runtime does for kube-proxy.
+///
+/// Every port needs a listener and up to [`connections::MAX_CONNECTIONS`] connections, and containerd 2 sets a soft limit
+/// of 1,024. Clients of a few dozen ports could otherwise leave the agent without descriptors.
+fn raise_descriptor_limit() -> nix::Result<()> {
+    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, hard, hard)
+}
+
 fn serve(port: u16, checks: watch::Receiver<Arc<Checks>>) -> io::Result<Server> {
+    if let Err(error) = raise_descriptor_limit() {
+        debug!(%error, "cannot raise the limit on file descriptors");
+    }
     let listener = listen(port)?;
     // Respond on every path, like kube-proxy.
     let app = Router::new().fallback(move || {
