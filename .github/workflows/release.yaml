@@ -10,10 +10,13 @@ permissions:
   contents: read
 
 jobs:
+  # Any job can replace the run's artifacts. These two run tools from a cache, so they start only after the build.
   test:
+    needs: build
     uses: ./.github/workflows/ci.yaml
 
   advisories:
+    needs: build
     uses: ./.github/workflows/advisories.yaml
 
   plugin:
@@ -24,6 +27,8 @@ jobs:
     needs: plugin
     runs-on: ubuntu-24.04
     timeout-minutes: 120
+    outputs:
+      artifact: ${{ steps.upload.outputs.artifact-id }}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
@@ -33,7 +38,7 @@ jobs:
       - name: Download the plugin binaries
         uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
-          # The platforms of the plugin workflow. Other jobs of this run may have uploaded artifacts too.
+          # The platforms of the plugin workflow.
           pattern: "{linux,darwin,windows}-*"
           path: ${{ runner.temp }}/plugins
       # bpf-linker needs an LLVM version at least as new as the compiler's.
@@ -50,6 +55,7 @@ jobs:
           sudo --preserve-env env "PATH=$PATH" cargo xtask release --image "$registry/announcer" --url "$url" --plugins "$RUNNER_TEMP/plugins"
           sudo chown --recursive "$USER" target/release/files
       - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
+        id: upload
         with:
           name: release
           path: target/release/files
@@ -73,7 +79,8 @@ jobs:
     steps:
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
-          name: release
+          # Unlike its name, an artifact's ID does not survive a replacement.
+          artifact-ids: ${{ needs.build.outputs.artifact }}
           path: files
       - uses: sigstore/cosign-installer@6f9f17788090df1f26f669e9d70d6ae9567deba6 # v4.1.2
       - name: Log in to the registry

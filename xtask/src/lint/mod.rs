@@ -80,7 +80,7 @@ fn rustdoc(workspace: &Workspace) -> Result<()> {
 }
 
 fn dependencies(workspace: &Workspace) -> Result<()> {
-    cargo_deny(workspace, &["bans", "licenses", "sources"])
+    cargo_deny(workspace, &[], &["bans", "licenses", "sources"])
 }
 
 /// Checks the dependencies against the RustSec advisory database. This is not one of the [`checks`], because its result
@@ -90,12 +90,22 @@ fn dependencies(workspace: &Workspace) -> Result<()> {
 /// Fails if the database cannot be downloaded, or a dependency is vulnerable, unmaintained or yanked.
 pub(crate) fn advisories(workspace: &Workspace) -> Result<()> {
     setup::run(workspace, &[Need::Lint])?;
-    cargo_deny(workspace, &["advisories"])
+    // deny.toml lists only the agent's platforms. The plugin is also released for macOS and Windows.
+    let targets = [
+        "x86_64-unknown-linux-musl",
+        "aarch64-unknown-linux-musl",
+        "aarch64-apple-darwin",
+        "x86_64-apple-darwin",
+        "x86_64-pc-windows-msvc",
+    ];
+    cargo_deny(workspace, &targets, &["advisories"])
 }
 
-fn cargo_deny(workspace: &Workspace, checks: &[&str]) -> Result<()> {
+/// Runs `checks` for `targets`, or for the targets in deny.toml if there are none.
+fn cargo_deny(workspace: &Workspace, targets: &[&str], checks: &[&str]) -> Result<()> {
     let mut command = Command::new(workspace.tools().join("bin/cargo-deny"));
     command.current_dir(workspace.root());
+    command.args(targets.iter().flat_map(|target| ["--target", target]));
     command.args(["--locked", "check", "--hide-inclusion-graph"]).args(checks);
     progress::step("cargo deny", &mut command)
 }
