@@ -123,7 +123,8 @@ pub fn header_of(ip: impl Frame, big_tcp_len: u32) -> Option<Header> {
             return None;
         }
     }
-    if header.header_len > total_len { None } else { Some(header) }
+    // A later fragment ends the loop before its length is checked.
+    if header.header_len > total_len || header.header_len > MAX_LEN { None } else { Some(header) }
 }
 
 /// Writes an IPv6 header without extension headers, for a `protocol` payload of `len` bytes.
