@@ -68,7 +68,13 @@ fn measure(cluster: &mut Cluster, services: u32) -> Result<()> {
     eprintln!("creating {services} Services");
     cluster.api().apply(&objects::policy("all"))?;
     cluster.api().apply(&objects::pool("lan", json!([{"start": "10.25.192.1", "stop": "10.25.192.254"}])))?;
-    cluster.api().apply_all((0..services).map(|n| objects::service(&format!("s{n:05}"))).collect())?;
+    let service = |n| {
+        let mut service = objects::service(&format!("s{n:05}"));
+        // With two ports each, half of the Services would exceed the namespace's limit.
+        service["spec"]["ports"] = json!([{"name": "http", "port": 80}]);
+        service
+    };
+    cluster.api().apply_all((0..services).map(service).collect())?;
 
     eprintln!("starting an agent with a pool of {SMALL_POOL_SIZE} addresses");
     let begun = Instant::now();
