@@ -34,7 +34,7 @@ use self::{
     removal::LoweredMtu,
     tc::Hook,
 };
-use super::{Error, Pins, Sizes, device::may_have_partial_checksums, error::os_error, load::load, packet_log, sys};
+use super::{Error, Pins, device::may_have_partial_checksums, error::os_error, packet_log, sys};
 
 /// The hook to attach the datapath to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, serde::Deserialize)]
@@ -121,12 +121,17 @@ impl Conditions {
 /// Attaches the datapath to an interface.
 ///
 /// The egress program is attached first, so that replies can be translated as soon as the ingress program accepts a
-/// flow.
+/// flow. `programs` returns the eBPF object for the interface's slot.
 ///
 /// # Errors
 /// Fails if the interface no longer exists, is a bridge or bond port, or supports none of the attach modes that
 /// `options` allows. Also fails if the kernel rejects a program.
-pub fn attach(pins: &Pins, sizes: Sizes, slot: u32, link: &Link, options: AttachOptions) -> Result<Attached, Error> {
+pub fn attach(
+    pins: &Pins,
+    programs: impl FnOnce() -> Result<aya::Ebpf, Error>,
+    link: &Link,
+    options: AttachOptions,
+) -> Result<Attached, Error> {
     let interface = Interface::read(link.index).map_err(|source| match source.raw_os_error() {
         Some(libc::ENODEV) => Error::NoLink { link: link.name.clone() },
         _ => Error::Kernel { what: format!("reading interface {}", link.name), source: source.into() },
@@ -135,7 +140,7 @@ pub fn attach(pins: &Pins, sizes: Sizes, slot: u32, link: &Link, options: Attach
         let master = name_of(*index).unwrap_or_else(|| format!("with index {index}"));
         return Err(Error::Port { link: link.name.clone(), kind: kind.clone(), master });
     }
-    let mut object = load(pins, sizes, &[("LINK", slot)])?;
+    let mut object = programs()?;
     packet_log::follow(&mut object, &link.name);
     let dir = pins.link(&link.name);
     std::fs::create_dir_all(&dir).map_err(|source| Error::File { path: dir.clone(), source })?;

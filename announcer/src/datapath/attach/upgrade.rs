@@ -26,6 +26,8 @@ use crate::datapath::{Error, Pins, Sizes, load::load};
 /// the old and new programs.
 pub(in crate::datapath) struct LinkUpgrade {
     object: Ebpf,
+    /// The interface's index in the `TABLES` map, which is compiled into the programs.
+    slot: u32,
     link: Link,
     interface: Interface,
     /// The interface's pin directory for the current BPF map layout version.
@@ -58,6 +60,7 @@ pub(in crate::datapath) fn load_all(
         let (Some(name), Ok(interface)) = (name_of(index), Interface::read(index)) else { continue };
         let mut upgrade = LinkUpgrade {
             object: load(pins, sizes, &[("LINK", slot as u32)])?,
+            slot: slot as u32,
             interface,
             own_dir: pins.link(&name),
             other_dirs: others.iter().map(|other| (other.layout(), other.link(&pinned))).collect(),
@@ -82,6 +85,11 @@ impl LinkUpgrade {
     /// The interface name.
     pub(in crate::datapath) fn name(&self) -> &str {
         &self.link.name
+    }
+
+    /// Returns the interface's slot and its loaded programs.
+    pub(in crate::datapath) fn into_programs(self) -> (u32, Ebpf) {
+        (self.slot, self.object)
     }
 
     /// Loads the interface's new programs into the kernel. This is done before any program is replaced, because the BPF
@@ -136,7 +144,7 @@ impl LinkUpgrade {
             (false, true) => ModeSetting::Tcx,
             (false, false) => ModeSetting::Clsact,
         };
-        let Self { object, link, interface, own_dir, other_dirs } = self;
+        let Self { object, link, interface, own_dir, other_dirs, .. } = self;
         let attached = attach_ingress(object, link, interface, own_dir, AttachOptions { mode, leave_xdp: false })?;
         for (layout, dir) in other_dirs {
             tc::remove_of_layout(*layout, Hook::Ingress, &link.name, dir)?;

@@ -22,7 +22,7 @@ pub use announcer_node::map_sync::{Applied, DroppedTable, FlowScan, Refusal, flo
 
 use self::journal_file::JournalFile;
 pub use self::types::{Counters, Settings};
-use super::{CapturedPackets, DryRun, Error, Maps, Pins, Sizes, Store, attach, may_have_partial_checksums};
+use super::{CapturedPackets, DryRun, Error, Maps, Pins, Sizes, Store, attach, load::load, may_have_partial_checksums};
 use crate::datapath::{
     self,
     attach::{AttachOptions, Attached, Conditions, ModeSetting, reply_link},
@@ -38,6 +38,8 @@ pub struct Datapath {
     options: AttachOptions,
     /// The interfaces to which this agent process has attached the datapath, keyed by name.
     attached: BTreeMap<String, AttachedLink>,
+    /// The programs that a layout upgrade has loaded, by interface slot. They are used for the first attachment.
+    upgraded_programs: BTreeMap<u32, aya::Ebpf>,
     /// The interfaces that carry only replies to clients, by name. Each has its ifindex and, if attaching the egress
     /// program failed, the error.
     reply_links: BTreeMap<String, (u32, Option<String>)>,
@@ -63,9 +65,10 @@ impl Datapath {
         let pins = Pins::new(&settings.bpffs);
         let previous = datapath::upgrade_layout(&settings.bpffs, sizes(&settings))?;
         let maps = Maps::open(&pins, sizes(&settings))?;
+        let mut upgraded_programs = BTreeMap::new();
         if let Some(previous) = previous {
             map_sync::inherit_journal(JournalFile::new(&settings.run_dir), maps.id(), previous.ids())?;
-            previous.finish()?;
+            upgraded_programs = previous.finish()?;
         }
         datapath::cleanup::detach_from_pod_interfaces(&pins, &mut datapath::Cleaned::default())?;
         let mut map_sync = MapSync::open(maps, JournalFile::new(&settings.run_dir))?;
@@ -80,6 +83,7 @@ impl Datapath {
             map_sync,
             options: AttachOptions { mode: ModeSetting::default(), leave_xdp: false },
             attached: BTreeMap::new(),
+            upgraded_programs,
             reply_links: BTreeMap::new(),
         })
     }
@@ -132,7 +136,9 @@ impl Datapath {
                 return Ok(known.attached.mode);
             }
         }
-        let attached = attach::attach(&self.pins, sizes(&self.settings), slot, link, options)?;
+        let upgraded = self.upgraded_programs.remove(&slot);
+        let programs = || upgraded.map_or_else(|| load(&self.pins, sizes(&self.settings), &[("LINK", slot)]), Ok);
+        let attached = attach::attach(&self.pins, programs, link, options)?;
         let mode = attached.mode;
         self.map_sync.set_attached(&link.name, mode)?;
         // Attaching may have changed the NIC's offload settings.
@@ -249,6 +255,7 @@ impl Datapath {
     /// Fails if a map operation fails or the index journal cannot be written. The next call resumes where this one
     /// stopped.
     pub fn apply(&mut self, plan: &Forwarding, now: Moment) -> Result<Applied, Error> {
+        self.upgraded_programs.clear();
         Ok(self.map_sync.apply(plan, now, datapath::ticks())?)
     }
 

@@ -21,13 +21,14 @@ mod source;
 mod tables;
 
 use std::{
+    collections::BTreeMap,
     mem::offset_of,
     path::Path,
     time::{Duration, Instant},
 };
 
 use announcer_ebpf::abi::{POLICY_COPYING, Runtime, Ticks};
-use aya::maps::MapData;
+use aya::{Ebpf, maps::MapData};
 use tracing::{debug, info, warn};
 
 pub(super) use self::source::describe;
@@ -48,6 +49,7 @@ use super::{
 pub struct LayoutUpgrade {
     others: Vec<Pins>,
     ids: Vec<u32>,
+    programs: BTreeMap<u32, Ebpf>,
     flows: u64,
     started: Instant,
     switch: Duration,
@@ -139,7 +141,8 @@ pub fn upgrade_layout(bpffs: &Path, sizes: Sizes) -> Result<Option<LayoutUpgrade
     set_copying(&own, false)?;
     step("flows_copied");
     let ids = copier.sources.iter().map(|source| source.id).collect();
-    Ok(Some(LayoutUpgrade { others, ids, flows: copier.flows, started, switch }))
+    let programs = links.into_iter().map(upgrade::LinkUpgrade::into_programs).collect();
+    Ok(Some(LayoutUpgrade { others, ids, programs, flows: copier.flows, started, switch }))
 }
 
 impl LayoutUpgrade {
@@ -151,9 +154,12 @@ impl LayoutUpgrade {
 
     /// Completes the upgrade by removing the pinned programs and maps of the replaced datapaths.
     ///
+    /// Returns the new programs by interface slot. The agent attaches these again with its own settings. A second run
+    /// of the verifier would double its downtime, and other nodes take over its VIPs after 30 s.
+    ///
     /// # Errors
     /// Fails if a pin cannot be removed.
-    pub fn finish(self) -> Result<(), Error> {
+    pub fn finish(self) -> Result<BTreeMap<u32, Ebpf>, Error> {
         for other in &self.others {
             other.set_unfinished(true)?;
             step("old_layout_retired");
@@ -165,7 +171,7 @@ impl LayoutUpgrade {
             switched_in = format!("{} ms", self.switch.as_millis()),
             "upgraded the datapath and copied its flow table"
         );
-        Ok(())
+        Ok(self.programs)
     }
 }
 
