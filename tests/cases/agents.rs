@@ -5,7 +5,7 @@ use std::{net::IpAddr, time::Duration};
 use announcer_core::problem::ProblemKind;
 use anyhow::{Context, ensure};
 
-use super::shared_cluster::Served;
+use super::shared_cluster::{Restarts, Served};
 use crate::{
     cluster::Cluster,
     environments::set_up_dedicated_vlan,
@@ -90,16 +90,15 @@ fn killed(scope: &mut Scope) -> anyhow::Result<()> {
 
 fn restarted(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
-    let leader = served.cluster.leader(served.vip)?;
+    let mut restarts = Restarts::begin(served)?;
     let load = Load::start(served)?;
     for number in 1..=3 {
-        served.cluster.start_agent(number, &[])?;
-        served.cluster.wait_agents()?;
+        restarts.run(|| served.cluster.start_agent(number, &[]).and_then(|()| served.cluster.wait_agents()))?;
         load.wait_more(50)?;
     }
     load.ensure_nothing_lost()?;
-    let now = served.cluster.leader(served.vip)?;
-    ensure!(now == leader, "the VIP moved from {leader} to {now}");
+    let note = restarts.ensure_leader_kept(served)?;
+    scope.note(note);
     Ok(())
 }
 

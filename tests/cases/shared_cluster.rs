@@ -1,6 +1,10 @@
 //! A test cluster shared by several test cases: three nodes, each with an agent and a pod of Service `web`.
 
-use std::{net::Ipv4Addr, net::SocketAddr, time::Duration};
+use std::{
+    net::Ipv4Addr,
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, ensure};
 
@@ -80,6 +84,42 @@ impl Served {
         ensure!(answer.frame_source == answer.sender_mac, "the answer names another MAC than its own: {answer:?}");
         let node = self.cluster.lab.nodes.iter().find(|n| n.mac == answer.sender_mac);
         Ok(node.with_context(|| format!("the answer is from no node: {answer:?}"))?.name.clone())
+    }
+}
+
+/// Checks that restarts of the agents do not move the VIP.
+pub(crate) struct Restarts {
+    leader: String,
+    slowest: Duration,
+}
+
+impl Restarts {
+    /// A node is Stale, and loses its VIPs by design, 30 s after its agent's last timestamp. That timestamp can precede
+    /// the restart by a few seconds on a busy machine.
+    const MAY_BECOME_STALE: Duration = Duration::from_secs(25);
+
+    pub(crate) fn begin(served: &Served) -> anyhow::Result<Self> {
+        Ok(Self { leader: served.cluster.leader(served.vip)?, slowest: Duration::ZERO })
+    }
+
+    /// Runs `restart`, which must replace one agent and wait until the new one is ready.
+    pub(crate) fn run<T>(&mut self, restart: impl FnOnce() -> T) -> T {
+        let begun = Instant::now();
+        let result = restart();
+        self.slowest = self.slowest.max(begun.elapsed());
+        result
+    }
+
+    /// Fails if the VIP has moved although no node can have become Stale. Returns a note for the test's result.
+    pub(crate) fn ensure_leader_kept(self, served: &Served) -> anyhow::Result<String> {
+        let (leader, now) = (self.leader, served.cluster.leader(served.vip)?);
+        let slowest = format!("the slowest restart took {:.1} s", self.slowest.as_secs_f32());
+        if now == leader {
+            return Ok(slowest);
+        }
+        let moved = format!("the VIP moved from {leader} to {now}; {slowest}");
+        ensure!(self.slowest >= Self::MAY_BECOME_STALE, "{moved}");
+        Ok(moved)
     }
 }
 

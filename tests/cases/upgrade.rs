@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use serde_json::Value;
 
-use super::shared_cluster::Served;
+use super::shared_cluster::{Restarts, Served};
 use crate::{
     cluster::{Agent, Build, Cluster, agent::binary_of},
     lab::{
@@ -147,19 +147,18 @@ fn replace(served: &mut Served, node: &str, build: Build, extra: &[&str]) -> any
 
 fn there_and_back(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
-    let leader = served.cluster.leader(served.vip)?;
+    let mut restarts = Restarts::begin(served)?;
     let load = Load::start(served, 1_000)?;
     let mut notes = Vec::new();
     for build in [Build::NextLayout, Build::Usual] {
         for node in ["n1", "n2", "n3"] {
-            let (before, after) = replace(served, node, build, &[])?;
+            let (before, after) = restarts.run(|| replace(served, node, build, &[]))?;
             ensure!(before != after, "{node} still has layout {before} after its agent was replaced");
             load.wait_more()?;
             notes.push(format!("{node} to v{after}: {}", migration_summary(served.cluster.agent(node)?)?));
         }
     }
-    let now = served.cluster.leader(served.vip)?;
-    ensure!(now == leader, "the VIP moved from {leader} to {now}");
+    notes.push(restarts.ensure_leader_kept(served)?);
     load.ensure_nothing_lost()?;
     notes.into_iter().for_each(|note| scope.note(note));
     Ok(())
