@@ -4,13 +4,20 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     hash::{DefaultHasher, Hash, Hasher},
     net::IpAddr,
+    time::Duration,
 };
 
 use super::{
-    Election, ElectionSettings, ElectionTimers, contest::Contests, local_endpoints::serving_nodes,
+    Election, ElectionSettings, ElectionTimers, contest::Contests, local_endpoints::serving_nodes, next_check,
     placement::Placement, plan,
 };
 use crate::state::{ClusterState, Link, Moment, VipLease};
+
+/// How long a result may outlive a heartbeat timeout that a renewal has postponed, for each VIP.
+///
+/// Small clusters therefore repeat the election every 15 s, which costs little and limits the effect of a missed
+/// invalidation. With 10,000 VIPs, where an election delays all other work noticeably, the interval is 5 minutes.
+const MAX_AGE_PER_VIP: Duration = Duration::from_millis(30);
 
 /// Caches the election result until its inputs change, and keeps the election's timers.
 #[derive(Debug, Default)]
@@ -22,6 +29,7 @@ pub struct ElectionCache {
     service_revision: u64,
     /// The [`placement_digest`] of each VIP at the last election.
     placements: BTreeMap<IpAddr, u64>,
+    elected_at: Moment,
     pub(super) timers: ElectionTimers,
 }
 
@@ -45,6 +53,10 @@ impl ElectionCache {
                 && last_settings == settings
                 && election.allocator_turns == state.allocator_turns(now)
         };
+        let max_age = MAX_AGE_PER_VIP * u32::try_from(election.vips.len()).unwrap_or(u32::MAX);
+        if election.next_check.is_some_and(|at| at <= now) && now.since(self.elected_at) < max_age {
+            election.next_check = next_check(state, &self.timers, self.elected_at);
+        }
         let contests = Contests::new(state, now);
         let digest = |vip: &IpAddr, lease: &VipLease| placement_digest(state, &contests, (*vip, lease), settings);
         let has_placement_changed = || {
@@ -59,6 +71,7 @@ impl ElectionCache {
             return false;
         }
         *election = plan(state, now, settings, &mut self.timers);
+        self.elected_at = now;
         self.inputs = Some((revision, state.links.clone(), settings.clone()));
         self.placements = state.served_vip_leases().map(|(vip, lease)| (*vip, digest(vip, lease))).collect();
         true
@@ -80,4 +93,56 @@ fn placement_digest(
     let mut hasher = DefaultHasher::new();
     (placement, serving_nodes(state, vip, lease, settings.cilium_first)).hash(&mut hasher);
     hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        super::fixtures::{at, node, report, service, state, vip_lease},
+        *,
+    };
+    use crate::names;
+    use crate::state::{
+        NodeState, Service,
+        event::{Lease, StateEvent, WatchUpdate},
+    };
+
+    /// Renews the heartbeats of `nodes` every 10 s, updates the cache every second, and returns when the election ran.
+    fn elections(vips: u16, nodes: &[usize]) -> (Vec<u64>, Election) {
+        let mut state = state(3, &[], at(0));
+        for n in 0..vips {
+            state.services.insert(service(n.into()), Service { load_balancer: true, ..Service::default() });
+            let [high, low] = n.to_be_bytes();
+            let (ip, lease) = ([10, 0, high, low].into(), vip_lease(n.into(), Some(usize::from(n % 3)), 1));
+            state.apply(StateEvent::Leases(WatchUpdate::Apply(names::vip_lease(ip), Lease::Vip { ip, lease })), at(0));
+        }
+        let (mut cache, mut election, mut times) = (ElectionCache::default(), Election::default(), Vec::new());
+        for now in 0..60 {
+            for &n in nodes.iter().filter(|_| now % 10 == 0) {
+                let (node, renew_time) = (node(n), now.to_string());
+                let lease = Lease::Node { node, report: report(n), resource_version: String::new(), renew_time };
+                state.apply(StateEvent::Leases(WatchUpdate::Apply(String::new(), lease)), at(now));
+            }
+            times.extend(cache.update(&mut election, &state, at(now), &ElectionSettings::default()).then_some(now));
+        }
+        (times, election)
+    }
+
+    #[test]
+    fn large_cluster_repeats_election_less_often_while_heartbeats_are_renewed() {
+        assert_eq!(elections(3, &[0, 1, 2]).0, [0, 16, 26, 36, 46, 56]);
+        assert_eq!(elections(1_500, &[0, 1, 2]).0, [0, 46]);
+    }
+
+    #[test]
+    fn large_cluster_repeats_election_when_heartbeat_expires() {
+        let (times, election) = elections(1_500, &[0, 1]);
+        assert_eq!(times[..2], [0, 26], "the heartbeat expires 1 ms after its timeout of 25 s");
+        assert_eq!(election.node_states[&node(2)], NodeState::Suspect);
+    }
+
+    #[test]
+    fn large_cluster_repeats_election_when_own_heartbeat_is_overdue() {
+        assert_eq!(elections(1_500, &[1, 2]).0[..2], [0, 16]);
+    }
 }

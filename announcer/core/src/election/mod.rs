@@ -277,16 +277,7 @@ pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, time
         .collect();
     let reachability = timers.reachability.update(state, settings.detection_time, now);
     timers.backoff.update(&vips, &timers.delays, state, now);
-    let timer_ends = [
-        timers.backoff.next_end(now),
-        timers.delays.next_end(now),
-        timers.handovers.next_end(now),
-        timers.reachability.next_end(now),
-        state.next_liveness_deadline(now),
-    ];
-    // BGP routes are planned after each election, and change when a suspicion is no longer brief.
-    let suspicion_ends = takeover_delay::brief_suspicions(state, now).map(|(_, end)| end);
-    let next_check = timer_ends.into_iter().flatten().chain(suspicion_ends).min();
+    let next_check = next_check(state, timers, now);
     Election {
         node_states,
         is_allocator,
@@ -297,6 +288,20 @@ pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, time
         reachability,
         next_check,
     }
+}
+
+/// Returns the first time after `now` at which a timeout can change the result of an election that ran at `now`.
+fn next_check(state: &ClusterState, timers: &ElectionTimers, now: Moment) -> Option<Moment> {
+    let timer_ends = [
+        timers.backoff.next_end(now),
+        timers.delays.next_end(now),
+        timers.handovers.next_end(now),
+        timers.reachability.next_end(now),
+        state.next_liveness_deadline(now),
+    ];
+    // BGP routes are planned after each election, and change when a suspicion is no longer brief.
+    let suspicion_ends = takeover_delay::brief_suspicions(state, now).map(|(_, end)| end);
+    timer_ends.into_iter().flatten().chain(suspicion_ends).min()
 }
 
 /// Whether `node` may be alive and has a Node object that is not being deleted.
