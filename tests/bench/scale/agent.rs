@@ -56,9 +56,9 @@ impl Agent {
             link.attached = self.forwarder.attached().get(&link.name).copied();
         }
         let fold = lap(&mut step)?;
-        self.election_cache.update(&mut self.election, &self.state, now(), &ElectionSettings::default());
+        let is_new = self.election_cache.update(&mut self.election, &self.state, now(), &ElectionSettings::default());
         let elect = lap(&mut step)?;
-        self.planner.update(&mut self.forwarding, &self.state, &self.election, DatapathOptions::default());
+        self.planner.update(&mut self.forwarding, &self.state, &self.election, is_new, DatapathOptions::default());
         let plan = lap(&mut step)?;
         let applied = self.forwarder.apply(&self.forwarding, now())?;
         let write = lap(&mut step)?;

@@ -53,7 +53,8 @@ impl Controller {
         // The plan depends on the claims. They hold even if the Leases cannot be written.
         self.claim(now);
         let options = self.datapath_options(now);
-        let is_only_endpoints = self.planner.update(&mut self.forwarding, &self.state, &self.election, options);
+        let is_only_endpoints =
+            self.planner.update(&mut self.forwarding, &self.state, &self.election, is_election_new, options);
         let is_forced = std::mem::take(&mut self.is_reconcile_forced);
         self.is_endpoint_update = is_only_endpoints && !is_election_new && !is_forced && self.is_programmed;
         self.generation += u64::from(!self.is_endpoint_update);

@@ -36,15 +36,19 @@ impl PlanInputs {
     }
 
     /// Whether only endpoints have changed since this plan was computed. Returns false if the state does not track
-    /// revisions.
-    fn differs_only_by_endpoints(&self, state: &ClusterState, election: &Election, options: DatapathOptions) -> bool {
+    /// revisions. `election` is `None` if it is known to be unchanged.
+    fn differs_only_by_endpoints(
+        &self,
+        state: &ClusterState,
+        election: Option<&Election>,
+        options: DatapathOptions,
+    ) -> bool {
         let revisions = &state.inputs.revisions;
         self.cluster_revision == revisions.cluster_revision()
             && self.cluster_revision != 0
             && self.options == options
             && self.links == state.links
-            && self.election.node_states == election.node_states
-            && self.election.vips == election.vips
+            && election.is_none_or(|new| self.election.node_states == new.node_states && self.election.vips == new.vips)
     }
 }
 
@@ -56,16 +60,18 @@ fn frontends_of(vip: IpAddr) -> std::ops::RangeInclusive<Frontend> {
 impl Planner {
     /// Updates `plan`, which must be the last result of this planner, to equal [`Self::plan`]. Returns true if only
     /// endpoints have changed, and no port has changed its forwarding mode.
+    ///
+    /// `is_election_new` may be false only if `election` is the same as in the last call.
     pub fn update(
         &mut self,
         plan: &mut Forwarding,
         state: &ClusterState,
         election: &Election,
+        is_election_new: bool,
         options: DatapathOptions,
     ) -> bool {
-        let previous = self.previous.as_mut();
-        let Some(previous) = previous.filter(|previous| previous.differs_only_by_endpoints(state, election, options))
-        else {
+        let (previous, new) = (self.previous.as_mut(), is_election_new.then_some(election));
+        let Some(previous) = previous.filter(|previous| previous.differs_only_by_endpoints(state, new, options)) else {
             *plan = self.plan(state, election, options);
             return false;
         };

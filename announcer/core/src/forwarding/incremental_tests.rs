@@ -122,10 +122,12 @@ proptest! {
         let (mut state, mut election) = cluster_with_bfd();
         let (mut planner, mut plan) = (Planner::default(), Forwarding::default());
         for batch in batches {
+            let last = election.clone();
             batch.into_iter().for_each(|change| change.apply(&mut state, &mut election));
             state.admit();
             let before = plan.clone();
-            let is_only_endpoints = planner.update(&mut plan, &state, &election, DatapathOptions::default());
+            let is_only_endpoints =
+                planner.update(&mut plan, &state, &election, election != last, DatapathOptions::default());
             prop_assert_eq!(&plan, &Planner::default().plan(&state, &election, DatapathOptions::default()));
             let modes = |plan: &Forwarding| -> Vec<_> {
                 plan.services.iter().map(|(at, backend)| (*at, backend.passthrough, backend.ranges.clone())).collect()
