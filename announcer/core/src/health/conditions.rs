@@ -7,13 +7,16 @@
 //! | `Announced` becomes false because BGP sessions are down | [`CLEAR_AFTER`] |
 //!
 //! An Unknown verdict changes nothing, unless the Service's IP address merely cannot be verified.
+//!
+//! A large cluster is assessed in batches, because an assessment delays failovers and endpoint changes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Bound,
     time::Duration,
 };
 
-use super::{Health, Verdict, assess};
+use super::{Health, Verdict, assess_services, services::managed_among};
 use crate::{
     names,
     problem::{ObjectKind, ProblemKind, Severity},
@@ -29,7 +32,9 @@ pub const CLEAR_AFTER: Duration = Duration::from_secs(5);
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Each Service lengthens the interval by this much, which limits the share of CPU time in a large cluster.
 const INTERVAL_PER_SERVICE: Duration = Duration::from_millis(1);
-/// Maximum number of `Unreachable` conditions that one assessment changes.
+/// Maximum number of Services that are assessed at a time.
+const BATCH: usize = 250;
+/// Maximum number of `Unreachable` conditions that one assessment of all Services changes.
 const MAX_CHANGES: usize = 250;
 /// Maximum length of a condition's message, in characters.
 const MAX_MESSAGE_CHARS: usize = 1_000;
@@ -46,10 +51,15 @@ struct Update {
     is_removal: bool,
 }
 
+/// The range of Service names that a batch covers, including those of deleted Services.
+type Batch<'a> = (Bound<&'a ObjectName>, Bound<&'a ObjectName>);
+
 /// The allocator's timers for the conditions that depend on health.
 #[derive(Debug, Clone, Default)]
 pub struct HealthConditions {
     next_assessment: Moment,
+    /// The first Service of the next batch, or `None` if that batch is the first.
+    next_service: Option<ObjectName>,
     /// Since when each Service's `Unreachable` condition has needed the same update.
     outdated_since: BTreeMap<ObjectName, (Update, Moment)>,
     /// The `Unreachable` conditions to write. `None` removes the condition.
@@ -66,18 +76,23 @@ impl HealthConditions {
         self.next_assessment
     }
 
-    /// Assesses `state` if that is due. Returns whether any Service's conditions must be recomputed.
+    /// Assesses the next batch of Services if that is due. Returns whether any Service's conditions must be recomputed.
     pub fn update(&mut self, state: &ClusterState, now: Moment) -> bool {
         if now < self.next_assessment {
             return false;
         }
-        let health = assess(state, now);
-        let services = u32::try_from(health.services.len()).unwrap_or(u32::MAX);
-        self.next_assessment = Moment(now.0 + INTERVAL + INTERVAL_PER_SERVICE * services);
-        let old = (std::mem::take(&mut self.changes), std::mem::take(&mut self.unrouted));
-        self.update_unreachable(state, &health, now);
-        self.update_unrouted(&health, now);
-        !self.changes.is_empty() && self.changes != old.0 || self.unrouted != old.1
+        let first = self.next_service.take();
+        let start = first.as_ref().map_or(Bound::Unbounded, Bound::Included);
+        let mut rest = state.services.range((start, Bound::Unbounded)).map(|(name, _)| name);
+        let (names, next): (BTreeSet<_>, _) = (rest.by_ref().take(BATCH).collect(), rest.next());
+        let batch = (start, next.map_or(Bound::Unbounded, Bound::Excluded));
+        let pause = if next.is_some() { Duration::ZERO } else { INTERVAL };
+        self.next_assessment = Moment(now.0 + pause + INTERVAL_PER_SERVICE * names.len() as u32);
+        self.next_service = next.cloned();
+
+        let health = assess_services(state, &managed_among(state, &names), now);
+        let has_new_changes = self.update_unreachable(state, &health, batch, now);
+        self.update_unrouted(&health, batch, now) || has_new_changes
     }
 
     /// Returns the new `Unreachable` condition of a Service, `Some(None)` if the condition must be removed, or `None`
@@ -91,8 +106,9 @@ impl HealthConditions {
         self.unrouted.contains(name)
     }
 
-    fn update_unreachable(&mut self, state: &ClusterState, health: &Health, now: Moment) {
-        let before = std::mem::take(&mut self.outdated_since);
+    /// Returns whether the batch has changes to write that differ from those of its last assessment.
+    fn update_unreachable(&mut self, state: &ClusterState, health: &Health, batch: Batch<'_>, now: Moment) -> bool {
+        let (before, old_changes) = (take(&mut self.outdated_since, batch), take(&mut self.changes, batch));
         for (name, service) in &health.services {
             let problem = health.findings_of(name).next().map(|finding| &finding.problem);
             let wanted = match (service.verdict, problem) {
@@ -117,19 +133,29 @@ impl HealthConditions {
                 self.changes.insert(name.clone(), wanted);
             }
         }
+        self.changes.range(batch).next().is_some() && !self.changes.range(batch).eq(&old_changes)
     }
 
-    fn update_unrouted(&mut self, health: &Health, now: Moment) {
+    /// Returns whether the set of Services without a route has changed.
+    fn update_unrouted(&mut self, health: &Health, batch: Batch<'_>, now: Moment) -> bool {
         let errors = health.findings.iter().filter(|finding| {
             let problem = &finding.problem;
             problem.severity == Severity::Error
                 && (problem.object.kind == ObjectKind::BgpSession || problem.kind == ProblemKind::VipNotAnnounced)
         });
-        let since = |name: &ObjectName| (name.clone(), self.unrouted_since.get(name).copied().unwrap_or(now));
-        self.unrouted_since = errors.flat_map(|finding| &finding.services).map(since).collect();
-        let confirmed = self.unrouted_since.iter().filter(|(_, since)| now.since(**since) >= CLEAR_AFTER);
-        self.unrouted = confirmed.map(|(name, _)| name.clone()).collect();
+        let before = take(&mut self.unrouted_since, batch);
+        let since = |name: &ObjectName| (name.clone(), before.get(name).copied().unwrap_or(now));
+        self.unrouted_since.extend(errors.flat_map(|finding| &finding.services).map(since));
+        let old: Vec<_> = self.unrouted.extract_if(batch, |_| true).collect();
+        let confirmed = self.unrouted_since.range(batch).filter(|(_, since)| now.since(**since) >= CLEAR_AFTER);
+        self.unrouted.extend(confirmed.map(|(name, _)| name.clone()));
+        !self.unrouted.range(batch).eq(&old)
     }
+}
+
+/// Removes and returns the entries of a batch.
+fn take<T>(map: &mut BTreeMap<ObjectName, T>, batch: Batch<'_>) -> BTreeMap<ObjectName, T> {
+    map.extract_if(batch, |_, _| true).collect()
 }
 
 /// Returns the reason of the `Unreachable` condition, or `None` if the Service has no IP address, which

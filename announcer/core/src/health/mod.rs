@@ -19,6 +19,8 @@ mod settings;
 mod tests;
 pub(crate) mod vips;
 
+use std::{collections::BTreeMap, net::IpAddr};
+
 pub use self::{
     cluster::watch_problems,
     lease_ages::set_lease_ages,
@@ -29,7 +31,7 @@ pub use self::{
 use self::{findings::Findings, nodes::Nodes, services::ServiceCheck, vips::VipCheck};
 use crate::{
     election::{ElectionSettings, announceable::AnnounceableCheck},
-    state::{CiliumXdp, ClusterState, Moment},
+    state::{CiliumXdp, ClusterState, Moment, ObjectName},
 };
 
 /// Assesses the cluster and each Service that announcer manages.
@@ -38,11 +40,15 @@ use crate::{
 /// case, `now` must come from [`set_lease_ages`]. If the data is stale, no Service is healthy, and there is an error.
 #[must_use]
 pub fn assess(state: &ClusterState, now: Moment) -> Health {
+    assess_services(state, &managed_services(state), now)
+}
+
+/// Assesses the cluster and some of the [`managed_services`]. A Service's verdict does not depend on the others.
+fn assess_services(state: &ClusterState, services: &BTreeMap<&ObjectName, Vec<IpAddr>>, now: Moment) -> Health {
     let mut findings = Findings::default();
     let mut nodes = Nodes::new(state, now);
     let stale: Vec<_> = cluster::staleness(state, &nodes, now).into_iter().map(|one| findings.add(one)).collect();
     cluster::add_findings(state, now, &mut findings);
-    let services = managed_services(state);
     if !nodes.has_evidence() {
         for name in services.keys() {
             findings.conclude(name, false, stale.iter().map(|id| (*id, Verdict::Unknown)).collect());
@@ -57,7 +63,7 @@ pub fn assess(state: &ClusterState, now: Moment) -> Health {
         findings.add(problem.clone());
     }
     let check = ServiceCheck { state, nodes: &nodes, vips: &vips, stale: &stale };
-    for (name, addresses) in &services {
+    for (name, addresses) in services {
         check.assess(name, addresses, &mut findings);
     }
     findings.into_health()

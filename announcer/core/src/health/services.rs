@@ -16,7 +16,7 @@ use crate::{
     names,
     problem::{ObjectKind, Problem, ProblemKind},
     state::{
-        ClusterState, Condition, Endpoint, Family, ObjectName, Service, TrafficPolicy, admission::Fallback,
+        ClusterState, Condition, Endpoint, Family, ObjectName, Service, TrafficPolicy, VipLease, admission::Fallback,
         endpoint_slices::by_port,
     },
     status_reason::StatusReason,
@@ -25,16 +25,34 @@ use crate::{
 /// Returns the Services that have or request an IP address from announcer, each with the VIPs whose Leases list it.
 #[must_use]
 pub fn managed_services(state: &ClusterState) -> BTreeMap<&ObjectName, Vec<IpAddr>> {
+    managed(state, state.services.iter(), state.served_vip_leases().map(|(vip, lease)| (*vip, lease)), |_| true)
+}
+
+/// Returns the entries of [`managed_services`] for `names`, without visiting the other Services.
+pub(super) fn managed_among<'s>(
+    state: &'s ClusterState,
+    names: &BTreeSet<&ObjectName>,
+) -> BTreeMap<&'s ObjectName, Vec<IpAddr>> {
+    let services = names.iter().filter_map(|name| state.services.get_key_value(*name));
+    managed(state, services, state.served_vip_leases_of(names).into_iter(), |name| names.contains(name))
+}
+
+fn managed<'s>(
+    state: &'s ClusterState,
+    services: impl Iterator<Item = (&'s ObjectName, &'s Service)>,
+    leases: impl Iterator<Item = (IpAddr, &'s VipLease)>,
+    is_wanted: impl Fn(&ObjectName) -> bool,
+) -> BTreeMap<&'s ObjectName, Vec<IpAddr>> {
     let is_requested = |service: &Service| {
         service.class.as_deref() == Some(names::CLASS)
             || condition(service, names::CONDITION_IPAM).is_some()
             || settings::mistyped_class(state, service).is_some()
     };
-    let requesting = state.services.iter().filter(|(_, service)| service.load_balancer && is_requested(service));
+    let requesting = services.filter(|(_, service)| service.load_balancer && is_requested(service));
     let mut services: BTreeMap<_, Vec<IpAddr>> = requesting.map(|(name, _)| (name, Vec::new())).collect();
-    for (vip, lease) in state.served_vip_leases() {
-        for name in lease.services.iter().filter(|name| state.services.contains_key(name)) {
-            services.entry(name).or_default().push(*vip);
+    for (vip, lease) in leases {
+        for name in lease.services.iter().filter(|name| is_wanted(name) && state.services.contains_key(name)) {
+            services.entry(name).or_default().push(vip);
         }
     }
     services

@@ -378,3 +378,27 @@ fn announced_condition_ignores_brief_loss_of_all_bgp_sessions() {
         assert_eq!(announced(&mut timers, &mut state, &mut now, seconds), changes, "{down:?} for {seconds} s");
     }
 }
+
+#[test]
+fn batches_cover_every_service_of_large_cluster_at_limited_write_rate() {
+    const SERVICES: usize = 600;
+    let (mut timers, mut state, mut now) = (HealthConditions::default(), cluster(2, SERVICES, LAN), NOW);
+    // The Services with even numbers have no endpoints.
+    (0..SERVICES).step_by(2).for_each(|n| _ = state.endpoints.remove(&name(n)));
+    let mut written = Vec::new();
+    while now.since(NOW) < Duration::from_secs(60) {
+        now = timers.next_assessment().max(now);
+        state.heartbeats.values_mut().for_each(|heartbeat| heartbeat.observed = now);
+        if !timers.update(&state, now) {
+            continue;
+        }
+        for (name, service) in state.services.iter_mut().filter(|(_, service)| service.conditions.is_empty()) {
+            let Some(Some((reason, text))) = timers.change(name) else { continue };
+            service.conditions = vec![condition(names::CONDITION_UNREACHABLE, true, reason.name(), text)];
+            written.push(now.since(NOW));
+        }
+    }
+    assert!((0..SERVICES).all(|n| state.services[&name(n)].conditions.is_empty() == (n % 2 == 1)));
+    assert!(written[0] >= conditions::SET_AFTER && written[250] >= written[0] + Duration::from_secs(5), "{written:?}");
+    assert!((0..SERVICES).all(|n| timers.change(&name(n)).is_none()));
+}
