@@ -44,11 +44,11 @@ pub struct NextTables {
 
 impl Forwarding {
     /// Returns the desired Maglev tables for each frontend that may need an update. `current` looks up a frontend's
-    /// current tables, and `ticks` is `now` in datapath ticks.
+    /// current tables, and is called in ascending order of frontends. `ticks` is `now` in datapath ticks.
     #[must_use]
     pub fn next_tables<'c>(
         &self,
-        current: impl Fn(&Frontend, &Arc<Backend>) -> Option<CurrentTables<'c>>,
+        mut current: impl FnMut(&Frontend, &Arc<Backend>) -> Option<CurrentTables<'c>>,
         now: Moment,
         ticks: Ticks,
     ) -> BTreeMap<Frontend, NextTables> {

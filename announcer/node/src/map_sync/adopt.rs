@@ -7,18 +7,19 @@ use std::collections::BTreeMap;
 
 use announcer_core::{
     forwarding::{
+        Frontend,
         maglev::Weights,
         table_history::{EarlierTable, History, Table},
     },
     state::NodeName,
 };
-use announcer_ebpf::abi::{ServiceKey, TableRef};
+use announcer_ebpf::abi::TableRef;
 use tracing::warn;
 
 use super::{
     journal::Names,
     nodes::Nodes,
-    services::ProgrammedService,
+    services::{ProgrammedService, frontend},
     table_arena::{TableArena, slots_of},
 };
 use crate::map_sync::{Contents, Store};
@@ -33,7 +34,7 @@ pub(super) fn services(
     nodes: &Nodes,
     arena: &mut TableArena,
     store: &impl Store,
-) -> BTreeMap<ServiceKey, ProgrammedService> {
+) -> BTreeMap<Frontend, ProgrammedService> {
     let mut known = BTreeMap::<TableRef, Table>::new();
     let mut table = |at: TableRef, arena: &mut TableArena| {
         let table = known.entry(at).or_insert_with(|| identify(at, names, nodes, store)).clone();
@@ -58,7 +59,7 @@ pub(super) fn services(
         };
         let history = History::adopted(newest, earlier, entry.table_added);
         let local = read_slots(entry.local_endpoints, store);
-        services.insert(entry.key, ProgrammedService::adopted(*entry, history, local));
+        services.insert(frontend(&entry.key), ProgrammedService::adopted(*entry, history, local));
     }
     services
 }

@@ -12,12 +12,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use announcer_core::{
-    forwarding::{Forwarding, table_history::Table},
+    forwarding::{Forwarding, Frontend, table_history::Table},
     state::Moment,
 };
 use announcer_ebpf::abi::{
     Addr, BloomFilter, CaptureFilter, MAX_VIPS, POLICY_BY_UDP, POLICY_REPLY_BY_LEADER, POLICY_SILENT,
-    RUNTIME_CAPTURING, RUNTIME_EXPIRED, Runtime, ServiceKey, TICK_SHIFT, Ticks, VipEntry, addr_bit, hash_addr, mac_bit,
+    RUNTIME_CAPTURING, RUNTIME_EXPIRED, Runtime, TICK_SHIFT, Ticks, VipEntry, addr_bit, hash_addr, mac_bit,
 };
 use announcer_ebpf::{
     liveness::{PEER_STATES_AFTER, agent_silence},
@@ -85,7 +85,7 @@ pub struct MapSync<S> {
     pub(super) links: Links,
     /// The index and BPF map entry of each programmed VIP, by address.
     pub(super) vips: BTreeMap<Addr, (u32, VipEntry)>,
-    pub(super) services: BTreeMap<ServiceKey, ProgrammedService>,
+    pub(super) services: BTreeMap<Frontend, ProgrammedService>,
     service_reserve: Reserve,
     pub(super) arena: TableArena,
     pub(super) nodes: Nodes,

@@ -8,7 +8,10 @@ use std::{
     time::Duration,
 };
 
-use announcer_core::explain::connections::{Connection, Progress};
+use announcer_core::{
+    explain::connections::{Connection, Progress},
+    forwarding::Frontend,
+};
 use announcer_ebpf::{
     abi::{
         BOTH_WAYS, CLOSED_TIMEOUT_MS, FlowEntry, FlowKey, MAX_AFFINITIES, NO_NODE, QUOTA_AFFINITIES, QUOTA_FLOWS,
@@ -56,7 +59,7 @@ impl<S: Store> MapSync<S> {
             self.vips.values().map(|(index, written)| (*index as u16, VipEntry::reply_leader(written.flags)));
         let mut leader_change = std::mem::take(&mut self.leader_change);
         leader_change.begin(replies_by.collect(), now);
-        let mut needed = BTreeMap::<ServiceKey, Counts>::new();
+        let mut needed = BTreeMap::<Frontend, Counts>::new();
         let (quota, mut sharing) = (self.store.udp_quota(QUOTA_FLOWS), BTreeSet::new());
         let has_removed_all = self.store.retain_flows(&mut |at, entry, half_open| {
             let has_pod = self.endpoints.is_current(entry.endpoint, entry.generation);
@@ -82,7 +85,6 @@ impl<S: Store> MapSync<S> {
                 protocol: at.protocol,
                 ..FlowKey::default()
             };
-            let key = service_of(&flow);
             let is_reset = entry.state.has_validated_reset();
             if !is_reset {
                 self.count(&flow, at.protocol != TCP, &mut needed);
@@ -91,7 +93,7 @@ impl<S: Store> MapSync<S> {
                 leader_change.see(at, entry, now);
                 connections += 1;
             }
-            *scan.by_frontend.entry(services::frontend(&key)).or_default() += 1;
+            *scan.by_frontend.entry(service_of(&flow)).or_default() += 1;
             true
         })?;
         // Expired entries still use capacity until they are removed.
@@ -128,7 +130,7 @@ impl<S: Store> MapSync<S> {
         &mut self,
         now: Ticks,
         scan: &mut FlowScan,
-        needed: &mut BTreeMap<ServiceKey, Counts>,
+        needed: &mut BTreeMap<Frontend, Counts>,
     ) -> Result<(), Error> {
         let quota = self.store.udp_quota(QUOTA_AFFINITIES);
         let is_crowded = self.last_scan.udp_affinities > u64::from(MAX_AFFINITIES / 2);
@@ -163,7 +165,7 @@ impl<S: Store> MapSync<S> {
     ///
     /// `looks_new` means that the flow's packets cannot be distinguished from those of a new flow. If such a flow is on
     /// a fallback node, it is also counted as displaced, because the primary must search the other nodes for it.
-    fn count(&self, flow: &FlowKey, looks_new: bool, counts: &mut BTreeMap<ServiceKey, Counts>) {
+    fn count(&self, flow: &FlowKey, looks_new: bool, counts: &mut BTreeMap<Frontend, Counts>) {
         let key = service_of(flow);
         let Some(entry) = self.services.get(&key).map(|service| &service.entry) else { return };
         let hash = hash_flow(&self.runtime.flow_hash_key, flow, entry.flags & SERVICE_AFFINITY != 0);
@@ -183,8 +185,13 @@ impl<S: Store> MapSync<S> {
     }
 }
 
-fn service_of(flow: &FlowKey) -> ServiceKey {
-    ServiceKey { addr: flow.vip, port: flow.port, protocol: flow.protocol, ..ServiceKey::default() }
+fn service_of(flow: &FlowKey) -> Frontend {
+    services::frontend(&ServiceKey {
+        addr: flow.vip,
+        port: flow.port,
+        protocol: flow.protocol,
+        ..ServiceKey::default()
+    })
 }
 
 /// Returns the handshake progress and idle time of a TCP connection, for display.

@@ -7,7 +7,7 @@ use announcer_core::forwarding::{
     table_history::{FlowCounts, History},
 };
 
-use super::{MapSync, Store, services};
+use super::{MapSync, Store};
 
 impl<S: Store> MapSync<S> {
     /// Returns the store that gives access to the BPF maps.
@@ -61,12 +61,12 @@ impl<S: Store> MapSync<S> {
 
     /// Returns each frontend's Maglev table history, with the local flow counts from the last flow table scan.
     pub fn histories(&self) -> impl Iterator<Item = (Frontend, &History, &FlowCounts)> {
-        self.services.iter().map(|(key, service)| (services::frontend(key), &service.history, &service.flows))
+        self.services.iter().map(|(frontend, service)| (*frontend, &service.history, &service.flows))
     }
 
     /// Returns the number of current and previous Maglev tables for `frontend`, or 0 if the frontend is not programmed.
     pub fn tables(&self, frontend: &Frontend) -> usize {
-        let service = self.services.get(&services::key(frontend));
+        let service = self.services.get(frontend);
         service.map_or(0, |service| 1 + usize::from(service.entry.earlier_len))
     }
 }

@@ -7,16 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use announcer_core::{
     forwarding::{
-        Backend, Forwarding,
+        Backend, Forwarding, Frontend,
         table_history::{History, Table},
     },
     state::{NodeName, NodeState},
 };
-use announcer_ebpf::abi::{EarlierTable, MAX_EARLIER_TABLES, ServiceKey, TableRef};
+use announcer_ebpf::abi::{EarlierTable, MAX_EARLIER_TABLES, TableRef};
 
 use super::{
     Store,
-    services::{ArenaAccess, ProgrammedService, key},
+    services::{ArenaAccess, ProgrammedService},
     table_arena::ArenaFull,
 };
 
@@ -29,12 +29,12 @@ fn slots(table: &Table) -> usize {
 
 /// Returns the number of slots that each namespace's Maglev tables take.
 pub(super) fn held_slots<'p>(
-    services: &BTreeMap<ServiceKey, ProgrammedService>,
+    services: &BTreeMap<Frontend, ProgrammedService>,
     plan: &'p Forwarding,
 ) -> BTreeMap<&'p str, usize> {
     let (mut held, mut seen) = (BTreeMap::new(), BTreeSet::new());
     for (frontend, backend) in &plan.services {
-        let Some(service) = services.get(&key(frontend)) else { continue };
+        let Some(service) = services.get(frontend) else { continue };
         let namespace = backend.service.namespace.as_str();
         let earlier = service.entry.earlier.iter().map(|earlier| earlier.table);
         for (table, at) in service.history.tables().zip(std::iter::once(service.entry.newest).chain(earlier)) {

@@ -43,7 +43,7 @@ pub(super) struct ProgrammedService {
 
 /// A Service entry that is ready to be written to the BPF map.
 struct StagedService<'p> {
-    key: ServiceKey,
+    frontend: Frontend,
     name: &'p ObjectName,
     service: ProgrammedService,
 }
@@ -95,14 +95,17 @@ pub(super) fn frontend(key: &ServiceKey) -> Frontend {
 /// Updates the Service entries to match the forwarding plan. Writes the Maglev and endpoint tables first, then the
 /// index journal, then the entries. [`remove`] deletes obsolete entries.
 pub(super) fn write<S: Store>(
-    services: &mut BTreeMap<ServiceKey, ProgrammedService>,
+    services: &mut BTreeMap<Frontend, ProgrammedService>,
     plan: &Forwarding,
     mut access: ArenaAccess<'_, S>,
     reserve: &mut Reserve,
     pass: &mut SyncPass,
 ) -> Result<(), Error> {
+    // Both maps have the same order, and one pass over them is much faster than a lookup for each frontend.
+    let mut programmed = services.iter().peekable();
     let current = |frontend: &Frontend, backend: &Arc<Backend>| {
-        services.get(&key(frontend)).map(|service| CurrentTables {
+        while programmed.next_if(|(other, _)| *other < frontend).is_some() {}
+        programmed.next_if(|(other, _)| *other == frontend).map(|(_, service)| CurrentTables {
             history: &service.history,
             flows: &service.flows,
             is_written: service.backend.as_ref().is_some_and(|written| Arc::ptr_eq(written, backend)),
@@ -115,13 +118,12 @@ pub(super) fn write<S: Store>(
     let held = if access.arena.is_nearly_full() { held_slots(services, plan) } else { BTreeMap::new() };
     for (frontend, tables) in next_tables {
         let Some(backend) = plan.services.get(&frontend) else { continue };
-        let key = key(&frontend);
-        let Some(vip) = (access.vips)(key.addr) else { continue };
+        let Some(vip) = (access.vips)(frontend.vip.into()) else { continue };
         let held_slots = held.get(backend.service.namespace.as_str()).copied().unwrap_or(0);
-        let current = services.get_mut(&key);
+        let current = services.get_mut(&frontend);
         let wanted = Wanted { plan, frontend: &frontend, vip, backend, held_slots };
         match stage(current.as_deref(), wanted, tables, &mut access, pass) {
-            Staged::Entry(next) => staged.push(StagedService { key, name: &backend.service, service: *next }),
+            Staged::Entry(next) => staged.push(StagedService { frontend, name: &backend.service, service: *next }),
             Staged::Unchanged { complete } => {
                 if let Some(current) = current {
                     current.backend = complete.then(|| Arc::clone(backend));
@@ -131,9 +133,9 @@ pub(super) fn write<S: Store>(
     }
     let mut written = access.journal.flush();
     reserve.advance(pass.ticks);
-    for StagedService { key, name, service: next } in staged {
+    for StagedService { frontend, name, service: next } in staged {
         let mut done = written.is_ok();
-        if done && services.get(&key).is_none_or(|current| current.entry != next.entry) {
+        if done && services.get(&frontend).is_none_or(|current| current.entry != next.entry) {
             let used = access.store.used_services(pass.ticks) as usize;
             let is_granted = reserve.grant(&name.namespace, 1, used, 0);
             match is_granted.then(|| access.store.set_service(&next.entry, pass.ticks)) {
@@ -148,9 +150,9 @@ pub(super) fn write<S: Store>(
         // Staging has added a user to each table of the new entry. So release the tables of the replaced entry, or
         // after a failure those of the entry that was not written.
         if !done {
-            release(&next, services.get(&key), access.arena, pass);
-        } else if let Some(replaced) = services.insert(key, next) {
-            release(&replaced, services.get(&key), access.arena, pass);
+            release(&next, services.get(&frontend), access.arena, pass);
+        } else if let Some(replaced) = services.insert(frontend, next) {
+            release(&replaced, services.get(&frontend), access.arena, pass);
         }
     }
     written
@@ -159,7 +161,7 @@ pub(super) fn write<S: Store>(
 /// Makes a Service entry deny all clients if it could not be updated and still allows a client that the forwarding plan
 /// excludes. Source ranges therefore fail closed.
 pub(super) fn fail_closed(
-    services: &mut BTreeMap<ServiceKey, ProgrammedService>,
+    services: &mut BTreeMap<Frontend, ProgrammedService>,
     plan: &Forwarding,
     ranges: &Ranges,
     store: &mut impl Store,
@@ -167,7 +169,7 @@ pub(super) fn fail_closed(
 ) {
     for (frontend, backend) in &plan.services {
         if let Some(wanted) = &backend.ranges
-            && let Some(service) = services.get_mut(&key(frontend))
+            && let Some(service) = services.get_mut(frontend)
             && !service.backend.as_ref().is_some_and(|written| Arc::ptr_eq(written, backend))
             && !ranges.admits_only(&service.entry, wanted)
         {
@@ -298,18 +300,18 @@ fn refuse((of, most, remedy): Limit, service: &ObjectName, pass: &mut SyncPass) 
 
 /// Removes the Service entries that are not in the forwarding plan.
 pub(super) fn remove(
-    services: &mut BTreeMap<ServiceKey, ProgrammedService>,
+    services: &mut BTreeMap<Frontend, ProgrammedService>,
     plan: &Forwarding,
     arena: &mut TableArena,
     store: &mut impl Store,
     pass: &mut SyncPass,
 ) -> Result<(), Error> {
-    let gone: Vec<ServiceKey> =
-        services.keys().filter(|key| !plan.services.contains_key(&frontend(key))).copied().collect();
-    for key in gone {
+    let gone = services.iter().filter(|(frontend, _)| !plan.services.contains_key(frontend));
+    let gone: Vec<(Frontend, ServiceKey)> = gone.map(|(frontend, service)| (*frontend, service.entry.key)).collect();
+    for (frontend, key) in gone {
         store.remove_service(&key, pass.ticks)?;
         pass.writes += 1;
-        if let Some(removed) = services.remove(&key) {
+        if let Some(removed) = services.remove(&frontend) {
             release(&removed, None, arena, pass);
         }
     }

@@ -1,7 +1,7 @@
 //! Tests of flow counting and garbage collection.
 
 use announcer_ebpf::{
-    abi::{AffinityEntry, MAX_AFFINITIES, QUOTA_AFFINITIES, QUOTA_FLOWS, REPLIES, ServiceKey, shared_ports_index},
+    abi::{AffinityEntry, MAX_AFFINITIES, QUOTA_AFFINITIES, QUOTA_FLOWS, REPLIES, shared_ports_index},
     conntrack::Phase,
 };
 
@@ -33,7 +33,7 @@ fn flow_that_received_unvalidated_rst_keeps_old_maglev_table_in_use() {
     let hash = hash_flow(&flow_key("cluster"), &key, false);
     let newest = agent.entry(80).newest;
     let owner = agent.map_sync.store.slot(newest.base + announcer_ebpf::hash::row(hash, newest.rows)).unwrap();
-    let service = &agent.map_sync.services[&services::key(&frontend(80))];
+    let service = &agent.map_sync.services[&frontend(80)];
     assert_ne!(u32::from(owner), agent.fake.0.borrow().runtime.own_node, "the flow's row has not moved");
     assert_eq!(service.flows.by_table.values().copied().collect::<Vec<_>>(), [1]);
 }
@@ -108,9 +108,9 @@ fn affinity_of_single_datagram_udp_clients_expires_early_when_map_is_half_full()
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let generation = agent.fake.0.borrow().endpoints[&0].generation;
-    let mut service = agent.map_sync.services[&services::key(&frontend(80))].clone();
+    let mut service = agent.map_sync.services[&frontend(80)].clone();
     service.entry.affinity_timeout = ticks_of_ms(10_800_000);
-    agent.map_sync.services.insert(ServiceKey { protocol: 17, ..service.entry.key }, service);
+    agent.map_sync.services.insert(Frontend { protocol: Protocol::Udp, ..frontend(80) }, service);
     let client = |number| {
         let key = FlowKey {
             client: Addr::v4(number),
