@@ -97,13 +97,15 @@ fn measure(cluster: &mut Cluster, services: u32) -> Result<()> {
     let (begun, before) = (Instant::now(), Work::so_far(agent(cluster)?)?);
     cluster.api().apply(&objects::pool("lan", json!([{"start": "10.25.192.1", "stop": "10.25.255.254"}])))?;
     let took = answered(cluster, services, begun, |status| !status["loadBalancer"]["ingress"].is_null())?;
+    let until_addressed = writes(agent(cluster)?)? - before.writes;
     let all = work(cluster, took, before)?;
     let given = addresses(cluster)?;
     ensure!(given.len() == services as usize, "only {} of {services} Services have a unique IP", given.len());
     println!("after expanding the pool:");
     println!("  all have an address after               {:6.1} s", all.took.as_secs_f64());
     println!("  time spent computing allocations        {:6.2} s", all.plans.as_secs_f64());
-    println!("  writes, Events included                 {:6}", all.writes);
+    println!("  writes until then, Events included      {until_addressed:6}");
+    println!("  writes until all leaders are recorded   {:6}", all.writes);
 
     eprintln!("restarting the agent");
     let begun = Instant::now();
