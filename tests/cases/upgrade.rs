@@ -1,6 +1,10 @@
 //! Tests of upgrades and downgrades between agents with different map layouts, under traffic.
 
-use std::{fs, net::Ipv4Addr, time::Duration};
+use std::{
+    fs,
+    net::Ipv4Addr,
+    time::{Duration, Instant},
+};
 
 use announcer_ebpf::abi::{Addr, FlowTableKey};
 use anyhow::{Context, ensure};
@@ -12,7 +16,7 @@ use crate::{
     cluster::{Agent, Build, Cluster, agent::binary_of},
     lab::{
         Shape, cgroups,
-        traffic::{Held, Prober, UdpStream},
+        traffic::{Held, Probe, Prober, UdpStream},
     },
     runner::{Case, Scope, Suite},
     wait::wait_for,
@@ -54,6 +58,9 @@ struct Load {
     /// Long-lived connections, each group labelled with its traffic pattern.
     held: Vec<(&'static str, Held)>,
     connections: usize,
+    /// When an agent was found to have aborted between replacing the ingress program and copying the last flows.
+    /// Connections that were opened just before the replacement stall until the next agent copies their flows.
+    aborted_before_copy: Option<Instant>,
 }
 
 impl Load {
@@ -81,7 +88,7 @@ impl Load {
         ]);
         let requests = Prober::start(client, to, REQUEST_INTERVAL, REQUEST_TIMEOUT);
         let datagrams = UdpStream::start(client, served.dns(), REQUEST_INTERVAL / 4);
-        let load = Self { requests, datagrams, held, connections };
+        let load = Self { requests, datagrams, held, connections, aborted_before_copy: None };
         load.wait_more()?;
         Ok(load)
     }
@@ -114,7 +121,11 @@ impl Load {
             &broken[..broken.len().min(20)]
         );
         ensure!(whole == self.connections, "only {whole} of {} connections completed", self.connections);
-        ensure!(requests.lost().is_empty(), "requests were lost at {}: {}", requests.lost_when(), requests.summary());
+        let has_stalled = |probe: &&Probe| {
+            self.aborted_before_copy.is_some_and(|at| probe.begun < at && at - probe.begun < 2 * REQUEST_TIMEOUT)
+        };
+        let is_whole = requests.lost().iter().all(has_stalled);
+        ensure!(is_whole, "requests were lost at {}: {}", requests.lost_when(), requests.summary());
         ensure!(datagrams.lost.is_empty(), "{} of {} datagrams lost", datagrams.lost.len(), datagrams.sent);
         Ok(())
     }
@@ -167,12 +178,15 @@ fn there_and_back(scope: &mut Scope) -> anyhow::Result<()> {
 fn killed(scope: &mut Scope, steps: &[&'static str]) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
     let node = served.cluster.leader(served.vip)?;
-    let load = Load::start(served, 200)?;
+    let mut load = Load::start(served, 200)?;
     // Kill the agent after each step, alternating the version of the agent that follows.
     for (step, next) in steps.iter().copied().zip([Build::NextLayout, Build::Usual].into_iter().cycle()) {
         served.cluster.replace_agent(&node, Build::NextLayoutKilled(step), &[])?;
         let status = served.cluster.agent(&node)?.wait_end(WAIT_TIMEOUT)?;
         ensure!(!status.success(), "the agent exited successfully instead of aborting");
+        if step == "ingress_replaced" {
+            load.aborted_before_copy = Some(Instant::now());
+        }
         load.wait_more()?;
         served.cluster.replace_agent(&node, next, &[])?;
         settled(served, &node).with_context(|| format!("{next:?} after an abort at step `{step}`"))?;
