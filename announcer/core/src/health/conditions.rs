@@ -16,7 +16,10 @@ use std::{
     time::Duration,
 };
 
-use super::{Health, Verdict, assess_services, services::managed_among};
+use super::{
+    Health, Verdict, assess_services,
+    services::{VipFindings, managed_among},
+};
 use crate::{
     names,
     problem::{ObjectKind, ProblemKind, Severity},
@@ -32,7 +35,7 @@ pub const CLEAR_AFTER: Duration = Duration::from_secs(5);
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Each Service lengthens the interval by this much, which limits the share of CPU time in a large cluster.
 const INTERVAL_PER_SERVICE: Duration = Duration::from_millis(1);
-/// Maximum number of Services that are assessed at a time.
+/// Maximum number of LoadBalancer Services that are assessed at a time.
 const BATCH: usize = 250;
 /// Maximum number of `Unreachable` conditions that one assessment of all Services changes.
 const MAX_CHANGES: usize = 250;
@@ -83,14 +86,16 @@ impl HealthConditions {
         }
         let first = self.next_service.take();
         let start = first.as_ref().map_or(Bound::Unbounded, Bound::Included);
-        let mut rest = state.services.range((start, Bound::Unbounded)).map(|(name, _)| name);
-        let (names, next): (BTreeSet<_>, _) = (rest.by_ref().take(BATCH).collect(), rest.next());
+        let rest = state.services.range((start, Bound::Unbounded));
+        let next = rest.filter(|(_, service)| service.load_balancer).nth(BATCH).map(|(name, _)| name);
         let batch = (start, next.map_or(Bound::Unbounded, Bound::Excluded));
+        let services = managed_among(state, &state.services.range(batch).map(|(name, _)| name).collect());
         let pause = if next.is_some() { Duration::ZERO } else { INTERVAL };
-        self.next_assessment = Moment(now.0 + pause + INTERVAL_PER_SERVICE * names.len() as u32);
+        self.next_assessment = Moment(now.0 + pause + INTERVAL_PER_SERVICE * services.len() as u32);
         self.next_service = next.cloned();
 
-        let health = assess_services(state, &managed_among(state, &names), now);
+        // If findings were merged, a condition's message would change with the other Services in its batch.
+        let health = assess_services(state, &services, VipFindings::Separate, now);
         let has_new_changes = self.update_unreachable(state, &health, batch, now);
         self.update_unrouted(&health, batch, now) || has_new_changes
     }

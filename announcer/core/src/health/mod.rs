@@ -28,7 +28,12 @@ pub use self::{
     result::{Finding, Health, ServiceHealth, Verdict},
     services::managed_services,
 };
-use self::{findings::Findings, nodes::Nodes, services::ServiceCheck, vips::VipCheck};
+use self::{
+    findings::Findings,
+    nodes::Nodes,
+    services::{ServiceCheck, VipFindings},
+    vips::VipCheck,
+};
 use crate::{
     election::{ElectionSettings, announceable::AnnounceableCheck},
     state::{CiliumXdp, ClusterState, Moment, ObjectName},
@@ -40,11 +45,16 @@ use crate::{
 /// case, `now` must come from [`set_lease_ages`]. If the data is stale, no Service is healthy, and there is an error.
 #[must_use]
 pub fn assess(state: &ClusterState, now: Moment) -> Health {
-    assess_services(state, &managed_services(state), now)
+    assess_services(state, &managed_services(state), VipFindings::Merged, now)
 }
 
 /// Assesses the cluster and some of the [`managed_services`]. A Service's verdict does not depend on the others.
-fn assess_services(state: &ClusterState, services: &BTreeMap<&ObjectName, Vec<IpAddr>>, now: Moment) -> Health {
+fn assess_services(
+    state: &ClusterState,
+    services: &BTreeMap<&ObjectName, Vec<IpAddr>>,
+    vip_findings: VipFindings,
+    now: Moment,
+) -> Health {
     let mut findings = Findings::default();
     let mut nodes = Nodes::new(state, now);
     let stale: Vec<_> = cluster::staleness(state, &nodes, now).into_iter().map(|one| findings.add(one)).collect();
@@ -55,14 +65,14 @@ fn assess_services(state: &ClusterState, services: &BTreeMap<&ObjectName, Vec<Ip
         }
         return findings.into_health();
     }
-    nodes.add_findings(&mut findings);
+    nodes.add_findings(services, &mut findings);
     let settings = ElectionSettings { cilium_first: state.cilium.xdp == CiliumXdp::Used, ..Default::default() };
     let announceable = AnnounceableCheck::new(state, now, &settings);
     let vips = VipCheck::new(state, &announceable);
     for problem in vips.sessions.problems() {
         findings.add(problem.clone());
     }
-    let check = ServiceCheck { state, nodes: &nodes, vips: &vips, stale: &stale };
+    let check = ServiceCheck { state, nodes: &nodes, vips: &vips, stale: &stale, vip_findings };
     for (name, addresses) in services {
         check.assess(name, addresses, &mut findings);
     }

@@ -3,7 +3,10 @@
 //! An agent has its own probes. A reader of the API server has the Leases' ages, and the verdicts of the agents'
 //! probes in [`NodeReport::dead_nodes`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use super::{
     Verdict,
@@ -12,7 +15,7 @@ use super::{
 use crate::{
     election::local_endpoints::is_passthrough_vip,
     problem::{Object, ObjectKind, Problem, ProblemKind, Severity},
-    state::{CiliumXdp, ClusterState, Moment, NodeReport, ProxyState, Reachability},
+    state::{CiliumXdp, ClusterState, Moment, NodeReport, ObjectName, ProxyState, Reachability},
 };
 
 const LIST_PODS: &str = "`kubectl -n announcer-system get pods -o wide`";
@@ -79,7 +82,7 @@ impl<'s> Nodes<'s> {
         self.reported.get(object).into_iter().flatten().map(|id| (*id, Verdict::Degraded))
     }
 
-    pub(super) fn add_findings(&mut self, findings: &mut Findings) {
+    pub(super) fn add_findings(&mut self, services: &BTreeMap<&ObjectName, Vec<IpAddr>>, findings: &mut Findings) {
         let state = self.state;
         let mut has_passthrough = None;
         for (node, heartbeat) in &state.heartbeats {
@@ -90,7 +93,9 @@ impl<'s> Nodes<'s> {
                 self.faults.entry(node).or_default().push((add(kind, message), effect));
                 continue;
             }
-            if report.proxy != ProxyState::Ready && *has_passthrough.get_or_insert_with(|| has_passthrough_vip(state)) {
+            if report.proxy != ProxyState::Ready
+                && *has_passthrough.get_or_insert_with(|| has_passthrough_vip(state, services))
+            {
                 let message = "kube-proxy or Cilium is not ready, so the node takes over no VIP in passthrough mode \
                                while another node can; check that proxy's pod on the node";
                 self.proxies.insert(node, add(ProblemKind::ProxyNotReady, message.to_owned()));
@@ -220,7 +225,8 @@ fn impairs_forwarding(kind: ProblemKind) -> bool {
     matches!(kind, EgressAttachFailed | MapUpdateFailed | NatRulesFailed | TunnelRequired)
 }
 
-fn has_passthrough_vip(state: &ClusterState) -> bool {
+fn has_passthrough_vip(state: &ClusterState, services: &BTreeMap<&ObjectName, Vec<IpAddr>>) -> bool {
     let is_accelerated = state.cilium.xdp == CiliumXdp::Used;
-    state.served_vip_leases().any(|(vip, lease)| is_passthrough_vip(state, *vip, lease, is_accelerated))
+    let mut leases = services.values().flatten().filter_map(|vip| Some((*vip, state.served_vip_lease(*vip)?)));
+    leases.any(|(vip, lease)| is_passthrough_vip(state, vip, lease, is_accelerated))
 }

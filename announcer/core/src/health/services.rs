@@ -58,12 +58,22 @@ fn managed<'s>(
     services
 }
 
+/// How a fault that affects several VIPs is reported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum VipFindings {
+    /// As one finding that names the VIPs.
+    Merged,
+    /// As one finding for each VIP.
+    Separate,
+}
+
 pub(super) struct ServiceCheck<'a, 's> {
     pub(super) state: &'s ClusterState,
     pub(super) nodes: &'a Nodes<'s>,
     pub(super) vips: &'a VipCheck<'a, 's>,
     /// The findings that make the whole state doubtful.
     pub(super) stale: &'a [FindingId],
+    pub(super) vip_findings: VipFindings,
 }
 
 /// The assessment of one Service, while it is in progress.
@@ -71,6 +81,7 @@ struct Subject<'a> {
     name: &'a ObjectName,
     service: &'a Service,
     findings: &'a mut Findings,
+    vip_findings: VipFindings,
     effects: Vec<Effect>,
 }
 
@@ -82,7 +93,7 @@ impl Subject<'_> {
 
     fn add_shared(&mut self, problem: Problem, effect: Verdict) {
         let id = match problem.object.kind {
-            ObjectKind::Vip => self.findings.add_shared(problem),
+            ObjectKind::Vip if self.vip_findings == VipFindings::Merged => self.findings.add_shared(problem),
             _ => self.findings.add(problem),
         };
         if effect == Verdict::Unreachable {
@@ -98,7 +109,7 @@ impl ServiceCheck<'_, '_> {
         let Some(service) = self.state.services.get(name).filter(|service| !service.deleting) else { return };
         let mut effects: Vec<Effect> = self.stale.iter().map(|id| (*id, Verdict::Unknown)).collect();
         effects.extend(self.nodes.reported_about(&ObjectKind::Service.named(name)));
-        let mut subject = Subject { name, service, findings, effects };
+        let mut subject = Subject { name, service, findings, vip_findings: self.vip_findings, effects };
         for message in settings::mistyped_annotations(service) {
             subject.add(ProblemKind::UnknownAnnotation, message, Verdict::Degraded);
         }

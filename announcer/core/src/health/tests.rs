@@ -402,3 +402,21 @@ fn batches_cover_every_service_of_large_cluster_at_limited_write_rate() {
     assert!(written[0] >= conditions::SET_AFTER && written[250] >= written[0] + Duration::from_secs(5), "{written:?}");
     assert!((0..SERVICES).all(|n| timers.change(&name(n)).is_none()));
 }
+
+#[test]
+fn condition_depends_on_neither_other_vips_nor_number_of_cluster_ip_services() {
+    let first_change = |load_balancers, cluster_ips| {
+        let (mut timers, mut state, mut now) = (HealthConditions::default(), cluster(2, load_balancers, LAN), NOW);
+        state.services.extend((0..cluster_ips).map(|n| (name(load_balancers + n), Service::default())));
+        // No policy selects the Services, so all VIPs have the same fault.
+        state.policies.insert("none".to_owned(), Policy { external_ips: true, ..Policy::default() });
+        (0..120).find_map(|seconds| {
+            state.heartbeats.values_mut().for_each(|heartbeat| heartbeat.observed = now);
+            timers.update(&state, now);
+            now = Moment(now.0 + Duration::from_secs(1));
+            Some((seconds, timers.change(&name(0))??.clone()))
+        })
+    };
+    assert!(first_change(1, 0).is_some());
+    assert_eq!(first_change(5, 10_000), first_change(1, 0));
+}
