@@ -151,3 +151,23 @@ fn node_state_change_updates_forwarding_without_recomputing_backends() {
     let backend = |plan: &Forwarding| Arc::clone(plan.services.values().next().unwrap());
     assert!(Arc::ptr_eq(&backend(&before), &backend(&after)));
 }
+
+#[test]
+fn unreachable_is_only_condition_that_is_applied_incrementally() {
+    for (kind, is_incremental) in [(crate::names::CONDITION_UNREACHABLE, true), (crate::names::CONDITION_IPAM, false)] {
+        let (mut state, election) = cluster_with_bfd();
+        let (mut planner, mut plan) = (Planner::default(), Forwarding::default());
+        planner.update(&mut plan, &state, &election, true, DatapathOptions::default());
+        let mut service = state.services[&web()].clone();
+        service.conditions.push(crate::state::Condition {
+            kind: kind.to_owned(),
+            status: true,
+            reason: String::new(),
+            message: String::new(),
+            observed_generation: None,
+            last_transition: None,
+        });
+        assert!(state.apply(StateEvent::Services(WatchUpdate::Apply(web(), service)), Moment::default()).services);
+        assert_eq!(planner.update(&mut plan, &state, &election, false, DatapathOptions::default()), is_incremental);
+    }
+}

@@ -22,6 +22,8 @@ impl ClusterState {
         let may_end_heartbeat =
             matches!(event, StateEvent::Leases(_) | StateEvent::Nodes(_) | StateEvent::Datapaths(_));
         let may_end_vip = matches!(event, StateEvent::Leases(_) | StateEvent::Services(_));
+        let is_health_update = matches!(&event, StateEvent::Services(WatchUpdate::Apply(name, new))
+            if self.services.get(name).is_some_and(|old| old.equals_except_health(new)));
         let mut change = match event {
             StateEvent::Services(update) => {
                 self.mark_listed(Kind::Services, &update);
@@ -176,7 +178,8 @@ impl ClusterState {
         }
         change.vip_leases |= is_from_api && self.expire_recent_takeovers(now);
         change.completed = !was_complete && self.is_complete();
-        if change.beyond_endpoints() {
+        // An outage can change the health of thousands of Services, and no election or forwarding plan depends on it.
+        if (ChangeSet { services: change.services && !is_health_update, ..change }).beyond_endpoints() {
             self.inputs.revisions.bump_cluster();
         }
         change

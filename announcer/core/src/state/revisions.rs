@@ -40,8 +40,8 @@ impl Revisions {
         self.services.iter().filter(move |(_, revision)| **revision > last).map(|(service, _)| service)
     }
 
-    /// Returns the cluster revision, which increases on every change except endpoint changes. If it is 0, changes are
-    /// not tracked and the cluster must be treated as changed.
+    /// Returns the cluster revision, which increases on every change except those of endpoints and of `Unreachable`
+    /// conditions. If it is 0, changes are not tracked and the cluster must be treated as changed.
     #[must_use]
     pub fn cluster_revision(&self) -> u64 {
         self.cluster
