@@ -26,7 +26,7 @@ use crate::datapath::{Error, Pins, Sizes, load::load};
 /// the old and new programs.
 pub(in crate::datapath) struct LinkUpgrade {
     object: Ebpf,
-    /// The interface's index in the `TABLES` map, which is compiled into the programs.
+    /// The interface's index in the `TABLES` map, which is compiled into its XDP and tc programs.
     slot: u32,
     link: Link,
     interface: Interface,

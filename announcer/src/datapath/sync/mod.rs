@@ -38,7 +38,7 @@ pub struct Datapath {
     options: AttachOptions,
     /// The interfaces to which this agent process has attached the datapath, keyed by name.
     attached: BTreeMap<String, AttachedLink>,
-    /// The programs that a layout upgrade has loaded, by interface slot. They are used for the first attachment.
+    /// The eBPF objects that a layout upgrade has loaded, by interface slot. They are used for the first attachment.
     upgraded_programs: BTreeMap<u32, aya::Ebpf>,
     /// The interfaces that carry only replies to clients, by name. Each has its ifindex and, if attaching the egress
     /// program failed, the error.
