@@ -35,7 +35,7 @@ pub const CLEAR_AFTER: Duration = Duration::from_secs(5);
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Each Service lengthens the interval by this much, which limits the share of CPU time in a large cluster.
 const INTERVAL_PER_SERVICE: Duration = Duration::from_millis(1);
-/// Maximum number of LoadBalancer Services that are assessed at a time.
+/// Maximum number of Services that are assessed at a time. Only those that can have a VIP count.
 const BATCH: usize = 250;
 /// Maximum number of `Unreachable` conditions that one assessment of all Services changes.
 const MAX_CHANGES: usize = 250;
@@ -87,7 +87,10 @@ impl HealthConditions {
         let first = self.next_service.take();
         let start = first.as_ref().map_or(Bound::Unbounded, Bound::Included);
         let rest = state.services.range((start, Bound::Unbounded));
-        let next = rest.filter(|(_, service)| service.load_balancer).nth(BATCH).map(|(name, _)| name);
+        let next = rest
+            .filter(|(_, service)| service.load_balancer || !service.external_ips.is_empty())
+            .nth(BATCH)
+            .map(|(name, _)| name);
         let batch = (start, next.map_or(Bound::Unbounded, Bound::Excluded));
         let services = managed_among(state, &state.services.range(batch).map(|(name, _)| name).collect());
         let pause = if next.is_some() { Duration::ZERO } else { INTERVAL };

@@ -47,7 +47,8 @@ impl Revisions {
         self.cluster
     }
 
-    /// Increments the cluster revision. Call this for any change other than an endpoint change.
+    /// Increments the cluster revision. Call this for any change that an election or a forwarding plan depends on,
+    /// other than an endpoint change.
     pub(in crate::state) fn bump_cluster(&mut self) {
         self.cluster += 1;
     }
