@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn external_ip_without_lease_selects_no_interface() {
         let mut state = node_with("192.0.2.7", &[]);
-        state.services.get_mut(&service(0)).unwrap().external_ips = vec!["10.1.0.200".parse().unwrap()];
+        state.services.get_mut(&service(0)).unwrap().external_ips = ["10.1.0.200".parse().unwrap()].into();
         assert!(selected(&state).is_empty());
     }
 

@@ -229,7 +229,7 @@ fn policy_with_pool_announces_only_ips_of_that_pool() {
 #[test]
 fn external_ip_is_announced_only_if_policy_enables_it() {
     let mut state = state(1, &[None], at(NOW));
-    state.services.get_mut(&service(0)).unwrap().external_ips = vec![vip(0)];
+    state.services.get_mut(&service(0)).unwrap().external_ips = [vip(0)].into();
     assert_eq!(decision(&state, 0).reason, Reason::NoPolicy);
     state.policies.insert("external".to_owned(), Policy { external_ips: true, ..Policy::default() });
     assert!(decision(&state, 0).take_over);

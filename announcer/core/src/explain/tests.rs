@@ -153,7 +153,7 @@ fn explain_without_port_checks_every_service_port_on_shared_ip() {
 
     let mail = ObjectName { namespace: "shop".to_owned(), name: "mail".to_owned() };
     let other = Service { ports: vec![port("smtp", 25)], ..state.services[&web()].clone() };
-    state.services.insert(mail.clone(), Service { external_ips: vec![ip(VIP)], ingress: vec![], ..other.clone() });
+    state.services.insert(mail.clone(), Service { external_ips: [ip(VIP)].into(), ingress: vec![], ..other.clone() });
     assert_eq!(ports(&state), [80, 443], "externalIPs must not override an allocation");
     let of_mail = Query { port: Some(25), ..query() };
     assert!(broken(&state, &of_mail).is("ExternalIpInUse spec.externalIPs shop/web"));
@@ -277,7 +277,7 @@ fn explain_names_failed_check_and_reason_for_each_misconfiguration() {
             "ForeignAddress 192.0.2.200",
         ),
         (
-            with(|service| service.external_ips = vec![ip("192.0.2.250")]),
+            with(|service| service.external_ips = [ip("192.0.2.250")].into()),
             of_service(),
             Step::Address,
             "ExternalIpNotAnnounced 192.0.2.250 shop/web",

@@ -148,7 +148,7 @@ fn cilium_gateway_honors_local_traffic_policy_only_with_ready_endpoints() {
 fn cilium_gateway_without_endpoints_is_not_reported_as_problem() {
     let about_service = |label| {
         let mut state = labelled(label, vec![]).0;
-        state.services.get_mut(&web()).unwrap().external_ips = vec![VIP];
+        state.services.get_mut(&web()).unwrap().external_ips = [VIP].into();
         crate::health::assess(&state, Moment::default())
             .findings
             .iter()

@@ -416,7 +416,7 @@ fn host_network_pod_is_programmed_as_local_endpoint() {
 fn external_ip_is_served_only_if_in_pool_and_enabled_by_policy() {
     let (mut state, election) = cluster();
     let service = state.services.get_mut(&web()).unwrap();
-    (service.load_balancer, service.external_ips) = (false, vec![VIP]);
+    (service.load_balancer, service.external_ips) = (false, [VIP].into());
     let served = |state: &ClusterState| !plan(state, &election).vips.is_empty();
     let policy = Policy { external_ips: true, ..Policy::default() };
     let block = Block { first: ip("10.25.150.200"), last: ip("10.25.150.250"), cidr: None };

@@ -69,6 +69,8 @@ pub(super) struct Assignments<'p, 'w> {
     pub(super) dhcp_requests: BTreeMap<Mac, DhcpLeaseRequest>,
     /// The assigned `spec.externalIPs` addresses, each with its Service.
     pub(super) external_ips: BTreeMap<IpAddr, &'w ObjectName>,
+    /// The same addresses, by Service.
+    external_ips_of: HashMap<&'w ObjectName, Vec<IpAddr>>,
     /// The IPs in the status of Services that announcer does not manage.
     ///
     /// The allocator makes no new assignments of these IPs. However, a managed Service keeps such an IP if its own
@@ -179,6 +181,7 @@ impl<'p, 'w> Assignments<'p, 'w> {
             contested: BTreeMap::new(),
             dhcp_requests: BTreeMap::new(),
             external_ips: BTreeMap::new(),
+            external_ips_of: HashMap::new(),
             foreign_ips: ownership.foreign_ips(state, pools),
             pools,
             reserved,
@@ -345,11 +348,19 @@ impl<'p, 'w> Assignments<'p, 'w> {
         self.pools.holding(ip).iter().map(|i| self.pools.list[*i].pool.max_addresses).max().unwrap_or_default()
     }
 
+    /// Records the assigned `spec.externalIPs` addresses. Must be called only once.
+    pub(super) fn set_external_ips(&mut self, assigned: BTreeMap<IpAddr, &'w ObjectName>) {
+        for (ip, name) in &assigned {
+            self.external_ips_of.entry(name).or_default().push(*ip);
+        }
+        self.external_ips = assigned;
+    }
+
     /// Counts the Service's addresses, other than `ip`, in the same IP family as `ip`. Includes externalIPs. IPv6
     /// addresses that have the same suffix under different advertised prefixes count as one.
     pub(super) fn count_like(&self, service: &ObjectName, ip: IpAddr) -> usize {
         let own = self.claim_of(service).map(|claim| claim.addresses.as_slice()).unwrap_or_default();
-        let external = self.external_ips.iter().filter(|(_, name)| *name == &service).map(|(ip, _)| ip);
+        let external = self.external_ips_of.get(service).into_iter().flatten();
         let like = own.iter().chain(external).filter(|other| Family::of(**other) == Family::of(ip));
         let others: BTreeSet<IpAddr> = like.map(|other| self.pools.identity(*other)).collect();
         others.iter().filter(|other| **other != self.pools.identity(ip)).count()

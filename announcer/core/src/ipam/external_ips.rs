@@ -5,7 +5,7 @@
 //! elect a leader for it. The Service object is not modified.
 
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     net::IpAddr,
 };
 
@@ -61,11 +61,13 @@ pub(super) fn assign<'w>(
     }
     requests.sort_unstable();
     let mut assigned = BTreeMap::<IpAddr, &ObjectName>::new();
+    let mut counts = HashMap::<(&ObjectName, bool), usize>::new();
     for (is_new, _, name, ip) in requests {
-        let of_service = assigned.iter().filter(|(other, user)| **user == name && other.is_ipv4() == ip.is_ipv4());
-        let count = assignments.count_like(name, ip) + of_service.count();
-        if !is_new || count < assignments.max_addresses(ip) {
-            assigned.entry(ip).or_insert(name);
+        let count = counts.entry((name, ip.is_ipv4())).or_default();
+        let has_room = !is_new || assignments.count_like(name, ip) + *count < assignments.max_addresses(ip);
+        if has_room && !assigned.contains_key(&ip) {
+            assigned.insert(ip, name);
+            *count += 1;
         }
     }
     assigned
@@ -73,9 +75,11 @@ pub(super) fn assign<'w>(
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use crate::{
         ipam::fixtures::{asking, condition, ip, name, pool, service, settle, shown, state},
-        state::{Policy, Service},
+        state::{Policy, Pool, Service},
     };
 
     fn naming(ips: &[&str]) -> Service {
@@ -102,6 +106,17 @@ mod tests {
         state.services.remove(&name("named"));
         settle(&mut state);
         assert_eq!(shown(&state, "late"), ["10.0.0.0"]);
+    }
+
+    /// If the allocator were quadratic in the length of the list, this test would take minutes.
+    #[test]
+    fn largest_list_of_external_ips_gets_only_pool_limit() {
+        let mut state = state([("lan", Pool { max_addresses: 4, ..pool(&["10.0.0.0/14"]) })]);
+        state.policies.insert("all".into(), announcing(true));
+        let external_ips = (1..105_000).map(|n| Ipv4Addr::from_bits(0x0A00_0000 + n).into()).collect();
+        state.services.insert(name("large"), Service { external_ips, ..naming(&[]) });
+        settle(&mut state);
+        assert_eq!(state.vip_leases.len(), 4);
     }
 
     #[test]

@@ -58,7 +58,7 @@ fn released_ip_is_not_reused_while_unmanaged_service_uses_it() {
 fn ip_of_unmanaged_service_is_not_reserved_as_external_ip() {
     let mut state = with_foreign_service();
     state.policies.insert("all".into(), Policy { external_ips: true, ..Policy::default() });
-    let external_ips = vec![ip("10.0.0.1"), ip("10.0.0.2")];
+    let external_ips = [ip("10.0.0.1"), ip("10.0.0.2")].into();
     state.services.insert(name("web"), Service { load_balancer: false, external_ips, ..service() });
     assert!(plan(&state, &SETTINGS).allocations.into_keys().eq([ip("10.0.0.2")]));
 }

@@ -278,7 +278,7 @@ fn max_addresses_per_service_limits_only_new_assignments() {
     settle(&mut state);
     assert_eq!(shown(&state, "web"), ["10.0.0.1", "10.0.0.2", "fd00::1"]);
     state.policies.insert("all".into(), Policy { external_ips: true, ..Policy::default() });
-    let outside = Service { load_balancer: false, external_ips: vec![ip("10.0.0.8"), ip("10.0.0.9")], ..service() };
+    let outside = Service { load_balancer: false, external_ips: [ip("10.0.0.8"), ip("10.0.0.9")].into(), ..service() };
     state.services.insert(name("greedy"), outside);
     settle(&mut state);
     assert!(state.vip_leases.contains_key(&ip("10.0.0.8")) && !state.vip_leases.contains_key(&ip("10.0.0.9")));

@@ -1,7 +1,7 @@
 //! Services and their endpoints.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     net::{IpAddr, Ipv4Addr},
     sync::Arc,
@@ -115,7 +115,8 @@ pub struct Service {
     pub ports: Vec<ServicePort>,
     /// `spec.loadBalancerIP`, unparsed.
     pub load_balancer_ip: Option<String>,
-    pub external_ips: Vec<IpAddr>,
+    /// `spec.externalIPs`. A tenant can list 100,000, so lookups must not be linear.
+    pub external_ips: BTreeSet<IpAddr>,
     pub traffic_policy: TrafficPolicy,
     /// The ClientIP session affinity timeout, or `None` if session affinity is disabled.
     pub affinity: Option<Duration>,

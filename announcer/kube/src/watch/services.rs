@@ -48,7 +48,7 @@ pub(super) fn read(object: &core::Service) -> Option<Service> {
         },
         ports: spec.ports.iter().flatten().filter_map(service_port).collect(),
         load_balancer_ip: spec.load_balancer_ip.filter(|text| !text.is_empty()),
-        external_ips: addresses(spec.external_ips.iter().flatten()),
+        external_ips: addresses(spec.external_ips.iter().flatten()).into_iter().collect(),
         traffic_policy: match spec.external_traffic_policy.as_deref() {
             Some("Local") => TrafficPolicy::Local,
             _ => TrafficPolicy::Cluster,
@@ -142,7 +142,7 @@ mod tests {
             "status": {"loadBalancer": {"ingress": [{"ip": "not an address"}, {}]}}
         }));
         assert_eq!(service.cluster_ips, Vec::<std::net::IpAddr>::new());
-        assert_eq!(service.external_ips, ["192.0.2.7".parse::<std::net::IpAddr>().unwrap()]);
+        assert_eq!(service.external_ips, ["192.0.2.7".parse().unwrap()].into());
         assert_eq!(service.affinity, Some(Duration::ZERO));
         assert_eq!(service.ports.len(), 1);
         assert_eq!(service.ports[0].node_port, None);

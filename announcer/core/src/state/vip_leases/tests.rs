@@ -74,7 +74,7 @@ fn released_address_is_not_served_despite_outdated_service_status() {
 
 #[test]
 fn external_ip_is_withdrawn_if_allocator_does_not_recreate_deleted_lease() {
-    let mut n1 = after_deletion(Service { external_ips: vec![VIP], ..Service::default() });
+    let mut n1 = after_deletion(Service { external_ips: [VIP].into(), ..Service::default() });
     n1.run_until(600);
     assert_eq!(n1.state.served_vip_lease(VIP), Some(&lease()), "there is no allocator");
     let mut renew_allocator = |seconds: u64| {
