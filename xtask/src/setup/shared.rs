@@ -2,6 +2,7 @@
 //!
 //! Setup checks the versions of restored tools as usual, so a stale cache is harmless.
 
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
@@ -66,8 +67,12 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let (source, target) = (entry.path(), to.join(entry.file_name()));
-        if entry.file_type()?.is_dir() {
+        let kind = entry.file_type()?;
+        if kind.is_dir() {
             copy(&source, &target)?;
+        } else if kind.is_symlink() {
+            // Unpacked Debian packages contain links to directories, and to files of packages that are not unpacked.
+            symlink(fs::read_link(source)?, target)?;
         } else {
             fs::copy(source, target)?;
         }
@@ -92,6 +97,17 @@ mod tests {
         assert_eq!(rights(&from), rights(&to));
         assert!(!to.join("old").exists());
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 2, "a temporary directory was left behind");
+        fs::remove_dir_all(dir).unwrap();
+    }
+
+    #[test]
+    fn replacing_directory_preserves_dangling_symlinks() {
+        let dir = env::temp_dir().join(format!("announcer-shared-links-{}", std::process::id()));
+        let (from, to) = (dir.join("from"), dir.join("to"));
+        fs::create_dir_all(&from).unwrap();
+        symlink("../missing", from.join("link")).unwrap();
+        replace(&from, &to).unwrap();
+        assert_eq!(fs::read_link(to.join("link")).unwrap(), Path::new("../missing"));
         fs::remove_dir_all(dir).unwrap();
     }
 }
