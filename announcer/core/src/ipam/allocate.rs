@@ -176,6 +176,9 @@ impl Assignments<'_, '_> {
         if self.claims[index].request.by_dhcp && family == Family::V4 {
             open.retain(|i| dhcp::gives(pools.list[*i].pool, family));
         }
+        if !is_named {
+            open.sort_by_key(|i| pools.dhcp.rank(self.claims[index].named.1, pools.list[*i].name));
+        }
         let mut silent_server = None;
         for i in &open {
             if !dhcp::gives(pools.list[*i].pool, family) {

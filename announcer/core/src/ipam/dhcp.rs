@@ -107,20 +107,32 @@ impl<'s> DhcpLeases<'s> {
         DhcpLeaseRequest { client, interface, allowed, address: None, held: None, declined: None }
     }
 
+    /// Returns a sort key for `pool`. A Service that sets a client MAC address expects its reservation, so it tries the
+    /// pools that list the address first, and then the other DHCP pools, which report why the address is refused.
+    pub(super) fn rank(&self, service: &Service, pool: &str) -> u8 {
+        let Some(text) = service.annotations.get(names::DHCP_MAC_ANNOTATION) else { return 0 };
+        match self.servers.get(pool) {
+            Some(server) if text.trim().parse().is_ok_and(|mac| server.allowed_macs.contains(&mac)) => 0,
+            Some(_) => 1,
+            None => 2,
+        }
+    }
+
     /// Returns the Service's DHCP client identity (MAC address and host name). The identity is stable, so that the DHCP
     /// server can match the Service to a reservation or to an earlier lease.
     fn client_id(&self, name: &ObjectName, service: &Service, pool: &str) -> Result<DhcpClientId, Refusal> {
         let mac = match service.annotations.get(names::DHCP_MAC_ANNOTATION) {
             Some(text) => {
-                let refused = |why: &str| Refusal::malformed(why).at(names::DHCP_MAC_ANNOTATION, text);
-                let mac = text.trim().parse::<Mac>();
-                let mac = mac.map_err(|_| refused("is not a MAC address; use the form 02:00:00:00:00:01"))?;
+                let mac = text.trim().parse::<Mac>().map_err(|_| {
+                    Refusal::malformed("is not a MAC address with colons; use the form 02:00:00:00:00:01")
+                        .at(names::DHCP_MAC_ANNOTATION, text)
+                })?;
                 // Any MAC may belong to a host, whose lease the Service would take. VMs have locally administered ones.
                 if !self.servers.get(pool).is_some_and(|server| server.allowed_macs.contains(&mac)) {
                     return Err(Refusal::mac_not_allowed(pool).at(names::DHCP_MAC_ANNOTATION, text));
                 }
                 if self.users.get(&mac).is_some_and(|users| !users.contains(name)) {
-                    return Err(refused("is already used by another Service; choose a different MAC address"));
+                    return Err(Refusal::mac_in_use(mac));
                 }
                 mac
             }
@@ -175,8 +187,13 @@ impl Assignments<'_, '_> {
         let (name, service) = self.claims[index].named;
         let client = leases.client_id(name, service, view.name)?;
         let has_one = self.claims[index].addresses.iter().any(|ip| leases.of(*ip).is_some());
-        if has_one || self.dhcp_requests.contains_key(&client.mac) {
+        let is_requested = self.dhcp_requests.contains_key(&client.mac);
+        if has_one || is_requested && self.claims[index].request.addresses.len() > 1 {
             return Err(Refusal::one_by_dhcp());
+        }
+        if is_requested {
+            // An older Service with the same MAC address is still waiting for its lease.
+            return Err(Refusal::mac_in_use(client.mac));
         }
         let answer = leases.answer(client.mac);
         let of_pool =

@@ -7,7 +7,7 @@ use super::{
     sharing::{MAX_SERVICES, SharingConflict},
 };
 use crate::{
-    state::{Family, ForwardingMode, ObjectName, admission::OverLimit},
+    state::{Family, ForwardingMode, Mac, ObjectName, admission::OverLimit},
     status_reason::StatusReason,
 };
 
@@ -180,6 +180,12 @@ impl Refusal {
             StatusReason::DHCPMACNotAllowed,
             format!("is not listed in spec.dhcp.allowedMACs of pool {pool}; add it there, or remove the annotation"),
         )
+    }
+
+    /// Reports that another Service's DHCP client has the MAC address that this Service requests.
+    pub(super) fn mac_in_use(mac: Mac) -> Self {
+        Self::malformed("is already used by another Service; choose a different MAC address")
+            .at(crate::names::DHCP_MAC_ANNOTATION, &mac.to_string())
     }
 
     pub(super) fn one_by_dhcp() -> Self {

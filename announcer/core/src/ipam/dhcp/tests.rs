@@ -22,6 +22,10 @@ fn cluster() -> ClusterState {
     state
 }
 
+fn with_mac(mac: &str) -> Service {
+    Service { annotations: [(names::DHCP_MAC_ANNOTATION.into(), mac.into())].into(), ..service() }
+}
+
 fn requests(state: &mut ClusterState, now: i64) -> Vec<DhcpLeaseRequest> {
     plans(state, &at(now));
     plan(state, &at(now)).dhcp
@@ -131,11 +135,6 @@ fn conflicting_dhcp_address_is_declined() {
 
 #[test]
 fn dhcp_mac_annotation_must_be_listed_in_pool_and_unique() {
-    let with_mac = |mac: &str| {
-        let mut service = service();
-        service.annotations.insert(names::DHCP_MAC_ANNOTATION.into(), mac.into());
-        service
-    };
     let mut state = cluster();
     state.services.insert(name("web"), with_mac("02:00:00:00:00:09"));
     assert!(requests(&mut state, 0).is_empty(), "by default, a pool allows no MAC");
@@ -150,6 +149,21 @@ fn dhcp_mac_annotation_must_be_listed_in_pool_and_unique() {
     assert_eq!(shown(&state, "web"), ["10.0.0.50"]);
     let reasons = ["thief", "vm", "typo"].map(|refused| condition(&state, refused).0);
     assert_eq!(reasons, ["MalformedRequest", "DHCPMACNotAllowed", "MalformedRequest"]);
+}
+
+#[test]
+fn service_with_dhcp_mac_prefers_pool_that_lists_it() {
+    let listing = DhcpServer { allowed_macs: ["02:00:00:00:00:09".parse().unwrap()].into(), ..DhcpServer::default() };
+    let dhcp = |server| Pool { dhcp: Some(server), ..pool(&[]) };
+    let mut state = state([("a", pool(&["10.0.1.0/28"])), ("b", dhcp(DhcpServer::default())), ("c", dhcp(listing))]);
+    state.services.insert(name("plain"), service());
+    state.services.insert(name("reserved"), with_mac("02:00:00:00:00:09"));
+    state.services.insert(name("second"), with_mac("02:00:00:00:00:09"));
+    state.services.insert(name("unlisted"), with_mac("02:00:00:00:00:0a"));
+    let [request] = &requests(&mut state, 0)[..] else { panic!() };
+    assert_eq!((request.client.host.as_str(), request.client.pool.as_str()), ("reserved", "c"));
+    let reasons = ["plain", "reserved", "second", "unlisted"].map(|of| condition(&state, of).0);
+    assert_eq!(reasons, ["Satisfied", "WaitingForDHCP", "MalformedRequest", "DHCPMACNotAllowed"]);
 }
 
 #[test]
