@@ -113,7 +113,14 @@ fn planned_conditions<'a>(state: &'a ClusterState, plan: &'a IpamPlan) -> BTreeM
         state.services.iter().filter_map(|(name, service)| Some((name, condition(service)?))).collect();
     for write in [&plan.releases, &plan.grants].into_iter().flatten().flat_map(|step| &step.writes) {
         match write {
-            Write::SetService { service, status, .. } => drop(conditions.insert(service, &status.condition)),
+            Write::SetService { service, status, .. } => {
+                // Only the allocator has the DHCP server's answers, so its condition says why there is no lease.
+                let is_less_specific = status.condition.reason == StatusReason::WaitingForDHCP.name()
+                    && conditions.get(service).is_some_and(|old| old.reason == StatusReason::NoDHCPLease.name());
+                if !is_less_specific {
+                    conditions.insert(service, &status.condition);
+                }
+            }
             Write::ClearService { service, .. } => drop(conditions.remove(service)),
             _ => {}
         }

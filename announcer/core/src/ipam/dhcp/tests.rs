@@ -6,6 +6,7 @@ use crate::{
         IpamSettings,
         fixtures::{SETTINGS, asking, condition, having, ip, name, plans, pool, selecting, service, shown, state},
         plan,
+        preview::Preview,
     },
     names,
     state::{ClusterState, ConflictingHost, DhcpAnswer, DhcpLease, DhcpServer, Pool, Service},
@@ -103,6 +104,17 @@ fn dhcp_renewal_failure_is_reported_in_service_condition() {
     let (reason, message) = condition(&state, "web");
     assert_eq!((shown(&state, "web"), reason.as_str()), (vec!["10.0.0.50".to_owned()], "DHCPRenewalFailed"));
     assert!(message.contains("renewal timed out"), "{message}");
+}
+
+#[test]
+fn dry_run_reports_why_allocator_has_no_dhcp_lease() {
+    let mut state = cluster();
+    let request = requests(&mut state, 0).remove(0);
+    state.dhcp.insert(request.client.mac, DhcpAnswer { lease: None, problem: Some("unlisted server".to_owned()) });
+    plans(&mut state, &at(10));
+    state.dhcp.clear();
+    let unmet = Preview::new(&state, &at(10)).services.remove(&name("web")).unwrap().unmet.unwrap();
+    assert_eq!((unmet.reason.as_str(), unmet.message.as_str()), ("NoDHCPLease", "unlisted server"));
 }
 
 #[test]
