@@ -4,7 +4,7 @@
 use announcer_core::{
     forwarding::{bypassed_rules, tunnels},
     problem::{ObjectKind, ProblemKind},
-    state::{Liveness, Moment},
+    state::{Liveness, Moment, limits::CLUSTER_PORTS},
 };
 use announcer_ebpf::abi;
 
@@ -89,7 +89,7 @@ impl Agent {
         self.problems.set(
             ProblemKind::TableNearlyFull,
             full_tables([
-                ("Service ports", ports, self.datapath.max_services(), "reduce the number of Service ports"),
+                ("Service ports", ports, CLUSTER_PORTS, "reduce the number of Service ports"),
                 ("VIPs", addresses, abi::MAX_VIPS, "use fewer VIPs by sharing IP addresses between Services"),
                 ("session affinity entries", scan.affinities, abi::MAX_AFFINITIES, shorten),
                 (

@@ -12,7 +12,9 @@ use announcer_core::{
     forwarding::{Backend, Frontend, tunnels},
     health::{self, Health, Verdict, watch_problems},
     problem::{ObjectKind, Problem, ProblemKind, Severity},
-    state::{ConflictingHost, ForwardingMode, HypervisorFirewall, Link, Liveness, ObjectName, Service},
+    state::{
+        ConflictingHost, ForwardingMode, HypervisorFirewall, Link, Liveness, ObjectName, Service, limits::CLUSTER_PORTS,
+    },
 };
 use announcer_ebpf::abi;
 
@@ -236,7 +238,7 @@ impl Agent {
             map("flows", self.flow_scan.flows, flows),
             map("udp_flows", self.flow_scan.udp_flows, abi::udp_share(flows)),
             map("half_open", self.flow_scan.half_open, half_open),
-            map("services", len(self.controller.forwarding().services.len()), self.datapath.max_services()),
+            map("services", len(self.controller.forwarding().services.len()), CLUSTER_PORTS),
             map("vips", len(self.controller.forwarding().vips.len()), abi::MAX_VIPS),
             map("slots", u64::from(slots), all_slots),
         ]

@@ -9,6 +9,9 @@ use std::fmt;
 /// entries are updated by copy-on-write.
 pub const SERVICE_ENTRIES: u32 = 16_384;
 
+/// Maximum number of ports that are admitted in the cluster, counted once for each VIP.
+pub const CLUSTER_PORTS: u32 = SERVICE_ENTRIES / 4 * 3;
+
 /// A resource that all Services share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Resource {
@@ -42,7 +45,7 @@ impl Limit {
         match (self.resource, self.scope) {
             (Resource::Ports, Scope::Service) => 2_048,
             (Resource::Ports, Scope::Namespace) => 10_240,
-            (Resource::Ports, Scope::Cluster) => SERVICE_ENTRIES as usize / 4 * 3,
+            (Resource::Ports, Scope::Cluster) => CLUSTER_PORTS as usize,
             (Resource::SourceRanges, Scope::Service | Scope::Namespace) => 24_576,
             (Resource::SourceRanges, Scope::Cluster) => announcer_ebpf::abi::MAX_RANGES as usize / 4 * 3,
             (Resource::Endpoints, Scope::Service) => 32_768,

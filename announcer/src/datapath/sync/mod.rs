@@ -397,12 +397,6 @@ impl Datapath {
         self.map_sync.tables(frontend)
     }
 
-    /// Maximum number of Service ports that the BPF maps can hold.
-    #[must_use]
-    pub fn max_services(&self) -> u32 {
-        self.map_sync.store().max_services()
-    }
-
     /// The capacities of the flow table and of the table of half-open connections.
     #[must_use]
     pub fn max_flows(&self) -> [u32; 2] {
