@@ -143,8 +143,8 @@ fn read<'a, T: PartialEq>(
         let parts = text.map(String::as_str).unwrap_or_default().split(',').map(str::trim);
         for part in parts.filter(|part| !part.is_empty()) {
             if items.len() >= MAX_ITEMS || errors.len() >= MAX_ITEMS {
-                errors
-                    .push(Refusal::malformed("exceeds the maximum number of items; shorten the list").at(source, part));
+                let message = format!("is beyond the maximum of {MAX_ITEMS} items; shorten the list");
+                errors.push(Refusal::malformed(&message).at(source, part));
                 return items;
             }
             match parse(part) {

@@ -373,8 +373,14 @@ fn assigned_events(claim: &ServiceClaim<'_>, new: &[IpAddr], assignments: &Assig
 fn refused_event(claim: &ServiceClaim<'_>, new: &Condition) -> Option<ObjectEvent> {
     let (_, service) = claim.named;
     let is_new = condition(service).is_none_or(|old| (&old.reason, &old.message) != (&new.reason, &new.message));
+    // A Service that exceeds a limit keeps its addresses.
+    let reason = if new.reason == StatusReason::LimitExceeded.name() {
+        StatusReason::LimitExceeded
+    } else {
+        StatusReason::AddressRefused
+    };
     (!new.status && is_new && !service.deleting && new.reason != StatusReason::WaitingForDHCP.name())
-        .then(|| service_event(claim.named, EventSeverity::Warning, StatusReason::AddressRefused, new.message.clone()))
+        .then(|| service_event(claim.named, EventSeverity::Warning, reason, new.message.clone()))
 }
 
 /// Returns the warning Event for a Service whose addresses no node announces. Returns `None` if they are announced or

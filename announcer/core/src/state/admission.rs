@@ -29,6 +29,8 @@ use crate::{names, status_reason::StatusReason};
 pub struct OverLimit {
     pub limit: Limit,
     pub fallback: Fallback,
+    /// Whether the Service would need no room in passthrough mode.
+    fits_in_passthrough: bool,
 }
 
 /// What happens to the traffic of a Service that is not admitted.
@@ -46,7 +48,7 @@ impl fmt::Display for OverLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let effect = match self.fallback {
             Fallback::Closed => "its source ranges cannot be enforced and no client is served",
-            Fallback::Unaffected | Fallback::Passthrough => "kube-proxy or Cilium forwards its traffic",
+            Fallback::Unaffected | Fallback::Passthrough => "its traffic is left to kube-proxy or Cilium",
         };
         let (limit, key) = (self.limit, names::FORWARDING_ANNOTATION);
         let services = match limit.scope {
@@ -54,7 +56,12 @@ impl fmt::Display for OverLimit {
             Scope::Namespace => "the namespace's Services",
             Scope::Cluster => "the cluster's largest Services",
         };
-        write!(f, "{limit}, so {effect}; reduce that number in {services}, or set the annotation {key}: passthrough")
+        write!(f, "{limit}, so {effect}; reduce the size of {services}, or ")?;
+        if self.fits_in_passthrough {
+            write!(f, "set the annotation {key}: passthrough")
+        } else {
+            f.write_str("use an allow list in spec.loadBalancerSourceRanges (a deny list expands to many prefixes)")
+        }
     }
 }
 
@@ -160,7 +167,8 @@ impl ClusterState {
                 .or_else(|| Resource::SourceRanges.exceeded_by(amounts.ranges, namespace.ranges, cluster.ranges))
                 .or_else(|| Some(self.inputs.endpoint_usage.refused.get(name)?.1));
             if let Some(limit) = exceeded {
-                next.refused.insert(service.uid.clone(), OverLimit { limit, fallback });
+                let fits_in_passthrough = fallback != Fallback::Closed || !service.may_proxy_misread_ranges();
+                next.refused.insert(service.uid.clone(), OverLimit { limit, fallback, fits_in_passthrough });
             } else {
                 namespace.add(amounts);
                 cluster.add(amounts);

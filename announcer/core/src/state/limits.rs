@@ -70,9 +70,9 @@ impl Resource {
 impl fmt::Display for Limit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let what = match self.resource {
-            Resource::Ports => "ports (counted for each IP)",
-            Resource::SourceRanges => "source ranges (counted for each port)",
-            Resource::Endpoints => "endpoints (counted for each port)",
+            Resource::Ports => "ports (ports × IPs)",
+            Resource::SourceRanges => "source ranges (allowed prefixes × ports × IPs)",
+            Resource::Endpoints => "endpoints (endpoints × ports)",
         };
         let scope = match self.scope {
             Scope::Service => "Service",
