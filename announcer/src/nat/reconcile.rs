@@ -1,6 +1,11 @@
 //! Reconciles the nftables tables.
 
-use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
+use std::{
+    collections::BTreeSet,
+    io,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
 use announcer_core::state::Protocol;
 use tracing::info;
@@ -45,6 +50,8 @@ enum ServicesTable {
     Absent,
     Installed {
         uplinks: BTreeSet<u32>,
+        /// The netmasks of source ranges for which the table has a set and a rule. Unused ones are not removed.
+        netmasks: BTreeSet<IpAddr>,
         elements: Elements,
     },
 }
@@ -83,22 +90,27 @@ impl Reconciler {
             return Ok(());
         }
         let elements = services::elements(&served.services);
-        let before = match known {
-            ServicesTable::Installed { uplinks, elements }
+        let (mut netmasks, before) = match known {
+            ServicesTable::Installed { uplinks, netmasks, elements }
                 if uplinks == served.uplinks && nftables::exists(services::TABLE)? =>
             {
-                elements
+                (netmasks, elements)
             }
             _ => {
                 nftables::transact(services::install(&served.uplinks))?;
                 info!("installed nftables rules so that clients on this node, or routed through it, can reach VIPs");
                 // Flows that start before the sets are filled are not translated.
                 self.udp_flows.recheck(served.services.keys().copied());
-                Elements::new()
+                (BTreeSet::new(), Elements::new())
             }
         };
+        for netmask in services::netmasks(&served.services) {
+            if netmasks.insert(netmask) {
+                nftables::transact(services::add_netmask(netmask))?;
+            }
+        }
         services::change(&before, &elements).into_iter().try_for_each(nftables::transact)?;
-        self.services = ServicesTable::Installed { uplinks: served.uplinks.clone(), elements };
+        self.services = ServicesTable::Installed { uplinks: served.uplinks.clone(), netmasks, elements };
         Ok(())
     }
 

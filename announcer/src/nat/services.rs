@@ -4,14 +4,14 @@
 //! table inet announcer-services {
 //!     map open4 { type ipv4_addr . inet_proto . inet_service . mark : ipv4_addr . inet_service; }   # VIP, hash : pod
 //!     map limited4 { … }                                   # the same, for Services with loadBalancerSourceRanges
-//!     set clients4 { type ipv4_addr . inet_proto . inet_service . ipv4_addr; flags interval; }      # VIP, client
+//!     set clients4_24 { type ipv4_addr . inet_proto . inet_service . ipv4_addr; }     # VIP, allowed /24 network
 //!     set vips4 { type ipv4_addr; }
 //!     set translated { typeof ct id; flags dynamic, timeout; timeout 2s; }                          # conntrack IDs
 //!     chain services {
 //!         meta nfproto ipv4 update @translated { ct id } dnat ip to                      # only if the map has the key
 //!             ip daddr . meta l4proto . th dport . jhash ip saddr mod 8 map @open4
-//!         … the same with @limited4, if the client is in @clients4
 //!         meta nfproto ipv4 meta l4proto icmp ip daddr @vips4 redirect
+//!         … the first rule with @limited4, if the client's /24 is in @clients4_24; likewise for other prefix lengths
 //!         … and the same rules for IPv6
 //!     }
 //!     chain passing { type nat hook prerouting priority dstnat + 1; iif SERVED return; jump services; }
@@ -26,6 +26,10 @@
 //! kube-proxy's chains run first, so flows that they translate skip these. A client always gets the same pod: its IP
 //! alone selects the hash bucket. As with kube-proxy, pods see this node's IP, so replies return through this node. The
 //! node itself answers ICMP.
+//!
+//! Source ranges have one hash set and one rule for each prefix length that has been used. A single interval set would
+//! be simpler, but the kernel needs linear time to delete an element from a set of concatenated intervals
+//! (nft_set_pipapo.c). Deleting 24,000 ranges then takes minutes, and blocks all nftables updates on the node.
 //!
 //! These rules neither read nor write the packet mark: a VPN's packets often carry a mark that its own rules compare as
 //! a whole. The set `translated` distinguishes our flows from those that other software has translated, even from the
@@ -51,7 +55,7 @@ use netlink_packet_netfilter::{
         RuleAttribute, RuleMessage, SetAttribute, SetDescription, SetFlags, SetMessage, Verdict,
     },
 };
-use rtnetlink::packet_core::{DefaultNla, Emitable, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST};
+use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST};
 
 use super::{
     expression::{
@@ -60,7 +64,7 @@ use super::{
     },
     netlink::Request,
     rules::{batch, inet, new_table},
-    sets::{self, Element, Elements, FAMILIES, Family, INET_PROTO, INET_SERVICE, INTEGER, MARK, fields, octets},
+    sets::{self, Elements, FAMILIES, Family, INET_PROTO, INET_SERVICE, INTEGER, MARK, fields, octets},
 };
 
 /// Name of the nftables table (family inet) that translates VIPs for packets that bypass the datapath.
@@ -81,8 +85,6 @@ const NFTA_HASH_SEED: u16 = 5;
 const NFT_CT_ID: u32 = 23;
 const NFTA_MASQ_FLAGS: u16 = 1;
 const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 1 << 4;
-const NFTA_SET_FIELD_LEN: u16 = 1;
-const NFTA_LIST_ELEM: u16 = 1 | (1 << 15);
 
 /// Number of hash buckets per frontend. Each client IP hashes to a bucket, and each bucket maps to a pod.
 const ROWS: u32 = MAX_ENDPOINTS as u32;
@@ -108,15 +110,33 @@ pub(super) fn elements(services: &BTreeMap<Frontend, NodeService>) -> Elements {
         let map = family.set(if service.ranges.is_some() { "limited" } else { "open" });
         for (row, endpoint) in (0..ROWS).zip(service.endpoints.iter().cycle()) {
             let pod = fields(&[&octets(endpoint.ip()), &endpoint.port().to_be_bytes()]);
-            elements.insert((map.clone(), key(&row.to_ne_bytes())), Some(Element::Data(pod)));
+            elements.insert((map.clone(), key(&row.to_ne_bytes())), Some(pod));
         }
-        // The kernel refuses ranges that overlap.
-        for range in IpNet::aggregate(&service.ranges.iter().flatten().copied().collect()) {
-            let end = Element::End(key(&octets(range.broadcast())));
-            elements.insert((family.set("clients"), key(&octets(range.network()))), Some(end));
+        for range in service.ranges.iter().flatten() {
+            elements.insert((clients_set(range.netmask()), key(&octets(range.network()))), None);
         }
     }
     elements
+}
+
+/// Returns the netmasks of these Services' source ranges. Each needs [a set and a rule](add_netmask).
+pub(super) fn netmasks(services: &BTreeMap<Frontend, NodeService>) -> BTreeSet<IpAddr> {
+    services.values().flat_map(|service| service.ranges.iter().flatten()).map(IpNet::netmask).collect()
+}
+
+/// Returns the name of the set that holds the source ranges with this netmask, such as `clients4_24`.
+fn clients_set(netmask: IpAddr) -> String {
+    let length: u32 = octets(netmask).iter().map(|octet| octet.count_ones()).sum();
+    format!("{}_{length}", Family::of(netmask).set("clients"))
+}
+
+/// Builds the transaction that adds the set and the rule for the source ranges with this netmask.
+pub(super) fn add_netmask(netmask: IpAddr) -> Vec<Request<NetfilterMessage>> {
+    let family = Family::of(netmask);
+    let (key_type, key_len) = (frontend_and(family, family.address_type), 2 * family.length + 8);
+    let attributes = set(clients_set(netmask), SetFlags::default(), key_type, key_len);
+    let set = NfTablesMessage::NewSet(with_id(SetMessage { attributes }, 1));
+    batch([set, rule(SERVICES, to_pod(family, Some(netmask)))].map(create).into())
 }
 
 /// Returns the names of the nftables maps that map frontends to pods.
@@ -156,11 +176,7 @@ pub(super) fn install(uplinks: &BTreeSet<u32>) -> Vec<Request<NetfilterMessage>>
         hook("leaving", InetHookNumber::PostRouting, 98),
     ]);
     for family in &FAMILIES {
-        messages.extend([
-            rule(SERVICES, to_pod(family, false)),
-            rule(SERVICES, to_pod(family, true)),
-            rule(SERVICES, to_self(family)),
-        ]);
+        messages.extend([rule(SERVICES, to_pod(family, None)), rule(SERVICES, to_self(family))]);
     }
     for uplink in uplinks {
         let is_from_it =
@@ -169,13 +185,14 @@ pub(super) fn install(uplinks: &BTreeSet<u32>) -> Vec<Request<NetfilterMessage>>
     }
     let jump = || vec![verdict(Verdict::Jump, Some(SERVICES))];
     messages.extend([rule("passing", jump()), rule("own", jump()), rule("leaving", masquerade())]);
-    let create = NLM_F_REQUEST | NLM_F_CREATE;
     let mut requests = new_table(TABLE);
-    requests.extend(messages.into_iter().map(|message| {
-        let append = if matches!(message, NfTablesMessage::NewRule(_)) { NLM_F_APPEND } else { 0 };
-        (create | append, inet(message))
-    }));
+    requests.extend(messages.into_iter().map(create));
     batch(requests)
+}
+
+fn create(message: NfTablesMessage) -> Request<NetfilterMessage> {
+    let append = if matches!(message, NfTablesMessage::NewRule(_)) { NLM_F_APPEND } else { 0 };
+    (NLM_F_REQUEST | NLM_F_CREATE | append, inet(message))
 }
 
 fn chain(name: &str, attributes: Vec<ChainAttribute>) -> NfTablesMessage {
@@ -194,29 +211,30 @@ fn rule(chain: &str, expressions: Vec<Expressions>) -> NfTablesMessage {
 }
 
 /// Builds the set and map definitions for one IP family.
-fn sets(family: &Family) -> [SetMessage; 4] {
-    let key_type = |last: u32| ((family.address_type << 6 | INET_PROTO) << 6 | INET_SERVICE) << 6 | last;
-    let set = |name: &str, flags: SetFlags, key_type: u32, key_len: u32| {
-        vec![
-            SetAttribute::Table(TABLE.to_owned()),
-            SetAttribute::Name(family.set(name)),
-            SetAttribute::Flags(flags),
-            SetAttribute::KeyType(key_type),
-            SetAttribute::KeyLen(key_len),
-        ]
-    };
+fn sets(family: &Family) -> [SetMessage; 3] {
     let map = |name: &str| {
-        let mut map = set(name, SetFlags::Map, key_type(MARK), family.length + 12);
+        let mut map = set(family.set(name), SetFlags::Map, frontend_and(family, MARK), family.length + 12);
         map.push(SetAttribute::DataType(family.address_type << 6 | INET_SERVICE));
         map.push(SetAttribute::DataLen(family.length + 4));
         map
     };
-    let lengths = [family.length, 4, 4, family.length];
-    let mut clients =
-        set("clients", SetFlags::Interval | SetFlags::Concat, key_type(family.address_type), lengths.iter().sum());
-    clients.push(SetAttribute::Description(vec![SetDescription::Concat(lengths.map(field).into())]));
-    let vips = set("vips", SetFlags::default(), family.address_type, family.length);
-    [map("open"), map("limited"), clients, vips].map(|attributes| SetMessage { attributes })
+    let vips = set(family.set("vips"), SetFlags::default(), family.address_type, family.length);
+    [map("open"), map("limited"), vips].map(|attributes| SetMessage { attributes })
+}
+
+fn set(name: String, flags: SetFlags, key_type: u32, key_len: u32) -> Vec<SetAttribute> {
+    vec![
+        SetAttribute::Table(TABLE.to_owned()),
+        SetAttribute::Name(name),
+        SetAttribute::Flags(flags),
+        SetAttribute::KeyType(key_type),
+        SetAttribute::KeyLen(key_len),
+    ]
+}
+
+/// Returns the nftables type of a key that consists of a VIP, a protocol, a port and a field of type `last`.
+fn frontend_and(family: &Family, last: u32) -> u32 {
+    ((family.address_type << 6 | INET_PROTO) << 6 | INET_SERVICE) << 6 | last
 }
 
 /// Builds the definition of the [`TRANSLATED`] set.
@@ -255,22 +273,14 @@ fn typeof_ct_id() -> Vec<u8> {
     [number(SET_KEY_BYTE_ORDER, BIG_ENDIAN), tlv(SET_KEY_TYPEOF, &expression)].concat()
 }
 
-/// Encodes the length of one field of a concatenated key, which the kernel requires for interval sets.
-fn field(length: u32) -> DefaultNla {
-    let length = DefaultNla::new(NFTA_SET_FIELD_LEN, length.to_be_bytes().to_vec());
-    let mut bytes = vec![0; length.buffer_len()];
-    length.emit(&mut bytes);
-    DefaultNla::new(NFTA_LIST_ELEM, bytes)
-}
-
 fn with_id(mut set: SetMessage, id: u32) -> SetMessage {
     set.attributes.push(SetAttribute::Id(id));
     set
 }
 
-/// Builds the DNAT rule that translates a VIP to the pod in the client's hash bucket. If `limited` is true, the rule is
-/// for Services with source ranges.
-fn to_pod(family: &Family, limited: bool) -> Vec<Expressions> {
+/// Builds the DNAT rule that translates a VIP to the pod in the client's hash bucket. With `netmask`, the rule is
+/// for Services with source ranges, and matches the clients in the ranges that have this netmask.
+fn to_pod(family: &Family, netmask: Option<IpAddr>) -> Vec<Expressions> {
     // After the VIP: protocol, port, and first the client, then its row.
     let words = family.length / 4;
     let (vip, protocol, port, client) = (register(0), register(words), register(words + 1), register(words + 2));
@@ -281,12 +291,13 @@ fn to_pod(family: &Family, limited: bool) -> Vec<Expressions> {
         load(Header::Network, family.destination, family.length, vip),
         load_meta(MetaKey::L4Proto, protocol),
         load(Header::Transport, 2, 2, port),
-        load(Header::Network, family.source, family.length, client),
     ];
-    if limited {
-        rule.push(look_up(&family.set("clients"), vip, None));
+    let load_client = || load(Header::Network, family.source, family.length, client);
+    if let Some(netmask) = netmask {
+        rule.extend([load_client(), bits(client, &octets(netmask)), look_up(&clients_set(netmask), vip, None)]);
     }
     rule.extend([
+        load_client(),
         other(
             "hash",
             &[
@@ -297,7 +308,7 @@ fn to_pod(family: &Family, limited: bool) -> Vec<Expressions> {
                 (NFTA_HASH_SEED, SEED),
             ],
         ),
-        look_up(&family.set(if limited { "limited" } else { "open" }), vip, Some(pod)),
+        look_up(&family.set(if netmask.is_some() { "limited" } else { "open" }), vip, Some(pod)),
         load_ct(NFT_CT_ID, vip),
         update(TRANSLATED, vip),
         other(

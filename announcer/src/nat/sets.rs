@@ -9,7 +9,7 @@ use netlink_packet_netfilter::{
     NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
     nftables::{DataAttribute, ListAttribute, NfTablesMessage, SetElementAttribute, SetElementList, SetElementMessage},
 };
-use rtnetlink::packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_REQUEST};
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REQUEST};
 
 use super::{netlink::Request, rules::inet};
 
@@ -21,8 +21,6 @@ pub(super) const INET_PROTO: u32 = 12;
 pub(super) const INET_SERVICE: u32 = 13;
 pub(super) const MARK: u32 = 19;
 
-/// The netlink attribute type for a plain data value, from <linux/netfilter/nf_tables.h>.
-const NFTA_DATA_VALUE: u16 = 1;
 /// Maximum number of set elements to update in one group of netlink requests. The attribute that lists the elements is
 /// limited to 64 KiB.
 const MAX_GROUP_ELEMENTS: usize = 300;
@@ -73,16 +71,8 @@ impl Family {
 
 /// The elements of nftables sets and maps, indexed by set name and element key.
 ///
-/// The value is the end of the interval for an interval set, the mapped data for a map, and `None` for a plain set.
-pub(super) type Elements = BTreeMap<(String, Vec<u8>), Option<Element>>;
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Element {
-    /// A map value: the address and port of the pod for a hash bucket.
-    Data(Vec<u8>),
-    /// The inclusive end key of a source range interval.
-    End(Vec<u8>),
-}
+/// The value is the mapped data for a map, and `None` for a set.
+pub(super) type Elements = BTreeMap<(String, Vec<u8>), Option<Vec<u8>>>;
 
 /// Concatenates fields into a set key or map value, padding each field to a multiple of 4 bytes.
 pub(super) fn fields(fields: &[&[u8]]) -> Vec<u8> {
@@ -106,14 +96,14 @@ pub(super) fn octets(ip: IpAddr) -> Vec<u8> {
 pub(super) fn change(table: &str, before: &Elements, after: &Elements) -> Vec<Vec<Request<NetfilterMessage>>> {
     let keys: BTreeSet<_> = before.keys().chain(after.keys()).filter(|key| before.get(key) != after.get(key)).collect();
     let mut keys: Vec<_> = keys.into_iter().collect();
-    // Removals, then changes, then additions: the kernel rejects an interval that overlaps one that is still there.
+    // Removals, then changes, then additions: a client that is no longer allowed must not reach a new pod.
     keys.sort_by_key(|key| (after.contains_key(key), !before.contains_key(key)));
     let group = |keys: &[&(String, Vec<u8>)]| {
         let mut requests = Vec::new();
         for of_set in keys.chunk_by(|one, next| one.0 == next.0) {
             let list = |all: &Elements| -> Vec<_> {
                 let present = of_set.iter().filter_map(|key| Some((&key.1, all.get(*key)?)));
-                present.map(|(key, element)| ListAttribute::Element(attributes(key, element.as_ref()))).collect()
+                present.map(|(key, element)| ListAttribute::Element(attributes(key, element.as_deref()))).collect()
             };
             let message = |list| {
                 let names = [SetElementList::Table(table.to_owned()), SetElementList::Set(of_set[0].0.clone())];
@@ -134,13 +124,10 @@ pub(super) fn change(table: &str, before: &Elements, after: &Elements) -> Vec<Ve
     keys.chunks(MAX_GROUP_ELEMENTS).map(group).collect()
 }
 
-fn attributes(key: &[u8], element: Option<&Element>) -> Vec<SetElementAttribute> {
+fn attributes(key: &[u8], data: Option<&[u8]>) -> Vec<SetElementAttribute> {
     let value = |bytes: &[u8]| DataAttribute::Value(bytes.to_vec());
     let mut attributes = vec![SetElementAttribute::Key(value(key))];
-    attributes.extend(element.map(|element| match element {
-        Element::Data(pod) => SetElementAttribute::Data(value(pod)),
-        Element::End(last) => SetElementAttribute::KeyEnd(vec![DefaultNla::new(NFTA_DATA_VALUE, last.clone())]),
-    }));
+    attributes.extend(data.map(|data| SetElementAttribute::Data(value(data))));
     attributes
 }
 
