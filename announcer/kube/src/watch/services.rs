@@ -13,6 +13,11 @@ const DEFAULT_AFFINITY_TIMEOUT: i32 = 10_800;
 /// The annotation in which `kubectl apply` stores a copy of the whole object.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
+/// The API server's limit for the total size of an object's annotation keys and values, in bytes.
+const MAX_ANNOTATIONS_BYTES: usize = 256 << 10;
+/// An upper bound for the size of announcer's status annotation, in bytes.
+const MAX_STATUS_ANNOTATION_BYTES: usize = 16 << 10;
+
 pub(super) fn read(object: &core::Service) -> Option<Service> {
     let meta = &object.metadata;
     let spec = object.spec.clone().unwrap_or_default();
@@ -26,8 +31,11 @@ pub(super) fn read(object: &core::Service) -> Option<Service> {
     let spec_ranges = spec.load_balancer_source_ranges.unwrap_or_default();
     let has_annotated_ranges = spec_ranges.is_empty() && !annotated_ranges.trim().is_empty();
     let (source_ranges, bad_source_ranges) = source_ranges::parse(spec_ranges, annotated_ranges);
+    // Without room, the allocator cannot correct its annotation, and would never consider the status written.
+    let size: usize = annotations.iter().map(|(key, value)| key.len() + value.len()).sum();
+    let has_room = size + MAX_STATUS_ANNOTATION_BYTES <= MAX_ANNOTATIONS_BYTES;
+    let status_annotation = annotations.remove(announcer_core::names::ANNOUNCED_ANNOTATION).filter(|_| has_room);
     annotations.remove(LAST_APPLIED);
-    let status_annotation = annotations.remove(announcer_core::names::ANNOUNCED_ANNOTATION);
     Some(Service {
         uid: meta.uid.clone().unwrap_or_default(),
         resource_version: meta.resource_version.clone().unwrap_or_default(),
@@ -105,6 +113,15 @@ mod tests {
 
     fn from_json(json: serde_json::Value) -> Service {
         read(&serde_json::from_value(json).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn status_annotation_is_ignored_if_it_cannot_be_corrected() {
+        for (padding, expected) in [(1_000, Some("old")), (262_000, None)] {
+            let annotations = serde_json::json!({"announcer.dev/announced": "old", "padding": "x".repeat(padding)});
+            let service = from_json(serde_json::json!({"metadata": {"annotations": annotations}}));
+            assert_eq!(service.status_annotation.as_deref(), expected);
+        }
     }
 
     #[test]

@@ -44,9 +44,16 @@ impl Statuses {
         uid: &str,
         status: &ServiceStatus,
     ) -> Result<(), WriteError> {
-        let patch = Patch::Apply(service_status(service, uid, status, Timestamp::now()));
+        let (api, params) = (self.service(service), apply());
         let action = || format!("set the status of Service {service}");
-        send(action, self.service(service).patch_status(&service.name, &apply(), &patch)).await.map(|_| ())
+        let mut object = service_status(service, uid, status, Timestamp::now());
+        let mut result = send(action, api.patch_status(&service.name, &params, &Patch::Apply(&object))).await;
+        if matches!(result, Err(WriteError::Refused { .. })) {
+            // The Service's own annotations may leave no room for ours. That must not block the status.
+            object["metadata"]["annotations"] = json!({});
+            result = send(action, api.patch_status(&service.name, &params, &Patch::Apply(&object))).await;
+        }
+        result.map(|_| ())
     }
 
     /// For a Service that announcer no longer manages, removes announcer's conditions from the status. If `addresses`
