@@ -1,6 +1,6 @@
 //! Migrations: Services that lose their addresses because the pools changed. All affected Services are notified first.
-//! After a grace period, in which the pools can be restored or corrected, they move to their new addresses one at a
-//! time.
+//! After a grace period, in which the pools can be restored or corrected, they move to their new addresses, one at a
+//! time in each namespace. A Service whose status cannot be written therefore does not block other namespaces.
 //!
 //! The notification is recorded in each Service's condition, so it survives an allocator restart.
 
@@ -38,7 +38,7 @@ impl<'w> Migrations<'w> {
     /// Determines which Services must wait before they migrate to other addresses. `now` is in Unix seconds.
     pub(super) fn new(assignments: &Assignments<'_, 'w>, conditions: &AddressConditions<'_, '_>, now: i64) -> Self {
         let mut migrations = Self::default();
-        let mut is_one_under_way = false;
+        let mut busy_namespaces = HashSet::new();
         for (i, claim) in assignments.claims.iter().enumerate() {
             let leaving: Vec<IpAddr> =
                 status_addresses(claim.named).filter(|ip| !claim.addresses.contains(ip)).collect();
@@ -49,7 +49,7 @@ impl<'w> Migrations<'w> {
                 status.condition.last_transition.filter(|_| is_announced).map(|notified| notified + GRACE_PERIOD_SECS);
             let waits = due.filter(|due| *due > now);
             migrations.recheck_at = migrations.recheck_at.into_iter().chain(waits).min();
-            if is_announced && waits.is_none() && !std::mem::replace(&mut is_one_under_way, true) {
+            if is_announced && waits.is_none() && busy_namespaces.insert(&claim.named.0.namespace) {
                 continue;
             }
             migrations.waiting.insert(claim.named.0, (!is_announced).then_some(status));
@@ -103,11 +103,11 @@ fn leaving_status(
 mod tests {
     use crate::{
         ipam::{
-            EventSeverity, IpamPlan, IpamSettings,
+            EventSeverity, IpamPlan, IpamSettings, Write,
             fixtures::{SETTINGS, condition, name, plans, pool, run, selecting, service, shown, state, writes},
             plan,
         },
-        state::{ClusterState, Pool, Service},
+        state::{ClusterState, ObjectName, Pool, Service},
     };
 
     /// Returns a cluster in which three Services have 10.0.0.1 to 10.0.0.3 from the pool `lan`.
@@ -185,6 +185,26 @@ mod tests {
         ];
         assert_eq!(events(&planned[1]), then);
         assert_eq!(state.vip_leases.len(), 3);
+    }
+
+    #[test]
+    fn unwritable_service_does_not_block_migration_in_other_namespace() {
+        let mut state = served();
+        let frozen = ObjectName { namespace: "tenant".into(), name: "frozen".into() };
+        state.services.insert(frozen.clone(), Service { created: -1, ..service() });
+        plans(&mut state, &SETTINGS);
+        state.pools = [("new".to_owned(), pool(&["10.1.0.1-10.1.0.9"]))].into();
+        for round in 0..10 {
+            // Only the warning is written to the oldest Service. A step ends at its first failed write.
+            let fails =
+                |write: &Write| round > 0 && matches!(write, Write::SetService { service, .. } if *service == frozen);
+            let planned = plan(&state, &SETTINGS);
+            for step in planned.releases.iter().chain(&planned.grants) {
+                run(&mut state, step.writes.iter().take_while(|write| !fails(write)));
+            }
+        }
+        assert_eq!(state.services[&frozen].ingress[0].ip.to_string(), "10.0.0.4");
+        assert_eq!(all_shown(&state), ["10.1.0.2", "10.1.0.3", "10.1.0.4"]);
     }
 
     #[test]
