@@ -19,8 +19,8 @@ pub enum WriteError {
     #[error("cannot {action}: {message}; retrying")]
     Denied { action: String, message: String },
     #[error(
-        "cannot {action}: the API server rejected the request: {message}; apply deploy/crds if the CRDs are older \
-         than the agent"
+        "cannot {action}: the API server rejected the request: {message}; if the object is a custom resource, \
+         apply deploy/crds, because the CRDs may be older than the agent"
     )]
     Refused { action: String, message: String },
     #[error("cannot {action}: {source}; retrying")]

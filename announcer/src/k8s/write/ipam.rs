@@ -205,7 +205,12 @@ impl Worker {
                 break;
             }
         }
-        self.report_error(error);
+        // A write that is waiting for its retry has not been attempted in this pass, but its error still applies.
+        let mut writes =
+            [&plan.releases, &plan.grants, &plan.statuses].into_iter().flatten().flat_map(|step| &step.writes);
+        if error.is_some() || !writes.any(|write| self.recent.is_failing(write)) {
+            self.report_error(error);
+        }
     }
 
     /// Records which writes of an IPAM plan step succeeded or failed, and publishes the step's Events. Returns the

@@ -75,6 +75,11 @@ impl RecentWrites {
         Some(failure.retry_at).filter(|retry_at| must_wait && *retry_at > now)
     }
 
+    /// Whether the last write to this object failed, for a reason other than a version conflict.
+    pub(super) fn is_failing(&self, write: &Write) -> bool {
+        self.failed.get(&Object::of(write)).is_some_and(|failure| failure.stale.is_none())
+    }
+
     pub(super) fn record_success(&mut self, write: &Write, now: Instant) {
         let object = Object::of(write);
         self.failed.remove(&object);
@@ -150,10 +155,12 @@ mod tests {
             assert!(recent.next_check(now) <= retry_at);
             now = retry_at;
             assert_eq!(recent.retry_at(&create("web"), now), None);
+            assert!(recent.is_failing(&create("web")));
         }
         assert_eq!(delays, [500, 1_000, 2_000, 4_000, 8_000, 16_000, 30_000, 30_000, 30_000]);
         recent.record_success(&create("web"), now);
         assert_eq!(recent.retry_at(&create("web"), now), None);
+        assert!(!recent.is_failing(&create("web")));
     }
 
     #[test]
