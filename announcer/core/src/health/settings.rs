@@ -18,7 +18,10 @@ pub(super) fn mistyped_class(state: &ClusterState, service: &Service) -> Option<
     })
 }
 
-/// Describes each annotation of the Service that has announcer's prefix but no meaning.
+/// Maximum number of unknown annotations that are reported for one Service.
+const MAX_MISTYPED: usize = 4;
+
+/// Describes the first annotations of the Service that have announcer's prefix but no meaning.
 pub(super) fn mistyped_annotations(service: &Service) -> impl Iterator<Item = String> {
     let is_ours = |key: &&str| key.strip_prefix(names::GROUP).is_some_and(|rest| rest.starts_with('/'));
     let single = [
@@ -33,7 +36,7 @@ pub(super) fn mistyped_annotations(service: &Service) -> impl Iterator<Item = St
         single.into_iter().chain(sharing.filter(|key| key.starts_with(names::GROUP)))
     };
     let keys = service.annotations.keys().map(String::as_str).filter(is_ours);
-    keys.filter(move |key| known().all(|known| known != *key)).map(move |key| {
+    keys.filter(move |key| known().all(|known| known != *key)).take(MAX_MISTYPED).map(move |key| {
         format!("annotation {key} is unknown and has no effect; use one of {}", known().collect::<Vec<_>>().join(", "))
     })
 }
