@@ -153,11 +153,9 @@ impl Agent {
 
     /// Collects the local endpoints, interfaces and Services from which this node's NAT rules are generated.
     fn served_here(&self) -> ServedHere {
-        let local = self
-            .controller
-            .forwarding()
-            .translated_services()
-            .flat_map(|(frontend, backend)| backend.local.keys().map(|endpoint| (*endpoint, frontend.protocol)));
+        let local = self.controller.forwarding().translated_services().flat_map(|(frontend, backend)| {
+            backend.local.keys().map(|endpoint| (endpoint.ip(), frontend.protocol.number(), endpoint.port()))
+        });
         ServedHere {
             endpoints: local.collect(),
             uplinks: self.controller.state().links.values().map(|link| link.index).collect(),

@@ -26,7 +26,7 @@ mod sets;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::SocketAddr,
+    net::IpAddr,
     sync::{Arc, Mutex, PoisonError, mpsc},
     thread,
 };
@@ -35,7 +35,6 @@ use self::{foreign_rules::RuleScanner, reconcile::Reconciler};
 use announcer_core::{
     bgp::AggregateFilter,
     forwarding::{Frontend, bypassed_rules::FilteredDestinations, node_services::NodeService},
-    state::Protocol,
 };
 
 pub use self::error::Error;
@@ -54,8 +53,9 @@ pub fn remove(table: &str) -> io::Result<bool> {
 /// The local endpoints and Services from which the nftables NAT rules are built.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServedHere {
-    /// Address, port and protocol of each local endpoint. Only packets from these sources are exempt from masquerading.
-    pub endpoints: BTreeSet<(SocketAddr, Protocol)>,
+    /// IP address, IP protocol number and port of each local endpoint. Only packets from these sources are exempt from
+    /// masquerading.
+    pub endpoints: BTreeSet<(IpAddr, u8, u16)>,
     /// Indexes of the interfaces on which client traffic arrives. The datapath translates their packets.
     pub uplinks: BTreeSet<u32>,
     /// VIPs to translate for locally generated and routed packets.
@@ -67,9 +67,10 @@ pub struct ServedHere {
 /// Handle to the thread that maintains the nftables tables. The tables stay in place after the thread exits.
 #[derive(Debug)]
 pub struct NatRules {
-    /// Channel for updates to the thread. Dropping it stops the thread.
-    updates: mpsc::Sender<ServedHere>,
-    last_sent: ServedHere,
+    /// Notifies the thread that `latest` has changed. Dropping it stops the thread.
+    changed: mpsc::SyncSender<()>,
+    /// The thread's input. It is replaced rather than queued, so that updates do not accumulate while the thread is busy.
+    latest: Arc<Mutex<Arc<ServedHere>>>,
     results: Arc<Mutex<Results>>,
 }
 
@@ -86,20 +87,22 @@ impl NatRules {
     /// # Errors
     /// Fails if the thread cannot be spawned.
     pub fn start() -> io::Result<Self> {
-        let (updates, receiver) = mpsc::channel();
-        let results = Arc::<Mutex<Results>>::default();
-        let thread_results = Arc::clone(&results);
-        thread::Builder::new().name("masquerade".to_owned()).spawn(move || run(&receiver, &thread_results))?;
-        Ok(Self { updates, last_sent: ServedHere::default(), results })
+        let (changed, receiver) = mpsc::sync_channel(1);
+        let (latest, results) = (Arc::default(), Arc::default());
+        let (thread_latest, thread_results) = (Arc::clone(&latest), Arc::clone(&results));
+        thread::Builder::new()
+            .name("masquerade".to_owned())
+            .spawn(move || run(&receiver, &thread_latest, &thread_results))?;
+        Ok(Self { changed, latest, results })
     }
 
     /// Replaces the endpoints and Services from which the nftables NAT rules are built.
     pub fn set(&mut self, served: ServedHere) {
-        if self.last_sent != served {
-            self.last_sent.clone_from(&served);
-            // Cannot fail: the thread exits only with the process, because a panic in any thread terminates the
-            // process.
-            let _ = self.updates.send(served);
+        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        if **latest != served {
+            *latest = Arc::new(served);
+            // If the channel is full, the thread has yet to read `latest`. The thread exits only with the process.
+            let _ = self.changed.try_send(());
         }
     }
 
@@ -116,23 +119,23 @@ impl NatRules {
     }
 }
 
-fn run(updates: &mpsc::Receiver<ServedHere>, results: &Mutex<Results>) {
+fn run(changed: &mpsc::Receiver<()>, latest: &Mutex<Arc<ServedHere>>, results: &Mutex<Results>) {
     // Before the first update, leave the tables of the previous agent in place.
-    let Ok(mut served) = updates.recv() else { return };
+    if changed.recv().is_err() {
+        return;
+    }
     let mut reconciler = Reconciler::default();
     let mut scanner = RuleScanner::default();
     loop {
-        served = updates.try_iter().last().unwrap_or(served);
+        let served = Arc::clone(&latest.lock().unwrap_or_else(PoisonError::into_inner));
         let new_errors: BTreeSet<String> = reconciler.reconcile(&served).iter().map(ToString::to_string).collect();
         let timeout = if new_errors.is_empty() { reconcile::CHECK_INTERVAL } else { reconcile::RETRY_DELAY };
         results.lock().unwrap_or_else(PoisonError::into_inner).errors = new_errors;
         if let Some(filtered) = scanner.poll() {
             results.lock().unwrap_or_else(PoisonError::into_inner).filtered = filtered;
         }
-        match updates.recv_timeout(timeout) {
-            Ok(update) => served = update,
-            Err(mpsc::RecvTimeoutError::Timeout) => {}
-            Err(mpsc::RecvTimeoutError::Disconnected) => return,
+        if changed.recv_timeout(timeout) == Err(mpsc::RecvTimeoutError::Disconnected) {
+            return;
         }
     }
 }

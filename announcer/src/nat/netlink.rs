@@ -48,6 +48,13 @@ impl<T: NetlinkSerializable + NetlinkDeserializable> Netlink<T> {
         requests: Vec<Request<T>>,
         is_wanted: impl Fn(&T) -> bool,
     ) -> io::Result<Vec<T>> {
+        let mut answers = Vec::new();
+        self.request_each(requests, |answer| answers.extend(Some(answer).filter(&is_wanted)))?;
+        Ok(answers)
+    }
+
+    /// Sends `requests` like [`Self::request`], and passes each response to `receive`.
+    pub(super) fn request_each(&self, requests: Vec<Request<T>>, mut receive: impl FnMut(T)) -> io::Result<()> {
         let bytes = serialize(requests);
         if bytes.len() > MAX_DEFAULT_DATAGRAM {
             // A transaction must fit into one datagram. SO_SNDBUFFORCE can exceed net.core.wmem_max, but is not
@@ -57,7 +64,6 @@ impl<T: NetlinkSerializable + NetlinkDeserializable> Netlink<T> {
                 .or_else(|_| set_option(&self.socket, libc::SO_SNDBUF, &size))?;
         }
         self.socket.send_to(&bytes, &SocketAddr::new(0, 0), 0)?;
-        let mut answers = Vec::new();
         loop {
             let (datagram, _) = self.socket.recv_from_full()?;
             let mut rest = datagram.as_slice();
@@ -67,13 +73,13 @@ impl<T: NetlinkSerializable + NetlinkDeserializable> Netlink<T> {
                 let Ok(message) = NetlinkMessage::<T>::deserialize(bytes) else { continue };
                 match message.payload {
                     NetlinkPayload::InnerMessage(answer) => {
-                        answers.extend(Some(answer).filter(&is_wanted));
+                        receive(answer);
                         if message.header.flags & NLM_F_MULTIPART == 0 {
-                            return Ok(answers);
+                            return Ok(());
                         }
                     }
-                    NetlinkPayload::Done(_) => return Ok(answers),
-                    NetlinkPayload::Error(error) if error.code.is_none() => return Ok(answers),
+                    NetlinkPayload::Done(_) => return Ok(()),
+                    NetlinkPayload::Error(error) if error.code.is_none() => return Ok(()),
                     NetlinkPayload::Error(error) => return Err(error.to_io()),
                     _ => {}
                 }

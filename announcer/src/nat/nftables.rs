@@ -1,6 +1,6 @@
 //! Reads and writes announcer's nftables table in the kernel.
 
-use std::io;
+use std::{collections::BTreeSet, io};
 
 use announcer_core::forwarding::Frontend;
 use netlink_packet_netfilter::{
@@ -15,9 +15,12 @@ use rtnetlink::{
 use super::{
     Error,
     netlink::{Netlink, Request},
-    rules, services,
-    sets::{self, Elements},
+    rules::{self, EndpointKey},
+    services, sets,
 };
+
+/// Maximum number of endpoints that one transaction adds or removes. This bounds the memory that it needs.
+const MAX_TRANSACTION_ENDPOINTS: usize = 3_000;
 
 /// Sends one request to nf_tables.
 pub(super) fn request(
@@ -56,31 +59,44 @@ pub(super) fn is_installed() -> io::Result<bool> {
 }
 
 /// Installs the nftables table that exempts replies from masquerading, replacing an existing one.
-pub(super) fn install(elements: &Elements) -> Result<(), Error> {
-    transact(rules::install(elements)).map_err(|source| Error::Chain { doing: "install", source })
+pub(super) fn install(endpoints: &BTreeSet<EndpointKey>) -> Result<(), Error> {
+    let first = rules::elements(endpoints.iter().copied().take(MAX_TRANSACTION_ENDPOINTS));
+    let installed = transact(rules::install(&first)).and_then(|()| update_endpoints(endpoints));
+    installed.map_err(|source| Error::Chain { doing: "install", source })
 }
 
 /// Updates the nftables sets of local endpoints to match `wanted`. The current contents are read from the kernel, so
 /// external changes are reverted too.
-pub(super) fn update_endpoints(wanted: &Elements) -> io::Result<()> {
-    let mut installed = Elements::new();
+pub(super) fn update_endpoints(wanted: &BTreeSet<EndpointKey>) -> io::Result<()> {
+    let mut installed = BTreeSet::new();
     for set in rules::set_names() {
-        let answers = request(NLM_F_DUMP, NetfilterProtoFamily::Inet, sets::get_elements(rules::TABLE, &set))?;
-        installed.extend(sets::keys(&answers).into_iter().map(|key| ((set.clone(), key), None)));
+        for_each_key(rules::TABLE, &set, |key| installed.extend(sets::decode(key, 0)))?;
     }
-    rules::change(&installed, wanted).map_or(Ok(()), transact)
+    let mut changed = wanted.difference(&installed).chain(installed.difference(wanted)).copied().peekable();
+    while changed.peek().is_some() {
+        let (added, removed): (Vec<_>, _) =
+            changed.by_ref().take(MAX_TRANSACTION_ENDPOINTS).partition(|endpoint| wanted.contains(endpoint));
+        transact(rules::change(&rules::elements(removed), &rules::elements(added)))?;
+    }
+    Ok(())
 }
 
-/// Reads the UDP frontends that the installed table translates. A frontend may be listed several times.
-pub(super) fn udp_frontends() -> io::Result<Vec<Frontend>> {
-    let mut frontends = Vec::new();
+/// Reads the UDP frontends that the installed table translates.
+pub(super) fn udp_frontends() -> io::Result<BTreeSet<Frontend>> {
+    let mut frontends = BTreeSet::new();
     if exists(services::TABLE)? {
         for map in services::map_names() {
-            let answers = request(NLM_F_DUMP, NetfilterProtoFamily::Inet, sets::get_elements(services::TABLE, &map))?;
-            frontends.extend(sets::keys(&answers).iter().filter_map(|key| services::udp_frontend(key)));
+            for_each_key(services::TABLE, &map, |key| frontends.extend(services::udp_frontend(key)))?;
         }
     }
     Ok(frontends)
+}
+
+/// Calls `visit` with each key of a set or map.
+fn for_each_key(table: &str, set: &str, mut visit: impl FnMut(&[u8])) -> io::Result<()> {
+    let dump = (NLM_F_REQUEST | NLM_F_DUMP, rules::inet(sets::get_elements(table, set)));
+    Netlink::open(NETLINK_NETFILTER)?
+        .request_each(vec![dump], |answer| sets::keys(&answer).into_iter().for_each(&mut visit))
 }
 
 /// Sends `requests` to nf_tables as one transaction.

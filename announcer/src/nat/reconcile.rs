@@ -1,18 +1,10 @@
 //! Reconciles the nftables tables.
 
-use std::{
-    collections::BTreeSet,
-    io,
-    net::{IpAddr, SocketAddr},
-    time::Duration,
-};
+use std::{collections::BTreeSet, io, net::IpAddr, sync::Arc, time::Duration};
 
-use announcer_core::state::Protocol;
 use tracing::info;
 
-use super::{
-    Error, ServedHere, aggregates::AggregatesTable, conntrack::UdpFlows, nftables, rules, services, sets::Elements,
-};
+use super::{Error, ServedHere, aggregates::AggregatesTable, conntrack::UdpFlows, nftables, rules, services};
 
 /// Interval between checks for whether announcer's nftables chain was flushed and must be restored. If nothing has
 /// changed, a check reads only the ruleset generation ID.
@@ -34,8 +26,8 @@ struct RulesetVersion {
 #[derive(Debug, Default)]
 pub(super) struct Reconciler {
     checked_version: Option<RulesetVersion>,
-    /// The local endpoints at the time of the last successful reconciliation of the nftables chain.
-    checked_endpoints: BTreeSet<(SocketAddr, Protocol)>,
+    /// The input of the last successful reconciliation of the nftables chain.
+    checked: Arc<ServedHere>,
     services: ServicesTable,
     udp_flows: UdpFlows,
     aggregates: AggregatesTable,
@@ -49,17 +41,16 @@ enum ServicesTable {
     Unknown,
     Absent,
     Installed {
-        uplinks: BTreeSet<u32>,
         /// The netmasks of source ranges for which the table has a set and a rule. Unused ones are not removed.
         netmasks: BTreeSet<IpAddr>,
-        elements: Elements,
+        served: Arc<ServedHere>,
     },
 }
 
 impl Reconciler {
     /// Brings the nftables tables in line with `served`, and deletes stale conntrack entries. Returns all errors, so
     /// that the caller can retry.
-    pub(super) fn reconcile(&mut self, served: &ServedHere) -> Vec<Error> {
+    pub(super) fn reconcile(&mut self, served: &Arc<ServedHere>) -> Vec<Error> {
         let mut errors = Vec::new();
         if let Err(source) = self.reconcile_services(served) {
             errors.push(Error::Services { source });
@@ -70,11 +61,11 @@ impl Reconciler {
         errors.extend(self.udp_flows.delete_stale().err().map(|source| Error::Conntrack { source }));
         let aggregates = self.aggregates.reconcile(served.aggregates.as_ref());
         errors.extend(aggregates.err().map(|source| Error::Aggregates { source }));
-        errors.extend(self.reconcile_chain(&served.endpoints).err());
+        errors.extend(self.reconcile_chain(served).err());
         errors
     }
 
-    fn reconcile_services(&mut self, served: &ServedHere) -> io::Result<()> {
+    fn reconcile_services(&mut self, served: &Arc<ServedHere>) -> io::Result<()> {
         // The state is unknown until the update succeeds.
         let known = std::mem::take(&mut self.services);
         self.udp_flows.set_services(&served.services);
@@ -89,19 +80,18 @@ impl Reconciler {
             self.services = ServicesTable::Absent;
             return Ok(());
         }
-        let elements = services::elements(&served.services);
         let (mut netmasks, before) = match known {
-            ServicesTable::Installed { uplinks, netmasks, elements }
-                if uplinks == served.uplinks && nftables::exists(services::TABLE)? =>
+            ServicesTable::Installed { netmasks, served: before }
+                if before.uplinks == served.uplinks && nftables::exists(services::TABLE)? =>
             {
-                (netmasks, elements)
+                (netmasks, before)
             }
             _ => {
                 nftables::transact(services::install(&served.uplinks))?;
                 info!("installed nftables rules so that clients on this node, or routed through it, can reach VIPs");
                 // Flows that start before the sets are filled are not translated.
                 self.udp_flows.recheck(served.services.keys().copied());
-                (BTreeSet::new(), Elements::new())
+                (BTreeSet::new(), Arc::default())
             }
         };
         for netmask in services::netmasks(&served.services) {
@@ -109,14 +99,17 @@ impl Reconciler {
                 nftables::transact(services::add_netmask(netmask))?;
             }
         }
-        services::change(&before, &elements).into_iter().try_for_each(nftables::transact)?;
-        self.services = ServicesTable::Installed { uplinks: served.uplinks.clone(), netmasks, elements };
+        services::change(&before.services, &served.services).try_for_each(nftables::transact)?;
+        self.services = ServicesTable::Installed { netmasks, served: Arc::clone(served) };
         Ok(())
     }
 
-    fn reconcile_chain(&mut self, endpoints: &BTreeSet<(SocketAddr, Protocol)>) -> Result<(), Error> {
+    fn reconcile_chain(&mut self, served: &Arc<ServedHere>) -> Result<(), Error> {
+        let endpoints = &served.endpoints;
         let version = RulesetVersion { generation: nftables::generation().ok(), has_legacy_nat: has_legacy_nat() };
-        if self.checked_version == Some(version) && self.checked_endpoints == *endpoints {
+        if self.checked_version == Some(version) && self.checked.endpoints == *endpoints {
+            // Do not keep a second copy in memory.
+            self.checked = Arc::clone(served);
             return Ok(());
         }
         let inspect_error = |source| Error::Inspect { source };
@@ -130,15 +123,14 @@ impl Reconciler {
             }
         } else if version.generation.is_some() && nftables::is_installed().map_err(inspect_error)? {
             // Keep a previous agent's table too, because replacing it would discard the recorded flows.
-            nftables::update_endpoints(&rules::elements(endpoints))
-                .map_err(|source| Error::Chain { doing: "update", source })?;
+            nftables::update_endpoints(endpoints).map_err(|source| Error::Chain { doing: "update", source })?;
         } else {
-            nftables::install(&rules::elements(endpoints))?;
+            nftables::install(endpoints)?;
             info!("installed the nftables chain that exempts replies from masquerading");
         }
         // The changes above have increased the generation, so the next check reads the chains once more.
         self.checked_version = Some(version);
-        self.checked_endpoints.clone_from(endpoints);
+        self.checked = Arc::clone(served);
         Ok(())
     }
 }

@@ -27,7 +27,7 @@
 //! datapath translates before netfilter, so its packets count as untranslated. See
 //! `docs/design/masquerade-exemption.md`.
 
-use std::{collections::BTreeSet, net::SocketAddr};
+use std::net::IpAddr;
 
 use announcer_core::state::Protocol;
 use announcer_ebpf::{abi::UDP_TIMEOUT_MS, packet::transport};
@@ -130,18 +130,20 @@ pub(super) fn set_names() -> impl Iterator<Item = String> {
     FAMILIES.iter().map(|family| family.set(ENDPOINTS))
 }
 
+/// An element of the endpoint sets: IP address, IP protocol number and port.
+pub(super) type EndpointKey = (IpAddr, u8, u16);
+
 /// Returns the nftables set elements for these local endpoints.
-pub(super) fn elements(endpoints: &BTreeSet<(SocketAddr, Protocol)>) -> Elements {
-    let element = |(address, protocol): &(SocketAddr, Protocol)| {
-        let key = fields(&[&octets(address.ip()), &[protocol.number()], &address.port().to_be_bytes()]);
-        ((Family::of(address.ip()).set(ENDPOINTS), key), None)
+pub(super) fn elements(endpoints: impl IntoIterator<Item = EndpointKey>) -> Elements {
+    let element = |(ip, protocol, port): EndpointKey| {
+        ((Family::of(ip).set(ENDPOINTS), fields(&[&octets(ip), &[protocol], &port.to_be_bytes()])), None)
     };
-    endpoints.iter().map(element).collect()
+    endpoints.into_iter().map(element).collect()
 }
 
-/// Builds one transaction that updates the endpoint sets from `before` to `after`. Returns `None` if they are equal.
-pub(super) fn change(before: &Elements, after: &Elements) -> Option<Vec<Request<Message>>> {
-    (before != after).then(|| batch(sets::change(TABLE, before, after).into_iter().flatten().collect()))
+/// Builds one transaction that updates the endpoint sets from `before` to `after`.
+pub(super) fn change(before: &Elements, after: &Elements) -> Vec<Request<Message>> {
+    batch(sets::change(TABLE, before, after).into_iter().flatten().collect())
 }
 
 /// Builds a transaction that removes a table. It succeeds even if the table does not exist.

@@ -37,6 +37,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    iter,
     net::IpAddr,
 };
 
@@ -99,14 +100,16 @@ const TRANSLATED_TIMEOUT_MS: u64 = 2_000;
 /// Maximum number of elements in the [`TRANSLATED`] set. While the set is full, new flows are not translated.
 const MAX_TRANSLATED: u32 = 1 << 18;
 
-/// Returns the nftables set and map elements for these Services.
-pub(super) fn elements(services: &BTreeMap<Frontend, NodeService>) -> Elements {
+/// Maximum number of frontends whose elements are in memory at the same time.
+const MAX_CHUNK_FRONTENDS: usize = 256;
+
+/// Returns the map elements and source ranges of these frontends.
+pub(super) fn elements<'s>(services: impl Iterator<Item = (&'s Frontend, &'s NodeService)>) -> Elements {
     let mut elements = Elements::new();
     for (Frontend { vip, protocol, port }, service) in services {
         let family = Family::of(*vip);
         let (address, protocol, port) = (octets(*vip), [protocol.number()], port.to_be_bytes());
         let key = |last: &[u8]| fields(&[&address, &protocol, &port, last]);
-        elements.insert((family.set("vips"), address.clone()), None);
         let map = family.set(if service.ranges.is_some() { "limited" } else { "open" });
         for (row, endpoint) in (0..ROWS).zip(service.endpoints.iter().cycle()) {
             let pod = fields(&[&octets(endpoint.ip()), &endpoint.port().to_be_bytes()]);
@@ -146,17 +149,27 @@ pub(super) fn map_names() -> impl Iterator<Item = String> {
 
 /// Decodes the frontend from a key of one of the maps in [`map_names`]. Returns `None` unless its protocol is UDP.
 pub(super) fn udp_frontend(key: &[u8]) -> Option<Frontend> {
-    // The VIP is followed by the protocol, the port and the hash bucket, each padded to four bytes.
-    let (vip, &[protocol, _, _, _, high, low, ..]) = key.split_last_chunk::<12>()?;
-    let vip =
-        <[u8; 4]>::try_from(vip).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(vip).map(IpAddr::from)).ok()?;
-    let port = u16::from_be_bytes([high, low]);
+    // The key ends with the hash bucket.
+    let (vip, protocol, port) = sets::decode(key, size_of::<u32>())?;
     (protocol == Protocol::Udp.number()).then_some(Frontend { vip, protocol: Protocol::Udp, port })
 }
 
 /// Builds the transactions that update the sets from `before` to `after`.
-pub(super) fn change(before: &Elements, after: &Elements) -> Vec<Vec<Request<NetfilterMessage>>> {
-    sets::change(TABLE, before, after).into_iter().map(batch).collect()
+pub(super) fn change<'s>(
+    before: &'s BTreeMap<Frontend, NodeService>,
+    after: &'s BTreeMap<Frontend, NodeService>,
+) -> impl Iterator<Item = Vec<Request<NetfilterMessage>>> + 's {
+    let vips = |services: &BTreeMap<Frontend, NodeService>| -> Elements {
+        services.keys().map(|Frontend { vip, .. }| ((Family::of(*vip).set("vips"), octets(*vip)), None)).collect()
+    };
+    let all = after.keys().chain(before.keys().filter(|frontend| !after.contains_key(frontend)));
+    let mut changed = all.filter(|frontend| before.get(frontend) != after.get(frontend));
+    let chunks = iter::from_fn(move || {
+        let chunk: Vec<_> = changed.by_ref().take(MAX_CHUNK_FRONTENDS).collect();
+        let of = |services: &'s BTreeMap<_, _>| elements(chunk.iter().filter_map(|one| services.get_key_value(*one)));
+        (!chunk.is_empty()).then(|| sets::change(TABLE, &of(before), &of(after)))
+    });
+    sets::change(TABLE, &vips(before), &vips(after)).into_iter().chain(chunks.flatten()).map(batch)
 }
 
 /// Builds the requests that re-create the table with empty sets. `uplinks` are the indexes of the interfaces to which

@@ -71,7 +71,8 @@ impl Family {
 
 /// The elements of nftables sets and maps, indexed by set name and element key.
 ///
-/// The value is the mapped data for a map, and `None` for a set.
+/// The value is the mapped data for a map, and `None` for a set. An element takes about 200 bytes here and more in a
+/// request, so callers convert large sets in chunks.
 pub(super) type Elements = BTreeMap<(String, Vec<u8>), Option<Vec<u8>>>;
 
 /// Concatenates fields into a set key or map value, padding each field to a multiple of 4 bytes.
@@ -89,6 +90,13 @@ pub(super) fn octets(ip: IpAddr) -> Vec<u8> {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
     }
+}
+
+/// Decodes a key that starts with an IP address, a protocol number and a port, and has `rest` further bytes.
+pub(super) fn decode(key: &[u8], rest: usize) -> Option<(IpAddr, u8, u16)> {
+    let (ip, &[protocol, _, _, _, high, low, ..]) = key.get(..key.len().checked_sub(rest)?)?.split_last_chunk::<8>()?;
+    let ip = <[u8; 4]>::try_from(ip).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(ip).map(IpAddr::from)).ok()?;
+    Some((ip, protocol, u16::from_be_bytes([high, low])))
 }
 
 /// Builds the requests that update the sets in `table` from `before` to `after`. The requests are grouped, and each
@@ -137,20 +145,18 @@ pub(super) fn get_elements(table: &str, set: &str) -> NfTablesMessage {
     NfTablesMessage::GetSetElement(SetElementMessage { attributes })
 }
 
-/// Extracts the element keys from the kernel's responses to [`get_elements`].
-pub(super) fn keys(answers: &[NetfilterMessage]) -> Vec<Vec<u8>> {
+/// Extracts the element keys from one of the kernel's responses to [`get_elements`].
+pub(super) fn keys(answer: &NetfilterMessage) -> Vec<&[u8]> {
     let mut keys = Vec::new();
-    for answer in answers {
-        let NetfilterMessageInner::NfTables(NfTablesMessage::NewSetElement(message)) = &answer.inner else { continue };
-        for attribute in &message.attributes {
-            let SetElementList::Elements(elements) = attribute else { continue };
-            for element in elements {
-                let ListAttribute::Element(attributes) = element else { continue };
-                keys.extend(attributes.iter().find_map(|attribute| match attribute {
-                    SetElementAttribute::Key(DataAttribute::Value(key)) => Some(key.clone()),
-                    _ => None,
-                }));
-            }
+    let NetfilterMessageInner::NfTables(NfTablesMessage::NewSetElement(message)) = &answer.inner else { return keys };
+    for attribute in &message.attributes {
+        let SetElementList::Elements(elements) = attribute else { continue };
+        for element in elements {
+            let ListAttribute::Element(attributes) = element else { continue };
+            keys.extend(attributes.iter().find_map(|attribute| match attribute {
+                SetElementAttribute::Key(DataAttribute::Value(key)) => Some(key.as_slice()),
+                _ => None,
+            }));
         }
     }
     keys

@@ -80,6 +80,7 @@ fn node_service(state: &ClusterState, service: &Service, all: &[&Endpoint], back
     chosen.sort_by_cached_key(rank);
     chosen.dedup();
     chosen.truncate(MAX_ENDPOINTS);
+    chosen.shrink_to_fit();
     let serving = addresses(&|endpoint| endpoint.protocol == Protocol::Udp && service.can_use(endpoint));
     let serving = serving.into_iter().collect();
     (!chosen.is_empty()).then(|| NodeService { endpoints: chosen, serving, ranges: backend.ranges.clone() })

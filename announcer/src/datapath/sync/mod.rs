@@ -22,7 +22,7 @@ pub use announcer_node::map_sync::{Applied, DroppedTable, FlowScan, Refusal, flo
 
 use self::journal_file::JournalFile;
 pub use self::types::{Counters, Settings};
-use super::{CapturedPackets, DryRun, Error, Maps, Pins, Sizes, Store, attach, load::load, may_have_partial_checksums};
+use super::{CapturedPackets, DryRun, Error, Maps, Pins, Sizes, attach, load::load, may_have_partial_checksums};
 use crate::datapath::{
     self,
     attach::{AttachOptions, Attached, Conditions, ModeSetting, reply_link},
