@@ -3,30 +3,39 @@
 
 use std::{fs, net::Ipv4Addr, time::Duration};
 
-use announcer_core::status_reason::StatusReason;
+use announcer_core::{names::IP_MODE_ANNOTATION, status_reason::StatusReason};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use super::shared_cluster::Served;
+use super::shared_cluster::{FETCH_TIMEOUT, Served};
 use crate::{
     cluster::Cluster,
     kube::{
-        Kind,
+        Kind, Rules, masquerade,
         objects::{self, CLASS},
     },
-    lab::{Shape, cgroups, traffic::Prober},
+    lab::{
+        Shape, cgroups,
+        traffic::{Prober, fetch},
+    },
     runner::{Case, Scope, Suite},
     wait::{wait_for, wait_until},
 };
 
 const TENANT: &str = "tenant";
-const MEMORY_LIMIT: u64 = 128 << 20;
 /// A debug build takes seconds to parse one of the objects.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(super) fn cases() -> Vec<Case> {
-    let name = "largest_tenant_objects_do_not_disturb_rollout_in_other_namespace";
-    vec![Case::new(Suite::Lab, name, attack).limit(600).alone().long()]
+    [
+        ("largest_tenant_objects_do_not_disturb_rollout_in_other_namespace", "VIP", 128 << 20),
+        // With this mode, or on a node with a VPN, the agent also keeps nftables rules for each Service port.
+        ("largest_tenant_objects_do_not_disturb_nftables_rules_of_other_namespace", "Proxy", 192 << 20),
+    ]
+    .map(|(name, ip_mode, memory_limit)| {
+        Case::new(Suite::Lab, name, move |scope| attack(scope, ip_mode, memory_limit)).limit(600).alone().long()
+    })
+    .into()
 }
 
 fn address(network: u8, host: u32) -> Ipv4Addr {
@@ -79,19 +88,33 @@ fn wait_reason(cluster: &Cluster, name: &str, reason: StatusReason) -> anyhow::R
 }
 
 /// Moves the victim's Service to its other pod, and waits until new connections reach only that pod.
-fn roll_out(served: &Served, step: &mut usize) -> anyhow::Result<()> {
+fn roll_out(served: &Served, ip_mode: &str, step: &mut usize) -> anyhow::Result<()> {
     *step = 1 - *step;
     let (old, new) = (&served.cluster.pods[1 - *step], &served.cluster.pods[*step]);
-    let pods = [(old, objects::State::Draining), (new, objects::State::Ready)];
-    served.cluster.api().apply(&objects::slice("web", &pods))?;
-    served.wait_pods(&[&new.name])
+    let apply = |old_state, reached: &[&str]| {
+        served.cluster.api().apply(&objects::slice("web", &[(old, old_state), (new, objects::State::Ready)]))?;
+        wait_for("the rollout proceeds", TIMEOUT, || served.wait_pods(reached).map(|()| true))
+    };
+    if ip_mode != "Proxy" {
+        return apply(objects::State::Draining, &[&new.name]);
+    }
+    // With nftables rules, a debug build can lag behind the other node for longer than a client waits. If the only
+    // ready pod is swapped in one step, SYNs are dropped in that time, so overlap the pods as a Deployment does.
+    apply(objects::State::Ready, &[&old.name, &new.name])?;
+    apply(objects::State::Draining, &[&new.name])?;
+    wait_for("the node's nftables rules select the new pod", TIMEOUT, || {
+        Ok(fetch(&served.cluster.node("n1")?.namespace, served.http(), FETCH_TIMEOUT)?.pod == new.name)
+    })
 }
 
-fn attack(scope: &mut Scope) -> anyhow::Result<()> {
+/// `ip_mode` applies to the victim and to the admitted Services. `memory_limit` is each agent's limit in bytes.
+fn attack(scope: &mut Scope, ip_mode: &str, memory_limit: u64) -> anyhow::Result<()> {
     let run = scope.run;
     let mut cluster = Cluster::without_agents(run, Shape { nodes: 2, clients: 1 })?;
     for node in [1, 2] {
-        cgroups::with_memory_limit(run, &format!("agent{node}"), MEMORY_LIMIT, || cluster.start_agent(node, &[]))?;
+        // On a node that masquerades, the agent also keeps its local endpoints in an nftables set.
+        masquerade(cluster.lab.node(node), Rules::Nftables)?;
+        cgroups::with_memory_limit(run, &format!("agent{node}"), memory_limit, || cluster.start_agent(node, &[]))?;
     }
     cluster.start_pool()?;
     for command in [
@@ -104,6 +127,9 @@ fn attack(scope: &mut Scope) -> anyhow::Result<()> {
     // This Service is older than all others.
     wait_for("the role takes effect", TIMEOUT, || submit(&cluster, "create", &[service("old", 1)]).map(|()| true))?;
     let mut served = Served::on(cluster)?;
+    let annotations = json!({IP_MODE_ANNOTATION: ip_mode});
+    let patch = json!({"metadata": {"annotations": annotations}});
+    served.cluster.api().merge(Kind::Service, (Some(objects::NAMESPACE), "web"), patch, false)?;
     served.cluster.wait_served(served.vip)?;
     let prober = Prober::start(served.cluster.lab.client(), served.http(), Duration::from_millis(50), TIMEOUT / 20);
     let (cluster, mut step) = (&served.cluster, 0);
@@ -114,18 +140,29 @@ fn attack(scope: &mut Scope) -> anyhow::Result<()> {
     external["spec"]["externalIPs"] = (1..105_000).map(|n| address(12, n).to_string()).collect();
     let key = announcer_core::names::SOURCE_RANGES_ANNOTATION;
     annotated["metadata"]["annotations"] = json!({key: vec!["1.0.0.0/8"; 26_000].join(",")});
+    // These annotations leave no room for the one that announcer writes with the status.
+    let mut padded = service("padded", 1);
+    padded["metadata"]["annotations"] = json!({"x": "x".repeat((256 << 10) - 1)});
     let slices = [slice("orphan", 20_000, 1_000, 13), slice("endpoints", 20_000, 1_000, 14)];
-    let services = [service("ports", 45_000), ranges, external, annotated, service("endpoints", 1)];
+    let services = [service("ports", 45_000), ranges, external, annotated, padded, service("endpoints", 1)];
     submit(cluster, "create", &[&services[..], &slices].concat())?;
-    roll_out(&served, &mut step)?;
+    roll_out(&served, ip_mode, &mut step)?;
     for name in ["ports", "ranges", "endpoints"] {
         wait_reason(cluster, name, StatusReason::LimitExceeded)?;
     }
 
-    // Fill the namespace's limits for ports and endpoints with Services that are admitted.
+    wait_reason(cluster, "padded", StatusReason::Satisfied)?;
+
+    // Fill the namespace's limits for ports, source ranges and endpoints with Services that are admitted.
+    let admitted = |name| {
+        let mut service = service(name, 2_000);
+        service["metadata"]["annotations"] = annotations.clone();
+        service["spec"]["loadBalancerSourceRanges"] = json!(["10.0.0.0/24", "10.2.0.0/24"]);
+        service
+    };
     let names = ["a", "b", "c", "d", "e"];
     let slices = |network| names.map(|name| slice(name, 2_000, 10, network));
-    submit(cluster, "create", &[names.map(|name| service(name, 2_000)), slices(15)].concat())?;
+    submit(cluster, "create", &[names.map(admitted), slices(15)].concat())?;
     names.iter().try_for_each(|name| wait_reason(cluster, name, StatusReason::Satisfied))?;
     let patch = json!({"spec": {"ports": service("old", 1_000)["spec"]["ports"]}}).to_string();
     let arguments = ["patch", "--as", TENANT, "-n", TENANT, "service/old", "--type=merge", "-p", &patch];
@@ -133,19 +170,24 @@ fn attack(scope: &mut Scope) -> anyhow::Result<()> {
     wait_reason(cluster, "old", StatusReason::LimitExceeded)?;
     for network in 16..19 {
         submit(cluster, "replace", &slices(network))?;
-        roll_out(&served, &mut step)?;
+        roll_out(&served, ip_mode, &mut step)?;
     }
     let peak = cgroups::memory(cluster.agents["n1"].id())?;
 
     // A restart lists all objects at once.
     served.cluster.ensure_agents_run()?;
-    cgroups::with_memory_limit(run, "agent1", MEMORY_LIMIT, || served.cluster.start_agent(1, &[]))?;
+    cgroups::with_memory_limit(run, "agent1", memory_limit, || served.cluster.start_agent(1, &[]))?;
     served.cluster.agent("n1")?.wait_ready(TIMEOUT)?;
-    roll_out(&served, &mut step)?;
+    roll_out(&served, ip_mode, &mut step)?;
     names.iter().try_for_each(|name| wait_reason(&served.cluster, name, StatusReason::Satisfied))?;
+    served
+        .cluster
+        .control
+        .kubectl_checked(&[&["delete", "--as", TENANT, "-n", TENANT, "service"], &names[..]].concat())?;
+    roll_out(&served, ip_mode, &mut step)?;
     served.cluster.ensure_agents_run()?;
     let report = prober.finish()?;
-    ensure!(report.lost().is_empty(), "{}", report.summary());
+    ensure!(report.lost().is_empty(), "{}; lost at {}", report.summary(), report.lost_when());
     scope.note(format!("{}; the agent used {} MiB", report.summary(), peak >> 20));
     Ok(())
 }
