@@ -57,11 +57,10 @@ impl fmt::Display for OverLimit {
             Scope::Cluster => "the cluster's largest Services",
         };
         write!(f, "{limit}, so {effect}; reduce the size of {services}, or ")?;
-        if self.fits_in_passthrough {
-            write!(f, "set the annotation {key}: passthrough")
-        } else {
-            f.write_str("use an allow list in spec.loadBalancerSourceRanges (a deny list expands to many prefixes)")
+        if !self.fits_in_passthrough {
+            f.write_str("use an allow list in spec.loadBalancerSourceRanges and ")?;
         }
+        write!(f, "set the annotation {key}: passthrough")
     }
 }
 

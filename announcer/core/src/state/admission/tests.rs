@@ -104,12 +104,12 @@ fn source_ranges_of_refused_service_fail_closed() {
 }
 
 #[test]
-fn passthrough_is_suggested_only_if_it_would_help() {
+fn message_asks_for_allow_list_if_passthrough_alone_would_not_help() {
     for has_annotated_ranges in [false, true] {
         let mut state = ClusterState::new("n1");
         put(&mut state, 0, Service { source_ranges: hosts(1), has_annotated_ranges, ..service(0, 3_000) });
         let message = state.over_limit(&state.services[&name(0)]).unwrap().to_string();
-        assert_eq!(message.contains(names::FORWARDING_ANNOTATION), !has_annotated_ranges, "{message}");
+        assert_eq!(message.contains("spec.loadBalancerSourceRanges"), has_annotated_ranges, "{message}");
     }
 }
 
