@@ -176,7 +176,7 @@ impl Assignments<'_, '_> {
         if self.claims[index].request.by_dhcp && family == Family::V4 {
             open.retain(|i| dhcp::gives(pools.list[*i].pool, family));
         }
-        if !is_named {
+        if !is_named && family == Family::V4 {
             open.sort_by_key(|i| pools.dhcp.rank(self.claims[index].named.1, pools.list[*i].name));
         }
         let mut silent_server = None;

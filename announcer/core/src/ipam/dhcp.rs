@@ -188,7 +188,8 @@ impl Assignments<'_, '_> {
         let client = leases.client_id(name, service, view.name)?;
         let has_one = self.claims[index].addresses.iter().any(|ip| leases.of(*ip).is_some());
         let is_requested = self.dhcp_requests.contains_key(&client.mac);
-        if has_one || is_requested && self.claims[index].request.addresses.len() > 1 {
+        let wants_several = self.claims[index].request.addresses.iter().filter(|ip| ip.is_ipv4()).count() > 1;
+        if has_one || is_requested && wants_several {
             return Err(Refusal::one_by_dhcp());
         }
         if is_requested {
@@ -235,7 +236,8 @@ impl Assignments<'_, '_> {
             let is_chosen = named.contains(i) || named.is_empty() && view.pool.auto_assign;
             view.pool.dhcp.is_some() && is_chosen && view.closed().is_none() && self.selects(*i, index)
         };
-        let pool = (0..self.pools.list.len()).find(is_usable);
+        let rank = |i: &usize| self.pools.dhcp.rank(self.claims[index].named.1, self.pools.list[*i].name);
+        let pool = (0..self.pools.list.len()).filter(is_usable).min_by_key(rank);
         match (ip, pool) {
             (IpAddr::V4(ip), Some(pool))
                 if self.pools.holding(ip.into()).is_empty() && !self.foreign_ips.contains_key(&ip.into()) =>

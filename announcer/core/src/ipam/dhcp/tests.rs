@@ -176,6 +176,10 @@ fn service_with_dhcp_mac_prefers_pool_that_lists_it() {
     assert_eq!((request.client.host.as_str(), request.client.pool.as_str()), ("reserved", "c"));
     let reasons = ["plain", "reserved", "second", "unlisted"].map(|of| condition(&state, of).0);
     assert_eq!(reasons, ["Satisfied", "WaitingForDHCP", "MalformedRequest", "DHCPMACNotAllowed"]);
+
+    state.services.get_mut(&name("reserved")).unwrap().load_balancer_ip = Some("10.0.0.50".to_owned());
+    let [request] = &requests(&mut state, 0)[..] else { panic!() };
+    assert_eq!((request.client.pool.as_str(), request.address), ("c", "10.0.0.50".parse().ok()));
 }
 
 #[test]
