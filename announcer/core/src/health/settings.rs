@@ -36,7 +36,22 @@ pub(super) fn mistyped_annotations(service: &Service) -> impl Iterator<Item = St
         single.into_iter().chain(sharing.filter(|key| key.starts_with(names::GROUP)))
     };
     let keys = service.annotations.keys().map(String::as_str).filter(is_ours);
-    keys.filter(move |key| known().all(|known| known != *key)).take(MAX_MISTYPED).map(move |key| {
+    let unknown = keys.filter(move |key| known().all(|known| known != *key));
+    let omitted = unknown.clone().count().saturating_sub(MAX_MISTYPED);
+    let described = unknown.take(MAX_MISTYPED).map(move |key| {
         format!("annotation {key} is unknown and has no effect; use one of {}", known().collect::<Vec<_>>().join(", "))
-    })
+    });
+    described.chain((omitted > 0).then(|| format!("{omitted} more annotations are unknown and have no effect")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn further_unknown_annotations_are_only_counted() {
+        let annotations = (0..MAX_MISTYPED + 17).map(|n| (format!("{}/x{n}", names::GROUP), String::new())).collect();
+        let messages: Vec<_> = mistyped_annotations(&Service { annotations, ..Service::default() }).collect();
+        assert!(messages.len() == MAX_MISTYPED + 1 && messages[MAX_MISTYPED].starts_with("17 more"), "{messages:?}");
+    }
 }
