@@ -69,7 +69,7 @@ pub struct ServedHere {
 pub struct NatRules {
     /// Notifies the thread that `latest` has changed. Dropping it stops the thread.
     changed: mpsc::SyncSender<()>,
-    /// The thread's input. It is replaced rather than queued, so that updates do not accumulate while the thread is busy.
+    /// The thread's input. It is replaced rather than queued, so that updates do not pile up while the thread is busy.
     latest: Arc<Mutex<Arc<ServedHere>>>,
     results: Arc<Mutex<Results>>,
 }
