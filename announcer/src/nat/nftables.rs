@@ -21,6 +21,9 @@ use super::{
 
 /// Maximum number of endpoints that one transaction adds or removes. This bounds the memory that it needs.
 const MAX_TRANSACTION_ENDPOINTS: usize = 3_000;
+/// Maximum number of endpoints in the transaction that replaces the table. Their replies are exempt without a gap, so
+/// this is far more than a node normally has. Further endpoints are added right afterwards.
+const MAX_INSTALL_ENDPOINTS: usize = 16_384;
 
 /// Sends one request to nf_tables.
 pub(super) fn request(
@@ -60,7 +63,7 @@ pub(super) fn is_installed() -> io::Result<bool> {
 
 /// Installs the nftables table that exempts replies from masquerading, replacing an existing one.
 pub(super) fn install(endpoints: &BTreeSet<EndpointKey>) -> Result<(), Error> {
-    let first = rules::elements(endpoints.iter().copied().take(MAX_TRANSACTION_ENDPOINTS));
+    let first = rules::elements(endpoints.iter().copied().take(MAX_INSTALL_ENDPOINTS));
     let installed = transact(rules::install(&first)).and_then(|()| update_endpoints(endpoints));
     installed.map_err(|source| Error::Chain { doing: "install", source })
 }
