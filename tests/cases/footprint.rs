@@ -74,7 +74,10 @@ fn idle(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
     let cluster = &served.cluster;
     for number in 0..MANY {
-        cluster.api().apply(&objects::service(&format!("more-{number}")))?;
+        // Without an endpoint, each Service would get an `Unreachable` condition during the measurement.
+        let name = format!("more-{number}");
+        cluster.api().apply(&objects::slice(&name, &[(&cluster.pods[0], objects::State::Ready)]))?;
+        cluster.api().apply(&objects::service(&name))?;
     }
     for number in 0..MANY {
         let vip = cluster.address(&format!("more-{number}"), Duration::from_secs(30))?;
