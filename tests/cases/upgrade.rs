@@ -19,7 +19,7 @@ use crate::{
         traffic::{Held, Probe, Prober, UdpStream},
     },
     runner::{Case, Scope, Suite},
-    wait::wait_for,
+    wait::{wait_for, wait_until},
 };
 
 const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
@@ -142,7 +142,9 @@ fn layouts(agent: &Agent) -> anyhow::Result<Vec<String>> {
 fn settled(served: &mut Served, node: &str) -> anyhow::Result<u64> {
     let agent = served.cluster.agent(node)?;
     agent.wait_ready(WAIT_TIMEOUT)?;
-    let layout = agent.json("status")?["layout"].as_u64().context("status does not show the layout")?;
+    // The agent does not answer while the verifier checks its programs.
+    let shown = wait_until("the agent answers", WAIT_TIMEOUT, || agent.json("status").map(Some))?;
+    let layout = shown["layout"].as_u64().context("status does not show the layout")?;
     let pinned = layouts(agent)?;
     ensure!(pinned == [format!("v{layout}")], "{node} works with layout {layout} and has pins of {pinned:?}");
     Ok(layout)
@@ -214,7 +216,8 @@ fn every_link(scope: &mut Scope) -> anyhow::Result<()> {
         let flags = ["--attach-mode", setting, "--interface", "eth0", "--interface", "eth7"];
         for build in [Build::Usual, Build::NextLayout, Build::Usual] {
             replace(served, "n1", build, &flags)?;
-            let shown = served.cluster.agent("n1")?.json("status")?;
+            let agent = served.cluster.agent("n1")?;
+            let shown = wait_until("the agent answers", WAIT_TIMEOUT, || agent.json("status").map(Some))?;
             let links = shown["links"].as_array().context("no links")?;
             ensure!(links.len() == 2 && links.iter().all(|link| link["mode"] == mode), "{shown}");
             load.wait_more()?;
