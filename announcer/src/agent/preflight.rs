@@ -119,8 +119,9 @@ pub(super) fn full_tables<const N: usize>(
     tables: [(&'static str, usize, u32, &'static str); N],
 ) -> impl Iterator<Item = String> {
     let is_filling = |(_, used, capacity, _): &(_, usize, u32, _)| *used > (*capacity / 5 * 4) as usize;
-    tables.into_iter().filter(is_filling).map(|(of, used, capacity, remedy)| {
-        format!("a BPF map is nearly full: {used} of {capacity} {of} are in use; {remedy}")
+    tables.into_iter().filter(is_filling).map(|(of, _, capacity, remedy)| {
+        // With the exact count, each change would be logged and written to the heartbeat Lease.
+        format!("a BPF map is nearly full: over 80% of {capacity} {of} are in use; {remedy}")
     })
 }
 
@@ -178,7 +179,7 @@ mod tests {
         let tables = [("addresses", 800, 1_000, "share them"), ("ports", 9, 10, "use fewer")];
         let warnings: Vec<_> = full_tables(tables).collect();
         assert!(
-            matches!(&warnings[..], [one] if ["9", "10", "ports", "use fewer"].iter().all(|fact| one.contains(fact))),
+            matches!(&warnings[..], [one] if ["80%", "10", "ports", "use fewer"].iter().all(|fact| one.contains(fact))),
             "{warnings:?}"
         );
     }

@@ -57,7 +57,8 @@ impl ClusterState {
             return ChangeSet { heartbeats: true, ..ChangeSet::default() };
         };
         let was_deleted = heartbeat.deleted_at.take().is_some();
-        let mut change = ChangeSet { heartbeats: was_deleted || heartbeat.report != report, ..ChangeSet::default() };
+        let heartbeats = was_deleted || heartbeat.report.is_relevant_change(&report);
+        let mut change = ChangeSet { heartbeats, ..ChangeSet::default() };
         heartbeat.resource_version = resource_version;
         heartbeat.report = report;
         if heartbeat.renew_time == renew_time {

@@ -36,18 +36,18 @@ impl ClusterState {
         self.peering.peers.get(node).filter(|peer| peer.agent == Liveness::Alive)?.announcement.as_ref()
     }
 
-    /// Sets this node's report, and returns whether it changed. The report takes effect immediately, without waiting
-    /// for the watch to deliver the updated heartbeat Lease.
+    /// Sets this node's report, and returns whether the change needs a reconcile. The report takes effect immediately,
+    /// without waiting for the watch to deliver the updated heartbeat Lease.
     pub fn set_own_report(&mut self, report: &NodeReport) -> bool {
-        if self.own_report.as_ref() == Some(report) {
-            return false;
-        }
+        let is_relevant = self.own_report.as_ref().is_none_or(|old| old.is_relevant_change(report));
         self.own_report = Some(report.clone());
         if let Some(own) = self.heartbeats.get_mut(&self.node_name) {
             own.report = report.clone();
         }
-        self.inputs.revisions.bump_cluster();
-        true
+        if is_relevant {
+            self.inputs.revisions.bump_cluster();
+        }
+        is_relevant
     }
 
     /// Returns the newest report of `node`. Prefers the report that the node's agent sent directly, and falls back to
@@ -73,8 +73,8 @@ impl ClusterState {
             let Some(announcement) = self.announcement_of(&node).cloned() else { continue };
             let heartbeat = self.heartbeats.get_mut(&node);
             if let Some(heartbeat) = heartbeat.filter(|heartbeat| heartbeat.report != announcement.report) {
+                change.heartbeats |= heartbeat.report.is_relevant_change(&announcement.report);
                 heartbeat.report = announcement.report.clone();
-                change.heartbeats = true;
             }
             for (vip, term) in &announcement.claims {
                 change.vip_leases |= self.observe_claim(*vip, &node, *term, now);
@@ -164,6 +164,31 @@ mod tests {
         assert!(state.heartbeats["n1"].report.leaving);
         assert_eq!(state.newest_report("n1", NodeReport::default()), leaving);
         assert_eq!(state.newest_report("n2", NodeReport::default()), NodeReport::default());
+    }
+
+    #[test]
+    fn new_problem_needs_reconcile_only_if_node_is_not_ready() {
+        for ready in [true, false] {
+            let mut state = ClusterState::new("n1");
+            state.heartbeats.extend(["n1", "n2", "n3"].map(|node| (node.to_owned(), Heartbeat::default())));
+            let mut report_everywhere = |omitted_problems| {
+                let (report, now) =
+                    (NodeReport { ready, omitted_problems, ..NodeReport::default() }, Moment::default());
+                let mut peering = peering(Liveness::Alive, ready);
+                let announcement = NodeAnnouncement { report: report.clone(), ..NodeAnnouncement::default() };
+                peering.peers.get_mut("n2").unwrap().announcement = Some(Arc::new(announcement));
+                let lease = (String::new(), String::new(), report.clone());
+                let changes = [
+                    state.set_own_report(&report),
+                    state.apply_peers(peering, now).any(),
+                    state.apply_heartbeat("n3", lease, crate::state::event::Delivery::Watch, now).any(),
+                ];
+                assert!(state.heartbeats.values().all(|heartbeat| heartbeat.report == report));
+                changes
+            };
+            report_everywhere(1);
+            assert_eq!(report_everywhere(2), [!ready; 3]);
+        }
     }
 
     #[test]
