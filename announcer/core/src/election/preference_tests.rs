@@ -80,7 +80,7 @@ fn load_is_balanced_only_among_equally_preferred_nodes() {
     label(&mut state, 2, "role", "edge");
     state.policies.get_mut("all").unwrap().preferred = vec![prefer(10, "role", "edge")];
     let mut led: BTreeMap<Option<String>, usize> = BTreeMap::new();
-    for lease in settled(state, 4).vip_leases.into_values() {
+    for lease in settled(state, 4).vip_leases.values().cloned() {
         *led.entry(lease.holder).or_default() += 1;
     }
     assert!(led.keys().all(|node| ["n1", "n2"].map(|n| Some(n.to_owned())).contains(node)), "{led:?}");

@@ -190,7 +190,7 @@ fn explain_names_failed_check_and_reason_for_each_misconfiguration() {
     };
     let selector = || Selector { match_labels: [("color".to_owned(), "blue".to_owned())].into(), expressions: vec![] };
     let from = |client: &str| Query { client: Some(ip(client)), ..query() };
-    let endpoints = |of: Vec<Endpoint>| ClusterState { endpoints: BTreeMap::from([(web(), of)]), ..working() };
+    let endpoints = |of: Vec<Endpoint>| ClusterState { endpoints: [(web(), of)].into(), ..working() };
     let lease = |change: fn(&mut VipLease)| {
         let mut state = working();
         change(state.vip_leases.get_mut(&ip(VIP)).unwrap());
@@ -270,12 +270,7 @@ fn explain_names_failed_check_and_reason_for_each_misconfiguration() {
             Step::Address,
             "NoAddress OtherClass other/lb",
         ),
-        (
-            ClusterState { vip_leases: BTreeMap::new(), ..working() },
-            query(),
-            Step::Address,
-            "ForeignAddress 192.0.2.200",
-        ),
+        (ClusterState { vip_leases: [].into(), ..working() }, query(), Step::Address, "ForeignAddress 192.0.2.200"),
         (
             with(|service| service.external_ips = [ip("192.0.2.250")].into()),
             of_service(),

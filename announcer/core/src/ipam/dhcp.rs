@@ -35,11 +35,11 @@ pub(super) struct DhcpLeases<'s> {
 
 impl<'s> DhcpLeases<'s> {
     pub(super) fn new(state: &'s ClusterState, now: i64) -> Self {
-        let recorded = state.vip_leases.iter().chain(&state.freed_addresses);
-        let users = recorded.clone().filter_map(|(_, lease)| Some((lease.dhcp.as_ref()?.client.mac, &lease.services)));
+        let recorded = || state.vip_leases.iter().chain(&state.freed_addresses);
+        let users = recorded().filter_map(|(_, lease)| Some((lease.dhcp.as_ref()?.client.mac, &lease.services)));
         let users = users.collect();
         let mut by_address: BTreeMap<_, _> =
-            recorded.filter_map(|(ip, lease)| Some((*ip, lease.dhcp.as_ref()?))).collect();
+            recorded().filter_map(|(ip, lease)| Some((*ip, lease.dhcp.as_ref()?))).collect();
         let answered = state.dhcp.values().filter_map(|answer| answer.lease.as_ref());
         let answered = answered.map(|(ip, lease)| (IpAddr::from(*ip), lease));
         let internal = internal(state, answered.clone().map(|(ip, _)| ip));

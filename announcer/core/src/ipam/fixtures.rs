@@ -113,7 +113,7 @@ pub(super) fn write(state: &mut ClusterState, write: &Write, version: &mut u64) 
             let lease = state.vip_leases.remove(address).filter(|lease| lease.resource_version == *resource_version);
             let lease = lease.ok_or_else(|| format!("the Lease of {address} has changed"))?;
             let (released_at, resource_version) = (Some(*released_at), version.to_string());
-            state.freed_addresses.insert(*address, VipLease { released_at, resource_version, ..lease });
+            state.freed_addresses.insert(*address, VipLease { released_at, resource_version, ..(*lease).clone() });
         }
         Write::DeleteLease { address, resource_version } => {
             let lease = state.vip_leases.get(address).or(state.freed_addresses.get(address));

@@ -36,7 +36,10 @@ mod tests {
     /// Sets the annotations of shop/web and runs the allocator. Returns the condition's message and the number of
     /// Events that repeat it.
     fn annotate(state: &mut ClusterState, annotations: &[(&str, &str)]) -> (Option<String>, usize) {
-        let web = state.services.entry(name("web")).or_insert_with(service);
+        if !state.services.contains_key(&name("web")) {
+            state.services.insert(name("web"), service());
+        }
+        let web = state.services.get_mut(&name("web")).unwrap();
         web.annotations = annotations.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
         let plan = settle(state);
         let events = plan.releases.iter().chain(&plan.grants).flat_map(|step| &step.events);

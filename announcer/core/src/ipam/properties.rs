@@ -258,7 +258,7 @@ proptest! {
     fn repeated_allocation_runs_do_not_change_assigned_ips(mut state in cluster_state(), settings in settings()) {
         let first = plan(&state, &settings);
         plans(&mut state, &settings);
-        let leased: BTreeMap<_, _> = state.vip_leases.into_iter().map(|(ip, lease)| (ip, lease.services)).collect();
+        let leased: BTreeMap<_, _> = state.vip_leases.iter().map(|(ip, lease)| (*ip, lease.services.clone())).collect();
         prop_assert_eq!(leased, first.allocations);
     }
 
@@ -358,7 +358,7 @@ proptest! {
         // Random IPs rarely collide, so give a foreign Service the IPs that would be assigned without it.
         let mut without = state.clone();
         plans(&mut without, &settings);
-        let ingress = without.services.into_values().flat_map(|service| service.ingress).collect();
+        let ingress = without.services.values().flat_map(|service| service.ingress.clone()).collect();
         state.services.insert(nth(99), Service { class: Some("other".into()), ingress, ..service() });
         for _ in plans(&mut state.clone(), &settings) {
             let ours = ours(&state, &settings);

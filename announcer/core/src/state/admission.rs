@@ -16,6 +16,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     net::IpAddr,
+    sync::Arc,
 };
 
 use super::{
@@ -120,7 +121,7 @@ impl ClusterState {
         if is_changed {
             self.inputs.revisions.bump_cluster();
         }
-        self.admission = Admission { revision: self.inputs.revisions.cluster_revision(), ..next };
+        self.admission = Arc::new(Admission { revision: self.inputs.revisions.cluster_revision(), ..next });
         is_changed
     }
 

@@ -7,7 +7,7 @@ use std::{
     net::IpAddr,
 };
 
-use self::update::{apply_update, apply_update_of_owner};
+use self::update::{apply_shared_update, apply_update, apply_update_of_owner};
 use super::{
     BgpObjects, CiliumXdp, ClusterState, Moment, ObjectName, Policy,
     event::{ChangeSet, Delivery, Kind, Lease, LinkTable, StateEvent, WatchUpdate},
@@ -36,7 +36,7 @@ impl ClusterState {
                 {
                     self.overwrites.see(name, (old, new), now);
                 }
-                let (changed, loss) = apply_update(&mut self.services, update);
+                let (changed, loss) = apply_shared_update(&mut self.services, update);
                 if changed {
                     names.iter().for_each(|service| self.bump_revision(service));
                 }

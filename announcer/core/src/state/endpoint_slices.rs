@@ -13,7 +13,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ChangeSet, ClusterState, Endpoint, ObjectName, Protocol, WatchUpdate,
+    ChangeSet, ClusterState, Endpoint, ObjectName, Protocol, SharedMap, WatchUpdate,
     limits::{Limit, Resource, Scope},
 };
 
@@ -91,7 +91,7 @@ impl SliceEndpoints {
 /// endpoints change, or the allocator refuses it.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct EndpointUsage {
-    services: BTreeMap<ObjectName, usize>,
+    services: SharedMap<ObjectName, usize>,
     namespaces: BTreeMap<String, usize>,
     /// The Services that do not fit, each with the amount that it needs and the limit that it exceeds.
     pub(super) refused: BTreeMap<ObjectName, (usize, Limit)>,
@@ -110,7 +110,7 @@ impl EndpointUsage {
     fn set(&mut self, name: &ObjectName, size: Option<usize>) {
         self.refused.remove(name);
         if let (Some(old), Some(used)) = (self.services.remove(name), self.namespaces.get_mut(&name.namespace)) {
-            *used -= old;
+            *used -= *old;
             if *used == 0 {
                 self.namespaces.remove(&name.namespace);
             }
@@ -177,7 +177,7 @@ impl ClusterState {
             endpoint.pod = None;
         }
         self.inputs.service_of_slice.insert(name.clone(), slice.service.clone());
-        self.inputs.endpoint_slices.entry(slice.service.clone()).or_default().insert(name.name, slice);
+        self.inputs.endpoint_slices.get_or_default(slice.service.clone()).insert(name.name, slice);
     }
 
     fn remove_slice(&mut self, name: &ObjectName) -> Option<SliceEndpoints> {
@@ -251,7 +251,7 @@ impl ClusterState {
         };
         let change = ChangeSet {
             // The pod IPs of all Services matter, because the datapath recognizes traffic from pods by them.
-            endpoints: before != after || size.is_none() || exceeded(self).is_some(),
+            endpoints: *before != after || size.is_none() || exceeded(self).is_some(),
             specs: exceeded(self) != exceeded_before,
             loss: !before.iter().all(is_kept),
             ..ChangeSet::default()

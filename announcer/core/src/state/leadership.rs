@@ -151,7 +151,7 @@ impl ClusterState {
                 self.mark_alive(&leader, now);
             }
         }
-        old != lease
+        *old != lease
     }
 
     /// Marks the holder of the allocator Lease as alive if it has just acquired the Lease.

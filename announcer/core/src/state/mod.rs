@@ -37,6 +37,7 @@ pub mod routers;
 pub(crate) mod segments;
 mod service_proxy;
 mod services;
+mod shared_map;
 mod sharing;
 pub mod snapshot;
 pub mod source_ranges;
@@ -75,6 +76,7 @@ pub use self::{
     services::{
         Classless, Condition, Endpoint, Family, FamilyPolicy, Ingress, Protocol, Service, ServicePort, TrafficPolicy,
     },
+    shared_map::SharedMap,
     sharing::Sharing,
     vip_leases::DeletedVipLease,
 };
@@ -96,7 +98,7 @@ impl Moment {
     }
 }
 
-/// One agent's view of the cluster.
+/// One agent's view of the cluster. A clone shares its Services, endpoints and VIP Leases with the original.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ClusterState {
     /// This node's name.
@@ -106,20 +108,20 @@ pub struct ClusterState {
     pub cilium: CiliumSettings,
     /// This agent's forwarding settings, or `None` outside an agent. Read them with [`Self::forwarding_settings`].
     pub own_forwarding: Option<ForwardingSettings>,
-    pub services: BTreeMap<ObjectName, Service>,
+    pub services: SharedMap<ObjectName, Service>,
     pub overwrites: overwrites::Overwrites,
     /// The endpoints of each Service that can have a VIP, merged from its EndpointSlices, deduplicated and sorted. For a
     /// Service with too many, it has only one port of each slice; see [`endpoint_slices`].
-    pub endpoints: BTreeMap<ObjectName, Vec<Endpoint>>,
+    pub endpoints: SharedMap<ObjectName, Vec<Endpoint>>,
     /// Which Services the datapath has room for. Read it with [`Self::over_limit`].
-    pub admission: admission::Admission,
+    pub admission: Arc<admission::Admission>,
     pub nodes: BTreeMap<String, Node>,
     pub pools: BTreeMap<String, Pool>,
     pub policies: BTreeMap<String, Policy>,
     pub bgp: BgpObjects,
     /// The Lease of each VIP. It records the VIP's Services and its leader. Code that serves traffic uses
     /// [`Self::served_vip_leases`] instead.
-    pub vip_leases: BTreeMap<IpAddr, VipLease>,
+    pub vip_leases: SharedMap<IpAddr, VipLease>,
     /// The VIP Leases that were deleted while a Service still uses the address.
     pub deleted_vip_leases: BTreeMap<IpAddr, DeletedVipLease>,
     /// The Leases of released IP addresses. These addresses are not announced.
@@ -200,11 +202,11 @@ pub struct WatchInputs {
     /// The current error message of each failing watch.
     pub watch_errors: BTreeMap<Kind, String>,
     /// The EndpointSlices of each Service, by the slice's name.
-    pub endpoint_slices: BTreeMap<ObjectName, BTreeMap<String, SliceEndpoints>>,
+    pub endpoint_slices: SharedMap<ObjectName, BTreeMap<String, SliceEndpoints>>,
     pub endpoint_usage: endpoint_slices::EndpointUsage,
     /// Maps each EndpointSlice to its Service. This is needed because a delete event names only the slice, and because
     /// a slice's Service label may change.
-    pub service_of_slice: BTreeMap<ObjectName, ObjectName>,
+    pub service_of_slice: SharedMap<ObjectName, ObjectName>,
     /// The API server's addresses from the kubeconfig.
     pub api_server: BTreeSet<IpAddr>,
     /// The Leases saved by the previous agent run. They are kept until the API server's initial Lease list arrives; see

@@ -1,8 +1,6 @@
 //! Revision counters that let planners skip unchanged inputs.
 
-use std::collections::BTreeMap;
-
-use super::ObjectName;
+use super::{ObjectName, SharedMap};
 
 /// Revision counters: one for each Service, and one for the rest of the cluster.
 ///
@@ -11,7 +9,9 @@ use super::ObjectName;
 #[derive(Debug, Clone, Default)]
 pub struct Revisions {
     last: u64,
-    services: BTreeMap<ObjectName, u64>,
+    services: SharedMap<ObjectName, u64>,
+    /// The inverse of `services`.
+    by_revision: SharedMap<u64, ObjectName>,
     cluster: u64,
 }
 
@@ -37,7 +37,7 @@ impl Revisions {
 
     /// Returns the Services whose revision is higher than `last`.
     pub fn services_changed_since(&self, last: u64) -> impl Iterator<Item = &ObjectName> {
-        self.services.iter().filter(move |(_, revision)| **revision > last).map(|(service, _)| service)
+        self.by_revision.range(last + 1..).map(|(_, service)| service)
     }
 
     /// Returns the cluster revision, which increases on every change except those of endpoints and of `Unreachable`
@@ -56,13 +56,18 @@ impl Revisions {
     /// Assigns a new revision to a Service after it or its endpoints have changed.
     pub(in crate::state) fn bump_service(&mut self, service: &ObjectName) {
         self.last += 1;
-        self.services.insert(service.clone(), self.last);
+        if let Some(previous) = self.services.insert(service.clone(), self.last) {
+            self.by_revision.remove(&previous);
+        }
+        self.by_revision.insert(self.last, service.clone());
     }
 
     /// Stops tracking a deleted Service that has no endpoints left. Also increments the cluster revision, because
     /// [`Self::services_changed_since`] can no longer report that the Service changed.
     pub(in crate::state) fn remove_service(&mut self, service: &ObjectName) {
-        self.services.remove(service);
+        if let Some(previous) = self.services.remove(service) {
+            self.by_revision.remove(&previous);
+        }
         self.bump_cluster();
     }
 }

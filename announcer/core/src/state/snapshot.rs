@@ -139,8 +139,8 @@ fn by_owner<V>(objects: BTreeMap<String, V>) -> (WatchUpdate<String, V>, WatchUp
     (WatchUpdate::Replace(ciliums), WatchUpdate::Replace(own))
 }
 
-fn pairs<K: Clone, V: Clone>(map: &BTreeMap<K, V>) -> Vec<(K, V)> {
-    map.iter().map(|(key, value)| (key.clone(), value.clone())).collect()
+fn pairs<'m, K: Clone + 'm, V: Clone + 'm>(map: impl IntoIterator<Item = (&'m K, &'m V)>) -> Vec<(K, V)> {
+    map.into_iter().map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
 #[cfg(test)]

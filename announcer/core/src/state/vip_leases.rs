@@ -4,7 +4,7 @@
 //! the allocator then re-creates them. The last version of the Lease therefore keeps applying to the Services that
 //! still use the address. Only the allocator treats the Lease as missing.
 
-use std::{net::IpAddr, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use super::{ChangeSet, ClusterState, Moment, ObjectName, VipLease};
 use crate::names;
@@ -42,7 +42,7 @@ impl ClusterState {
     /// [`Self::prune_deleted_vip_leases`] removes it.
     pub(super) fn delete_vip_lease(&mut self, vip: IpAddr, now: Moment) -> ChangeSet {
         self.keep_leader_of_deleted_lease(vip, now);
-        let Some(lease) = self.vip_leases.remove(&vip) else { return ChangeSet::default() };
+        let Some(lease) = self.vip_leases.remove(&vip).map(Arc::unwrap_or_clone) else { return ChangeSet::default() };
         self.deleted_vip_leases.insert(vip, DeletedVipLease { lease, allocator_seen_at: None });
         ChangeSet { vip_leases: true, vip_users: true, ..ChangeSet::default() }
     }

@@ -122,7 +122,7 @@ fn older_service_that_grows_is_refused_and_stays_so_after_restart() {
     assert_eq!((exceeded(&state, 0), exceeded(&state, 5)), (Some((Resource::Ports, Scope::Namespace)), None));
 
     // An agent that starts before the condition is written refuses the newest Service, until it sees the condition.
-    state.admission = Admission::default();
+    state.admission = Arc::default();
     state.admit();
     assert_eq!((exceeded(&state, 0).is_some(), exceeded(&state, 5).is_some()), (false, true));
     put(&mut state, 0, Service { conditions: vec![limit_condition()], ..service(0, 100) });

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::{names, state::event::WatchUpdate};
+use crate::{
+    names,
+    state::{SharedMap, event::WatchUpdate},
+};
 
 /// Applies a watch update to a map that holds both Cilium's and announcer's objects. The update covers Cilium's objects
 /// if `is_cilium` is true, and announcer's otherwise.
@@ -43,6 +46,24 @@ pub(super) fn apply_update<K: Ord, V: PartialEq>(map: &mut BTreeMap<K, V>, updat
                 map.insert(key, value);
             }
             (changed, false)
+        }
+        WatchUpdate::Delete(key) => {
+            let lost = map.remove(&key).is_some();
+            (lost, lost)
+        }
+    }
+}
+
+/// Applies a watch update to a [`SharedMap`]. Returns whether anything changed, and whether any object was deleted.
+pub(super) fn apply_shared_update<K: Ord + Clone, V: PartialEq>(
+    map: &mut SharedMap<K, V>,
+    update: WatchUpdate<K, V>,
+) -> (bool, bool) {
+    match update {
+        WatchUpdate::Apply(key, value) => (map.insert(key.clone(), value).as_deref() != map.get(&key), false),
+        WatchUpdate::Replace(list) => {
+            let old = std::mem::replace(map, list.into_iter().collect());
+            (old != *map, old.keys().any(|key| !map.contains_key(key)))
         }
         WatchUpdate::Delete(key) => {
             let lost = map.remove(&key).is_some();
