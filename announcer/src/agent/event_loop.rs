@@ -53,7 +53,11 @@ pub(super) async fn run(
                     agent.on_event(event);
                 }
             }
-            Some(query) = queries.recv() => agent.answer(query),
+            // Answering one query at a time bounds the CPU time and memory that clients can use.
+            Some(query) = queries.recv(), if agent.pending_answer.is_empty() => agent.answer(query),
+            Some(_) = agent.pending_answer.join_next() => {}
+            // A panic exits the process, so the task cannot fail.
+            Some(Ok(finished)) = agent.allocation_run.join_next() => agent.on_allocated(finished),
             () = bpf_events.readable() => agent.read_bpf_events(),
             () = agent.peers.changed() => agent.on_peer_tables(),
             () = agent.proxy_monitor.changed() => agent.controller.reconcile_now(agent.clock.now()),

@@ -1,9 +1,12 @@
 //! Carries out IP allocation, and publishes Events when a Service's forwarding path changes.
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use announcer_core::{
-    controller::Allocation,
+    controller::{Allocation, AllocationResult},
     problem::ProblemKind,
     state::{ClusterState, Link},
 };
@@ -12,25 +15,40 @@ use ipnet::IpNet;
 use super::{service_events, tick::Agent};
 use crate::dhcp::DhcpLink;
 
+/// The result and the timing of an IP allocation run.
+pub(super) struct FinishedAllocation {
+    result: AllocationResult,
+    started: Instant,
+    took: Duration,
+}
+
 impl Agent {
-    /// Assigns addresses to Services, if this node holds the allocator's Lease.
+    /// Starts an IP allocation run in the background, if one is due and this node holds the allocator's Lease.
     pub(super) fn allocate(&mut self) {
         self.problems.set(ProblemKind::AllocatorFailed, self.allocator.last_error());
         let (started, unix_time) = (Instant::now(), jiff::Timestamp::now().as_second());
         match self.controller.allocate(self.allocator.is_busy(), unix_time, self.clock.now()) {
             Allocation::NotAllocator => {
+                self.allocation_run.detach_all();
                 self.allocator.set(None, started);
                 self.dhcp.set(None, Vec::new);
             }
             Allocation::Unchanged => {}
-            Allocation::Plan(plan) => {
-                let took = started.elapsed();
-                self.metrics.allocation_seconds.observe(took.as_secs_f64());
-                self.controller.on_allocated(took, self.clock.now());
-                self.dhcp.set(Some(&plan.dhcp), || dhcp_links(self.controller.state()));
-                self.allocator.set(Some(Arc::new(plan)), started);
+            Allocation::Due(run) => {
+                self.allocation_run.spawn_blocking(move || {
+                    let result = run.compute();
+                    FinishedAllocation { result, started, took: started.elapsed() }
+                });
             }
         }
+    }
+
+    /// Passes the plan of an IP allocation run to the tasks that carry it out.
+    pub(super) fn on_allocated(&mut self, FinishedAllocation { result, started, took }: FinishedAllocation) {
+        self.metrics.allocation_seconds.observe(took.as_secs_f64());
+        let plan = self.controller.on_allocated(result, took, self.clock.now());
+        self.dhcp.set(Some(&plan.dhcp), || dhcp_links(self.controller.state()));
+        self.allocator.set(Some(Arc::new(plan)), started);
     }
 
     /// Publishes Events for Services whose forwarding switched between the eBPF datapath and the kernel's network

@@ -2,13 +2,15 @@
 //!
 //! A single event loop owns the controller and the datapath's maps, so no locks are needed. Work that may block
 //! (API requests, metrics, sending frames) runs in separate tasks and threads, which receive the latest desired state
-//! instead of a queue. The datapath keeps running however the agent exits, and the next agent adopts it.
+//! instead of a queue. So does work that reads every Service (IP allocation, health reports, snapshots), on a copy of
+//! the cluster state. The datapath keeps running however the agent exits, and the next agent adopts it.
 
 mod actions;
 mod bgp;
 mod bpf_events;
 mod checks;
 mod clock;
+mod cluster_status;
 mod event_loop;
 mod heartbeat;
 mod idle_timer;
@@ -51,7 +53,7 @@ pub fn run(settings: Settings) -> anyhow::Result<()> {
     preflight::node()?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
-        .max_blocking_threads(4)
+        .max_blocking_threads(8)
         .enable_all()
         .build()
         .context("cannot start the async runtime")?;

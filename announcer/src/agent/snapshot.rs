@@ -6,11 +6,11 @@ use std::{
     io::{self, Write},
     os::unix::fs::{OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
-    sync::Mutex,
+    sync::{Mutex, PoisonError},
     time::Duration,
 };
 
-use announcer_core::state::{StateEvent, snapshot::Snapshot};
+use announcer_core::state::{ClusterState, Moment, StateEvent, snapshot::Snapshot};
 use tokio::sync::mpsc;
 use tracing::{debug, info};
 
@@ -36,25 +36,29 @@ pub(super) async fn load_snapshot(run_dir: PathBuf, events: mpsc::Sender<StateEv
 impl Agent {
     /// Saves the cluster state in the background.
     pub(super) fn save_snapshot(&self) {
-        if let Some(snapshot) = Snapshot::of(self.controller.state()) {
-            let run_dir = self.settings.paths.run_dir.clone();
-            tokio::task::spawn_blocking(move || write_or_log(run_dir, &snapshot.to_bytes()));
-        }
+        let (run_dir, state) = (self.settings.paths.run_dir.clone(), self.controller.state().clone());
+        let now = self.clock.now();
+        tokio::task::spawn_blocking(move || save(&run_dir, &state, now));
     }
 
     /// Saves the cluster state before the agent exits.
     pub(super) fn save_final_snapshot(&self) {
-        if let Some(snapshot) = Snapshot::of(self.controller.state()) {
-            write_or_log(self.settings.paths.run_dir.clone(), &snapshot.to_bytes());
-        }
+        save(&self.settings.paths.run_dir, self.controller.state(), self.clock.now());
     }
 }
 
-fn write_or_log(run_dir: PathBuf, bytes: &[u8]) {
-    // Two writers would mix their bytes in the temporary file.
-    static WRITER: Mutex<()> = Mutex::new(());
-    let _exclusive = WRITER.lock();
-    if let Err(error) = write(&run_dir, bytes) {
+/// Saves `state`, which is from the time `at`, unless a newer state has already been saved.
+fn save(run_dir: &Path, state: &ClusterState, at: Moment) {
+    // The lock also keeps two writers from mixing their bytes in the temporary file.
+    static NEWEST: Mutex<Moment> = Mutex::new(Moment(Duration::ZERO));
+    let mut newest = NEWEST.lock().unwrap_or_else(PoisonError::into_inner);
+    if at < *newest {
+        return;
+    }
+    *newest = at;
+    if let Some(snapshot) = Snapshot::of(state)
+        && let Err(error) = write(run_dir, &snapshot.to_bytes())
+    {
         debug!("cannot save the cluster state snapshot: {error}");
     }
 }

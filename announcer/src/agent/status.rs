@@ -10,15 +10,20 @@ use announcer_core::{
     controller::Maps,
     election::{Reason, VipDecision},
     forwarding::{Backend, Frontend, tunnels},
-    health::{self, Health, Verdict, watch_problems},
-    problem::{ObjectKind, Problem, ProblemKind, Severity},
+    health::watch_problems,
+    problem::{ObjectKind, Problem, ProblemKind},
     state::{
-        ConflictingHost, ForwardingMode, HypervisorFirewall, Link, Liveness, ObjectName, Service, limits::CLUSTER_PORTS,
+        ClusterState, ConflictingHost, ForwardingMode, HypervisorFirewall, Link, Liveness, Moment, ObjectName, Service,
+        limits::CLUSTER_PORTS,
     },
 };
 use announcer_ebpf::abi;
+use tokio::sync::oneshot;
 
-use super::tick::Agent;
+use super::{
+    cluster_status::{self, served_services},
+    tick::Agent,
+};
 use crate::{
     datapath::sync::Counters,
     observe::{
@@ -32,18 +37,14 @@ use crate::{
     },
 };
 
-/// Maximum number of `announcer_service_unhealthy` series. Every agent exports them, so an outage of a large cluster
-/// would otherwise create millions.
-const MAX_UNHEALTHY_SERIES: usize = 200;
-
 impl Agent {
     /// Answers `query`. It is not an error if the client has already disconnected.
     pub(super) fn answer(&mut self, query: Query) {
         match query {
-            Query::Status(to) => drop(to.send(self.status())),
+            Query::Status(to) => self.complete_answer(self.own_status(), cluster_status::complete_status, to),
             Query::Vips(to) => drop(to.send(self.vips())),
             Query::Services(to) => drop(to.send(self.services())),
-            Query::Readings(to) => drop(to.send(self.readings())),
+            Query::Readings(to) => self.complete_answer(self.own_readings(), cluster_status::complete_readings, to),
             Query::Packets(filter, to) => {
                 let records = self.listen_to_packets(filter);
                 drop(to.send(records.map_err(|error| format!("{error:#}"))));
@@ -60,7 +61,19 @@ impl Agent {
         }
     }
 
-    fn status(&self) -> Status {
+    /// Completes `answer` from a copy of the cluster state in the background, and sends it.
+    fn complete_answer<T: Send + 'static>(
+        &mut self,
+        answer: T,
+        complete: fn(T, &ClusterState, Moment) -> T,
+        to: oneshot::Sender<T>,
+    ) {
+        let (state, now) = (self.controller.state().clone(), self.clock.now());
+        self.pending_answer.spawn_blocking(move || drop(to.send(complete(answer, &state, now))));
+    }
+
+    /// Returns the status, except for the fields that [`cluster_status::complete_status`] sets.
+    fn own_status(&self) -> Status {
         let state = self.controller.state();
         let now = self.clock.now();
         let differing = self.controller.peers_out_of_sync(now);
@@ -68,10 +81,6 @@ impl Agent {
         let not_ready = |why| Problem::new(ProblemKind::NodeNotReady, ObjectKind::Node.named(&state.node_name), why);
         problems.extend(self.controller.missing_for_readiness().map(not_ready));
         problems.sort();
-        let health = health::assess(state, now);
-        let (cluster_problems, omitted) = health.summary();
-        let omitted_by_nodes = state.heartbeats.values().map(|heartbeat| heartbeat.report.omitted_problems);
-        let omitted_cluster_problems = omitted_by_nodes.fold(omitted, usize::saturating_add);
         Status {
             node: self.settings.node_name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -84,9 +93,6 @@ impl Agent {
             complete: state.is_complete(),
             programmed: self.controller.is_programmed(),
             problems,
-            cluster_problems,
-            omitted_cluster_problems,
-            services_by_health: count_verdicts(&health),
             peering_error: state.peering.error.clone(),
             tunnels: self.controller.forwarding().uses_tunnels,
             refused_between_nodes: Some(tunnels::refused(state, now))
@@ -122,12 +128,11 @@ impl Agent {
             allocator: state.ipam_lease.as_ref().and_then(|lease| lease.holder.clone()),
             vips: self.controller.election().vips.len(),
             vips_led: self.controller.led_vips(&self.datapath).len(),
-            services: self.served_services().count(),
             forwarding: state.forwarding_settings(),
             passthrough_services: self.service_modes.in_passthrough().count(),
-            endpoints: self.endpoint_count(self.served_services()),
-            maps: self.counters().map(|counters| self.maps(&counters)).unwrap_or_default(),
+            maps: self.maps(),
             bgp: self.bgp_status(),
+            ..Status::default()
         }
     }
 
@@ -175,7 +180,7 @@ impl Agent {
         for (frontend, backend) in &self.controller.forwarding().services {
             backends.entry(&backend.service).or_default().push((frontend, backend));
         }
-        self.served_services()
+        served_services(self.controller.state())
             .map(|(name, service)| self.service(name, service, backends.remove(name).unwrap_or_default()))
             .collect()
     }
@@ -210,28 +215,17 @@ impl Agent {
         }
     }
 
-    /// Returns the Services that have an IP address from announcer or are waiting for one.
-    fn served_services(&self) -> impl Iterator<Item = (&ObjectName, &Service)> {
-        let state = self.controller.state();
-        health::managed_services(state).into_keys().filter_map(|name| state.services.get_key_value(name))
-    }
-
-    /// Returns the total number of endpoints of `services`.
-    fn endpoint_count<'s>(&self, services: impl Iterator<Item = (&'s ObjectName, &'s Service)>) -> usize {
-        services.filter_map(|(name, _)| self.controller.state().endpoints.get(name)).map(Vec::len).sum()
-    }
-
     fn counters(&self) -> Option<Counters> {
         self.datapath.counters().inspect_err(|error| tracing::warn!("cannot read the datapath counters: {error}")).ok()
     }
 
-    fn maps(&self, counters: &Counters) -> Vec<MapStatus> {
+    fn maps(&self) -> Vec<MapStatus> {
         let map = |name: &str, used: u64, capacity: u32| MapStatus {
             name: name.to_owned(),
             used,
             capacity: u64::from(capacity),
         };
-        let [slots, all_slots] = counters.slots;
+        let [slots, all_slots] = self.datapath.slots();
         let [flows, half_open] = self.datapath.max_flows();
         let len = |n: usize| u64::try_from(n).unwrap_or(u64::MAX);
         vec![
@@ -244,7 +238,8 @@ impl Agent {
         ]
     }
 
-    fn readings(&self) -> Readings {
+    /// Returns the metric values, except for those that [`cluster_status::complete_readings`] sets.
+    fn own_readings(&self) -> Readings {
         let counters = self.counters().unwrap_or_default();
         let vips = counters
             .vips
@@ -260,29 +255,15 @@ impl Agent {
                 dropped: vip.dropped,
             })
             .collect();
-        let health = health::assess(self.controller.state(), self.clock.now());
-        let unhealthy = health.unhealthy().take(MAX_UNHEALTHY_SERIES);
-        let leases = self.controller.state().served_vip_leases();
-        let vip_services = leases.flat_map(|(vip, lease)| lease.services.iter().map(|name| (*vip, name.clone())));
-        let served: Vec<_> = self.served_services().collect();
         Readings {
-            services_by_health: count_verdicts(&health),
-            unhealthy: unhealthy
-                .map(|(name, verdict, finding)| (name.clone(), verdict, finding.problem.kind))
-                .collect(),
-            vip_services: vip_services.collect(),
             links: self.links(),
-            maps: self.maps(&counters),
+            maps: self.maps(),
             bgp: self.bgp_status(),
             outcomes: counters.outcomes,
             vips,
             vips_led: self.controller.led_vips(&self.datapath).len(),
             vips_without_leader: self.vips_without_leader(),
-            services: served.len(),
-            services_waiting: served.iter().filter(|(_, service)| service.ingress.is_empty()).count(),
-            problems: count_problems(&health),
             pools: self.pool_readings(),
-            endpoints: self.endpoint_count(served.into_iter()),
             passthrough: self.service_modes.in_passthrough().cloned().collect(),
             conflicts: self.controller.conflicting_hosts().map(|(vip, host)| (vip, host.clone())).collect(),
             peers_alive: self
@@ -294,6 +275,7 @@ impl Agent {
                 .filter(|peer| peer.agent == Liveness::Alive)
                 .count(),
             peers_out_of_sync: self.controller.peers_out_of_sync(self.clock.now()).len(),
+            ..Readings::default()
         }
     }
 
@@ -342,15 +324,4 @@ impl Agent {
         };
         self.controller.state().links.values().map(status).collect()
     }
-}
-
-fn count_verdicts(health: &Health) -> BTreeMap<Verdict, usize> {
-    let count = |verdict| health.services.values().filter(|service| service.verdict == verdict).count();
-    Verdict::ALL.map(|verdict| (verdict, count(verdict))).into()
-}
-
-fn count_problems(health: &Health) -> [(&'static str, usize); 2] {
-    let problems = || health.findings.iter().map(|finding| &finding.problem).filter(|one| !one.kind.is_advisory());
-    [("error", Severity::Error), ("warning", Severity::Warning)]
-        .map(|(name, severity)| (name, problems().filter(|problem| problem.severity == severity).count()))
 }

@@ -7,12 +7,14 @@ use announcer_core::{
     health::drops::DropMonitor,
     state::{Moment, StateEvent},
 };
+use tokio::task::JoinSet;
 use tracing::{debug, info};
 
 use super::{
     bgp::BfdWatch,
     clock::Clock,
     heartbeat::HeartbeatTask,
+    ipam::FinishedAllocation,
     packet_capture::PacketCapture,
     probes::ProbeState,
     problems::Problems,
@@ -48,6 +50,8 @@ pub(super) struct Agent {
     pub(super) speaker: Speaker,
     pub(super) dhcp: DhcpTask,
     pub(super) nat: NatRules,
+    /// Whether any Service may need nftables rules, as of the last full reconcile.
+    pub(super) may_need_node_services: bool,
     pub(super) flow_scan: FlowScan,
     pub(super) problems: Problems,
     pub(super) conflict_writer: ConflictWriter,
@@ -59,6 +63,10 @@ pub(super) struct Agent {
     pub(super) shutdown: Shutdown,
     pub(super) holder_writer: HolderWriter,
     pub(super) allocator: Allocator,
+    /// The IP allocation run that is in progress, if any.
+    pub(super) allocation_run: JoinSet<FinishedAllocation>,
+    /// The response to a query that is being completed in the background, if any.
+    pub(super) pending_answer: JoinSet<()>,
     pub(super) health_checks: HealthChecks,
     pub(super) proxy_monitor: ProxyMonitor,
     pub(super) heartbeat: HeartbeatTask,
@@ -99,6 +107,7 @@ impl Agent {
         let now = clock.now();
         Self {
             controller: Controller::new(controller_settings(&settings), now),
+            may_need_node_services: true,
             flow_scan: FlowScan::default(),
             problems: Problems::new(&settings.node_name),
             conflict_writer: ConflictWriter::start(api.client.clone(), &settings.namespace),
@@ -110,6 +119,8 @@ impl Agent {
             shutdown: Shutdown::default(),
             holder_writer: HolderWriter::new(api.client.clone(), &settings.namespace),
             allocator: Allocator::start(api.client.clone(), settings.namespace.clone(), settings.node_name.clone()),
+            allocation_run: JoinSet::new(),
+            pending_answer: JoinSet::new(),
             health_checks: HealthChecks::start(),
             proxy_monitor: ProxyMonitor::start(),
             heartbeat: HeartbeatTask { api: api.client.clone(), sender: None, times_lost: 0 },

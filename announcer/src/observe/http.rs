@@ -55,14 +55,16 @@ pub(super) async fn metrics(State(observer): State<Observer>, headers: HeaderMap
         Ok(readings) => readings,
         Err(error) => return unavailable(&error),
     };
-    match observer.metrics.encode(readings) {
+    // With 10,000 VIPs, the text has several megabytes. Encoding it on a worker thread would delay the watches.
+    let response = tokio::task::spawn_blocking(move || match observer.metrics.encode(readings) {
         Ok(text) => {
             let accept = headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok());
             let (kind, text) = negotiate(accept, text);
             ([(header::CONTENT_TYPE, kind)], text).into_response()
         }
         Err(error) => unavailable(&error),
-    }
+    });
+    response.await.unwrap_or_else(|error| unavailable(&error))
 }
 
 fn health_response(health: Result<(), String>) -> Response {

@@ -1,4 +1,4 @@
-//! Schedules and runs IP allocation.
+//! Schedules IP allocation.
 
 use std::{
     collections::BTreeSet,
@@ -7,11 +7,11 @@ use std::{
     time::Duration,
 };
 
-use super::{Controller, Settings};
+use super::{AllocationResult, AllocationRun, Controller, Settings};
 use crate::{
-    election::{announceable::AnnounceableCheck, eligibility::may_lead},
+    election::eligibility::may_lead,
     health::conditions::HealthConditions,
-    ipam::{self, IpamPlan, IpamSettings},
+    ipam::{IpamPlan, IpamSettings},
     state::{ChangeSet, ClusterState, Moment},
 };
 
@@ -28,8 +28,6 @@ const MAX_AGE_WHILE_WRITING: Duration = Duration::from_secs(60);
 /// Interval for polling whether the last IP allocation run's results have been written to the API server.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Interval between IP allocation runs while it is unknown whether any node can announce some of the IP addresses.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay between a change of a VIP's leader and the status update that shows it.
 ///
 /// The delay lets the VIP Leases be written first, and keeps the IP allocation run, which updates the status, from
@@ -46,6 +44,8 @@ pub(super) struct AllocationSchedule {
     has_new_request: bool,
     /// Whether the last IP allocation run required no API writes and its inputs are unchanged.
     is_up_to_date: bool,
+    /// Whether the driver has an [`AllocationRun`] whose result it has not returned yet.
+    is_running: bool,
     /// When to check again whether an allocation run is due.
     next_check: Option<Moment>,
     /// When IP allocation must run again even if its inputs are unchanged.
@@ -84,13 +84,14 @@ impl AllocationSchedule {
         self.not_before = Moment(now.0 + (took * COOLDOWN_FACTOR).min(MAX_COOLDOWN));
     }
 
-    /// Records an IP allocation run at `now`. `is_done` is true if the run requires no API writes.
-    fn planned(&mut self, now: Moment, is_done: bool) {
+    /// Records the start of an IP allocation run at `now`. The run covers all changes so far.
+    fn started(&mut self, now: Moment) {
         let leaderless = std::mem::take(&mut self.leaderless);
         *self = Self {
             not_before: now,
             planned_at: now,
-            is_up_to_date: is_done,
+            is_up_to_date: true,
+            is_running: true,
             leaderless,
             leaders: self.leaders,
             health: std::mem::take(&mut self.health),
@@ -98,15 +99,25 @@ impl AllocationSchedule {
         };
     }
 
+    /// Records the end of an IP allocation run at `now`. `is_done` is true if the run requires no API writes.
+    fn finished(&mut self, now: Moment, is_done: bool) {
+        if !self.is_up_to_date || self.leaders_due.is_some() {
+            // The run did not see these changes, and there may be no further reconcile.
+            self.next_check = Some(now);
+        }
+        self.is_up_to_date &= is_done;
+        self.is_running = false;
+    }
+
     /// Returns when the next IP allocation run is due, which may be in the past, or `None` if the last run's results
-    /// are still valid.
+    /// are still valid or not known yet.
     ///
     /// `is_writing` is true while those results are being written to the API server.
     fn due(&self, now: Moment, is_writing: bool) -> Option<Moment> {
         let waits = is_writing && !self.has_new_request && now.since(self.planned_at) < MAX_AGE_WHILE_WRITING;
         let at = if waits { self.not_before.max(Moment(now.0 + CHECK_INTERVAL)) } else { self.not_before };
         let changed = if self.is_up_to_date { self.leaders_due.map(|due| due.max(at)) } else { Some(at) };
-        changed.into_iter().chain(self.recheck_at).min()
+        changed.into_iter().chain(self.recheck_at).min().filter(|_| !self.is_running)
     }
 
     /// Records which VIPs have no leader. A change triggers an allocation run, because it affects the Services' status.
@@ -131,8 +142,9 @@ pub enum Allocation {
     NotAllocator,
     /// The previous IP allocation plan still applies.
     Unchanged,
-    /// A new IP allocation plan, which replaces the previous plan's pending API writes.
-    Plan(IpamPlan),
+    /// The driver must compute this run, and pass the result to [`Controller::on_allocated`]. It must discard the
+    /// result if it gets [`Self::NotAllocator`] in the meantime.
+    Due(Box<AllocationRun>),
 }
 
 impl Controller {
@@ -143,7 +155,7 @@ impl Controller {
         self.allocation.next_check.is_some_and(|at| at <= now)
     }
 
-    /// Assigns IP addresses to Services, if this node holds the IP allocator's Lease.
+    /// Starts an IP allocation run, if one is due and this node holds the IP allocator's Lease.
     ///
     /// `is_writing` is true while the results of the previous run are being written to the API server. `unix_time` is
     /// in seconds.
@@ -168,19 +180,24 @@ impl Controller {
         }
         let Settings { classless, ref classes, conflict_detection, .. } = self.settings;
         let settings = IpamSettings { classless, classes: classes.clone(), conflict_detection, unix_time };
-        let announceable = AnnounceableCheck::new(&self.state, now, &self.election_settings());
-        let plan = ipam::plan_and_check(&self.state, &settings, Some(&announceable), &self.allocation.health);
-        let changes_in = plan.recheck_at.and_then(|at| u64::try_from(at - unix_time).ok()).map(Duration::from_secs);
-        let recheck_in = announceable.is_unsettled().then_some(RECHECK_INTERVAL).into_iter().chain(changes_in).min();
-        self.allocation.planned(now, plan.is_done());
-        self.allocation.recheck_at = recheck_in.map(|after| Moment(now.0 + after));
+        self.allocation.started(now);
         self.allocation.next_check = Some(next_assessment);
-        Allocation::Plan(plan)
+        Allocation::Due(Box::new(AllocationRun {
+            state: self.state.clone(),
+            settings,
+            election_settings: self.election_settings(),
+            health: self.allocation.health.clone(),
+            now,
+        }))
     }
 
-    /// Starts the cooldown after an allocation run that produced a plan. It finished at `now` and lasted `took`.
-    pub fn on_allocated(&mut self, took: Duration, now: Moment) {
+    /// Handles the result of an allocation run that finished at `now` and lasted `took`, and starts the cooldown.
+    /// Returns the new plan, which replaces the previous plan's pending API writes.
+    pub fn on_allocated(&mut self, result: AllocationResult, took: Duration, now: Moment) -> IpamPlan {
+        self.allocation.finished(now, result.plan.is_done());
         self.allocation.cool_down(now, took);
+        self.allocation.recheck_at = result.recheck_at;
+        result.plan
     }
 }
 
@@ -195,6 +212,27 @@ fn leaders_hash(state: &ClusterState, now: Moment) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl AllocationSchedule {
+        fn planned(&mut self, now: Moment, is_done: bool) {
+            self.started(now);
+            self.finished(now, is_done);
+        }
+    }
+
+    #[test]
+    fn change_during_ip_allocation_run_triggers_next_run_after_its_end() {
+        let mut schedule = AllocationSchedule::default();
+        let at = |seconds| Moment(Duration::from_secs(seconds));
+        schedule.started(at(100));
+        schedule.changed(ChangeSet { services: true, specs: true, ..ChangeSet::default() });
+        assert_eq!(schedule.due(at(101), false), None, "runs must not overlap");
+        schedule.finished(at(102), true);
+        assert_eq!(schedule.next_check(), Some(at(102)));
+        assert!(schedule.due(at(102), false).is_some_and(|due| due <= at(102)));
+        schedule.planned(at(103), false);
+        assert_eq!(schedule.next_check(), None, "a plan whose writes fail must not be recomputed in a loop");
+    }
 
     #[test]
     fn delay_between_ip_allocation_runs_grows_with_their_duration() {

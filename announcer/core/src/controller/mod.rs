@@ -9,13 +9,15 @@
 //! 3. write [`Controller::forwarding`] to the BPF maps, and call [`Controller::on_programmed`] or
 //!    [`Controller::on_programming_failed`];
 //! 4. publish [`Controller::update_report`].
-//! 5. [`Controller::allocate`], after a reconcile or when [`Controller::is_allocation_due`].
+//! 5. [`Controller::allocate`], after a reconcile or when [`Controller::is_allocation_due`]. The other steps
+//!    may continue while the driver computes the resulting [`AllocationRun`].
 //!
 //! After each step, the driver carries out [`Controller::take_actions`] in order. A VIP is therefore first claimed,
 //! then forwarded, and only then announced.
 
 mod action;
 mod allocation;
+mod allocation_run;
 mod conflicts;
 mod debounce;
 mod leadership;
@@ -32,6 +34,7 @@ use announcer_ebpf::abi::Ticks;
 pub use self::{
     action::{Action, HolderWrite, VipLinks},
     allocation::Allocation,
+    allocation_run::{AllocationResult, AllocationRun},
     leadership::Takeover,
     reconcile::Facts,
 };

@@ -8,7 +8,7 @@ use std::{
 
 use announcer_core::{
     bgp,
-    controller::{Controller, Facts, Maps, Settings},
+    controller::{Allocation, Controller, Facts, Maps, Settings},
     forwarding::table_sync::{NodeTables, TableFingerprints},
     ipam::{self, IpamPlan, IpamSettings},
     names,
@@ -109,7 +109,9 @@ pub(crate) fn reconcile(controller: &mut Controller) -> IpamPlan {
     controller.reconcile(&Facts::default(), &EmptyMaps, now);
     controller.on_programmed(None, &EmptyMaps, now);
     let _announcement = controller.update_report(NodeReport::default(), UNIX_TIME, now);
-    let _allocation = controller.allocate(false, UNIX_TIME, now);
+    if let Allocation::Due(run) = controller.allocate(false, UNIX_TIME, now) {
+        controller.on_allocated(run.compute(), Duration::ZERO, now);
+    }
     let _routes = bgp::plan(controller.state(), controller.forwarding(), false, now);
     ipam::plan(controller.state(), &IpamSettings { unix_time: UNIX_TIME, ..IpamSettings::default() })
 }

@@ -335,7 +335,10 @@ impl Agent {
         match self.controller.allocate(self.api.is_writing_allocation(), self.unix_time(), self.now()) {
             Allocation::NotAllocator => self.api.set_allocation(None),
             Allocation::Unchanged => {}
-            Allocation::Plan(plan) => self.api.set_allocation(Some(plan)),
+            Allocation::Due(run) => {
+                let plan = self.controller.on_allocated(run.compute(), Duration::ZERO, self.now());
+                self.api.set_allocation(Some(plan));
+            }
         }
     }
 
