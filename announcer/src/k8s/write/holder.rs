@@ -115,7 +115,8 @@ async fn persist(api: Api<Lease>, permits: Option<Arc<Semaphore>>, write: Holder
             None => None,
         };
         let started = Instant::now();
-        let outcome = attempt(&api, &write).await;
+        // The request needs several kilobytes, which thousands of waiting tasks must not reserve.
+        let outcome = Box::pin(attempt(&api, &write)).await;
         if let Some(permit) = permit.filter(|_| !write.is_urgent) {
             // This task ends as soon as the watch shows the write.
             let pause = (started.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE);
