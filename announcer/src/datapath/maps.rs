@@ -126,6 +126,12 @@ impl Maps {
         self.tables.runtime()
     }
 
+    /// Looks up a Service entry in the same way as the datapath.
+    #[must_use]
+    pub fn service(&self, key: &ServiceKey) -> Option<ServiceEntry> {
+        self.tables.service(key)
+    }
+
     /// Clears the Bloom filter of clients that have connected to a pod IP or node port instead of a VIP. Only for
     /// tests, because on a real node those connections may still be open.
     pub fn forget_direct_clients(&mut self) {

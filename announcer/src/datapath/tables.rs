@@ -139,6 +139,10 @@ impl<W: WordStore> Tables<W> {
         hash_index::remove(&mut self.memory, &vip_key(addr));
     }
 
+    pub(super) fn service(&self, key: &ServiceKey) -> Option<ServiceEntry> {
+        self.memory.read(SERVICES, hash_index::find(&self.memory, key)?)
+    }
+
     pub(super) fn runtime(&self) -> Runtime {
         self.memory.read(RUNTIME, 0).unwrap_or_default()
     }

@@ -3,13 +3,21 @@
 //! The other nodes exist only as Node objects and heartbeat Leases. The agent is therefore the leader for every VIP and
 //! the allocator, which is its worst case, but it exchanges no tables with peers.
 
-use std::time::{Duration, Instant};
+use std::{
+    net::IpAddr,
+    sync::mpsc::{self, RecvTimeoutError},
+    time::{Duration, Instant},
+};
 
 use announcer_core::names;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use super::{super::field, cluster::Cluster as Synthetic};
+use super::{
+    super::{cpu, field},
+    cluster::Cluster as Synthetic,
+    latency::{Change, Tables},
+};
 use crate::{
     cluster::{Agent, Cluster, SYSTEM},
     kube::{Kind, objects},
@@ -19,12 +27,14 @@ use crate::{
 
 /// Endpoint changes per second.
 const RATE: u32 = 100;
-const DURATION: Duration = Duration::from_secs(30);
-/// Number of Services that change. Each alternately loses and regains an endpoint.
+const DURATION: Duration = Duration::from_secs(60);
+/// Interval between metrics scrapes during the measurement.
+const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
+/// Number of Services that change. Each alternately loses and regains an endpoint, every 5 s.
 const CHANGING: u32 = 500;
-/// Upper bound of the histogram bucket in which 99 % of the reconciles must be, in seconds.
-const GOAL: f64 = 0.05;
-const TIMEOUT: Duration = Duration::from_secs(900);
+/// Target for the 99th percentile of the latency.
+const GOAL: Duration = Duration::from_millis(50);
+const TIMEOUT: Duration = Duration::from_secs(1_500);
 
 fn service(number: u32) -> Value {
     let name = super::cluster::service(number);
@@ -59,13 +69,11 @@ fn other_node(number: u8) -> [Value; 2] {
     ]
 }
 
-/// Returns the agent's histogram of reconcile times, as (upper bound in seconds, cumulative count).
-fn reconciles(agent: &Agent) -> Result<Vec<(f64, u64)>> {
-    let bucket = |line: &str| {
-        let (bound, count) = line.strip_prefix("announcer_reconcile_seconds_bucket{le=\"")?.split_once("\"} ")?;
-        Some((bound.parse().ok()?, count.parse().ok()?))
-    };
-    Ok(agent.metrics()?.lines().filter_map(bucket).collect())
+/// Returns a Service's load balancer IP, if it has one.
+fn vip(cluster: &Cluster, number: u32) -> Result<Option<IpAddr>> {
+    let name = super::cluster::service(number);
+    let found = cluster.api().get(Kind::Service, Some(&name.namespace), &name.name)?;
+    Ok(found.and_then(|one| one["status"]["loadBalancer"]["ingress"][0]["ip"].as_str()?.parse().ok()))
 }
 
 /// Waits until the agent has not written a Service or a VIP Lease for a while.
@@ -86,6 +94,7 @@ fn wait_idle(agent: &Agent) -> Result<()> {
 /// Runs the benchmark and prints the results.
 pub(super) fn run(synthetic: &Synthetic) -> Result<()> {
     let Synthetic { nodes, services } = *synthetic;
+    ensure!(services >= CHANGING && nodes > 1, "--live needs at least {CHANGING} Services and two nodes");
     let mut cluster = Cluster::without_agents(RunId::new(std::process::id(), 1), Shape { nodes: 1, clients: 1 })?;
     eprintln!("creating {services} Services and their EndpointSlices");
     let api = cluster.api();
@@ -97,34 +106,70 @@ pub(super) fn run(synthetic: &Synthetic) -> Result<()> {
     eprintln!("starting the agent");
     cluster.start_agent(1, &[])?;
     cluster.agent("n1")?.wait_ready(TIMEOUT)?;
-    let last = super::cluster::service(services - 1);
     wait_until("the last Service has an IP", TIMEOUT, || {
         std::thread::sleep(Duration::from_secs(1));
-        let found = cluster.api().get(Kind::Service, Some(&last.namespace), &last.name)?;
-        Ok(found.filter(|one| !one["status"]["loadBalancer"]["ingress"].is_null()))
+        vip(&cluster, services - 1)
     })?;
     let agent = &cluster.agents["n1"];
     wait_idle(agent)?;
     ensure!(cluster.api().list(Kind::Lease, Some(SYSTEM))?.len() > services as usize, "some Services have no IP");
 
     eprintln!("changing {RATE} EndpointSlices per second; the agent has PID {}", agent.id());
-    let (before, begun, changing) = (reconciles(agent)?, Instant::now(), CHANGING.min(services));
-    let changes = RATE * u32::try_from(DURATION.as_secs())?;
-    for change in 0..changes {
-        std::thread::sleep((DURATION * change / changes).saturating_sub(begun.elapsed()));
-        let is_removal = (change / changing + change % changing).is_multiple_of(2);
-        cluster.api().apply(&slice(synthetic, change % changing * (services / changing), is_removal.into()))?;
-    }
-    let rate = f64::from(changes) / begun.elapsed().as_secs_f64();
-    let buckets: Vec<_> = reconciles(agent)?.iter().zip(before).map(|(new, old)| (new.0, new.1 - old.1)).collect();
-    let total = buckets.last().filter(|(_, count)| *count > 0).context("the agent has not reconciled")?.1;
-    let percentile = |percent| buckets.iter().find(|(_, count)| count * 100 >= total * percent).map_or(0.0, |b| b.0);
+    let Load { rate, millicores, latencies } = measure(&cluster, agent, synthetic)?;
+    let percentile = |percent: usize| latencies[(latencies.len() * percent).div_ceil(100) - 1];
     println!("One agent, {nodes} nodes, {services} Services, {} endpoints:", synthetic.endpoints());
-    println!("  {rate:.0} changes per second for {} s, applied in {total} reconciles", begun.elapsed().as_secs());
-    for (bound, count) in buckets.iter().filter(|(bound, _)| bound.is_finite()) {
-        println!("  within {:7.1} ms: {:5.1} %", bound * 1e3, *count as f64 * 100.0 / total as f64);
+    println!("  {rate:.0} changes per second for {} s, using {millicores:.0} millicores", DURATION.as_secs());
+    println!("  time from the API server's response until the BPF maps are updated, for {} removals:", latencies.len());
+    for percent in [50, 90, 99, 100] {
+        println!("    {percent:3} %: {:6.1} ms", percentile(percent).as_secs_f64() * 1e3);
     }
     println!("  anonymous memory: {} MiB", field(&format!("/proc/{}/status", agent.id()), "RssAnon:")? >> 10);
-    println!("99 % within 50 ms: {}", if percentile(99) <= GOAL { "met" } else { "MISSED" });
+    println!("99 % within {} ms: {}", GOAL.as_millis(), if percentile(99) <= GOAL { "met" } else { "MISSED" });
     Ok(())
+}
+
+/// The results of the measurement under load.
+struct Load {
+    /// The achieved number of changes per second.
+    rate: f64,
+    /// The agent's CPU usage.
+    millicores: f64,
+    /// The latency of each endpoint removal, sorted. Additions are not measured, because they are debounced.
+    latencies: Vec<Duration>,
+}
+
+/// Changes EndpointSlices and scrapes the metrics for [`DURATION`].
+fn measure(cluster: &Cluster, agent: &Agent, synthetic: &Synthetic) -> Result<Load> {
+    let numbers = (0..CHANGING).map(|position| position * (synthetic.services / CHANGING));
+    let with_vip = |number| Ok((number, vip(cluster, number)?.context("a Service has lost its IP")?));
+    let services: Vec<(u32, IpAddr)> = numbers.map(with_vip).collect::<Result<_>>()?;
+    let (tables, polled) = (Tables::open(agent.bpffs())?, Tables::open(agent.bpffs())?);
+    std::thread::scope(|scope| {
+        let ((removals, to_observe), (running, stopped)) = (mpsc::channel(), mpsc::channel::<()>());
+        let observer = scope.spawn(move || polled.latencies(&to_observe));
+        let scraper = scope.spawn(move || {
+            while stopped.recv_timeout(SCRAPE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                agent.metrics()?;
+            }
+            anyhow::Ok(())
+        });
+        let (begun, cpu_before) = (Instant::now(), cpu::time_of(agent.id())?);
+        let changes = RATE * u32::try_from(DURATION.as_secs())?;
+        for (change, &(number, vip)) in (0..changes).zip(services.iter().cycle()) {
+            std::thread::sleep((DURATION * change / changes).saturating_sub(begun.elapsed()));
+            let is_removal = (change / CHANGING + change % CHANGING).is_multiple_of(2);
+            let before = tables.newest(vip)?;
+            cluster.api().apply(&slice(synthetic, number, is_removal.into()))?;
+            // If the observer has failed, joining it returns the reason.
+            if is_removal && removals.send(Change { vip, before, written_at: Instant::now() }).is_err() {
+                break;
+            }
+        }
+        let seconds = begun.elapsed().as_secs_f64();
+        let millicores = (cpu::time_of(agent.id())? - cpu_before).as_secs_f64() * 1e3 / seconds;
+        drop((removals, running));
+        scraper.join().ok().context("the metrics scraper panicked")??;
+        let latencies = observer.join().ok().context("the observer panicked")??;
+        Ok(Load { rate: f64::from(changes) / seconds, millicores, latencies })
+    })
 }

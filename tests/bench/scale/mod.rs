@@ -6,6 +6,7 @@
 
 mod agent;
 mod cluster;
+mod latency;
 mod live;
 
 use std::{path::Path, process::Command};
