@@ -3,18 +3,21 @@
 use std::{
     collections::BTreeMap,
     fs,
+    io::Read,
+    net::SocketAddrV4,
     time::{Duration, Instant},
 };
 
 use announcer_ebpf::abi::LAYOUT_VERSION;
 use anyhow::{Context, Result};
 use clap::Args;
+use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 
 use super::{cpu, field, scale::pinned};
 use crate::{
     cluster::{Agent, Cluster},
     kube::objects,
-    lab::{RunId, Shape, cgroups, reaper},
+    lab::{RunId, Shape, cgroups, node_address, reaper},
 };
 
 const SERVICES: usize = 10;
@@ -98,11 +101,32 @@ pub(super) fn run(options: &Options) -> Result<()> {
     let verdict = |is_met: bool| if is_met { "met" } else { "MISSED" };
     println!("\nat most {CPU_GOAL_MILLICORES} millicores: {}", verdict(is_cpu_met));
     println!("at most {MEMORY_GOAL_MIB} MiB with the maps of a small node: {}", verdict(is_memory_met));
+    let reference = cluster.lab.node(1).namespace.run(ping_peers)?;
+    println!("for comparison, a loop that only pings both peers at the probe interval: {reference:.2} millicores");
     println!(
         "CPU time includes the peers' datapaths, which answer probes on the sender's thread in the lab.\n\
          Memory excludes the executable, which is reclaimable page cache."
     );
     Ok(())
+}
+
+/// Pings nodes 2 and 3 at the failure detector's rate, and returns this thread's CPU usage in millicores. The result
+/// shows what the wakeups and the lab's network cost on this machine, without any of the agent's code.
+fn ping_peers() -> Result<f64> {
+    const ROUNDS: u32 = 400;
+    const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+    // Type, code, checksum, identifier and sequence number (RFC 792).
+    const ECHO_REQUEST: [u8; 8] = [8, 0, 0xF7, 0xFF, 0, 0, 0, 0];
+    let mut socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4))?;
+    socket.set_read_timeout(Some(Duration::from_secs(1)))?;
+    let peers = [2, 3].map(|node| SockAddr::from(SocketAddrV4::new(node_address(node), 0)));
+    let (begun, before) = (Instant::now(), cpu::time_here()?);
+    for _ in 0..ROUNDS {
+        std::thread::sleep(PROBE_INTERVAL);
+        peers.iter().try_for_each(|peer| socket.send_to(&ECHO_REQUEST, peer).map(drop))?;
+        peers.iter().try_for_each(|_| socket.read(&mut [0; 64]).map(drop)).context("a node does not answer pings")?;
+    }
+    Ok((cpu::time_here()? - before).as_secs_f64() * 1e3 / begun.elapsed().as_secs_f64())
 }
 
 /// Starts the agents under their memory limits, and creates the Services, each with a pod on every node.

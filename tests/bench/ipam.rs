@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::field;
+use super::{cpu, field};
 use crate::{
     cluster::{Agent, Cluster},
     kube::{
@@ -94,15 +94,19 @@ fn measure(cluster: &mut Cluster, services: u32) -> Result<()> {
     println!("  writes in the next {} s, heartbeats included {idle:3}", IDLE.as_secs());
 
     eprintln!("expanding the pool");
-    let (begun, before) = (Instant::now(), Work::so_far(agent(cluster)?)?);
+    let (before, cpu_before) = (Work::so_far(agent(cluster)?)?, cpu_seconds(cluster)?);
+    let begun = Instant::now();
     cluster.api().apply(&objects::pool("lan", json!([{"start": "10.25.192.1", "stop": "10.25.255.254"}])))?;
     let took = answered(cluster, services, begun, |status| !status["loadBalancer"]["ingress"].is_null())?;
+    let cpu_after = cpu_seconds(cluster)?;
     let until_addressed = writes(agent(cluster)?)? - before.writes;
     let all = work(cluster, took, before)?;
     let given = addresses(cluster)?;
     ensure!(given.len() == services as usize, "only {} of {services} Services have a unique IP", given.len());
     println!("after expanding the pool:");
     println!("  all have an address after               {:6.1} s", all.took.as_secs_f64());
+    println!("  CPU time of the agent until then        {:6.1} s", cpu_after[0] - cpu_before[0]);
+    println!("  CPU time of the API server and etcd     {:6.1} s", cpu_after[1] - cpu_before[1]);
     println!("  time spent computing allocations        {:6.2} s", all.plans.as_secs_f64());
     println!("  writes until then, Events included      {until_addressed:6}");
     println!("  writes until all leaders are recorded   {:6}", all.writes);
@@ -136,6 +140,12 @@ fn measure(cluster: &mut Cluster, services: u32) -> Result<()> {
 fn agent(cluster: &mut Cluster) -> Result<&Agent> {
     let node = cluster.lab.node(1).name.clone();
     cluster.agent(&node).map(|agent| &*agent)
+}
+
+/// Returns the CPU time that the agent and the control plane have used so far, in that order.
+fn cpu_seconds(cluster: &mut Cluster) -> Result<[f64; 2]> {
+    let control_plane: Duration = cluster.control.process_ids().map(cpu::time_of).sum::<Result<_>>()?;
+    Ok([cpu::time_of(agent(cluster)?.id())?, control_plane].map(|time| time.as_secs_f64()))
 }
 
 /// Returns the time from `begun` until the status of every Service satisfies `is_there`.

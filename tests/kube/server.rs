@@ -146,6 +146,11 @@ impl ControlPlane {
         self.apiserver.kill();
     }
 
+    /// Returns the PIDs of the API server and of the etcd members.
+    pub fn process_ids(&self) -> impl Iterator<Item = u32> {
+        self.etcd.iter().chain([&self.apiserver]).map(Process::id)
+    }
+
     /// Restarts the API server and waits until it is ready.
     pub fn start_apiserver(&mut self, lab: &Lab) -> anyhow::Result<()> {
         self.apiserver = self.starting().apiserver(lab, None)?;
