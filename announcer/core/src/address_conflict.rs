@@ -148,6 +148,12 @@ impl Conflicts {
         over
     }
 
+    /// Whether no address is being probed or in conflict.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.checks.is_empty()
+    }
+
     /// Returns the probes that are due. The caller must send them immediately.
     pub fn next_probes(&mut self, now: Moment) -> Vec<AddressQuery> {
         let mut queries = Vec::new();

@@ -7,7 +7,11 @@ use announcer_core::{
     bgp::AggregateFilter,
     controller::Facts,
     election::Reason,
-    forwarding::{node_services::node_services, reply_links::reply_links},
+    forwarding::{
+        Backend, Frontend,
+        node_services::{may_need_node_services, node_services},
+        reply_links::reply_links,
+    },
     health_check_node_port,
     problem::{ObjectKind, ProblemKind},
     state::Moment,
@@ -36,14 +40,19 @@ impl Agent {
         self.act();
         // Health checks and peer probes must continue even if the map update failed.
         self.health_checks.set(health_check_node_port::plan(self.controller.state()), is_programmed);
-        self.update_probe_targets();
+        if !self.controller.is_endpoint_update() || !is_programmed {
+            self.update_probe_targets();
+            self.may_need_node_services = may_need_node_services(self.controller.state());
+        }
         if is_programmed {
-            self.report_takeovers(now);
+            if !self.controller.is_endpoint_update() {
+                self.report_takeovers(now);
+            }
             self.update_reply_path();
             self.advertise(routes.as_ref());
         } else {
             // The NAT rules enforce source ranges too, and must not keep outdated ones until the maps are written.
-            self.nat.set(self.served_here());
+            self.nat.set(self.served_here(&self.controller.forwarding().local_services()));
         }
         self.publish_heartbeat(now);
         self.name_captured_packets();
@@ -131,8 +140,8 @@ impl Agent {
 
     /// Updates the tc egress programs and NAT rules that handle the replies from this node's endpoints to clients.
     fn update_reply_path(&mut self) {
-        let services = self.controller.forwarding().services.iter();
-        let backends = services.filter(|(frontend, backend)| !backend.is_local_proxy(frontend));
+        let local = self.controller.forwarding().local_services();
+        let backends = local.iter().filter(|(frontend, backend)| !backend.is_local_proxy(frontend));
         let endpoints = backends.flat_map(|(_, backend)| backend.local.keys().map(SocketAddr::ip)).collect();
         let errors: Vec<String> = match self.datapath.set_reply_links(reply_links(self.controller.state(), &endpoints))
         {
@@ -148,19 +157,22 @@ impl Agent {
                 )
             }),
         );
-        self.nat.set(self.served_here());
+        self.nat.set(self.served_here(&local));
     }
 
     /// Collects the local endpoints, interfaces and Services from which this node's NAT rules are generated.
-    fn served_here(&self) -> ServedHere {
-        let local = self.controller.forwarding().translated_services().flat_map(|(frontend, backend)| {
+    fn served_here(&self, local: &[(&Frontend, &Backend)]) -> ServedHere {
+        let translated = local.iter().filter(|(frontend, backend)| backend.is_translated(frontend));
+        let local = translated.flat_map(|(frontend, backend)| {
             backend.local.keys().map(|endpoint| (endpoint.ip(), frontend.protocol.number(), endpoint.port()))
         });
+        let services =
+            self.may_need_node_services.then(|| node_services(self.controller.state(), self.controller.forwarding()));
         ServedHere {
             endpoints: local.collect(),
             uplinks: self.controller.state().links.values().map(|link| link.index).collect(),
             aggregates: AggregateFilter::of(self.controller.state(), self.controller.forwarding()),
-            services: node_services(self.controller.state(), self.controller.forwarding()),
+            services: services.unwrap_or_default(),
         }
     }
 }

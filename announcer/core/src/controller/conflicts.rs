@@ -77,6 +77,9 @@ impl Controller {
         maps: &impl Maps,
         now: Moment,
     ) -> bool {
+        if !is_elected_new && !self.is_reconcile_forced && self.conflicts.detection.is_idle() {
+            return false;
+        }
         let vips = &self.elected.vips;
         let recorded = self.state.vip_leases.iter().filter_map(|(vip, lease)| Some((vip, lease.conflict.as_ref()?)));
         let recorded: BTreeMap<_, _> = recorded.collect();

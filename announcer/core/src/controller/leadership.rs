@@ -1,6 +1,6 @@
 //! This node's leadership: its claims, its takeovers, and the announcements and Lease writes that follow from them.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{cell::LazyCell, collections::BTreeMap, net::IpAddr};
 
 use super::{Action, Controller, HolderWrite, Maps, VipLinks};
 use crate::{
@@ -100,7 +100,7 @@ impl Controller {
 
     pub(super) fn holder_writes(&self, maps: &impl Maps, now: Moment) -> Vec<HolderWrite> {
         let me = &self.settings.node_name;
-        let is_urgent = !self.state.is_acknowledged_by_all(now);
+        let is_urgent = LazyCell::new(|| !self.state.is_acknowledged_by_all(now));
         let mut writes: Vec<HolderWrite> = self
             .election
             .vips
@@ -113,7 +113,7 @@ impl Controller {
                     holder: decision.record.then(|| me.clone()),
                     term: decision.term,
                     resource_version: Some(self.state.vip_leases.get(ip)?.resource_version.clone()),
-                    is_urgent,
+                    is_urgent: *is_urgent,
                 })
             })
             .collect();

@@ -150,6 +150,13 @@ impl Backend {
         self.local.contains_key(&SocketAddr::new(frontend.vip, frontend.port))
     }
 
+    /// Whether the datapath translates the packets of `frontend`, which it does not in passthrough mode or for a
+    /// node-local proxy. Only such frontends need nftables rules.
+    #[must_use]
+    pub fn is_translated(&self, frontend: &Frontend) -> bool {
+        self.passthrough.is_none() && !self.is_local_proxy(frontend)
+    }
+
     /// Returns the session affinity timeout, capped at Kubernetes' maximum of one day. 0 means no affinity.
     #[must_use]
     pub fn affinity_ticks(&self) -> Ticks {
@@ -225,12 +232,17 @@ impl Forwarding {
         self.services.iter().map(|(frontend, backend)| (frontend.vip, backend)).chain(over_limit)
     }
 
-    /// Returns the frontends whose packets the datapath translates, which excludes those in passthrough mode and those
-    /// of a node-local proxy. Only these need nftables rules.
+    /// Returns the frontends whose packets the datapath [translates](Backend::is_translated).
     pub fn translated_services(&self) -> impl Iterator<Item = (&Frontend, &Arc<Backend>)> {
-        self.services
-            .iter()
-            .filter(|(frontend, backend)| backend.passthrough.is_none() && !backend.is_local_proxy(frontend))
+        self.services.iter().filter(|(frontend, backend)| backend.is_translated(frontend))
+    }
+
+    /// Returns the frontends that have endpoints on this node. In a large cluster these are few, so callers that need
+    /// them repeatedly should keep the result.
+    #[must_use]
+    pub fn local_services(&self) -> Vec<(&Frontend, &Backend)> {
+        let all = self.services.iter().map(|(frontend, backend)| (frontend, backend.as_ref()));
+        all.filter(|(_, backend)| !backend.local.is_empty()).collect()
     }
 }
 

@@ -57,10 +57,8 @@ impl Forwarding {
             let current = current(frontend, backend);
             let peers = self.peer_tables.get(frontend).filter(|_| !is_only_node);
             let displaced_flows = self.displaced_flows(current, peers);
-            let is_settled = current.is_some_and(|current| {
-                current.is_written && current.history.is_settled() && current.displaced_flows == displaced_flows
-            });
-            if peers.is_none() && is_settled {
+            let written = current.filter(|current| current.is_written && current.displaced_flows == displaced_flows);
+            if peers.is_none() && written.is_some_and(|current| current.history.is_settled()) {
                 return None;
             }
             let inputs = Inputs {
@@ -81,7 +79,8 @@ impl Forwarding {
             if is_late || has_other_rows {
                 next.changed |= next.history.assume_earlier_owners(ticks);
             }
-            Some((*frontend, next))
+            let is_same = written.is_some_and(|current| *current.history == next.history);
+            (!is_same || next.changed || next.recheck_at.is_some()).then_some((*frontend, next))
         };
         // The datapath does not look up SCTP ports. It passes these packets to the kernel based on the VIP's flags.
         self.services.iter().filter(|(frontend, _)| frontend.protocol != Protocol::Sctp).filter_map(next).collect()
@@ -197,5 +196,7 @@ mod tests {
         let (_, other) = plan(&["b"]);
         let next = &other.next_tables(current(false), at(1), 2)[&frontend];
         assert_eq!(next.history.tables().count(), 2, "flows may still need the previous table");
+        let written = CurrentTables { history: &next.history, is_written: true, ..before };
+        assert_eq!(other.next_tables(|_, _| Some(written), at(2), 3), BTreeMap::new(), "keeping it needs no write");
     }
 }

@@ -5,7 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
 };
 
 use ipnet::IpNet;
@@ -33,14 +33,24 @@ pub struct NodeService {
     pub ranges: Option<BTreeSet<IpNet>>,
 }
 
+/// Whether any Service may need nftables rules. The result does not depend on endpoints.
+#[must_use]
+pub fn may_need_node_services(state: &ClusterState) -> bool {
+    !state.tunnels.is_empty() || proxied_vips(state).next().is_some()
+}
+
+fn proxied_vips(state: &ClusterState) -> impl Iterator<Item = IpAddr> {
+    let ingress = state.services.values().flat_map(|service| &service.ingress);
+    ingress.filter(|at| at.ip_mode.as_deref() == Some("Proxy")).map(|at| at.ip)
+}
+
 /// Returns the frontends that need nftables rules.
 ///
 /// On a node with a tunnel interface, all Services need rules. On other nodes, only a VIP with `ipMode: Proxy` does,
 /// because kube-proxy ignores it.
 #[must_use]
 pub fn node_services(state: &ClusterState, plan: &Forwarding) -> BTreeMap<Frontend, NodeService> {
-    let ingress = state.services.values().flat_map(|service| &service.ingress);
-    let proxied: BTreeSet<_> = ingress.filter(|at| at.ip_mode.as_deref() == Some("Proxy")).map(|at| at.ip).collect();
+    let proxied: BTreeSet<_> = proxied_vips(state).collect();
     let mut by_service = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
     for (frontend, backend) in plan.translated_services() {
         if !state.tunnels.is_empty() || proxied.contains(&frontend.vip) {

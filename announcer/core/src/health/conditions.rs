@@ -36,7 +36,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// Each Service lengthens the interval by this much, which limits the share of CPU time in a large cluster.
 const INTERVAL_PER_SERVICE: Duration = Duration::from_millis(1);
 /// Maximum number of Services that are assessed at a time. Only those that can have a VIP count.
-const BATCH: usize = 250;
+const BATCH: usize = 100;
 /// Maximum number of `Unreachable` conditions that one assessment of all Services changes.
 const MAX_CHANGES: usize = 250;
 /// Maximum length of a condition's message, in characters.

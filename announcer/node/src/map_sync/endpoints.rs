@@ -9,7 +9,7 @@ use std::{
 };
 
 use announcer_core::{
-    forwarding::Forwarding,
+    forwarding::{Backend, Frontend},
     state::{ObjectName, Protocol},
 };
 use announcer_ebpf::abi::{ENDPOINT_PRESENT, ENDPOINT_READY, ENDPOINT_SERVICE, EndpointEntry, MAX_ENDPOINTS, Ticks};
@@ -32,11 +32,11 @@ pub(super) type EndpointKey = (SocketAddr, u16);
 /// The desired endpoints. Each value holds whether the endpoint accepts new flows, and the name of its Service.
 pub(super) type WantedEndpoints<'p> = BTreeMap<EndpointKey, (bool, &'p ObjectName)>;
 
-/// Collects the local endpoints in the forwarding plan. An endpoint that serves several ports of a Service accepts new
+/// Collects the endpoints of the `local` frontends. An endpoint that serves several ports of a Service accepts new
 /// flows if it does so on any port.
-pub(super) fn wanted(plan: &Forwarding) -> WantedEndpoints<'_> {
+pub(super) fn wanted<'p>(local: &[(&Frontend, &'p Backend)]) -> WantedEndpoints<'p> {
     let mut wanted = WantedEndpoints::new();
-    for (frontend, backend) in plan.services.iter().filter(|(_, backend)| !backend.local.is_empty()) {
+    for (frontend, backend) in local {
         let tag = tag(&backend.service, frontend.protocol);
         for (address, takes_new) in &backend.local {
             wanted.entry((*address, tag)).or_insert((false, &backend.service)).0 |= takes_new;

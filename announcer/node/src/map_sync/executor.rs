@@ -12,7 +12,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use announcer_core::{
-    forwarding::{Forwarding, Frontend, table_history::Table},
+    forwarding::{Backend, Forwarding, Frontend, table_history::Table},
     state::Moment,
 };
 use announcer_ebpf::abi::{
@@ -159,11 +159,14 @@ impl<S: Store> MapSync<S> {
         let has_same_vips = self.written_generation.is_some() && self.written_generation == plan.generation;
         let written = self.write(plan, has_same_vips, &mut pass);
         self.written_generation = plan.generation.filter(|_| written.is_ok() && pass.refused.is_empty());
-        services::fail_closed(&mut self.services, plan, &self.ranges, &mut self.store, &mut pass);
+        if !has_same_vips {
+            services::fail_closed(&mut self.services, plan, &self.ranges, &mut self.store, &mut pass);
+        }
         written.map(|()| pass.applied)
     }
 
-    /// `has_same_vips` means that the maps already have exactly the plan's VIPs, leaders and frontends.
+    /// `has_same_vips` means that the maps already have exactly the plan's VIPs, leaders, frontends and source
+    /// ranges.
     fn write(&mut self, plan: &Forwarding, has_same_vips: bool, pass: &mut SyncPass) -> Result<(), Error> {
         let ticks = pass.ticks;
         let slots = self.links.slots();
@@ -181,9 +184,11 @@ impl<S: Store> MapSync<S> {
             // is derived, comes with the first list of namespaces.
             return Ok(());
         }
-        let endpoints = endpoints::wanted(plan);
-        self.ranges.write(plan, &mut self.store, pass)?;
+        let local = plan.local_services();
+        let endpoints = endpoints::wanted(&local);
+        self.ranges.reclaim(&mut self.store, pass)?;
         if !has_same_vips {
+            self.ranges.write(plan, &mut self.store, pass)?;
             self.add_vips(plan, pass)?;
         }
         self.endpoints.write(&endpoints, &mut self.store, pass)?;
@@ -202,14 +207,12 @@ impl<S: Store> MapSync<S> {
             self.write_leadership(plan, &slots, pass)?;
         }
 
-        let exact = self.with_peers(self.wanted_filter(plan, has_same_vips, &endpoints));
+        let exact = self.with_peers(self.wanted_filter(plan, has_same_vips, &local, &endpoints));
         self.set_filter(union(&self.filter, &exact), pass)?;
         self.set_filter(exact, pass)?;
         if !has_same_vips {
             services::remove(&mut self.services, plan, &mut self.arena, &mut self.store, pass)?;
-        }
-        self.ranges.remove(self.services.values().map(|service| &service.entry), pass);
-        if !has_same_vips {
+            self.ranges.remove(self.services.values().map(|service| &service.entry), pass);
             self.remove_vips(plan, pass)?;
         }
         self.endpoints.remove(&endpoints, &mut self.store, pass)?;
@@ -335,6 +338,7 @@ impl<S: Store> MapSync<S> {
         &self,
         plan: &Forwarding,
         has_same_vips: bool,
+        local: &[(&Frontend, &Backend)],
         endpoints: &endpoints::WantedEndpoints<'_>,
     ) -> BloomFilter {
         let mut filter = BloomFilter::default();
@@ -342,7 +346,7 @@ impl<S: Store> MapSync<S> {
         self.vips.keys().filter(is_planned).for_each(|vip| set(&mut filter.vips, addr_bit(hash_addr(*vip))));
         let present = endpoints.keys().filter(|key| self.endpoints.index(key).is_some());
         present.for_each(|(address, _)| set(&mut filter.endpoints, addr_bit(hash_addr(address.ip().into()))));
-        let node_ports = plan.services.values().filter(|backend| !backend.local.is_empty()).flat_map(|b| b.node_port);
+        let node_ports = local.iter().filter_map(|(_, backend)| backend.node_port);
         node_ports.for_each(|port| set(&mut filter.endpoints, port.to_be().into()));
         filter
     }

@@ -95,7 +95,6 @@ impl Ranges {
         store: &mut impl Store,
         pass: &mut SyncPass,
     ) -> Result<(), Error> {
-        self.reclaim(store, pass)?;
         self.is_full = false;
         for backend in plan.services.values() {
             let Some(set) = backend.ranges.as_ref().filter(|set| self.group(set).is_none()) else { continue };
@@ -146,7 +145,7 @@ impl Ranges {
     }
 
     /// Removes unused source range groups from the BPF map once their grace period has expired.
-    fn reclaim(&mut self, store: &mut impl Store, pass: &mut SyncPass) -> Result<(), Error> {
+    pub(super) fn reclaim(&mut self, store: &mut impl Store, pass: &mut SyncPass) -> Result<(), Error> {
         self.indices.reclaim(pass.ticks);
         self.reserve.advance(pass.ticks);
         while let Some((since, group, set)) = self.retired.front()
