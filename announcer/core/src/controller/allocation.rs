@@ -175,7 +175,7 @@ impl Controller {
         self.allocation.is_up_to_date &= !self.allocation.health.update(&self.state, now);
         let (due, next_assessment) = (self.allocation.due(now, is_writing), self.allocation.health.next_assessment());
         self.allocation.next_check = Some(due.map_or(next_assessment, |due| due.min(next_assessment)));
-        if !self.is_allocation_due(now) {
+        if due.is_none_or(|due| due > now) {
             return Allocation::Unchanged;
         }
         let Settings { classless, ref classes, conflict_detection, .. } = self.settings;
@@ -212,12 +212,25 @@ fn leaders_hash(state: &ClusterState, now: Moment) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{ipam::fixtures::name, state::Service};
 
     impl AllocationSchedule {
         fn planned(&mut self, now: Moment, is_done: bool) {
             self.started(now);
             self.finished(now, is_done);
         }
+    }
+
+    #[test]
+    fn health_assessment_of_unmanaged_services_starts_no_ip_allocation_run() {
+        // Their batches follow each other without a pause.
+        let now = Moment(Duration::from_secs(100));
+        let mut controller = Controller::new(Settings::default(), now);
+        controller.election.is_allocator = true;
+        let foreign = Service { load_balancer: true, class: Some("example.com/lb".to_owned()), ..Service::default() };
+        controller.state.services.extend((0..1_000).map(|n| (name(&format!("s{n}")), foreign.clone())));
+        let runs = (0..20).filter(|_| matches!(controller.allocate(false, 0, now), Allocation::Due(_)));
+        assert_eq!(runs.count(), 1);
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! One IP allocation run. It owns a copy of its inputs, so that the driver can compute it on another thread: with 10,000
-//! Services, a run would delay failovers and endpoint changes by several hundred milliseconds.
+//! One IP allocation run. It owns a copy of its inputs, so that the driver can compute it on another thread: with
+//! 10,000 Services, a run would delay failovers and endpoint changes by several hundred milliseconds.
 
 use std::time::Duration;
 
