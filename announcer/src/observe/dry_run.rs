@@ -8,7 +8,10 @@ use std::{
 
 use announcer_core::explain::connections::{Connection, Observation};
 use serde::{Deserialize, Serialize};
-use tokio::{sync::Mutex, time::Instant};
+use tokio::{
+    sync::{Mutex, Semaphore},
+    time::Instant,
+};
 
 use super::{
     Observer, Query, other_agents,
@@ -18,6 +21,10 @@ use crate::{
     datapath::{DryRun, LoadedCopies, Tried},
     links,
 };
+
+/// Limits the number of concurrent probes. Each occupies a thread of the blocking pool for seconds, and IP allocation
+/// and `status` need the other threads.
+static PROBES: Semaphore = Semaphore::const_new(4);
 
 /// The local node's name, and the handle that runs synthetic frames through a copy of its datapath.
 #[derive(Debug)]
@@ -128,7 +135,12 @@ pub(super) async fn handle(observer: &Observer, diagnostic: DiagnosticRequest) -
             Ok(DiagnosticResponse::Stalls(clients))
         }
         DiagnosticRequest::Probe(probe) => {
-            let result = tokio::task::spawn_blocking(move || probe.run()).await.map_err(|error| error.to_string())?;
+            let permit = PROBES.acquire().await.map_err(|error| error.to_string())?;
+            let task = tokio::task::spawn_blocking(move || {
+                let _permit = permit;
+                probe.run()
+            });
+            let result = task.await.map_err(|error| error.to_string())?;
             result.map(DiagnosticResponse::Probed).map_err(|error| error.to_string())
         }
     }
