@@ -231,11 +231,12 @@ impl Reachability {
 impl NodeReport {
     /// Whether replacing this report with `new` can change an election, a forwarding plan or an allocation.
     ///
-    /// The problems of a ready node cannot. They may change every few seconds, which would otherwise cause a full
-    /// reconcile on every node each time.
+    /// The problems of a ready node whose interfaces are all up cannot. They may change every few seconds, which would
+    /// otherwise cause a full reconcile on every node each time.
     pub(super) fn is_relevant_change(&self, new: &Self) -> bool {
         let without_problems = |report: &Self| Self { problems: Vec::new(), omitted_problems: 0, ..report.clone() };
-        self != new && (!self.ready || without_problems(self) != without_problems(new))
+        let is_working = self.ready && self.links.iter().all(|link| link.up);
+        self != new && (!is_working || without_problems(self) != without_problems(new))
     }
 
     /// Whether the report lists a problem of this kind for `object`.

@@ -176,10 +176,15 @@ mod tests {
                     ),
                     6 => (*map.get_or_default(key), *model.entry(key).or_default()) = (value, value),
                     _ if value < 16 => clones.push((map.clone(), model.clone())),
+                    _ if value < 32 => {
+                        map.values_mut().for_each(|old| *old ^= value);
+                        model.values_mut().for_each(|old| *old ^= value);
+                    }
                     _ => {
                         let range = key..key + u16::from(value);
                         prop_assert!(map.range(range.clone()).eq(model.range(range)));
-                        prop_assert!(map.range(key..).eq(model.range(key..)) && map.range(..key).eq(model.range(..key)));
+                        prop_assert!(map.range(key..).eq(model.range(key..)));
+                        prop_assert!(map.range(..key).eq(model.range(..key)));
                     }
                 }
             }
