@@ -26,7 +26,7 @@ pub(super) struct Change {
     pub(super) written_at: Instant,
 }
 
-/// Read access to a running agent's Maglev tables.
+/// A running agent's Maglev tables, in its pinned maps.
 pub(super) struct Tables(Maps);
 
 impl Tables {

@@ -124,7 +124,9 @@ pub(super) fn run(synthetic: &Synthetic) -> Result<()> {
         println!("    {percent:3} %: {:6.1} ms", percentile(percent).as_secs_f64() * 1e3);
     }
     println!("  anonymous memory: {} MiB", field(&format!("/proc/{}/status", agent.id()), "RssAnon:")? >> 10);
-    println!("99 % within {} ms: {}", GOAL.as_millis(), if percentile(99) <= GOAL { "met" } else { "MISSED" });
+    ensure!(rate >= f64::from(RATE) * 0.95, "the API server did not accept {RATE} changes per second");
+    let verdict = if percentile(99) <= GOAL { "met" } else { "MISSED" };
+    println!("99 % of removals within {} ms: {verdict}", GOAL.as_millis());
     Ok(())
 }
 
