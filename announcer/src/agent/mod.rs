@@ -49,6 +49,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(300);
 pub fn run(settings: Settings) -> anyhow::Result<()> {
     log_to_stderr(settings.log_format);
     exit_on_panic();
+    configure_malloc();
     let lock = pid_lock::RunDirLock::take(&settings.paths.run_dir)?;
     preflight::node()?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -62,6 +63,20 @@ pub fn run(settings: Settings) -> anyhow::Result<()> {
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     drop(lock);
     outcome
+}
+
+/// Limits how much freed memory glibc retains. Call this before starting any thread.
+///
+/// Large blocks are returned to the kernel immediately; otherwise, glibc would keep the 27 MiB used to parse the
+/// kernel's BTF. All threads share one arena, because each arena stays at its peak size, and IP allocation and
+/// snapshots run on changing threads.
+fn configure_malloc() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: this only sets malloc's parameters and accesses none of this program's memory.
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 128 * 1024);
+        libc::mallopt(libc::M_ARENA_MAX, 1);
+    }
 }
 
 /// Sets up logging to stderr, filtered by `ANNOUNCER_LOG` (in the filter syntax of the `tracing` crate).

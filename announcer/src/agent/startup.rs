@@ -47,21 +47,10 @@ const EVENT_CAPACITY: usize = 1_024;
 /// Capacity of the channel that carries control socket and metrics queries to the event loop.
 const QUERY_CAPACITY: usize = 16;
 
-/// Makes malloc return large blocks to the kernel as soon as they are freed. By default, glibc would retain the 27 MiB
-/// used to parse the kernel's BTF while loading the datapath.
-fn return_freed_memory() {
-    #[cfg(target_env = "gnu")]
-    // SAFETY: this only sets one of malloc's parameters and accesses none of this program's memory.
-    unsafe {
-        libc::mallopt(libc::M_MMAP_THRESHOLD, 128 * 1024);
-    }
-}
-
 /// Starts all components and runs the event loop until a signal arrives.
 ///
 /// Steps that can fail because of invalid settings run before the datapath is modified.
 pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
-    return_freed_memory();
     let clock = Clock::start();
     let mut terminate = signal(SignalKind::terminate()).context("cannot install the SIGTERM handler")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot install the SIGINT handler")?;
