@@ -20,7 +20,10 @@ use tokio::{
 };
 use tracing::{debug, info};
 
-use crate::{observe::connections, proxy_health::KUBE_PROXY_PORT};
+use crate::{
+    observe::connections::{self, CONNECTION_TIMEOUT, Slots},
+    proxy_health::KUBE_PROXY_PORT,
+};
 
 /// Interval for rechecking whether kube-proxy is running and for retrying ports that are in use.
 const RETRY_DELAY: Duration = if cfg!(test) { Duration::from_millis(100) } else { Duration::from_secs(5) };
@@ -30,8 +33,11 @@ const KUBE_PROXY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ip
 /// Connect timeout. A loopback connection takes less than a millisecond.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const BACKLOG: i32 = 64;
-/// Maximum number of concurrent connections to one port from one client IP.
-const MAX_PER_CLIENT: usize = 8;
+/// Maximum number of concurrent connections to all ports together. Tenants determine the number of ports, so a limit
+/// per port would not bound the agent's memory.
+const MAX_CONNECTIONS: usize = 512;
+/// Maximum number of concurrent connections from one client IP. A load balancer may check many ports at the same time.
+const MAX_PER_CLIENT: usize = 128;
 
 /// The state that the health check ports report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -87,6 +93,7 @@ impl Drop for Server {
 
 async fn run(mut checks: watch::Receiver<Arc<Checks>>, kube_proxy: SocketAddr) {
     let mut servers = BTreeMap::<u16, Server>::new();
+    let slots = Slots::new(MAX_CONNECTIONS, MAX_PER_CLIENT);
     loop {
         let desired = Arc::clone(&checks.borrow_and_update());
         servers.retain(|port, _| desired.ports.contains_key(port));
@@ -102,7 +109,7 @@ async fn run(mut checks: watch::Receiver<Arc<Checks>>, kube_proxy: SocketAddr) {
             } else {
                 for port in desired.ports.keys().filter(|port| !servers.contains_key(port)).copied().collect::<Vec<_>>()
                 {
-                    match serve(port, checks.clone()) {
+                    match serve(port, checks.clone(), slots.clone()) {
                         Ok(server) => drop(servers.insert(port, server)),
                         Err(error) => debug!(port, %error, "cannot listen on a Service's healthCheckNodePort"),
                     }
@@ -126,14 +133,14 @@ async fn is_listening(address: SocketAddr) -> bool {
 
 /// Raises the soft limit on file descriptors to the hard limit, as the Go runtime does for kube-proxy.
 ///
-/// Every port needs a listener and up to [`connections::MAX_CONNECTIONS`] connections, and containerd 2 sets a soft limit
-/// of 1,024. Clients of a few dozen ports could otherwise leave the agent without descriptors.
+/// Every port needs a listener, in addition to [`MAX_CONNECTIONS`] connections, and containerd 2 sets a soft limit of
+/// 1,024. A few hundred ports could otherwise leave the agent without descriptors.
 fn raise_descriptor_limit() -> nix::Result<()> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard)
 }
 
-fn serve(port: u16, checks: watch::Receiver<Arc<Checks>>) -> io::Result<Server> {
+fn serve(port: u16, checks: watch::Receiver<Arc<Checks>>, slots: Slots) -> io::Result<Server> {
     if let Err(error) = raise_descriptor_limit() {
         debug!(%error, "cannot raise the limit on file descriptors");
     }
@@ -143,8 +150,9 @@ fn serve(port: u16, checks: watch::Receiver<Arc<Checks>>) -> io::Result<Server> 
         let checks = Arc::clone(&checks.borrow());
         async move { answer(checks.ports.get(&port), checks.healthy) }
     });
-    let limits = (MAX_PER_CLIENT, connections::CONNECTION_TIMEOUT);
-    Ok(Server(tokio::spawn(async move { connections::serve(listener, app, limits, |stream| ready(Ok(stream))).await })))
+    Ok(Server(tokio::spawn(async move {
+        connections::serve(listener, app, slots, CONNECTION_TIMEOUT, |stream| ready(Ok(stream))).await
+    })))
 }
 
 /// Opens a dual-stack listener on all addresses, falling back to IPv4 if the kernel has no IPv6 support.
@@ -191,7 +199,10 @@ fn answer(check: Option<&HealthCheck>, healthy: bool) -> Response {
 #[cfg(test)]
 mod tests {
     use announcer_core::state::ObjectName;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        task::JoinSet,
+    };
 
     use super::*;
 
@@ -254,19 +265,37 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn health_check_port_limits_connections_per_client() {
+    async fn health_check_ports_share_one_connection_limit() {
+        let checks = start(unused_address());
+        let ports = [(); 8].map(|()| free_port());
+        checks.set(ports.iter().flat_map(|port| check(*port, 1)).collect(), true);
+        for port in ports {
+            until(port, "200").await;
+        }
+        let mut reads = JoinSet::new();
+        for port in ports.iter().cycle().take(MAX_PER_CLIENT + 1) {
+            let mut idle = TcpStream::connect(("127.0.0.1", *port)).await.unwrap();
+            reads.spawn(async move { idle.read(&mut [0]).await });
+        }
+        let closed = timeout(CONNECTION_TIMEOUT / 2, reads.join_next()).await;
+        assert!(matches!(closed, Ok(Some(Ok(Ok(0) | Err(_))))), "no connection was rejected: {closed:?}");
+        drop(reads);
+        until(ports[0], "200").await;
+    }
+
+    #[tokio::test]
+    async fn health_check_port_rejects_oversized_headers() {
         let checks = start(unused_address());
         let port = free_port();
         checks.set(check(port, 1), true);
         until(port, "200").await;
-        let mut idle = Vec::new();
-        for _ in 0..=MAX_PER_CLIENT {
-            idle.push(TcpStream::connect(("127.0.0.1", port)).await.unwrap());
-        }
-        let closed = timeout(connections::CONNECTION_TIMEOUT / 2, idle[MAX_PER_CLIENT].read(&mut [0])).await;
-        assert!(matches!(closed, Ok(Ok(0) | Err(_))), "{closed:?}");
-        drop(idle);
-        until(port, "200").await;
+        let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+        let request = format!("GET / HTTP/1.1\r\nHost: node\r\nPadding: {}\r\n\r\n", "x".repeat(64 << 10));
+        let mut response = String::new();
+        // The server closes the connection with unread data, so the client may see only a reset.
+        let _reset = stream.write_all(request.as_bytes()).await;
+        let _reset = stream.read_to_string(&mut response).await;
+        assert!(response.is_empty() || response.starts_with("HTTP/1.1 431"), "{response}");
     }
 
     #[tokio::test]

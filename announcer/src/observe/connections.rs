@@ -17,24 +17,27 @@ use tokio::{
 };
 use tracing::debug;
 
-/// Maximum number of concurrent connections. Further connections are closed immediately.
+/// Maximum number of concurrent connections to a metrics port.
 pub(crate) const MAX_CONNECTIONS: usize = 32;
 /// Maximum lifetime of a connection, from accept to the end of the response.
 pub(crate) const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size in bytes of a connection's read buffer, and therefore of a request's headers. hyper's default is about
+/// 400 KiB. A ServiceAccount token has less than 2 KiB.
+const MAX_BUFFER_BYTES: usize = 16 << 10;
 
-/// Serves `app` forever. `max_per_ip` limits the number of concurrent connections per client IP, and `time` limits each
-/// connection's lifetime. `secure` wraps each accepted stream, for example in TLS.
+/// Serves `app` forever. A connection is closed immediately if `slots` has no room for it, and otherwise after `time`
+/// at the latest. `secure` wraps each accepted stream, for example in TLS.
 pub(crate) async fn serve<S, F>(
     listener: TcpListener,
     app: Router,
-    (max_per_ip, time): (usize, Duration),
+    slots: Slots,
+    time: Duration,
     secure: impl Fn(TcpStream) -> F,
 ) -> !
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     F: Future<Output = io::Result<S>> + Send + 'static,
 {
-    let callers = Callers::default();
     loop {
         let (stream, caller) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -45,13 +48,14 @@ where
                 continue;
             }
         };
-        let Some(place) = callers.admit(caller.ip(), max_per_ip) else { continue };
+        let Some(slot) = slots.admit(caller.ip()) else { continue };
         let (stream, app) = (secure(stream), app.clone());
         tokio::spawn(async move {
             let exchange = async {
                 let mut http = hyper::server::conn::http1::Builder::new();
+                http.keep_alive(false).max_buf_size(MAX_BUFFER_BYTES);
                 let stream = TokioIo::new(stream.await?);
-                http.keep_alive(false).serve_connection(stream, TowerToHyperService::new(app)).await?;
+                http.serve_connection(stream, TowerToHyperService::new(app)).await?;
                 anyhow::Ok(())
             };
             match timeout(time, exchange).await {
@@ -59,24 +63,34 @@ where
                 Ok(Err(error)) => debug!(%caller, "HTTP request failed: {error}"),
                 Err(_) => debug!(%caller, "HTTP request timed out"),
             }
-            drop(place);
+            drop(slot);
         });
     }
 }
 
-/// Number of open connections per client IP.
-#[derive(Debug, Clone, Default)]
-struct Callers(Arc<Mutex<BTreeMap<IpAddr, usize>>>);
+/// A limit on concurrent connections. Clones share it, so one limit can cover several listeners.
+#[derive(Debug, Clone)]
+pub(crate) struct Slots {
+    max_total: usize,
+    max_per_ip: usize,
+    /// Number of open connections per client IP.
+    open: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
+}
 
 /// A connection slot held by a client. Dropping it releases the slot.
-struct Slot(Callers, IpAddr);
+struct Slot(Slots, IpAddr);
 
-impl Callers {
-    fn admit(&self, caller: IpAddr, max_per_ip: usize) -> Option<Slot> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let has_room = all.values().sum::<usize>() < MAX_CONNECTIONS;
+impl Slots {
+    /// Allows `max_total` concurrent connections, of which one client IP may hold `max_per_ip`.
+    pub(crate) fn new(max_total: usize, max_per_ip: usize) -> Self {
+        Self { max_total, max_per_ip, open: Arc::default() }
+    }
+
+    fn admit(&self, caller: IpAddr) -> Option<Slot> {
+        let mut all = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let has_room = all.values().sum::<usize>() < self.max_total;
         let own = all.get(&caller).copied().unwrap_or_default();
-        (has_room && own < max_per_ip).then(|| {
+        (has_room && own < self.max_per_ip).then(|| {
             all.insert(caller, own + 1);
             Slot(self.clone(), caller)
         })
@@ -85,8 +99,8 @@ impl Callers {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let Self(Callers(all), caller) = self;
-        let mut all = all.lock().unwrap_or_else(PoisonError::into_inner);
+        let Self(slots, caller) = self;
+        let mut all = slots.open.lock().unwrap_or_else(PoisonError::into_inner);
         match all.get_mut(caller) {
             Some(own) if *own > 1 => *own -= 1,
             _ => drop(all.remove(caller)),
@@ -103,13 +117,13 @@ mod tests {
 
     #[test]
     fn per_client_connection_limit_does_not_block_other_clients() {
-        let callers = Callers::default();
+        let slots = Slots::new(MAX_CONNECTIONS, 4);
         let [busy_client, other] = [[10, 0, 0, 1], [10, 0, 0, 2]].map(IpAddr::from);
-        let mut places: Vec<Slot> = std::iter::from_fn(|| callers.admit(busy_client, 4)).take(100).collect();
+        let mut places: Vec<Slot> = std::iter::from_fn(|| slots.admit(busy_client)).take(100).collect();
         assert_eq!(places.len(), 4);
-        assert!(callers.admit(other, 4).is_some());
+        assert!(slots.admit(other).is_some());
         places.pop();
-        assert!(callers.admit(busy_client, 4).is_some());
+        assert!(slots.admit(busy_client).is_some());
     }
 
     #[tokio::test]
@@ -118,9 +132,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let app = Router::new().route("/", get(|| async { "here" }));
-        tokio::spawn(
-            async move { serve(listener, app, (MAX_CONNECTIONS, TIMEOUT), |stream| async { Ok(stream) }).await },
-        );
+        let slots = Slots::new(MAX_CONNECTIONS, MAX_CONNECTIONS);
+        tokio::spawn(async move { serve(listener, app, slots, TIMEOUT, |stream| async { Ok(stream) }).await });
         let (mut silent, started) = (Vec::new(), std::time::Instant::now());
         for _ in 0..MAX_CONNECTIONS {
             silent.push(TcpStream::connect(address).await.unwrap());

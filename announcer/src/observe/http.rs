@@ -33,13 +33,9 @@ pub async fn serve(listen: SocketAddr, observer: Observer) {
         let error = match TcpListener::bind(listen).await {
             Ok(socket) => {
                 observer.health.set_listen_error(None);
-                connections::serve(
-                    socket,
-                    app,
-                    (connections::MAX_CONNECTIONS, connections::CONNECTION_TIMEOUT),
-                    |stream| ready(Ok(stream)),
-                )
-                .await
+                let slots = connections::Slots::new(connections::MAX_CONNECTIONS, connections::MAX_CONNECTIONS);
+                connections::serve(socket, app, slots, connections::CONNECTION_TIMEOUT, |stream| ready(Ok(stream)))
+                    .await
             }
             Err(error) => error,
         };

@@ -71,10 +71,8 @@ async fn try_serve(port: u16, node: &str, client: &Client, observer: &Observer) 
         .route(PATH, get(http::metrics))
         .layer(middleware::from_fn_with_state(reviewer, authorize))
         .with_state(observer.clone());
-    connections::serve(listener, app, (MAX_PER_CALLER, connections::CONNECTION_TIMEOUT), move |stream| {
-        tls.accept(stream)
-    })
-    .await
+    let slots = connections::Slots::new(connections::MAX_CONNECTIONS, MAX_PER_CALLER);
+    connections::serve(listener, app, slots, connections::CONNECTION_TIMEOUT, move |stream| tls.accept(stream)).await
 }
 
 /// Builds the TLS configuration with a self-signed certificate for the node name, generated at each start.
