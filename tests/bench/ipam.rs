@@ -24,6 +24,8 @@ use crate::{
 const ADDRESSED_GOAL: Duration = Duration::from_secs(35);
 /// Target for the total time spent computing allocations.
 const PLANS_GOAL: Duration = Duration::from_secs(1);
+/// Target for the number of API writes per Service, from the expansion of the pool until all Services have an IP.
+const WRITES_GOAL: u64 = 3;
 /// Number of addresses in the initial pool, which is deliberately too small for all Services.
 const SMALL_POOL_SIZE: u32 = 254;
 /// Timeout for each phase of the benchmark.
@@ -129,9 +131,11 @@ fn measure(cluster: &mut Cluster, services: u32) -> Result<()> {
     println!("  anonymous memory (RssAnon)              {:6.1} MiB", memory);
     let met = |is_met: bool| if is_met { "met" } else { "not met" };
     println!(
-        "goals: all IPs allocated within {} s: {}; allocations computed within {} s: {}",
+        "goals: all IPs allocated within {} s: {}; at most {WRITES_GOAL} writes per Service until then: {}; \
+         allocations computed within {} s: {}",
         ADDRESSED_GOAL.as_secs(),
         met(few.took.max(all.took) < ADDRESSED_GOAL),
+        met(until_addressed <= WRITES_GOAL * u64::from(services)),
         PLANS_GOAL.as_secs(),
         met(few.plans.max(all.plans) < PLANS_GOAL),
     );

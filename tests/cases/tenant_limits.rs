@@ -172,7 +172,7 @@ fn attack(scope: &mut Scope, ip_mode: &str, memory_limit: u64) -> anyhow::Result
         submit(cluster, "replace", &slices(network))?;
         roll_out(&served, ip_mode, &mut step)?;
     }
-    let peak = cgroups::memory(cluster.agents["n1"].id())?;
+    let used = cgroups::memory(cluster.agents["n1"].id())?;
 
     // A restart lists all objects at once.
     served.cluster.ensure_agents_run()?;
@@ -188,6 +188,6 @@ fn attack(scope: &mut Scope, ip_mode: &str, memory_limit: u64) -> anyhow::Result
     served.cluster.ensure_agents_run()?;
     let report = prober.finish()?;
     ensure!(report.lost().is_empty(), "{}; lost at {}", report.summary(), report.lost_when());
-    scope.note(format!("{}; the agent used {} MiB", report.summary(), peak >> 20));
+    scope.note(format!("{}; the agent used {} MiB", report.summary(), used >> 20));
     Ok(())
 }

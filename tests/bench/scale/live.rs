@@ -30,6 +30,8 @@ const RATE: u32 = 100;
 const DURATION: Duration = Duration::from_secs(60);
 /// Interval between metrics scrapes during the measurement.
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
+/// Interval between changes to a Service's spec, in the second measurement.
+const SPEC_CHANGE_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of Services that change. Each alternately loses and regains an endpoint, every 5 s.
 const CHANGING: u32 = 500;
 /// Target for the 99th percentile of the latency.
@@ -115,18 +117,17 @@ pub(super) fn run(synthetic: &Synthetic) -> Result<()> {
     ensure!(cluster.api().list(Kind::Lease, Some(SYSTEM))?.len() > services as usize, "some Services have no IP");
 
     eprintln!("changing {RATE} EndpointSlices per second; the agent has PID {}", agent.id());
-    let Load { rate, millicores, latencies } = measure(&cluster, agent, synthetic)?;
-    let percentile = |percent: usize| latencies[(latencies.len() * percent).div_ceil(100) - 1];
+    let load = measure(&cluster, agent, synthetic, false)?;
     println!("One agent, {nodes} nodes, {services} Services, {} endpoints:", synthetic.endpoints());
-    println!("  {rate:.0} changes per second for {} s, using {millicores:.0} millicores", DURATION.as_secs());
-    println!("  time from the API server's response until the BPF maps are updated, for {} removals:", latencies.len());
-    for percent in [50, 90, 99, 100] {
-        println!("    {percent:3} %: {:6.1} ms", percentile(percent).as_secs_f64() * 1e3);
-    }
+    load.print();
     println!("  anonymous memory: {} MiB", field(&format!("/proc/{}/status", agent.id()), "RssAnon:")? >> 10);
-    ensure!(rate >= f64::from(RATE) * 0.95, "the API server did not accept {RATE} changes per second");
-    let verdict = if percentile(99) <= GOAL { "met" } else { "MISSED" };
+    ensure!(load.rate >= f64::from(RATE) * 0.95, "the API server did not accept {RATE} changes per second");
+    let verdict = if load.percentile(99) <= GOAL { "met" } else { "MISSED" };
     println!("99 % of removals within {} ms: {verdict}", GOAL.as_millis());
+
+    // A change to a Service's spec causes a reconcile of all Services, which delays the endpoint changes.
+    println!("The same load, with a change to one Service's spec every {} s:", SPEC_CHANGE_INTERVAL.as_secs());
+    measure(&cluster, agent, synthetic, true)?.print();
     Ok(())
 }
 
@@ -140,8 +141,34 @@ struct Load {
     latencies: Vec<Duration>,
 }
 
-/// Changes EndpointSlices and scrapes the metrics for [`DURATION`].
-fn measure(cluster: &Cluster, agent: &Agent, synthetic: &Synthetic) -> Result<Load> {
+impl Load {
+    fn percentile(&self, percent: usize) -> Duration {
+        self.latencies[(self.latencies.len() * percent).div_ceil(100) - 1]
+    }
+
+    fn print(&self) {
+        let Self { rate, millicores, latencies } = self;
+        println!("  {rate:.0} changes per second for {} s, using {millicores:.0} millicores", DURATION.as_secs());
+        println!(
+            "  time from the API server's response until the BPF maps are updated, for {} removals:",
+            latencies.len()
+        );
+        for percent in [50, 90, 99, 100] {
+            println!("    {percent:3} %: {:6.1} ms", self.percentile(percent).as_secs_f64() * 1e3);
+        }
+    }
+}
+
+/// Enables or disables session affinity for one Service.
+fn set_affinity(cluster: &Cluster, is_enabled: bool) -> Result<()> {
+    let name = super::cluster::service(1);
+    let patch = json!({"spec": {"sessionAffinity": if is_enabled { "ClientIP" } else { "None" }}});
+    cluster.api().merge(Kind::Service, (Some(&name.namespace), &name.name), patch, false).map(drop)
+}
+
+/// Changes EndpointSlices and scrapes the metrics for [`DURATION`]. With `changes_spec`, also changes a Service every
+/// [`SPEC_CHANGE_INTERVAL`].
+fn measure(cluster: &Cluster, agent: &Agent, synthetic: &Synthetic, changes_spec: bool) -> Result<Load> {
     let numbers = (0..CHANGING).map(|position| position * (synthetic.services / CHANGING));
     let with_vip = |number| Ok((number, vip(cluster, number)?.context("a Service has lost its IP")?));
     let services: Vec<(u32, IpAddr)> = numbers.map(with_vip).collect::<Result<_>>()?;
@@ -157,8 +184,12 @@ fn measure(cluster: &Cluster, agent: &Agent, synthetic: &Synthetic) -> Result<Lo
         });
         let (begun, cpu_before) = (Instant::now(), cpu::time_of(agent.id())?);
         let changes = RATE * u32::try_from(DURATION.as_secs())?;
+        let per_spec_change = RATE * u32::try_from(SPEC_CHANGE_INTERVAL.as_secs())?;
         for (change, &(number, vip)) in (0..changes).zip(services.iter().cycle()) {
             std::thread::sleep((DURATION * change / changes).saturating_sub(begun.elapsed()));
+            if changes_spec && change.is_multiple_of(per_spec_change) {
+                set_affinity(cluster, (change / per_spec_change).is_multiple_of(2))?;
+            }
             let is_removal = (change / CHANGING + change % CHANGING).is_multiple_of(2);
             let before = tables.newest(vip)?;
             cluster.api().apply(&slice(synthetic, number, is_removal.into()))?;
