@@ -57,7 +57,8 @@ pub(super) fn judge(
             if pods.is_empty() {
                 return Err(cause!(
                     NoEndpointForPort,
-                    "No pod serves port {} of {name}: no EndpointSlice has a port for its `targetPort`.",
+                    "No pod serves port {} of {name}: no EndpointSlice has a port with the same name and protocol. \
+                     Check `targetPort`, or the port's name in an EndpointSlice that you manage.",
                     port.port
                 ));
             }
