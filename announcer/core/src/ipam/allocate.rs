@@ -16,9 +16,12 @@ use crate::{
 };
 
 impl Assignments<'_, '_> {
-    /// Allocates addresses for all Services, oldest first.
+    /// Allocates addresses for all Services, oldest first. Services that request specific addresses precede the others,
+    /// which could otherwise take those addresses.
     pub(super) fn assign_all(&mut self) {
-        for i in 0..self.claims.len() {
+        let (specific, any): (Vec<usize>, Vec<usize>) =
+            (0..self.claims.len()).partition(|i| !self.claims[*i].request.addresses.is_empty());
+        for i in specific.into_iter().chain(any) {
             let claim = &self.claims[i];
             let (_, service) = claim.named;
             if service.deleting {

@@ -1,7 +1,8 @@
 //! LB IPAM: assigns addresses from pools to Services.
 //!
 //! Each assigned address has a Lease that lists its Services. A Service keeps the addresses in its status and Leases as
-//! long as they are in a pool. Services that need an address are then handled oldest first.
+//! long as they are in a pool. Services that need an address are then handled oldest first, starting with those that
+//! request a specific one.
 //!
 //! The result is a plan: a sequence of writes that is safe to interrupt at any point. A Lease is created before its
 //! address is published in a status, and deleted after the address is removed. When Services share an address, or a

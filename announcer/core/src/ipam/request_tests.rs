@@ -20,6 +20,16 @@ fn current_and_legacy_cilium_annotations_are_merged_with_spec_load_balancer_ip()
 }
 
 #[test]
+fn automatic_allocation_leaves_requested_ip_to_newer_service() {
+    // As after a restore, when all Services are pending at the same time.
+    let mut state = state([("lan", pool(&["10.0.0.1-10.0.0.2"]))]);
+    state.services.insert(name("any"), Service { created: 1, ..service() });
+    state.services.insert(name("dns"), Service { created: 2, ..asking("10.0.0.1") });
+    settle(&mut state);
+    assert_eq!([shown(&state, "any"), shown(&state, "dns")], [["10.0.0.2"], ["10.0.0.1"]]);
+}
+
+#[test]
 fn service_gets_ip_from_annotated_pool_and_new_ip_when_annotation_changes() {
     let closed = Pool { auto_assign: false, ..pool(&["10.1.0.0/31"]) };
     let mut state = state([("lan", pool(&["10.0.0.0/24"])), ("dmz", closed), ("vpn", pool(&["10.2.0.0/24"]))]);
