@@ -19,6 +19,11 @@ use aya_ebpf::maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerfEvent
 #[unsafe(no_mangle)]
 pub(crate) static LINK: Global<u32> = Global::new(0);
 
+/// The source MAC that marks a frame as already delivered, as a `Mac` word. The loader sets a random one, so that no
+/// host on the LAN can send a marked frame.
+#[unsafe(no_mangle)]
+pub(crate) static DELIVERY_MARK: Global<u64> = Global::new(0);
+
 /// Holds the state of the packet that the slow path is processing.
 ///
 /// This map is private to each loaded instance, so it is neither pinned nor part of the versioned map layout. One value

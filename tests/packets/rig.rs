@@ -77,6 +77,9 @@ impl std::fmt::Debug for Rig {
 
 /// Name of the BPF global that holds the interface slot: the interface's index in the datapath's per-interface tables.
 pub const LINK_GLOBAL: &str = "LINK";
+/// The source MAC with which the datapath marks frames that it has delivered untranslated. The agent uses a random one.
+pub const DELIVERY_MARK: [u8; 6] = [0x02, 0xDE, 0x11, 0x7E, 0x4E, 0xD0];
+static DELIVERY_MARK_WORD: u64 = announcer_ebpf::packet::ethernet::Mac::new(DELIVERY_MARK).word();
 
 /// Default capacity of the flow tables.
 const FLOWS: u32 = 8_192;
@@ -108,7 +111,7 @@ impl Rig {
             loader.map_max_entries(name, flows);
         }
         loader.map_max_entries(map::VIP_COUNTERS, 64);
-        loader.override_global(LINK_GLOBAL, &link, true);
+        loader.override_global(LINK_GLOBAL, &link, true).override_global("DELIVERY_MARK", &DELIVERY_MARK_WORD, true);
         Self::load_with(loader, announcer::datapath::OBJECT)
     }
 

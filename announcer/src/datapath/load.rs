@@ -1,6 +1,14 @@
 //! Loads the eBPF object: once to create its maps, then once per interface. All instances share the pinned maps.
 
-use announcer_ebpf::abi::{self, SLOTS_PER_WORD, map, program};
+use std::{
+    hash::{BuildHasher, RandomState},
+    sync::LazyLock,
+};
+
+use announcer_ebpf::{
+    abi::{self, SLOTS_PER_WORD, map, program},
+    packet::ethernet::Mac,
+};
 use aya::{
     Ebpf, EbpfLoader,
     maps::{MapInfo, ProgramArray},
@@ -31,6 +39,14 @@ const LAYOUT: [(&str, usize, usize); 17] = [
     (map::CAPTURES, 4, 4),
 ];
 
+/// The source MAC with which the datapath marks frames that it has already delivered: a random, locally administered
+/// unicast address. Marked frames skip the source ranges, so it must not be predictable.
+static DELIVERY_MARK: LazyLock<u64> = LazyLock::new(|| {
+    // The standard library seeds each `RandomState` from the kernel's random number generator.
+    let [a, b, c, d, e, f, ..] = RandomState::new().hash_one(()).to_ne_bytes();
+    Mac::new([a << 2 | 0b10, b, c, d, e, f]).word()
+});
+
 /// Loads the eBPF object with the given global variables. Reuses pinned maps, and creates and pins missing ones. No
 /// program is loaded into the kernel yet.
 ///
@@ -45,6 +61,7 @@ pub(super) fn load(pins: &Pins, sizes: Sizes, globals: &[(&str, u32)]) -> Result
         _ => None,
     };
     let mut loader = EbpfLoader::new();
+    loader.override_global("DELIVERY_MARK", &*DELIVERY_MARK, true);
     for (name, value) in globals {
         loader.override_global(name, value, true);
     }
@@ -103,6 +120,7 @@ const CONFIG_MAPS: [&str; 6] = [map::TABLES, map::SERVICES, map::SLOTS, map::PEE
 /// Fails if a map is not pinned, has an unexpected key or value size, or cannot be created.
 pub(super) fn load_copy(pins: &Pins, slot: u32) -> Result<Ebpf, Error> {
     let mut loader = EbpfLoader::new();
+    loader.override_global("DELIVERY_MARK", &*DELIVERY_MARK, true);
     loader.override_global("LINK", &slot, true);
     for (name, key, value) in LAYOUT {
         if CONFIG_MAPS.contains(&name) {

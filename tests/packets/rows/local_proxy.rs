@@ -10,7 +10,7 @@ use anyhow::{Result, ensure};
 
 use super::super::{
     frames::Packet,
-    rig::{Hook, Rig, Verdict},
+    rig::{DELIVERY_MARK, Hook, Rig, Verdict},
     row::{Row, delivered, forwarded},
     scene::{Lan, NODE_MACS, OWN, PORT, READY, one, served_by},
 };
@@ -25,7 +25,7 @@ fn with_proxy(rig: &mut Rig, owner: u32) -> Result<()> {
 
 pub(super) fn rows(lan: &'static Lan) -> Vec<Row> {
     let (syn, data) = (Packet::syn(lan.from(), lan.to()), Packet::tcp(lan.from(), lan.to()));
-    let marked = syn.clone().hop(OWN, OWN);
+    let marked = syn.clone().hop(DELIVERY_MARK, OWN);
     vec![
         Row::new("packet to node-local proxy is delivered untranslated and only once", |rig| with_proxy(rig, 0))
             .ingress(syn.clone(), delivered(DeliveredNew, marked.clone()))

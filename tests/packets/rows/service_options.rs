@@ -65,6 +65,9 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(syn.clone(), forwarded(to_one(syn.clone())))
             .then("its range is gone", gone(subnet))
             .ingress(syn.clone(), dropped(DropSourceRange)),
+        Row::new("source ranges are enforced on frame with node's own source MAC", only(subnet))
+            .then("its range is gone", gone(subnet))
+            .ingress(syn.clone().hop(OWN, OWN), dropped(DropSourceRange)),
         Row::new("source ranges are enforced in passthrough mode", |rig| {
             only(subnet)(rig)?;
             let flags = SERVICE_PASSTHROUGH | SERVICE_SOURCE_RANGES;

@@ -3,14 +3,21 @@
 
 use announcer_ebpf::{
     abi::Outcome,
-    packet::{Frame, ethernet, ip},
+    packet::{
+        Frame,
+        ethernet::{self, Mac},
+        ip,
+    },
 };
 use aya_ebpf::{
     bindings::{BPF_TCP_LISTEN, BPF_TCP_NEW_SYN_RECV, BPF_TCP_TIME_WAIT},
     helpers::{bpf_sk_release, bpf_skc_lookup_tcp},
 };
 
-use crate::programs::{hook::Hook, ingress::destination, packet_context::PacketContext};
+use crate::{
+    maps::DELIVERY_MARK,
+    programs::{hook::Hook, ingress::destination, packet_context::PacketContext},
+};
 
 /// Selects the network namespace of the packet's interface (`BPF_F_CURRENT_NETNS`).
 const CURRENT_NETNS: u64 = u64::MAX;
@@ -51,7 +58,13 @@ pub(crate) fn has_socket<H: Hook>(hook: H, packet: *const PacketContext) -> u32 
     }
 }
 
-/// Marks a packet that was delivered untranslated, by setting its source MAC to its destination MAC. Always returns 0.
+/// Returns the source MAC of frames that were delivered untranslated.
+#[inline(always)]
+pub(crate) fn delivery_mark() -> Mac {
+    Mac::from_word(DELIVERY_MARK.load())
+}
+
+/// Marks a packet that was delivered untranslated, by setting its source MAC to [`delivery_mark`]. Always returns 0.
 ///
 /// tc ingress sees the frame next, after XDP or after a handover. Without the mark, it would take the frame for a new
 /// one to the VIP, count it twice, and might start another search.
@@ -64,10 +77,7 @@ pub(crate) fn mark_delivered<H: Hook>(hook: H, packet: *const PacketContext) -> 
     let frame = hook.frame();
     if frame.has(ethernet::LEN) {
         // SAFETY: the frame length was checked to cover the header.
-        unsafe {
-            let own_mac = ethernet::destination(frame);
-            ethernet::set_addresses(frame, own_mac, own_mac);
-        }
+        unsafe { ethernet::set_addresses(frame, ethernet::destination(frame), delivery_mark()) };
     }
     0
 }

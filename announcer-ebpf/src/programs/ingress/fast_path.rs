@@ -26,7 +26,7 @@ use announcer_ebpf::{
 use crate::{
     maps::FLOWS,
     programs::{
-        backend::{direct_request, new_flow},
+        backend::{direct_request, local_proxy, new_flow},
         counters::{count, count_vip, now, now_by},
         hook::Hook,
         lookup::{
@@ -90,7 +90,7 @@ pub(crate) fn packet<H: Hook, const V6: bool>(hook: H, frame: PacketPointer) -> 
     // SAFETY: the header is there; a map value.
     let (destination, source, flags) =
         unsafe { (ethernet::destination(frame), ethernet::source(frame), (*tables_header).runtime.flags) };
-    if H::TC && source == destination {
+    if H::TC && source == local_proxy::delivery_mark() {
         // The packet has been delivered and counted already; see `local_proxy::mark_delivered`.
         return hook.into_action(Outcome::NotOurs as u32, false);
     }
