@@ -14,6 +14,7 @@ pub mod lab;
 pub mod packets;
 mod pages;
 pub mod runner;
+pub mod steady_state;
 pub mod vm;
 pub mod wait;
 

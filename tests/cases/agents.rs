@@ -186,7 +186,8 @@ fn shown(scope: &mut Scope) -> anyhow::Result<()> {
     let agent = served.cluster.agents.get(&leader).context("the leader has no agent")?;
     let status = agent.json("status")?;
     ensure!(status["node"] == leader.as_str() && status["programmed"] == true, "{status}");
-    ensure!(status["links"][0]["name"] == "eth0" && status["links"][0]["mode"] == "native-frags", "{status}");
+    ensure!(status["links"][0]["name"] == "eth0" && status["links"][0]["mode"] == "tcx", "{status}");
+    ensure!(status["links"][0]["attachReason"] == "softwareDevice", "{status}");
     ensure!(status["nodes"].as_array().is_some_and(|n| n.len() == 3), "{status}");
     let vips = agent.json("vips")?;
     ensure!(vips[0]["address"] == served.vip.to_string() && vips[0]["leader"] == leader.as_str(), "{vips}");

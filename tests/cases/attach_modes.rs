@@ -12,6 +12,7 @@ use anyhow::{bail, ensure};
 
 use super::datapath::{Machine, link, pods, settings, vip};
 use crate::{
+    cluster::Cluster,
     lab::{
         Lab, Node, Pod, Shape,
         foreign::{Foreign, Place},
@@ -20,6 +21,8 @@ use crate::{
         wire::arp_answers,
     },
     runner::{Case, Scope, Suite},
+    steady_state,
+    wait::{wait_for, wait_until},
 };
 
 const BYTES: u64 = 20_000_000;
@@ -32,6 +35,8 @@ pub(super) fn cases() -> Vec<Case> {
         case("datapath_falls_back_to_tcx_if_another_xdp_program_is_attached", occupied),
         case("datapath_attaches_first_in_tcx_ingress_and_egress_chains", chained),
         case("clients_on_same_host_work_with_checksum_offload", unfinished),
+        case("agent_answers_queries_while_it_loads_programs", responsive),
+        case("interface_without_xdp_support_stays_idle", idle_without_xdp).limit(300).long(),
         case("only_leader_answers_arp_even_if_all_nodes_have_vip_on_kube_ipvs0", ipvs),
     ];
     for (name, setting, mode) in [
@@ -63,6 +68,9 @@ fn set_mtu(lab: &Lab, pods: &[Pod], mtu: u32) -> anyhow::Result<()> {
 fn served(scope: &mut Scope, setting: ModeSetting, expected: AttachMode) -> anyhow::Result<()> {
     let lab = Lab::new(scope.run, Shape { nodes: 2, clients: 1 })?;
     let pods = pods(&lab)?;
+    if expected == AttachMode::NativeFrags {
+        lab.prepare_for_xdp()?;
+    }
     // Every connection goes through the leader to a pod of the other node.
     let behind: Vec<&Pod> = vec![&pods[1]];
     let start = |node| Machine::start_with(&lab, node, setting);
@@ -116,6 +124,40 @@ fn without_xdp(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(mode == AttachMode::Tcx, "adopted in mode {mode:?}");
     node.namespace.run(|| datapath::cleanup(&lab.bpffs(node), &lab.run_dir(node)))?;
     ensure!(!shown()?.contains("xdp"), "{}", shown()?);
+    Ok(())
+}
+
+fn idle_without_xdp(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = Cluster::without_agents(scope.run, Shape::default())?;
+    for node in &cluster.lab.nodes {
+        node.namespace.ip(&[
+            "link add vx0 type vxlan id 7 group 239.1.1.7 dstport 4789 dev eth0".to_owned(),
+            format!("addr add 10.77.0.{}/24 dev vx0", node.number),
+            "link set vx0 up".to_owned(),
+        ])?;
+    }
+    cluster.flags = &["--interface", "vx0"];
+    cluster.start()?;
+    steady_state::check(&cluster, steady_state::LONG)
+}
+
+/// The event loop answers queries. It can report a selected interface without a mode only if it runs during the load.
+fn responsive(scope: &mut Scope) -> anyhow::Result<()> {
+    const TIMEOUT: Duration = Duration::from_secs(30);
+    let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
+    cluster.flags = &["--interface", "eth.*"];
+    cluster.start()?;
+    let (node, agent) = (cluster.lab.node(1), &cluster.agents["n1"]);
+    node.namespace.ip(&[1, 2, 3].map(|number| format!("link add eth{number} up type veth peer name peer{number}")))?;
+    let first =
+        wait_until("the last interface is selected", TIMEOUT, || Ok(agent.json("status")?["links"].get(3).cloned()))?;
+    ensure!(first["mode"].is_null(), "the agent answered only after the load: {first}");
+    wait_for("the datapath is attached", TIMEOUT, || Ok(agent.json("status")?["links"][3]["mode"] == "tcx"))?;
+
+    let programs = node.programs("eth0")?;
+    node.namespace.ip(&["link set eth0 mtu 1400".to_owned()])?;
+    wait_for("the agent has the new MTU", TIMEOUT, || Ok(agent.json("status")?["links"][0]["mtu"] == 1_400))?;
+    ensure!(node.programs("eth0")? == programs, "an MTU change reloaded the datapath");
     Ok(())
 }
 
@@ -206,10 +248,11 @@ fn chained(scope: &mut Scope) -> anyhow::Result<()> {
 fn unfinished(scope: &mut Scope) -> anyhow::Result<()> {
     let lab = Lab::new(scope.run, Shape { nodes: 2, clients: 1 })?;
     let pods = pods(&lab)?;
+    lab.prepare_for_xdp()?;
     lab.client().text("ethtool -K eth0 tx on")?;
     // First forwarded through the leader, then delivered to a pod on the leader itself.
     for pod in [&pods[1], &pods[0]] {
-        for machine in start(&lab, &[pod], ModeSetting::Auto)? {
+        for machine in start(&lab, &[pod], ModeSetting::Native)? {
             let attached = machine.forwarder.attachment("eth0");
             ensure!(attached.is_some_and(|attached| attached.secondary_mode == Some(AttachMode::Tcx)), "{attached:?}");
         }

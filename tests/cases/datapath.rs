@@ -279,33 +279,23 @@ fn survives(scope: &mut Scope) -> anyhow::Result<()> {
 fn cleaned(scope: &mut Scope) -> anyhow::Result<()> {
     let lab = Lab::new(scope.run, Shape { nodes: 1, clients: 1 })?;
     let node = lab.node(1);
-    let mut machine = Machine::start(&lab, node)?;
+    let mut machine = Machine::start_with(&lab, node, ModeSetting::Native)?;
     machine.attach()?;
     machine.apply(1, &[])?;
-    ensure!(programs(node)? == (true, 1), "attached: {:?}", programs(node)?);
+    ensure!(node.programs("eth0")?.counts() == [1, 1, 1], "attached: {:?}", node.programs("eth0")?);
     // Pins of other layout versions are removed too.
     let old = lab.bpffs(node).join("v0");
     std::fs::create_dir_all(old.join("links/eth9"))?;
     drop(machine);
-    ensure!(programs(node)? == (true, 1), "the datapath must stay attached after the agent exits");
+    ensure!(node.programs("eth0")?.counts() == [1, 1, 1], "the datapath must stay attached after the agent exits");
 
     let removed = datapath::cleanup(&lab.bpffs(node), &lab.run_dir(node))?;
     ensure!(removed.links.len() == 3 && removed.maps.len() >= 10 && removed.files.len() == 1, "{removed:?}");
-    ensure!(programs(node)? == (false, 0), "left: {:?}", programs(node)?);
+    ensure!(node.programs("eth0")?.counts() == [0; 3], "left: {:?}", node.programs("eth0")?);
     ensure!(!lab.bpffs(node).exists(), "the pin directory was not removed");
     let again = datapath::cleanup(&lab.bpffs(node), &lab.run_dir(node))?;
     ensure!(again == datapath::Cleaned::default(), "the second time it removed {again:?}");
     Ok(())
-}
-
-/// Returns whether the node's interface has an XDP program, and the number of its tcx egress programs.
-fn programs(node: &Node) -> anyhow::Result<(bool, usize)> {
-    let xdp = node.namespace.text("ip -d link show dev eth0")?.contains("prog/xdp");
-    let egress = node.namespace.run(|| {
-        aya::programs::SchedClassifier::query_tcx("eth0", aya::programs::TcAttachType::Egress)
-            .map(|(_, programs)| programs.len())
-    })?;
-    Ok((xdp, egress))
 }
 
 fn no_bpffs(scope: &mut Scope) -> anyhow::Result<()> {

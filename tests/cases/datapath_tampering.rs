@@ -14,6 +14,7 @@ use super::{
     shared_cluster::Served,
 };
 use crate::{
+    cluster::NATIVE_XDP,
     lab::{
         Lab, Shape,
         foreign::{Foreign, Place},
@@ -81,10 +82,10 @@ fn answers(served: &Served) -> anyhow::Result<Vec<Mac>> {
 }
 
 fn healed(scope: &mut Scope) -> anyhow::Result<()> {
-    let served = Served::of(scope)?;
+    let served = Served::with_flags(scope, NATIVE_XDP)?;
     let mut figures = Vec::new();
     // Without its XDP program, the leader does not answer probes, so the VIP may fail over.
-    for name in ["egress", "xdp"] {
+    for name in ["egress", "ingress", "xdp"] {
         let leader = served.cluster.leader(served.vip)?;
         let pins = pins(served, &leader)?;
         // Removing the pin drops the last reference, which detaches the program.
@@ -101,9 +102,7 @@ fn healed(scope: &mut Scope) -> anyhow::Result<()> {
 }
 
 fn given_up(scope: &mut Scope) -> anyhow::Result<()> {
-    let served = Served::of(scope)?;
-    served.cluster.restart_agents(&["--attach-mode", "native"])?;
-    served.cluster.wait_served(served.vip)?;
+    let served = Served::with_flags(scope, NATIVE_XDP)?;
     let leader = served.cluster.leader(served.vip)?;
     let (pins, node) = (pins(served, &leader)?, served.cluster.node(&leader)?);
     let agent = &served.cluster.agents[&leader];
@@ -122,7 +121,6 @@ fn given_up(scope: &mut Scope) -> anyhow::Result<()> {
     })?;
     let figure = format!("{new} answered after {:.1} s", gone.elapsed().as_secs_f64());
     served.cluster.wait_served(served.vip)?;
-    // Queries time out while the agent loads the datapath for its next attempt to attach.
     wait_for("the old leader no longer reports that it announces the VIP", Duration::from_secs(30), || {
         Ok(agent.json("vips")?[0]["announcedOn"].as_array().is_none_or(Vec::is_empty))
     })?;
@@ -133,13 +131,12 @@ fn given_up(scope: &mut Scope) -> anyhow::Result<()> {
     wait_for("the datapath is reattached once the XDP hook is free", Duration::from_secs(45), || {
         Ok(agent.json("status")?["links"][0]["mode"] == "native-frags")
     })?;
-    served.cluster.restart_agents(&[])?;
     scope.note(figure);
     Ok(())
 }
 
 fn unpinned(scope: &mut Scope) -> anyhow::Result<()> {
-    let served = Served::of(scope)?;
+    let served = Served::with_flags(scope, NATIVE_XDP)?;
     let leader = served.cluster.leader(served.vip)?;
     let number = served.cluster.node(&leader)?.number;
     let agent = served.cluster.agent(&leader)?;

@@ -6,21 +6,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, ensure};
-use aya::programs::{SchedClassifier, TcAttachType};
+use anyhow::ensure;
 
 use super::shared_cluster::Served;
 use crate::{
     cluster::Cluster,
     kube::objects::{self, NAMESPACE},
-    lab::Node,
     runner::{Case, Scope, Suite},
     wait::wait_for,
 };
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "cleanup_removes_pins_and_detaches_xdp_and_tcx", cleanup).group("agents"),
+        Case::new(Suite::Lab, "cleanup_removes_pins_and_detaches_programs", cleanup).group("agents"),
         Case::new(Suite::Lab, "idle_api_request_rate_stays_low_with_26_services", idle).long().limit(150),
     ]
 }
@@ -28,7 +26,7 @@ pub(super) fn cases() -> Vec<Case> {
 fn cleanup(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
     let node = served.cluster.lab.node(1);
-    ensure!(programs(node)? == (true, 1), "attached are {:?}", programs(node)?);
+    ensure!(node.programs("eth0")?.counts() == [0, 1, 1], "attached are {:?}", node.programs("eth0")?);
     let agent = &served.cluster.agents[&node.name];
     let refused = agent.cli(&["cleanup"])?;
     ensure!(!refused.status.success(), "cleanup succeeded while the agent was running");
@@ -37,24 +35,17 @@ fn cleanup(scope: &mut Scope) -> anyhow::Result<()> {
         served.cluster.agent(&name)?.terminate(Duration::from_secs(10))?;
         let node = served.cluster.lab.node(number);
         let agent = &served.cluster.agents[&name];
-        ensure!(programs(node)?.0, "SIGTERM detached the datapath");
+        ensure!(node.programs("eth0")?.counts() == [0, 1, 1], "SIGTERM detached the datapath");
         for round in ["first", "second"] {
             let output = agent.cli(&["cleanup"])?;
             let said = String::from_utf8_lossy(&output.stderr).into_owned();
             ensure!(output.status.success(), "the {round} cleanup: {said}");
         }
-        ensure!(programs(node)? == (false, 0), "attached are still {:?}", programs(node)?);
+        ensure!(node.programs("eth0")?.counts() == [0; 3], "attached are still {:?}", node.programs("eth0")?);
         let pins = files(agent.bpffs());
         ensure!(pins.is_empty(), "pins are left: {pins:?}");
     }
     Ok(())
-}
-
-/// Returns whether the node's interface has an XDP program, and the number of its tcx egress programs.
-fn programs(node: &Node) -> anyhow::Result<(bool, usize)> {
-    let link = node.namespace.text("ip -details link show dev eth0")?;
-    let tcx = node.namespace.run(|| SchedClassifier::query_tcx("eth0", TcAttachType::Egress))?;
-    Ok((link.contains("xdp"), tcx.1.len()))
 }
 
 fn files(directory: &Path) -> Vec<String> {
@@ -94,19 +85,19 @@ fn idle(scope: &mut Scope) -> anyhow::Result<()> {
 /// measurement lasts for `window`.
 fn rate(cluster: &Cluster, window: Duration) -> anyhow::Result<f64> {
     // Wait until the last change has settled and only heartbeats remain.
-    let mut last = requests(cluster)?;
+    let mut last = cluster.api().request_counts()?;
     let mut since = Instant::now();
     wait_for("the API server is idle", Duration::from_secs(60), || {
-        let now = requests(cluster)?;
+        let now = cluster.api().request_counts()?;
         if total(&now) > total(&last) + 1 {
             since = Instant::now();
         }
         last = now;
         Ok(since.elapsed() > Duration::from_secs(3))
     })?;
-    let (before, begun) = (requests(cluster)?, Instant::now());
+    let (before, begun) = (cluster.api().request_counts()?, Instant::now());
     wait_for("the window is over", window * 2, || Ok(begun.elapsed() >= window))?;
-    let after = requests(cluster)?;
+    let after = cluster.api().request_counts()?;
     for (what, count) in &after {
         let more = count - before.get(what).copied().unwrap_or(0);
         if more > 0 {
@@ -119,25 +110,4 @@ fn rate(cluster: &Cluster, window: Duration) -> anyhow::Result<f64> {
 
 fn total(requests: &BTreeMap<String, u64>) -> u64 {
     requests.values().sum()
-}
-
-/// Returns `apiserver_request_total` by verb and resource. Reads of /metrics have no resource and are excluded.
-fn requests(cluster: &Cluster) -> anyhow::Result<BTreeMap<String, u64>> {
-    let metrics = cluster.api().text("/metrics")?;
-    let mut requests = BTreeMap::new();
-    for line in metrics.lines().filter(|l| l.starts_with("apiserver_request_total{")) {
-        let (labels, value) = line.rsplit_once(' ').context("a metric without a value")?;
-        let label = |name: &str| {
-            let start = labels.find(&format!(",{name}=\""))? + name.len() + 3;
-            labels[start..].split('"').next()
-        };
-        let resource = label("resource").unwrap_or_default();
-        if !resource.is_empty() {
-            let what = format!("{} {resource}", label("verb").unwrap_or_default());
-            #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a count")]
-            let count = value.parse::<f64>()? as u64;
-            *requests.entry(what).or_default() += count;
-        }
-    }
-    Ok(requests)
 }

@@ -84,7 +84,6 @@ fn cluster_with_segment(scope: &Scope) -> anyhow::Result<Cluster> {
         lan.sysctl(&format!("ipv4/conf/{link}/rp_filter"), "0")?;
     }
     connect(&cluster, cluster.lab.client(), "c1", Some(CLIENT))?;
-    cluster.lab.client().text("ethtool -K eth1 tx off")?;
     let blocks = json!([
         {"start": address(200), "stop": address(210)},
         {"start": lan_v6(address(200)), "stop": lan_v6(address(210))},

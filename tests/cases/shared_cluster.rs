@@ -30,7 +30,17 @@ pub(crate) struct Served {
 impl Served {
     /// Returns the test group's shared cluster once its agents are running and Service `web` responds.
     pub(crate) fn of(scope: &mut Scope) -> anyhow::Result<&mut Self> {
-        let served = scope.shared(|scope| Self::on(Cluster::new(scope.run, Shape::default())?))?;
+        Self::with_flags(scope, &[])
+    }
+
+    /// Like [`Self::of`], for a group whose agents all have these flags.
+    pub(crate) fn with_flags<'s>(scope: &'s mut Scope, flags: &'static [&'static str]) -> anyhow::Result<&'s mut Self> {
+        let served = scope.shared(|scope| {
+            let mut cluster = Cluster::without_agents(scope.run, Shape::default())?;
+            cluster.set_flags(flags)?;
+            cluster.start()?;
+            Self::on(cluster)
+        })?;
         served.cluster.ensure_agents_run()?;
         served.cluster.wait_served(served.vip)?;
         Ok(served)

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::shared_cluster::{Restarts, Served};
 use crate::{
-    cluster::{Agent, Build, Cluster, agent::binary_of},
+    cluster::{Agent, Build, Cluster, NATIVE_XDP, agent::binary_of},
     lab::{
         Shape, cgroups,
         traffic::{Held, Probe, Prober, UdpStream},
@@ -41,13 +41,16 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "agent_recovers_from_upgrade_interrupted_at_every_step", |scope| killed(scope, &STEPS))
             .limit(480)
             .long(),
-        Case::new(Suite::Lab, "upgrade_migrates_all_interfaces_in_every_attach_mode", every_link).limit(360).long(),
         Case::new(Suite::Lab, "agent_exits_on_incompatible_map_layout_and_datapath_keeps_forwarding", refused)
             .limit(180),
     ]
     .into_iter()
     .map(|case| case.group("upgrade"))
-    .chain([Case::new(Suite::Lab, "upgrade_migrates_200000_flows_within_96_mib_memory_limit", many).limit(120).long()])
+    .chain([
+        Case::new(Suite::Lab, "upgrade_that_changes_hook_loses_no_traffic", changed_hook).limit(240),
+        Case::new(Suite::Lab, "upgrade_migrates_all_interfaces_in_every_attach_mode", every_link).limit(360).long(),
+        Case::new(Suite::Lab, "upgrade_migrates_200000_flows_within_96_mib_memory_limit", many).limit(120).long(),
+    ])
     .collect()
 }
 
@@ -142,7 +145,6 @@ fn layouts(agent: &Agent) -> anyhow::Result<Vec<String>> {
 fn settled(served: &mut Served, node: &str) -> anyhow::Result<u64> {
     let agent = served.cluster.agent(node)?;
     agent.wait_ready(WAIT_TIMEOUT)?;
-    // The agent does not answer while the verifier checks its programs.
     let shown = wait_until("the agent answers", WAIT_TIMEOUT, || agent.json("status").map(Some))?;
     let layout = shown["layout"].as_u64().context("status does not show the layout")?;
     let pinned = layouts(agent)?;
@@ -200,8 +202,24 @@ fn killed(scope: &mut Scope, steps: &[&'static str]) -> anyhow::Result<()> {
     load.ensure_nothing_lost()
 }
 
+/// Earlier versions used native XDP on veth and virtio by default.
+fn changed_hook(scope: &mut Scope) -> anyhow::Result<()> {
+    let served = Served::with_flags(scope, NATIVE_XDP)?;
+    served.cluster.flags = &[];
+    let leader = served.cluster.leader(served.vip)?;
+    let load = Load::start(served, 200)?;
+    for (build, flags) in [(Build::NextLayout, &[][..]), (Build::Usual, NATIVE_XDP), (Build::Usual, &[])] {
+        replace(served, &leader, build, flags)?;
+        let programs = served.cluster.node(&leader)?.programs("eth0")?;
+        ensure!(programs.counts() == [usize::from(flags == NATIVE_XDP), 1, 1], "with {flags:?}: {programs:?}");
+        load.wait_more()?;
+    }
+    load.ensure_nothing_lost()
+}
+
 fn every_link(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
+    served.cluster.lab.prepare_for_xdp()?;
     served.cluster.node("n1")?.namespace.ip(&[
         "link add eth7 type veth peer name eth8".to_owned(),
         "addr add 10.77.0.1/24 dev eth7".to_owned(),
@@ -212,7 +230,7 @@ fn every_link(scope: &mut Scope) -> anyhow::Result<()> {
     // That is unrelated to upgrades, so do it before the clients start.
     served.cluster.node("n1")?.namespace.text("tc qdisc replace dev eth0 clsact")?;
     let load = Load::start(served, 100)?;
-    for (setting, mode) in [("auto", "native-frags"), ("clsact", "clsact"), ("tcx", "tcx")] {
+    for (setting, mode) in [("native", "native-frags"), ("clsact", "clsact"), ("auto", "tcx")] {
         let flags = ["--attach-mode", setting, "--interface", "eth0", "--interface", "eth7"];
         for build in [Build::Usual, Build::NextLayout, Build::Usual] {
             replace(served, "n1", build, &flags)?;

@@ -24,7 +24,12 @@ use anyhow::{bail, ensure};
 use k8s_openapi::jiff::SignedDuration;
 
 use self::schedule::Schedule;
-use crate::runner::{Case, Scope, Suite};
+use crate::{
+    cluster::NATIVE_XDP,
+    runner::{Case, Scope, Suite},
+};
+
+type AgentFlags = &'static [&'static str];
 
 const DEFAULT_SEED: u64 = 1;
 const DEFAULT_DURATION: Duration = Duration::from_secs(25);
@@ -58,35 +63,40 @@ fn parse_duration(text: &str) -> anyhow::Result<Duration> {
     Ok(text.parse::<SignedDuration>()?.try_into()?)
 }
 
-/// Returns the cases of the chaos suite.
+/// Returns the cases of the chaos suite. Each schedule runs with both hooks.
 #[must_use]
 pub fn cases(round: RandomRound) -> Vec<Case> {
+    [("tc", &[][..]), ("XDP", NATIVE_XDP)].into_iter().flat_map(|(hook, flags)| with_hook(round, hook, flags)).collect()
+}
+
+fn with_hook(round: RandomRound, hook: &str, flags: AgentFlags) -> Vec<Case> {
     let seed = round.seed.unwrap_or(DEFAULT_SEED);
     let seconds = round.duration.unwrap_or(DEFAULT_DURATION).as_secs();
     let mut cases = vec![case(
-        format!("random faults violate no oracle (seed {seed}, {seconds} s)"),
+        flags,
+        format!("{hook}: random faults violate no oracle (seed {seed}, {seconds} s)"),
         Schedule::random(seed, Duration::from_secs(seconds)),
         format!("--seed {seed} --duration {seconds}s"),
     )];
     if round.seed.is_none() && round.duration.is_none() {
         let fixed = regressions::all().into_iter();
-        cases.extend(
-            fixed.map(|(name, schedule)| case(name.to_owned(), schedule, format!("--long --filter {name}")).long()),
-        );
+        cases.extend(fixed.map(|(name, schedule)| {
+            case(flags, format!("{hook}: {name}"), schedule, format!("--long --filter {name}")).long()
+        }));
     }
     cases
 }
 
-fn case(name: String, schedule: Schedule, replay_flags: String) -> Case {
+fn case(flags: AgentFlags, name: String, schedule: Schedule, replay_flags: String) -> Case {
     // Slow steps, such as a reboot, delay the rest of the schedule.
     let limit = 2 * schedule.length() + OVERHEAD;
-    Case::new(Suite::Chaos, name, move |scope| run(scope, &schedule, &replay_flags)).limit(limit.as_secs())
+    Case::new(Suite::Chaos, name, move |scope| run(scope, flags, &schedule, &replay_flags)).limit(limit.as_secs())
 }
 
-fn run(scope: &mut Scope, schedule: &Schedule, replay_flags: &str) -> anyhow::Result<()> {
+fn run(scope: &mut Scope, flags: AgentFlags, schedule: &Schedule, replay_flags: &str) -> anyhow::Result<()> {
     eprintln!("planned, on {} nodes:", schedule.nodes);
     schedule.episodes.iter().for_each(|episode| eprintln!("{episode}"));
-    let history = round::play(scope.run, schedule)?;
+    let history = round::play(scope.run, flags, schedule)?;
     scope.note(oracle::coverage(&history));
     ensure!(oracle::has_coverage(&history), "too little traffic was checked: {}", oracle::coverage(&history));
     let violations = oracle::check(&history);

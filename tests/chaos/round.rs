@@ -13,6 +13,7 @@ use k8s_openapi::jiff::Timestamp;
 use serde_json::json;
 
 use super::{
+    AgentFlags,
     clients::Clients,
     faults::{Injector, set_endpoints},
     history::{Assignment, History, REQUEST_TIMEOUT},
@@ -50,8 +51,8 @@ enum Step {
 ///
 /// # Errors
 /// Fails if the lab cannot be created or changed, or if an agent exits unexpectedly.
-pub(super) fn play(run: RunId, schedule: &Schedule) -> anyhow::Result<History> {
-    let (cluster, gate, vips) = create_cluster(run, schedule)?;
+pub(super) fn play(run: RunId, flags: AgentFlags, schedule: &Schedule) -> anyhow::Result<History> {
+    let (cluster, gate, vips) = create_cluster(run, flags, schedule)?;
     let epoch = Instant::now();
     eprintln!("time 0 of the history is {:.3}; the schedule starts {WARM_UP:?} later", Timestamp::now());
     let clients = Clients::start(cluster.lab.client(), &vips, epoch)?;
@@ -68,8 +69,13 @@ pub(super) fn play(run: RunId, schedule: &Schedule) -> anyhow::Result<History> {
     Ok(History { traffic: clients.finish()?, episodes: injector.finish()?, ..history })
 }
 
-fn create_cluster(run: RunId, schedule: &Schedule) -> anyhow::Result<(Cluster, Gate, BTreeMap<Service, Ipv4Addr>)> {
+fn create_cluster(
+    run: RunId,
+    flags: AgentFlags,
+    schedule: &Schedule,
+) -> anyhow::Result<(Cluster, Gate, BTreeMap<Service, Ipv4Addr>)> {
     let mut cluster = Cluster::without_agents(run, Shape { nodes: schedule.nodes, clients: 1 })?;
+    cluster.set_flags(flags)?;
     let gate = cluster.control.put_gate()?;
     cluster.start_pool()?;
     let leader = schedule.leader.map(|node| cluster.lab.node(node).name.clone());

@@ -33,6 +33,9 @@ use crate::{
 /// The namespace of announcer's Leases.
 pub const SYSTEM: &str = names::NAMESPACE;
 
+/// The agent flags that force native XDP.
+pub const NATIVE_XDP: &[&str] = &["--attach-mode", "native"];
+
 /// Maximum time for an agent to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for a Service to be assigned an IP.
@@ -76,6 +79,17 @@ impl Cluster {
         let mut cluster = Self::without_agents(run, shape)?;
         cluster.start()?;
         Ok(cluster)
+    }
+
+    /// Makes all agents that are started from now on use native XDP, and prepares the LAN for that.
+    pub fn force_xdp(&mut self) -> anyhow::Result<()> {
+        self.set_flags(NATIVE_XDP)
+    }
+
+    /// Sets [`Self::flags`]. If they force native XDP, prepares the LAN for that.
+    pub fn set_flags(&mut self, flags: &'static [&'static str]) -> anyhow::Result<()> {
+        self.flags = flags;
+        if flags.windows(2).any(|flag| flag == NATIVE_XDP) { self.lab.prepare_for_xdp() } else { Ok(()) }
     }
 
     /// Moves a node to its own subnet behind the LAN's gateway. Its agent must not be running yet.

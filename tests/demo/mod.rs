@@ -136,11 +136,13 @@ fn build(progress: &Progress) -> anyhow::Result<Cluster> {
     progress.print("Creating a LAN of network namespaces: a bridge, three nodes, a client, kube-apiserver and etcd.");
     let mut cluster = Cluster::without_agents(RunId::new(std::process::id(), 0), Shape::default())?;
     progress.print("The API server is running, with announcer's CRDs, RBAC rules and ServiceAccount.");
+    // The default on veth is tc. The demo shows the hook that physical NICs use.
+    cluster.force_xdp()?;
     for number in 1..=3 {
         cluster.start_agent(number, &[])?;
     }
     cluster.wait_agents()?;
-    progress.print("An agent is running on each node and has attached its eBPF datapath to eth0.");
+    progress.print("An agent is running on each node and has attached its eBPF datapath to eth0 with native XDP.");
     cluster.add_pods(&[1, 2, 3])?;
     progress.print("One pod is running on each node.");
     Ok(cluster)

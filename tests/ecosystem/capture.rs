@@ -24,7 +24,10 @@ fn captured(scope: &mut Scope) -> anyhow::Result<()> {
     let Some(tshark) = Binaries::other("tshark") else {
         return skip("tshark is not installed; run `cargo xtask test ecosystem` to fetch it");
     };
-    let served = &Served::on(Cluster::new(scope.run, Shape { nodes: 2, clients: 1 })?)?;
+    let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 2, clients: 1 })?;
+    cluster.force_xdp()?;
+    cluster.start()?;
+    let served = &Served::on(cluster)?;
     served.cluster.wait_served(served.vip)?;
     let (vip, client) = (served.vip.to_string(), served.cluster.lab.client());
     let file = |node: &str| scope.run.directory().join(format!("{node}.pcapng"));

@@ -15,6 +15,7 @@ use crate::{
         traffic::{Held, Prober, download, fetch, udp_request, upload},
     },
     runner::{Case, Scope, Suite},
+    steady_state,
     wait::wait_for,
 };
 
@@ -32,18 +33,21 @@ type Body = fn(Environment, &mut Scope) -> anyhow::Result<()>;
 
 /// The test cases that run in every environment. Each description is part of the case's name and a column heading in
 /// `ENVIRONMENTS.md`.
-pub(super) const MAIN_CASES: [(&str, Body); 6] = [
+pub(super) const MAIN_CASES: [(&str, Body); 7] = [
     ("pods are reachable and see source IP", reached),
     ("connections survive leader power loss", leader_lost),
     ("connections to other nodes survive backend node loss", backend_lost),
     ("agent restart loses no traffic", agents_restarted),
     ("datapath upgrade loses no traffic", datapath_upgraded),
     ("connections survive repeated leader reboots", all_rebooted),
+    ("idle cluster stays idle", |environment, scope| idle(environment, scope, steady_state::SHORT)),
 ];
 /// Number of test cases, counted from the start of [`MAIN_CASES`], that also run in the `lab` suite.
 const IN_LAB: usize = 2;
 /// The environments in which the `lab` suite runs those cases. They are the most common among users.
 const COMMON: [&str; 2] = ["Cilium", "hypervisor firewall"];
+/// The environments in which the `lab` suite runs all main cases: one for each hook.
+const BASIC: [&str; 2] = ["plain veth", "native XDP"];
 
 pub(super) fn case_name(environment: &str, what: &str) -> String {
     format!("{environment}: {what}")
@@ -54,9 +58,12 @@ pub(super) fn in_environment(environment: Environment) -> Vec<Case> {
         let case =
             Case::new(Suite::Environments, case_name(environment.name, what), move |scope| body(environment, scope));
         let case = case.group(environment.name).limit(300);
-        if number < IN_LAB && COMMON.contains(&environment.name) { case.also_in(Suite::Lab) } else { case }
+        let is_in_lab = BASIC.contains(&environment.name) || number < IN_LAB && COMMON.contains(&environment.name);
+        if is_in_lab { case.also_in(Suite::Lab) } else { case }
     };
-    MAIN_CASES.into_iter().enumerate().map(case).collect()
+    let long_idle: Body = |environment, scope| idle(environment, scope, steady_state::LONG);
+    let long_idle = case((MAIN_CASES.len(), ("idle cluster stays idle for two minutes", long_idle))).long();
+    MAIN_CASES.into_iter().enumerate().map(case).chain([long_idle]).collect()
 }
 
 /// A cluster whose nodes are set up for an environment.
@@ -70,13 +77,13 @@ impl Fixture {
     fn of(environment: Environment, scope: &mut Scope) -> anyhow::Result<&mut Self> {
         let fixture = scope.shared(|scope| {
             let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 3, clients: 1 })?;
+            cluster.set_flags(environment.flags)?;
             cluster.add_pods(&[1, 2, 3])?;
             let mut guards = BTreeMap::new();
             for node in &cluster.lab.nodes {
                 let guard = (environment.set_up)(&cluster, node);
                 guards.insert(node.name.clone(), guard.with_context(|| format!("setting up {}", node.name))?);
             }
-            cluster.flags = environment.flags;
             cluster.start()?;
             let vip = cluster.serve("web", &[0, 1, 2])?;
             Ok(Self { environment, served: Served { cluster, vip }, guards })
@@ -97,6 +104,10 @@ impl Fixture {
         self.guards.insert(node.to_owned(), (self.environment.set_up)(cluster, cluster.node(node)?)?);
         self.served.cluster.wait_agents()
     }
+}
+
+fn idle(environment: Environment, scope: &mut Scope, period: Duration) -> anyhow::Result<()> {
+    steady_state::check(&Fixture::of(environment, scope)?.served.cluster, period)
 }
 
 fn reached(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {

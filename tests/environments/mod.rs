@@ -12,6 +12,7 @@ mod hypervisor_firewall;
 mod late_api_server;
 mod main_cases;
 mod multihomed;
+mod plain;
 mod priority_tags;
 mod strict_rp_filter;
 mod table;
@@ -24,7 +25,11 @@ pub(crate) use dedicated_vlan::set_up as set_up_dedicated_vlan;
 pub(crate) use hypervisor_firewall::{Hypervisor, Rules};
 pub(crate) use table::write as write_table;
 
-use crate::{cluster::Cluster, lab::Node, runner::Case};
+use crate::{
+    cluster::{Cluster, NATIVE_XDP},
+    lab::Node,
+    runner::Case,
+};
 
 /// A simulated node or network setup.
 #[derive(Clone, Copy)]
@@ -39,11 +44,24 @@ struct Environment {
     set_up: fn(&Cluster, &Node) -> anyhow::Result<Box<dyn Any>>,
 }
 
-const ENVIRONMENTS: [Environment; 15] = [
+impl Environment {
+    /// Returns a variant of this environment with the hook that physical NICs use. The default on veth is tc.
+    const fn with_xdp(self, name: &'static str) -> Self {
+        assert!(self.flags.is_empty());
+        Self { name, description: "The previous environment with `--attach-mode native`", flags: NATIVE_XDP, ..self }
+    }
+}
+
+const ENVIRONMENTS: [Environment; 21] = [
+    plain::ENVIRONMENT,
+    plain::ENVIRONMENT.with_xdp("native XDP"),
     cilium::ENVIRONMENT,
+    cilium::ENVIRONMENT.with_xdp("Cilium with XDP"),
     flooding::ENVIRONMENT,
+    flooding::ENVIRONMENT.with_xdp("unicast flooding with XDP"),
     control_planes::ENVIRONMENT,
     priority_tags::ENVIRONMENT,
+    priority_tags::ENVIRONMENT.with_xdp("priority tags with XDP"),
     big_tcp::ENVIRONMENT,
     strict_rp_filter::ENVIRONMENT,
     multihomed::ENVIRONMENT,
@@ -51,6 +69,7 @@ const ENVIRONMENTS: [Environment; 15] = [
     vpn::ENVIRONMENT,
     late_api_server::ENVIRONMENT,
     hypervisor_firewall::ENVIRONMENTS[0],
+    hypervisor_firewall::ENVIRONMENTS[0].with_xdp("hypervisor firewall with XDP"),
     hypervisor_firewall::ENVIRONMENTS[1],
     hypervisor_firewall::ENVIRONMENTS[2],
     hypervisor_firewall::ENVIRONMENTS[3],

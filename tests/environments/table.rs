@@ -76,8 +76,8 @@ mod tests {
         let results = [(name(0), Some(String::new())), (name(1), Some("0.2 s".to_owned())), (name(2), None)];
         let first = text(&results.into(), "").unwrap();
         let row = |text: &str| text.lines().find(|line| line.starts_with("| Cilium |")).map(str::to_owned).unwrap();
-        assert!(row(&first).ends_with("| yes | 0.2 s | **no** | not run | not run | not run |"), "{first}");
+        assert!(row(&first).ends_with("| yes | 0.2 s | **no** | not run | not run | not run | not run |"), "{first}");
         let second = text(&[(name(2), Some(String::new()))].into(), &first).unwrap();
-        assert!(row(&second).ends_with("| yes | 0.2 s | yes | not run | not run | not run |"), "{second}");
+        assert!(row(&second).ends_with("| yes | 0.2 s | yes | not run | not run | not run | not run |"), "{second}");
     }
 }

@@ -1,4 +1,4 @@
-use std::{path::Path, sync::mpsc, thread::JoinHandle};
+use std::{collections::BTreeMap, path::Path, sync::mpsc, thread::JoinHandle};
 
 use anyhow::{Context, anyhow};
 use futures::{StreamExt, TryStreamExt};
@@ -243,6 +243,27 @@ impl Api {
             let answer = api.create_token_request(&account, &PostParams::default(), &request).await?;
             Ok(answer.status.context("the TokenRequest response has no token")?.token)
         })
+    }
+
+    /// Returns `apiserver_request_total` by verb and resource. Reads of /metrics have no resource and are excluded.
+    pub fn request_counts(&self) -> anyhow::Result<BTreeMap<String, u64>> {
+        let metrics = self.text("/metrics")?;
+        let mut requests = BTreeMap::new();
+        for line in metrics.lines().filter(|l| l.starts_with("apiserver_request_total{")) {
+            let (labels, value) = line.rsplit_once(' ').context("a metric without a value")?;
+            let label = |name: &str| {
+                let start = labels.find(&format!(",{name}=\""))? + name.len() + 3;
+                labels[start..].split('"').next()
+            };
+            let resource = label("resource").unwrap_or_default();
+            if !resource.is_empty() {
+                let what = format!("{} {resource}", label("verb").unwrap_or_default());
+                #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a count")]
+                let count = value.parse::<f64>()? as u64;
+                *requests.entry(what).or_default() += count;
+            }
+        }
+        Ok(requests)
     }
 }
 

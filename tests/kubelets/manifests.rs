@@ -3,7 +3,6 @@
 use std::{fs, path::Path, thread, time::Duration};
 
 use anyhow::{Context, anyhow, ensure};
-use aya::programs::{SchedClassifier, TcAttachType};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::json;
 
@@ -67,7 +66,12 @@ pub(super) fn run(scope: &mut Scope) -> anyhow::Result<()> {
             "the agent on {} has (NoNewPrivs, Seccomp) = {confined:?}",
             node.name
         );
-        ensure!(programs(node)? == (true, 1), "unexpected programs on {}: {:?}", node.name, programs(node)?);
+        ensure!(
+            node.programs("eth0")?.counts() == [0, 1, 1],
+            "unexpected programs on {}: {:?}",
+            node.name,
+            node.programs("eth0")?
+        );
         // One map takes 1 MiB per CPU. Memory that is needed only during startup is freed shortly afterwards.
         let processors = aya::util::nr_cpus().map_err(|(file, error)| anyhow!("{file}: {error}"))? as u64;
         let allowed = MAX_MEMORY_MIB + processors.saturating_sub(4);
@@ -128,7 +132,7 @@ pub(super) fn plugin(scope: &mut Scope) -> anyhow::Result<()> {
         ensure!(ended == Some(0) && printed.contains(part), "monitor output lacks {part:?}: {printed}");
     }
     let (ended, printed) = with_traffic(&["capture", &address, "--count", "3"])?;
-    ensure!(ended == Some(0) && printed.contains("xdp of n"), "capture: {ended:?} {printed}");
+    ensure!(ended == Some(0) && printed.contains("tc-ingress of n"), "capture: {ended:?} {printed}");
     let mut report = kubernetes.cluster.lab.lan.command("sh");
     let archive = format!("'{}' announcer '{config}' report | tar -xzO", kubectl.display());
     let report = report.env("PATH", path).args(["-c", &archive]).output()?;
@@ -165,7 +169,12 @@ pub(super) fn removed(scope: &mut Scope) -> anyhow::Result<()> {
     kubernetes.kubectl(&["apply", "-k", &cleanup])?;
     kubernetes.rolled_out(SYSTEM, "daemonset/announcer-cleanup")?;
     for node in &kubernetes.cluster.lab.nodes {
-        ensure!(programs(node)? == (false, 0), "programs are still attached on {}: {:?}", node.name, programs(node)?);
+        ensure!(
+            node.programs("eth0")?.counts() == [0; 3],
+            "programs are still attached on {}: {:?}",
+            node.name,
+            node.programs("eth0")?
+        );
         let pins = files(&kubernetes.cluster.lab.bpffs(node));
         ensure!(pins.is_empty(), "objects are still pinned on {}: {pins:?}", node.name);
         let left = files(&kubernetes.machines[&node.name].path("run/announcer"));
@@ -203,13 +212,6 @@ pub(super) fn running(kubernetes: &Kubernetes, node: &Node, subcommand: &str) ->
             && read("cmdline").split('\0').skip(1).find(|word| !word.starts_with('-')) == Some(subcommand)
     };
     cgroups::processes(kubernetes.cluster.lab.run, &node.name).into_iter().filter(runs).collect()
-}
-
-/// Returns whether the node's interface has an XDP program, and the number of its tcx egress programs.
-fn programs(node: &Node) -> anyhow::Result<(bool, usize)> {
-    let link = node.namespace.text("ip -details link show dev eth0")?;
-    let tcx = node.namespace.run(|| SchedClassifier::query_tcx("eth0", TcAttachType::Egress))?;
-    Ok((link.contains("xdp"), tcx.1.len()))
 }
 
 fn files(directory: &Path) -> Vec<String> {

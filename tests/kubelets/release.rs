@@ -150,11 +150,11 @@ pub(super) fn ensure_removed(kubernetes: &Kubernetes) -> anyhow::Result<()> {
     let names = kubernetes.kubectl(&["get", "crds,clusterroles,namespaces", "--output=name"])?;
     ensure!(!names.contains("announcer"), "announcer objects remain in the cluster: {names}");
     for node in &kubernetes.cluster.lab.nodes {
-        let link = node.namespace.text("ip -details link show dev eth0")?;
+        let programs = node.programs("eth0")?;
         let tables = node.namespace.text("nft list tables")?;
         ensure!(
-            !link.contains("xdp") && !tables.contains("announcer"),
-            "XDP program or nftables table remains on {}: {link}{tables}",
+            programs.counts() == [0; 3] && !tables.contains("announcer"),
+            "BPF program or nftables table remains on {}: {programs:?} {tables}",
             node.name
         );
     }

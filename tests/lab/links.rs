@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use announcer_core::state::Mac;
 use anyhow::Context;
 
-use super::{Lab, Namespace, Node, PREFIX, namespace::ip_batch, network::routes_to_pods, reaper, xdp_pass};
+use super::{Lab, Namespace, Node, PREFIX, namespace::ip_batch, network::routes_to_pods, reaper};
 
 /// Bridge port states, from <linux/if_bridge.h>.
 const DISABLED: u8 = 0;
@@ -39,7 +39,7 @@ impl Lab {
     pub fn make_link(&self, node: &Node) -> anyhow::Result<()> {
         self.connect(std::slice::from_ref(&node.name))?;
         self.set_up_link(node)?;
-        xdp_pass::attach(self.run, &self.lan, std::slice::from_ref(&node.name))
+        self.prepare_port(&node.name)
     }
 
     /// Adds a second LAN interface, `eth1`, with an address but no route.
@@ -50,13 +50,13 @@ impl Lab {
         self.lan.ip(&[format!("link set {port} master br0 up")])?;
         node.namespace
             .ip(&[format!("addr add {address}/{PREFIX} dev eth1 noprefixroute"), "link set eth1 up".to_owned()])?;
-        xdp_pass::attach(self.run, &self.lan, &[port])
+        self.prepare_port(&port)
     }
 
-    /// Adds a veth port to the LAN host's bridge `switch`, and lets it receive frames from `XDP_TX`.
+    /// Adds a veth port to the LAN host's bridge `switch`.
     pub fn add_port(&self, switch: &str, port: &str) -> anyhow::Result<()> {
         self.lan.ip(&[format!("link set {port} master {switch} up")])?;
-        xdp_pass::attach(self.run, &self.lan, &[port.to_owned()])
+        self.prepare_port(port)
     }
 
     /// Changes the MAC address of a node's interface.
@@ -92,7 +92,7 @@ impl Lab {
         self.node_mut(number).namespace = made;
         self.connect(std::slice::from_ref(&name))?;
         self.set_up_node(self.node(number))?;
-        xdp_pass::attach(self.run, &self.lan, &[name])
+        self.prepare_port(&name)
     }
 
     fn node_mut(&mut self, number: u8) -> &mut Node {

@@ -5,7 +5,7 @@ use anyhow::{Context, bail};
 
 use super::{
     API_SERVER, GATEWAY, GATEWAY_V6, Namespace, PREFIX, PREFIX_V6, RunId, addresses::gateway_of, client_address,
-    guard::Guard, lan_v6, logs, namespace::ip_batch, node_address, node_mac, pod_address, pod_v6, reaper, xdp_pass,
+    guard::Guard, lan_v6, logs, namespace::ip_batch, node_address, node_mac, pod_address, pod_v6, reaper,
 };
 
 /// MAC address of the bridge, which acts as the LAN's router and hosts the API server.
@@ -58,7 +58,7 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Creates the namespaces, the bridge and the veth pairs. Requires root.
+    /// Creates the namespaces, the bridge and the veth pairs, with default offloads. Requires root.
     pub fn new(run: RunId, shape: Shape) -> anyhow::Result<Self> {
         if !nix::unistd::geteuid().is_root() {
             bail!("the lab creates network namespaces, which requires root");
@@ -90,11 +90,7 @@ impl Lab {
         }
         for (number, client) in (1..).zip(&lab.clients) {
             client.ip(&machine("eth0", client_address(number), None))?;
-            // XDP_TX loses the partial checksum state. Send complete checksums, as a physical NIC does.
-            client.text("ethtool -K eth0 tx off")?;
         }
-        let ports: Vec<String> = lab.nodes.iter().map(|n| n.name.clone()).collect();
-        xdp_pass::attach(run, &lab.lan, &ports)?;
         Ok(lab)
     }
 

@@ -75,8 +75,6 @@ impl Far {
             "route add default via 10.25.151.1".to_owned(),
             "route add default via fd00:25:151::1".to_owned(),
         ])?;
-        // Disable checksum offload, as for all lab clients.
-        client.text("ethtool -K eth0 tx off")?;
         lab.nodes.iter().try_for_each(Self::add_way_back)?;
         let v6 = Ipv6Addr::new(0xfd00, 0x25, 0x151, 0, 0, 0, 0, 0x101);
         Ok(Self { router: near, client, v4: Ipv4Addr::new(10, 25, 151, 101).into(), v6: v6.into() })

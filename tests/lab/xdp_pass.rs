@@ -1,5 +1,4 @@
-//! Attaches a no-op XDP program to the bridge's ports. A veth receives XDP_TX frames only if it has a native XDP
-//! program.
+//! Makes the lab's veth pairs behave like cables, for cases that force native XDP. All other cases use plain ones.
 
 use std::fs;
 
@@ -11,15 +10,37 @@ use aya::{
     programs::{Xdp, XdpMode, links::FdLink},
 };
 
-use super::{Namespace, RunId};
+use super::{Lab, Namespace, RunId};
+
+/// Name of the directory with the pinned links of the pass program.
+const PINS: &str = "lan";
+
+impl Lab {
+    /// Prepares the LAN for nodes with native XDP, including the switch ports that are added later.
+    ///
+    /// A veth receives `XDP_TX` frames only if it has a native XDP program, so the switch ports get one. XDP leaves
+    /// packets with partial checksums to tc, so the clients send complete ones, as a physical NIC does.
+    pub fn prepare_for_xdp(&self) -> anyhow::Result<()> {
+        for client in &self.clients {
+            client.text("ethtool -K eth0 tx off")?;
+        }
+        let ports: Vec<String> = self.nodes.iter().map(|node| node.name.clone()).collect();
+        attach(self.run, &self.lan, &ports)
+    }
+
+    /// Attaches the pass program to a new switch port, if [`Self::prepare_for_xdp`] has been called.
+    pub(super) fn prepare_port(&self, port: &str) -> anyhow::Result<()> {
+        if self.run.bpffs().join(PINS).exists() { attach(self.run, &self.lan, &[port.to_owned()]) } else { Ok(()) }
+    }
+}
 
 /// Attaches the XDP program `announcer_pass` to `ports` in native mode. The BPF links are pinned, so that the program
 /// stays attached if the lab is kept after this process exits.
-pub(super) fn attach(run: RunId, namespace: &Namespace, ports: &[String]) -> anyhow::Result<()> {
+fn attach(run: RunId, namespace: &Namespace, ports: &[String]) -> anyhow::Result<()> {
     if OBJECT.is_empty() {
         bail!("built without eBPF programs: run `cargo xtask setup`, then build again");
     }
-    let pins = run.bpffs().join("lan");
+    let pins = run.bpffs().join(PINS);
     fs::create_dir_all(&pins).with_context(|| format!("creating {}", pins.display()))?;
     namespace.run(|| {
         let mut loader = EbpfLoader::new();

@@ -27,7 +27,7 @@ pub(crate) enum Suite {
     Lab,
     /// Overlapping faults against real agents: fixed schedules, and a random one (--seed, --duration)
     Chaos,
-    /// The main lab cases in a range of node environments (opt-in; `lab` includes two cases in two of them)
+    /// The main lab cases in a range of node environments (opt-in; `lab` includes the most common ones)
     Environments,
     /// The datapath on other kernel versions, in virtual machines
     Vm,

@@ -120,5 +120,7 @@ pub struct LinkEntry {
 pub const LINK_PARTIAL_CHECKSUMS: u32 = 1 << 0;
 /// XDP is attached to this interface, so tc sees only the frames that XDP passes up.
 pub const LINK_XDP: u32 = 1 << 1;
+/// This interface is in use only because a VIP needs it. Only a restarted agent reads this flag.
+pub const LINK_ADDITIONAL: u32 = 1 << 2;
 
 plain!(CaptureFilter = 24, Runtime = 192, LinkEntry = 80, TablesHeader = 25_960);

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, fs, path::Path};
 
 /// The crate's top-level modules, in dependency order. A module may import only modules that are listed after it.
-const ORDER: [&str; 15] = [
+const ORDER: [&str; 16] = [
     "controller",
     "explain",
     "ipam",
@@ -14,6 +14,7 @@ const ORDER: [&str; 15] = [
     "health_check_node_port",
     "address_conflict",
     "dhcp",
+    "hook_selection",
     "state",
     "problem",
     "status_reason",

@@ -21,6 +21,7 @@ pub mod explain;
 pub mod forwarding;
 pub mod health;
 pub mod health_check_node_port;
+pub mod hook_selection;
 pub mod ipam;
 pub mod names;
 pub mod problem;

@@ -117,7 +117,7 @@ pub enum ProblemKind {
     BfdUnused,
     /// kube-proxy or Cilium is not ready on a node, which therefore takes over no VIP in passthrough mode.
     ProxyNotReady,
-    /// A third-party XDP program is attached to an interface.
+    /// Cilium's XDP program forwards an interface's Service traffic before announcer receives it.
     ForeignXdpProgram,
     /// The agent cannot listen on one of its ports.
     ListenFailed,

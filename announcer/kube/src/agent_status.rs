@@ -4,6 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use announcer_core::{
+    hook_selection::AttachReason,
     problem::Problem,
     state::{AttachMode, Condition, ConflictingHost, ForwardingMode, ForwardingSettings, Liveness, Mac, NodeState},
 };
@@ -107,8 +108,13 @@ pub struct LinkStatus {
     /// checksum is incomplete because of checksum offload.
     #[serde(default)]
     pub secondary_mode: Option<AttachMode>,
-    /// Name and ID of another application's XDP program on this interface, if that program forces announcer to use tc
-    /// instead of XDP.
+    /// Why the interface has this attach mode.
+    #[serde(default)]
+    pub attach_reason: Option<AttachReason>,
+    /// The reason as text, with the kernel's error or the restrictions that the mode puts on the interface.
+    #[serde(default)]
+    pub attach_detail: Option<String>,
+    /// Name and ID of another application's XDP program on this interface.
     #[serde(default)]
     pub occupant: Option<String>,
     pub addresses: Vec<String>,

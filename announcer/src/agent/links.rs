@@ -1,20 +1,18 @@
 //! Attaches the datapath to this node's interfaces, and detaches it from those that announcer no longer uses.
 
+use announcer_core::hook_selection::{AttachReason, Constraints};
 use announcer_core::problem::{ObjectKind, ProblemKind};
-use announcer_core::state::{BgpPeer, BgpPeerAddress, CiliumXdp, Link, Moment, prefixes::PrefixFilter};
+use announcer_core::state::{BgpPeer, BgpPeerAddress, Link, Moment, prefixes::PrefixFilter};
 use tracing::info;
 
 use super::{tick::Agent, xdp_turn};
-use crate::datapath::{
-    attach::{Attached, has_link},
-    may_have_partial_checksums,
-};
+use crate::datapath::attach::{Attached, has_link};
 
 /// The interface that Cilium creates on each node.
 const CILIUM_LINK: &str = "cilium_host";
 
 impl Agent {
-    /// Attaches the datapath to the interfaces that VIPs newly need. Returns the time after that slow step.
+    /// Attaches the datapath to the interfaces that VIPs newly need. Returns the time after that step.
     pub(super) fn select_links(&mut self, now: Moment) -> Moment {
         if !self.controller.select_links(now) {
             return now;
@@ -25,8 +23,11 @@ impl Agent {
 
     /// Detaches the datapath from interfaces that were removed or are no longer selected.
     pub(super) fn detach_from_lost_links(&mut self) {
-        for name in
-            self.datapath.attached().into_keys().filter(|name| !self.controller.state().links.contains_key(name))
+        for name in self
+            .datapath
+            .registered_links()
+            .into_iter()
+            .filter(|name| !self.controller.state().links.contains_key(name))
         {
             let state = self.controller.state();
             // Replies of other VIPs may still leave through the interface, and must be translated without a gap.
@@ -42,66 +43,59 @@ impl Agent {
         }
     }
 
-    /// Whether Cilium's acceleration is enabled while announcer's XDP program is still attached to an interface.
-    pub(super) fn holds_xdp_that_cilium_needs(&self) -> bool {
-        self.controller.state().cilium.xdp == CiliumXdp::Used
-            && self.datapath.attached().values().any(|mode| mode.is_xdp())
+    /// Whether an interface must change its hook in this node's next time slot.
+    pub(super) fn is_waiting_for_time_slot(&self) -> bool {
+        let mut attached = self.controller.state().links.keys().filter_map(|link| self.datapath.attachment(link));
+        attached.any(|attached| attached.reason == AttachReason::WaitingForTimeSlot)
     }
 
     /// Attaches the datapath to interfaces where it is missing or its attach mode must change.
     pub(super) fn attach(&mut self, now: Moment) {
-        let leave_xdp = self.controller.state().cilium.xdp.needs_xdp(has_link(CILIUM_LINK));
-        let modes = self.datapath.attached();
-        let has_xdp = |link: &str| modes.get(link).is_some_and(|mode| mode.is_xdp());
-        let is_due = |link: &String| leave_xdp == Some(has_xdp(link)) && !may_have_partial_checksums(link);
-        let nodes = &self.controller.state().nodes;
-        let is_turn = if leave_xdp == Some(true) {
-            xdp_turn::is_turn_to_release(&self.settings.node_name, nodes)
-        } else {
-            let names: Vec<&str> = nodes.keys().map(String::as_str).collect();
-            xdp_turn::is_turn_of(&self.settings.node_name, &names)
-        };
-        let additional = self.controller.state().additional_links.clone();
         // The number of interfaces is limited, so the default interface comes first.
         let links: Vec<Link> = self.controller.state().links_by_preference().cloned().collect();
         for link in &links {
-            let interface = ObjectKind::Interface.named(&link.name);
-            self.datapath.leave_xdp(match leave_xdp {
-                Some(leave) if is_turn || !is_due(&link.name) => leave,
-                // Nothing can be forwarded yet, and Cilium may need XDP.
-                None if !modes.contains_key(&link.name) => continue,
-                _ => !has_xdp(&link.name),
-            });
-            // Attaching or detaching native XDP resets many NICs, which the creation of a Service must not cause.
-            let avoids_xdp = additional.contains(&link.name) && !has_xdp(&link.name);
-            match if avoids_xdp { self.datapath.attach_to_tc(link) } else { self.datapath.attach(link) } {
-                Ok(mode) => {
-                    if link.attached != Some(mode) {
-                        info!(link = link.name, mode = mode.name(), "datapath attached");
-                        self.controller.set_attached(&link.name, Some(mode), now);
-                    }
-                    let attached = self.datapath.attachment(&link.name);
-                    // In DSR mode, Cilium preserves the client's source IP, so there is nothing to warn about.
-                    let uses_dsr = self.controller.state().cilium.uses_dsr;
-                    let attached = attached.filter(|attached| !(uses_dsr && attached.is_after_cilium()));
-                    let occupant = attached.and_then(|attached| describe_occupant(&link.name, attached));
-                    self.problems.set_for(ProblemKind::ForeignXdpProgram, &interface, occupant);
-                    self.problems.set_for(ProblemKind::AttachFailed, &interface, None::<String>);
+            self.attach_to(link, now);
+        }
+    }
+
+    fn attach_to(&mut self, link: &Link, now: Moment) {
+        let state = self.controller.state();
+        let cilium_needs_xdp = state.cilium.xdp.needs_xdp(has_link(CILIUM_LINK));
+        let constraints = Constraints {
+            cilium_needs_xdp,
+            is_additional: state.additional_links.contains(&link.name),
+            may_reset_link: xdp_turn::is_own_turn(state, cilium_needs_xdp == Some(true)),
+        };
+        let interface = ObjectKind::Interface.named(&link.name);
+        let before = self.datapath.attachment(&link.name).map(|attached| attached.reason);
+        match self.datapath.try_attach(link, constraints) {
+            Ok(None) => {}
+            Ok(Some(attached)) => {
+                if link.attached != Some(attached.mode) || before != Some(attached.reason) {
+                    info!(
+                        link = link.name,
+                        mode = attached.mode.name(),
+                        reason = attached.detail(),
+                        "datapath attached"
+                    );
                 }
-                Err(error) => {
-                    self.problems.set_for(ProblemKind::AttachFailed, &interface, Some(error));
-                    self.problems.set_for(ProblemKind::ForeignXdpProgram, &interface, None::<String>);
-                    // This node can no longer announce VIPs on this interface.
-                    if link.attached.is_some() && !self.datapath.is_in_place(&link.name) {
-                        self.controller.set_attached(&link.name, None, now);
-                    }
+                // In DSR mode, Cilium preserves the client's source IP, so there is nothing to warn about.
+                let warning = if state.cilium.uses_dsr { None } else { cilium_warning(&link.name, &attached) };
+                self.problems.set_for(ProblemKind::ForeignXdpProgram, &interface, warning);
+                self.problems.set_for(ProblemKind::AttachFailed, &interface, None::<String>);
+                self.controller.set_attached(&link.name, Some(attached.mode), now);
+            }
+            Err(error) => {
+                self.problems.set_for(ProblemKind::AttachFailed, &interface, Some(error));
+                self.problems.set_for(ProblemKind::ForeignXdpProgram, &interface, None::<String>);
+                // This node can no longer announce VIPs on this interface.
+                if !self.datapath.is_in_place(&link.name) {
+                    self.controller.set_attached(&link.name, None, now);
                 }
             }
         }
     }
-}
 
-impl Agent {
     /// Sends Router Solicitations if an IP pool uses an advertised IPv6 prefix, or if a BGP peer's address must be
     /// discovered on an interface.
     pub(super) fn solicit_routers(&mut self) {
@@ -118,19 +112,15 @@ impl Agent {
     }
 }
 
-/// Returns a warning if another XDP program is attached to the interface.
-fn describe_occupant(link: &str, attached: &Attached) -> Option<String> {
+/// Returns a warning if Cilium's XDP load balancer is attached to the interface.
+fn cilium_warning(link: &str, attached: &Attached) -> Option<String> {
+    if !attached.is_after_cilium() {
+        return None;
+    }
     let program = &attached.occupant.as_ref()?.description;
-    let advice = if attached.is_after_cilium() {
-        "; Cilium forwards Service traffic before announcer receives it, so pods see the client's source IP only \
-         if Cilium preserves it, as in its DSR mode. To let announcer forward the traffic, disable Cilium's \
-         loadBalancer.acceleration"
-    } else {
-        ""
-    };
-    let mode = attached.mode.name();
     Some(format!(
-        "interface {link} already has an XDP program ({program}), so announcer runs after that program in {mode} \
-         mode{advice}"
+        "Cilium's XDP program ({program}) on interface {link} forwards Service traffic before announcer receives it, so \
+         pods see the client's source IP only if Cilium preserves it, as in its DSR mode. To let announcer forward the \
+         traffic, disable Cilium's loadBalancer.acceleration"
     ))
 }

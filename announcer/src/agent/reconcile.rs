@@ -14,7 +14,7 @@ use announcer_core::{
     },
     health_check_node_port,
     problem::{ObjectKind, ProblemKind},
-    state::Moment,
+    state::{CiliumXdp, Moment},
 };
 use announcer_kube::failover::{Failover, MeasuredFrom};
 use announcer_node::map_sync::Refusal;
@@ -30,6 +30,9 @@ impl Agent {
     /// Reconciles this node and its API objects with the cluster state. Idempotent.
     pub(super) fn reconcile(&mut self, now: Moment) {
         let now = self.select_links(now);
+        if self.is_starting() {
+            return;
+        }
         self.detach_from_lost_links();
         self.solicit_routers();
         let started = Instant::now();
@@ -63,6 +66,13 @@ impl Agent {
         let after = self.clock.now();
         self.metrics.reconcile_seconds.observe(after.since(now).as_secs_f64());
         self.controller.on_reconciled(after.since(now), after);
+    }
+
+    /// Whether the first reconcile must wait. Without its programs, the agent would report the interfaces of an adopted
+    /// datapath as unusable and give up its VIPs. Without Cilium's settings, it would plan as if Cilium were absent.
+    fn is_starting(&self) -> bool {
+        self.controller.programmed_at().is_none()
+            && (self.datapath.is_loading() || self.controller.state().cilium.xdp == CiliumXdp::Unknown)
     }
 
     fn plan(&mut self, now: Moment) {

@@ -42,7 +42,7 @@ impl Agent {
             let is_reattached = |link: &str| detached.contains(link) && self.datapath.is_in_place(link);
             self.controller.on_reattached(is_reattached, &self.datapath);
             self.act();
-        } else if self.holds_xdp_that_cilium_needs() {
+        } else if self.is_waiting_for_time_slot() {
             // The periodic checks are too far apart to always fall into this node's time slot.
             self.attach(now);
         }

@@ -76,13 +76,8 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
         flows: settings.flows,
     })?
     .with_mode(settings.attach_mode);
-    let mut attached = datapath.attached();
-    // Interfaces that were selected for a VIP use tc, and must not be mistaken for that of a missing default route.
-    if attached.values().any(|mode| mode.is_xdp()) {
-        attached.retain(|_, mode| mode.is_xdp());
-    }
-    let served: BTreeSet<String> = attached.into_keys().collect();
-    let adopted = !served.is_empty();
+    let served: BTreeSet<String> = datapath.default_links().cloned().collect();
+    let adopted = !datapath.attached().is_empty();
     let bpf_events = BpfEvents::new(&datapath).context("cannot poll the datapath's event ring buffer")?;
     let (event_sender, state_events) = mpsc::channel::<StateEvent>(EVENT_CAPACITY);
     let link_watch = tokio::select! {

@@ -25,6 +25,7 @@ use super::{
     tick::Agent,
 };
 use crate::{
+    datapath::attach::Attached,
     datapath::sync::Counters,
     observe::{
         Query,
@@ -316,6 +317,8 @@ impl Agent {
                 up: link.up,
                 mode: link.attached.filter(|_| self.datapath.is_in_place(&link.name)),
                 secondary_mode: attached.and_then(|attached| attached.secondary_mode),
+                attach_reason: attached.map(|attached| attached.reason),
+                attach_detail: attached.map(Attached::detail),
                 occupant: attached
                     .and_then(|attached| attached.occupant.as_ref())
                     .map(|program| program.description.clone()),

@@ -1,6 +1,6 @@
 //! The agent's state, its event handling, and the work done in each iteration of the event loop.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use announcer_core::{
     controller::{self, Controller},
@@ -38,6 +38,9 @@ use crate::{
     peers,
     proxy_health::ProxyMonitor,
 };
+
+/// Interval between checks for the completion of a background load of BPF programs.
+const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The running agent: the controller, which makes the decisions, and the components that carry them out.
 pub(super) struct Agent {
@@ -145,7 +148,10 @@ impl Agent {
     /// Returns when the event loop must next wake up, even if no event arrives.
     pub(super) fn next_wakeup(&self) -> tokio::time::Instant {
         let now = self.clock.now();
-        let wakeup = self.controller.next_wakeup(now);
+        let mut wakeup = self.controller.next_wakeup(now);
+        if self.datapath.is_loading() {
+            wakeup = wakeup.min(Moment(now.0 + LOAD_POLL_INTERVAL));
+        }
         self.clock.instant(self.shutdown.next_check(now).map_or(wakeup, |at| at.min(wakeup)))
     }
 
@@ -174,6 +180,10 @@ impl Agent {
 
     /// Runs all work that is due.
     pub(super) fn tick(&mut self) {
+        if self.datapath.poll_load() {
+            self.attach(self.clock.now());
+            self.controller.reconcile_now(self.clock.now());
+        }
         let now = self.clock.now();
         self.update_probe_keys();
         if self.controller.tick(&self.datapath, now) {

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use announcer_core::state::Node;
+use announcer_core::state::{ClusterState, Kind, Node};
 use jiff::Timestamp;
 
 /// Length of the time slot in which a node may attach or detach XDP.
@@ -30,14 +30,21 @@ pub(crate) fn is_turn_of(node: &str, nodes: &[&str]) -> bool {
     is_turn_now(nodes.iter().take_while(|other| **other < node).count(), nodes.len().min(MAX_TURNS))
 }
 
-/// Whether `node` may detach XDP now because Cilium needs the hook.
-pub(crate) fn is_turn_to_release(node: &str, nodes: &BTreeMap<String, Node>) -> bool {
-    is_turn_now(release_rank(node, nodes), nodes.len().min(MAX_RELEASE_TURNS))
+/// Whether this node's agent may attach or detach XDP now. `is_for_cilium` selects the shorter schedule for releasing
+/// the hook to Cilium.
+///
+/// A node has no time slot until the Node list has arrived and contains the node.
+pub(super) fn is_own_turn(state: &ClusterState, is_for_cilium: bool) -> bool {
+    if !state.inputs.listed_kinds.contains(&Kind::Nodes) || !state.nodes.contains_key(&state.node_name) {
+        return false;
+    }
+    let max_turns = if is_for_cilium { MAX_RELEASE_TURNS } else { MAX_TURNS };
+    is_turn_now(rank(&state.node_name, &state.nodes), state.nodes.len().min(max_turns))
 }
 
-/// Returns the index of `node` in the order in which nodes release XDP. The etcd members come first, so that they get
+/// Returns the index of `node` in the order in which nodes change XDP. The etcd members come first, so that they get
 /// different time slots and keep their quorum.
-fn release_rank(node: &str, nodes: &BTreeMap<String, Node>) -> usize {
+fn rank(node: &str, nodes: &BTreeMap<String, Node>) -> usize {
     let lacks_labels = |object: &Node| ETCD_LABELS.map(|label| !object.labels.contains_key(label));
     let mut order: Vec<_> = nodes.iter().map(|(name, object)| (lacks_labels(object), name.as_str())).collect();
     order.sort_unstable();
@@ -87,6 +94,16 @@ mod tests {
     }
 
     #[test]
+    fn node_has_no_time_slot_before_it_is_listed() {
+        let mut state = ClusterState::new("n1");
+        assert!(!is_own_turn(&state, false) && !is_own_turn(&state, true));
+        state.inputs.listed_kinds.insert(Kind::Nodes);
+        assert!(!is_own_turn(&state, false));
+        state.nodes.insert("n1".to_owned(), Node::default());
+        assert!(is_own_turn(&state, false));
+    }
+
+    #[test]
     fn etcd_members_release_xdp_in_different_time_slots() {
         let members = ["n1", "n4", "n7"];
         for label in ETCD_LABELS {
@@ -94,7 +111,7 @@ mod tests {
             for member in members {
                 nodes.get_mut(member).unwrap().labels.insert(label.to_owned(), String::new());
             }
-            assert_eq!(members.map(|member| release_rank(member, &nodes) % MAX_RELEASE_TURNS), [0, 1, 2], "{label}");
+            assert_eq!(members.map(|member| rank(member, &nodes) % MAX_RELEASE_TURNS), [0, 1, 2], "{label}");
         }
     }
 

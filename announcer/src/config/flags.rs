@@ -30,7 +30,8 @@ pub struct Flags {
     #[arg(long, env = "ANNOUNCER_INTERFACE", value_name = "REGEX", value_delimiter = ',', value_parser = value::interface)]
     pub interface: Vec<LinkPattern>,
 
-    /// How to attach the datapath to network interfaces; auto tries native XDP, then tc [default: auto]
+    /// How to attach the datapath to network interfaces; auto uses native XDP on physical NICs that support it, and tc
+    /// elsewhere [default: auto]
     #[arg(long, env = "ANNOUNCER_ATTACH_MODE", value_enum)]
     pub attach_mode: Option<ModeSetting>,
 

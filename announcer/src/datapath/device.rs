@@ -1,26 +1,19 @@
-//! Device properties of an interface: driver, MTU, VLANs and VLAN offload.
+//! Device properties of an interface: driver, MTU, bond members, VLANs and VLAN offload.
 
 use std::{ffi::CStr, io, os::fd::AsRawFd};
 
 use socket2::{Domain, Socket, Type};
 
-// From <linux/sockios.h>, <linux/ethtool.h>, <linux/if_vlan.h>.
+// From <linux/sockios.h>, <linux/ethtool.h>.
 const SIOCETHTOOL: libc::Ioctl = 0x8946;
-const SIOCGIFVLAN: libc::Ioctl = 0x8982;
 const ETHTOOL_GDRVINFO: u32 = 3;
 const ETHTOOL_GFLAGS: u32 = 0x25;
 const ETHTOOL_SFLAGS: u32 = 0x26;
 const ETH_FLAG_RXVLAN: u32 = 1 << 8;
-const GET_VLAN_REALDEV_NAME_CMD: i32 = 8;
 
-/// Drivers that may deliver packets with partial checksums, because the sender is on the same host. The names are those
-/// that `ethtool -i` shows.
-const PARTIAL_CHECKSUM_DRIVERS: [&str; 9] =
-    ["veth", "virtio_net", "vmxnet3", "hv_netvsc", "vif", "tun", "macvlan", "bridge", "openvswitch"];
 /// Drivers of virtual interfaces that receive frames from another device. That device may already have stripped the
 /// VLAN tag, regardless of the virtual interface's `rx-vlan-offload` setting.
 const FORWARDING_DRIVERS: [&str; 3] = ["veth", "bonding", "team"];
-const VLAN_DRIVER: &str = "802.1Q VLAN Support";
 
 /// Mirrors the kernel's `struct ethtool_drvinfo`.
 #[repr(C)]
@@ -35,34 +28,6 @@ struct DriverInfo {
 struct EthtoolValue {
     command: u32,
     data: u32,
-}
-
-/// Mirrors the kernel's `struct vlan_ioctl_args`.
-#[repr(C)]
-struct VlanArgs {
-    command: i32,
-    link: [u8; 24],
-    lower: [u8; 24],
-    _quality: i16,
-}
-
-/// Whether frames with a partial L4 checksum may arrive on this interface. Returns false if the driver is unknown,
-/// because the interface is then assumed to be a physical NIC.
-#[must_use]
-pub fn may_have_partial_checksums(link: &str) -> bool {
-    let mut link = link.to_owned();
-    // A VLAN behaves like its parent interface. At most two VLANs are stacked.
-    for _ in 0..3 {
-        match driver(&link) {
-            Ok(driver) if driver == VLAN_DRIVER => match lower_link(&link) {
-                Ok(lower) => link = lower,
-                Err(_) => return false,
-            },
-            Ok(driver) => return PARTIAL_CHECKSUM_DRIVERS.contains(&driver.as_str()),
-            Err(_) => return false,
-        }
-    }
-    false
 }
 
 /// Returns an interface's name, or `interface <index>` if the interface no longer exists.
@@ -141,7 +106,14 @@ fn vlans_in(table: &str, link: &str) -> Vec<String> {
     columns.filter(|columns| columns.len() == 3 && columns[2] == link).map(|columns| columns[0].to_owned()).collect()
 }
 
-fn driver(link: &str) -> io::Result<String> {
+/// The member interfaces of a bond.
+pub(super) fn bond_members(bond: &str) -> Vec<String> {
+    let status = std::fs::read_to_string(format!("/proc/thread-self/net/bonding/{bond}")).unwrap_or_default();
+    status.lines().filter_map(|line| line.strip_prefix("Slave Interface: ")).map(str::to_owned).collect()
+}
+
+/// The name of the interface's driver, as `ethtool -i` shows it.
+pub(super) fn driver(link: &str) -> io::Result<String> {
     let mut info = DriverInfo { command: ETHTOOL_GDRVINFO, driver: [0; 32], _rest: [0; 160] };
     let mut request = link_request(link)?;
     request.ifr_ifru.ifru_data = (&raw mut info).cast();
@@ -173,18 +145,6 @@ unsafe fn ioctl(kind: libc::Ioctl, request: &mut libc::ifreq) -> io::Result<()> 
     Ok(())
 }
 
-/// The parent interface of a VLAN.
-fn lower_link(link: &str) -> io::Result<String> {
-    let mut args = VlanArgs { command: GET_VLAN_REALDEV_NAME_CMD, link: [0; 24], lower: [0; 24], _quality: 0 };
-    args.link.iter_mut().zip(name_bytes(link, 24)?).for_each(|(to, from)| *to = from);
-    let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
-    // SAFETY: `args` is a live vlan_ioctl_args, into which the kernel writes the parent's name.
-    if unsafe { libc::ioctl(socket.as_raw_fd(), SIOCGIFVLAN, &raw mut args) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    Ok(nul_terminated(&args.lower))
-}
-
 /// Returns the bytes of an interface name. Fails if the name and its NUL terminator do not fit in `size` bytes.
 fn name_bytes(link: &str, size: usize) -> io::Result<impl Iterator<Item = u8> + '_> {
     if link.len() < size { Ok(link.bytes()) } else { Err(io::ErrorKind::InvalidInput.into()) }
@@ -212,9 +172,9 @@ mod tests {
     }
 
     #[test]
-    fn unknown_interface_is_assumed_not_to_receive_partial_checksums() {
+    fn unknown_interface_has_no_driver_and_no_members() {
         for link in ["", "none", "a-name-that-is-far-too-long-for-a-link"] {
-            assert!(!may_have_partial_checksums(link));
+            assert!(driver(link).is_err() && bond_members(link).is_empty());
         }
     }
 }

@@ -1,4 +1,4 @@
-use std::{io, path::PathBuf};
+use std::{io, path::PathBuf, sync::Arc};
 
 use announcer_node::map_sync;
 
@@ -42,7 +42,7 @@ pub enum Error {
     NoLink { link: String },
     #[error(
         "interface {link} already has an XDP program ({program}) and supports only one; remove that program with \
-         `ip link set dev {link} xdp off`, or select other interfaces with --interface"
+         `ip link set dev {link} xdp off`, or set --attach-mode auto"
     )]
     LinkTaken { link: String, program: String },
     #[error(
@@ -52,6 +52,13 @@ pub enum Error {
     Port { link: String, kind: String, master: String },
     #[error("cannot attach XDP to interface {link}: {source}")]
     Attach { link: String, source: anyhow::Error },
+    #[error("cannot disable rx-vlan-offload on interface {link}, which hides VLAN tags from XDP")]
+    VlanOffload { link: String },
+    /// The stored error of an earlier attempt to load a program.
+    #[error(transparent)]
+    Load(Arc<Self>),
+    #[error("cannot start the thread that loads the BPF programs: {0}; check the pod's memory and PID limits")]
+    LoaderThread(io::Error),
     #[error(
         "cannot attach to {link}: announcer supports at most {most} interfaces per node; select fewer with \
          --interface"

@@ -15,12 +15,6 @@ use crate::{
     wait::wait_for,
 };
 
-/// Detaches the XDP_PASS programs that let the lab's veths receive XDP frames. They are unnecessary if no node uses
-/// XDP, and they make the kernel copy every packet.
-pub(super) fn without_xdp(lab: &Lab) -> Result<()> {
-    std::fs::remove_dir_all(lab.run.bpffs().join("lan")).context("cannot detach the XDP_PASS programs")
-}
-
 /// Sets up kube-proxy as the baseline for comparison. The VIP is assigned to the first node, whose kube-proxy nftables
 /// rules forward traffic between the client and the pod.
 ///

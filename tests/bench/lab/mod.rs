@@ -70,8 +70,8 @@ pub(super) fn run(options: &Options) -> Result<()> {
         datapath::start_by(ModeSetting::Clsact, false, &tc, 1, &[&pods[1]])?,
         datapath::start_by(ModeSetting::Native, true, &tunnels, 1, &[&pods[3]])?,
     ];
-    kernel::without_xdp(&tc)?;
-    kernel::without_xdp(&kernels)?;
+    xdp.prepare_for_xdp()?;
+    tunnels.prepare_for_xdp()?;
     kernel::set_up(&kernels, &pods[2])?;
     let path = |name, lab, pod, offload| Path { name, lab, pod, to: datapath::vip(), offload };
     let paths = [

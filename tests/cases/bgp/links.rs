@@ -43,8 +43,6 @@ fn start(cluster: &Cluster, far: &Far) -> anyhow::Result<Router> {
             format!("link set port{number} up"),
             format!("route add 10.25.170.{number} dev port{number}"),
         ])?;
-        // Without GRO, a veth does not receive frames that its peer sends with XDP.
-        far.router.text(&format!("ethtool -K port{number} gro on"))?;
         node.namespace.ip(&[
             "link set lo up".to_owned(),
             format!("addr add 10.25.170.{number}/32 dev lo"),

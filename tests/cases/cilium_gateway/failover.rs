@@ -108,7 +108,7 @@ fn move_leader(cluster: &Cluster, vips: &[IpAddr], node: &str) -> anyhow::Result
 
 pub(super) fn over_l2(scope: &mut Scope, flags: &'static [&'static str]) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape::default())?;
-    cluster.flags = flags;
+    cluster.set_flags(flags)?;
     cluster.start()?;
     cluster.api().apply(&objects::pool("lan-v6", json!([{"cidr": POOL_V6}])))?;
     cluster.pin_leader("n1")?;

@@ -37,7 +37,7 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         case.group("dual-stack").limit(120),
         survives("l2", |scope| failover::over_l2(scope, &[])),
-        survives("l2_and_tc", |scope| failover::over_l2(scope, &["--attach-mode", "tcx"])).long(),
+        survives("l2_and_xdp", |scope| failover::over_l2(scope, crate::cluster::NATIVE_XDP)).long(),
         survives("l2_and_tunnels", |scope| failover::over_l2(scope, &["--tunnel", "always"])).long(),
         survives("bgp", failover::over_bgp).long(),
         Case::new(Suite::Lab, "explain_finds_node_whose_envoy_does_not_reply", failover::explained).limit(300).long(),

@@ -101,7 +101,7 @@ pub(super) fn migrate(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(cluster.lease(SERVICES[1].1)?.is_none(), "announcer still serves the Service with Cilium's class");
     cluster.agents.values_mut().try_for_each(|agent| agent.terminate(WITHIN).map(drop))?;
     site.flags = None;
-    // Without its XDP program, announcer's datapath no longer receives the requests.
+    // Without its pinned programs, announcer's datapath no longer receives the requests.
     for node in &site.routed.cluster.lab.nodes {
         site.inside.run(&format!("rm -r '{}'/*", site.routed.cluster.lab.bpffs(node).display()))?;
     }

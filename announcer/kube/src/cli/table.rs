@@ -55,6 +55,17 @@ fn mode(link: &LinkStatus) -> String {
     [Some(mode), link.secondary_mode].into_iter().flatten().map(AttachMode::name).collect::<Vec<_>>().join(" + ")
 }
 
+/// Formats one line for each attached interface, with its hook and the reason for it.
+fn attach_reasons(links: &[LinkStatus]) -> String {
+    let mut out = String::new();
+    for link in links {
+        if let (Some(mode), Some(detail)) = (link.mode, &link.attach_detail) {
+            out += &format!("{} uses {} because {detail}.\n", link.name, if mode.is_xdp() { "XDP" } else { "tc" });
+        }
+    }
+    out
+}
+
 /// Formats the cluster status, as seen by one agent.
 pub fn status(status: &Status) -> String {
     let mut out = format!(
@@ -166,7 +177,7 @@ pub fn node(status: &Status) -> String {
     for map in &status.maps {
         maps.add_row([map.name.to_lowercase(), map.used.to_string(), map.capacity.to_string()]);
     }
-    let mut tables = vec![text(&links), text(&maps)];
+    let mut tables = vec![text(&links) + &attach_reasons(&status.links), text(&maps)];
     if !status.bgp.is_empty() {
         let mut sessions = table(&["BGP SESSION", "ROUTES", "PROBLEM"]);
         for session in &status.bgp {

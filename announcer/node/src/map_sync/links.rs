@@ -6,7 +6,7 @@ use announcer_core::{
     forwarding::{Forwarding, OwnLink},
     state::{AttachMode, Link},
 };
-use announcer_ebpf::abi::{Addr, LINK_PARTIAL_CHECKSUMS, LINK_XDP, LinkEntry, MAX_LINKS};
+use announcer_ebpf::abi::{Addr, LINK_ADDITIONAL, LINK_PARTIAL_CHECKSUMS, LINK_XDP, LinkEntry, MAX_LINKS};
 
 use super::{MapSync, journal::IndexJournal};
 use crate::map_sync::{Contents, Error, Store};
@@ -15,12 +15,11 @@ impl<S: Store> MapSync<S> {
     /// Writes an interface's BPF map entry before the datapath is attached, and returns its slot, or `None` if all
     /// slots are in use.
     ///
-    /// `partial_checksums` must be true if the interface may receive packets with partial checksums.
+    /// `flags` are the `LINK_*` flags that the interface has in any attach mode.
     ///
     /// # Errors
     /// Fails if the map or the index journal cannot be written.
-    pub fn add_link(&mut self, link: &Link, partial_checksums: bool) -> Result<Option<u32>, Error> {
-        let flags = if partial_checksums { LINK_PARTIAL_CHECKSUMS } else { 0 };
+    pub fn add_link(&mut self, link: &Link, flags: u32) -> Result<Option<u32>, Error> {
         let entry = entry(&OwnLink::from(link), link.index, flags);
         self.links.slot(&link.name, entry, &mut self.store, &mut self.journal)
     }
@@ -36,6 +35,11 @@ impl<S: Store> MapSync<S> {
     /// Records that programs of a previous agent run are still attached to the interface `name` with ifindex `index`.
     pub fn adopt_link(&mut self, name: &str, index: u32) {
         self.links.adopt_pinned(name, index);
+    }
+
+    /// Returns the names of all interfaces that have a slot, even if the datapath is not attached to them.
+    pub fn registered_links(&self) -> Vec<String> {
+        self.links.names().into_values().collect()
     }
 
     /// Frees the slot of a detached interface.
@@ -164,7 +168,7 @@ impl Links {
         }
         link.device_flags = entry.flags;
         if link.attached && link.entry.ifindex == entry.ifindex {
-            entry.flags |= link.entry.flags;
+            entry.flags |= link.entry.flags & !LINK_ADDITIONAL;
         }
         if link.entry != entry {
             store.set_link(slot, &entry)?;

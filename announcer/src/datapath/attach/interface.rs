@@ -5,13 +5,17 @@ use std::{
     io,
 };
 
+use announcer_core::hook_selection::DeviceClass;
+
 use super::rtnetlink::request;
+use crate::datapath::device;
 
 // From <linux/rtnetlink.h>, <linux/if_link.h>.
 const RTM_NEWLINK: u16 = 16;
 const RTM_GETLINK: u16 = 18;
 const IFLA_MASTER: u16 = 10;
 const IFLA_LINKINFO: u16 = 18;
+const IFLA_INFO_KIND: u16 = 1;
 const IFLA_INFO_SLAVE_KIND: u16 = 4;
 const IFLA_XDP: u16 = 43;
 const IFLA_XDP_ATTACHED: u16 = 2;
@@ -29,6 +33,8 @@ const TRAFFIC_MASTERS: [&str; 3] = ["bridge", "bond", "team"];
 /// The attributes of an interface that affect how the datapath is attached to it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Interface {
+    /// The kind of a software device, such as `veth`. `None` for a NIC.
+    kind: Option<String>,
     /// ID of the attached XDP program.
     pub(super) xdp: Option<u32>,
     /// Whether the attached XDP program runs in generic mode.
@@ -62,10 +68,29 @@ impl Interface {
         let xdp = attribute(attributes, IFLA_XDP).unwrap_or_default();
         let info = attribute(attributes, IFLA_LINKINFO).unwrap_or_default();
         Self {
+            kind: text(attribute(info, IFLA_INFO_KIND)),
             xdp: number(attribute(xdp, IFLA_XDP_PROG_ID)),
             generic: attribute(xdp, IFLA_XDP_ATTACHED) == Some(&[XDP_ATTACHED_SKB]),
             master: number(attribute(attributes, IFLA_MASTER)).zip(text(attribute(info, IFLA_INFO_SLAVE_KIND))),
         }
+    }
+
+    /// Whether an XDP program runs in the interface's driver.
+    pub(super) fn has_native_xdp(&self) -> bool {
+        self.xdp.is_some() && !self.generic
+    }
+
+    /// Returns the class of this interface's device or, for a bond, of each member. `name` is the interface's name.
+    pub(super) fn devices(&self, name: &str) -> Vec<DeviceClass> {
+        if self.kind.as_deref() != Some("bond") {
+            return vec![self.class(name)];
+        }
+        let members = device::bond_members(name);
+        members.iter().filter_map(|member| Some(Self::read(index_of(member)?).ok()?.class(member))).collect()
+    }
+
+    fn class(&self, name: &str) -> DeviceClass {
+        DeviceClass::of(&device::driver(name).unwrap_or_default(), self.kind.as_deref())
     }
 
     /// Index and kind of the master device that receives this interface's traffic.

@@ -7,10 +7,12 @@
 //! - tc ingress, which handles the rest. It also hides node-to-node frames from later programs, such as Cilium's.
 //!   Packets delivered by XDP are already addressed to a pod, so none is processed twice.
 //!
-//! tc ingress handles everything if XDP is unsupported, is used by another program, or would not see the interface's
-//! VLAN tags. Generic XDP is used only on request, because it disables GRO for all of the node's traffic.
+//! Without XDP, tc ingress handles everything. [`hook_selection`] decides whether an interface uses XDP. Generic XDP is
+//! used only on request, because it disables GRO for all of the node's traffic.
 
 mod interface;
+mod plan;
+mod programs;
 mod removal;
 pub mod reply_link;
 mod rtnetlink;
@@ -25,28 +27,38 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use announcer_core::state::{AttachMode, Link};
+use announcer_core::{
+    hook_selection::{self, DeviceClass},
+    state::{AttachMode, Link},
+};
 use aya::programs::links::{FdLink, PinnedLink};
 use tracing::info;
 
 use self::{
-    interface::{Interface, describe_program, index_of, name_of},
+    interface::{Interface, index_of},
     removal::LoweredMtu,
     tc::Hook,
 };
-use super::{Error, Pins, device::may_have_partial_checksums, error::os_error, packet_log, sys};
+pub(super) use self::{plan::Plan, programs::Loader};
+pub use self::{
+    plan::{Attached, XdpProgram},
+    programs::Programs,
+};
+use super::{Error, Pins, error::os_error, sys};
 
 /// The hook to attach the datapath to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ModeSetting {
-    /// Native XDP if the driver supports it, otherwise tc.
+    /// Native XDP on physical NICs that support it, otherwise tc.
     #[default]
     Auto,
     /// Native (driver) XDP only.
     Native,
     /// Generic XDP, which works with any driver.
     Generic,
+    /// tc ingress, with tcx if the kernel supports it, otherwise with clsact.
+    Tc,
     /// tc ingress with a tcx link (requires Linux 6.6).
     Tcx,
     /// tc ingress with a clsact filter.
@@ -54,151 +66,20 @@ pub enum ModeSetting {
 }
 
 impl ModeSetting {
-    pub(super) fn takes_xdp(self) -> bool {
-        matches!(self, Self::Auto | Self::Native | Self::Generic)
-    }
-}
-
-/// How the datapath is attached to an interface.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Attached {
-    /// The first hook that handles incoming frames.
-    pub mode: AttachMode,
-    /// The attach mode of the tc ingress program, if that program runs in addition to the XDP program. `None` if `mode`
-    /// is already a tc mode.
-    pub secondary_mode: Option<AttachMode>,
-    /// A third-party XDP program, which sees frames before announcer does.
-    pub occupant: Option<XdpProgram>,
-}
-
-impl Attached {
-    /// Whether Cilium's XDP load balancer runs before announcer on this interface. If so, Cilium handles the traffic of
-    /// every Service that it knows about.
-    #[must_use]
-    pub fn is_after_cilium(&self) -> bool {
-        self.occupant.as_ref().is_some_and(|program| program.description.starts_with("cil_xdp"))
-    }
-
-    /// Rechecks whether a third-party XDP program is attached to the interface with this index.
-    pub fn update_occupant(&mut self, index: u32) {
-        let id = if self.mode.is_xdp() { None } else { Interface::read(index).ok().and_then(|link| link.xdp) };
-        if self.occupant.as_ref().map(|program| program.id) != id {
-            self.occupant = id.map(|id| XdpProgram { id, description: describe_program(id) });
+    /// Returns the hook that this setting forces, if any.
+    fn hook(self) -> Option<hook_selection::Hook> {
+        match self {
+            Self::Auto => None,
+            Self::Native | Self::Generic => Some(hook_selection::Hook::Xdp),
+            Self::Tc | Self::Tcx | Self::Clsact => Some(hook_selection::Hook::Tc),
         }
     }
-}
 
-/// An XDP program that is not announcer's.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct XdpProgram {
-    id: u32,
-    /// The program's name and ID, for messages.
-    pub description: String,
-}
-
-/// Options for attaching the datapath to an interface.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AttachOptions {
-    pub mode: ModeSetting,
-    /// Whether to leave the XDP hook free for another program on this node. Applies only to [`ModeSetting::Auto`].
-    pub leave_xdp: bool,
-}
-
-/// Interface properties that affect the choice of attach mode. When they change, the datapath must be reattached.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Conditions {
-    mtu: u32,
-    hides_vlan_tags: bool,
-}
-
-impl Conditions {
-    #[must_use]
-    pub fn of(link: &Link) -> Self {
-        Self { mtu: link.mtu, hides_vlan_tags: vlan_offload::hides_tags(&link.name) }
+    /// Returns the mode in which XDP is attached. Drivers without multi-buffer support accept the multi-buffer program
+    /// too, but limit the MTU.
+    fn xdp_mode(self) -> AttachMode {
+        if self == Self::Generic { AttachMode::Generic } else { AttachMode::NativeFrags }
     }
-}
-
-/// Attaches the datapath to an interface.
-///
-/// The egress program is attached first, so that replies can be translated as soon as the ingress program accepts a
-/// flow. `programs` returns the eBPF object for the interface's slot.
-///
-/// # Errors
-/// Fails if the interface no longer exists, is a bridge or bond port, or supports none of the attach modes that
-/// `options` allows. Also fails if the kernel rejects a program.
-pub fn attach(
-    pins: &Pins,
-    programs: impl FnOnce() -> Result<aya::Ebpf, Error>,
-    link: &Link,
-    options: AttachOptions,
-) -> Result<Attached, Error> {
-    let interface = Interface::read(link.index).map_err(|source| match source.raw_os_error() {
-        Some(libc::ENODEV) => Error::NoLink { link: link.name.clone() },
-        _ => Error::Kernel { what: format!("reading interface {}", link.name), source: source.into() },
-    })?;
-    if let Some((index, kind)) = interface.traffic_master() {
-        let master = name_of(*index).unwrap_or_else(|| format!("with index {index}"));
-        return Err(Error::Port { link: link.name.clone(), kind: kind.clone(), master });
-    }
-    let mut object = programs()?;
-    packet_log::follow(&mut object, &link.name);
-    let dir = pins.link(&link.name);
-    std::fs::create_dir_all(&dir).map_err(|source| Error::File { path: dir.clone(), source })?;
-    tc::attach(&mut object, Hook::Egress, link, &dir, options.mode)?;
-    let attached = attach_ingress(&mut object, link, &interface, &dir, options);
-    if attached.is_err() && !has_ingress(&dir) {
-        // Leave no program on an interface that is not served.
-        tc::remove(Hook::Egress, &link.name, &dir)?;
-        let _not_empty: io::Result<()> = std::fs::remove_dir(&dir);
-    }
-    attached
-}
-
-fn attach_ingress(
-    object: &mut aya::Ebpf,
-    link: &Link,
-    interface: &Interface,
-    dir: &Path,
-    options: AttachOptions,
-) -> Result<Attached, Error> {
-    let takes_xdp = options.mode.takes_xdp();
-    let had_ingress = has_ingress(dir);
-    // tc ingress comes before XDP, which leaves some frames to it.
-    let tc_setting = if takes_xdp { ModeSetting::Auto } else { options.mode };
-    let tc_mode = tc::attach(object, Hook::Ingress, link, dir, tc_setting)?;
-    if !takes_xdp {
-        info!(link = link.name, setting = ?options.mode, "XDP is disabled by configuration; using tc ingress");
-    } else if options.leave_xdp && options.mode == ModeSetting::Auto {
-        info!(link = link.name, "using tc ingress: this is an additional interface, or XDP is left to Cilium");
-    } else if vlan_offload::always_hides_tags(&link.name) {
-        info!(link = link.name, "using tc ingress: VLAN offload on this interface hides VLAN tags from XDP");
-    } else {
-        match xdp::attach(object, link, interface, &xdp_pin(dir), options.mode) {
-            // Do this last, because some NICs reset when the offload changes.
-            Ok(mode) if vlan_offload::disable(&link.name, dir) => {
-                return Ok(Attached { mode, secondary_mode: Some(tc_mode), occupant: None });
-            }
-            Ok(_) => info!(
-                link = link.name,
-                "falling back to tc ingress: VLAN offload cannot be disabled and hides VLAN tags from XDP"
-            ),
-            Err(refused @ (Error::LinkTaken { .. } | Error::Attach { .. })) if options.mode == ModeSetting::Auto => {
-                info!(link = link.name, reason = %refused, "cannot attach XDP; falling back to tc ingress");
-            }
-            Err(error) => {
-                if !had_ingress {
-                    tc::remove(Hook::Ingress, &link.name, dir)?;
-                }
-                return Err(error);
-            }
-        }
-    }
-    // Detach an earlier run's XDP program only after tc ingress is attached.
-    unpin(&xdp_pin(dir))?;
-    vlan_offload::restore(&link.name, dir);
-    let mut attached = Attached { mode: tc_mode, secondary_mode: None, occupant: None };
-    attached.update_occupant(link.index);
-    Ok(attached)
 }
 
 /// Whether this thread's network namespace has an interface with this name.
@@ -210,15 +91,15 @@ pub fn has_link(name: &str) -> bool {
 /// Whether the XDP program pinned in `dir` runs in native mode on a physical NIC. Detaching such a program may take the
 /// NIC's link down for several seconds.
 pub(super) fn has_xdp_on_physical_nic(link: &str, dir: &Path) -> bool {
-    let in_driver = |index| Interface::read(index).is_ok_and(|link| link.xdp.is_some() && !link.generic);
-    xdp_pin(dir).exists() && index_of(link).is_some_and(in_driver) && !may_have_partial_checksums(link)
+    let Some(Ok(interface)) = index_of(link).map(Interface::read) else { return false };
+    xdp_pin(dir).exists() && interface.has_native_xdp() && interface.devices(link).contains(&DeviceClass::Physical)
 }
 
 /// Whether the datapath is still attached to the interface in the way that `attached` describes. Another process may
 /// have detached the BPF programs or removed their pins.
 #[must_use]
-pub fn is_in_place(pins: &Pins, link: &str, index: u32, attached: &Attached) -> bool {
-    let dir = pins.link(link);
+pub fn is_in_place(pins: &Pins, link: &str, attached: &Attached) -> bool {
+    let (dir, index) = (pins.link(link), attached.ifindex());
     (!attached.mode.is_xdp() || is_attached_to(&xdp_pin(&dir), index))
         && Hook::ALL.into_iter().all(|hook| tc::is_attached(hook, index, &dir))
 }
@@ -248,8 +129,7 @@ pub fn detach(pins: &Pins, link: &str) -> Result<(), Error> {
 pub(super) fn detach_all(layout: u32, link: &str, dir: &Path) -> Result<Vec<PathBuf>, Error> {
     let existing = |pins: Vec<PathBuf>| -> Vec<PathBuf> { pins.into_iter().filter(|pin| pin.exists()).collect() };
     let mut removed = existing(vec![xdp_pin(dir)]);
-    unpin(&xdp_pin(dir))?;
-    vlan_offload::restore(link, dir);
+    xdp::detach(link, dir)?;
     for hook in Hook::ALL {
         removed.extend(existing(vec![hook.link_pin(dir), hook.filter_pin(dir)]));
         tc::remove_of_layout(layout, hook, link, dir)?;
@@ -313,10 +193,6 @@ fn adopt_pinned(pin: &Path, ifindex: u32) -> Result<Option<FdLink>, Error> {
             Ok(None)
         }
     }
-}
-
-fn missing_program(name: &str) -> Error {
-    Error::Kernel { what: format!("program {name}"), source: anyhow::anyhow!("not found in the eBPF object") }
 }
 
 /// Maps the error to [`Error::NoLink`] if the interface no longer exists.

@@ -17,6 +17,17 @@ const LOWERED_MTU: u32 = 1_500;
 /// actual limit is slightly higher.
 const LARGEST_SAFE_MTU: u32 = 3_500;
 
+/// Returns the name and MTU of the interface with this index, if it has an XDP program and the bug applies at that MTU.
+pub(super) fn excessive_mtu(index: u32) -> Option<(String, u32)> {
+    let is_old = KernelVersion::current().is_ok_and(|version| version < KernelVersion::new(6, 3, 0));
+    if !is_old || !Interface::read(index).is_ok_and(|link| link.has_native_xdp()) {
+        return None;
+    }
+    let link = name_of(index)?;
+    let mtu = device::mtu(&link).ok()?;
+    (mtu > LARGEST_SAFE_MTU && device::is_virtio(&link)).then_some((link, mtu))
+}
+
 /// A guard that restores the original MTUs of the listed interfaces when it is dropped.
 #[derive(Debug)]
 pub(super) struct LoweredMtu(Vec<(String, u32)>);
@@ -25,16 +36,7 @@ impl LoweredMtu {
     /// Lowers the MTU of the interface with this index if the driver cannot detach the XDP program at the current MTU.
     /// Returns `None` if the MTU was not changed.
     pub(super) fn for_removal(index: u32) -> Option<Self> {
-        let is_old = KernelVersion::current().is_ok_and(|version| version < KernelVersion::new(6, 3, 0));
-        let in_driver = |link: &Interface| link.xdp.is_some() && !link.generic;
-        if !is_old || !Interface::read(index).is_ok_and(|link| in_driver(&link)) {
-            return None;
-        }
-        let link = name_of(index)?;
-        let mtu = device::mtu(&link).ok().filter(|mtu| *mtu > LARGEST_SAFE_MTU)?;
-        if !device::is_virtio(&link) {
-            return None;
-        }
+        let (link, mtu) = excessive_mtu(index)?;
         // The kernel also lowers the MTUs of the interface's VLANs, and does not restore them.
         let vlans =
             device::vlans_on(&link).into_iter().filter_map(|vlan| device::mtu(&vlan).ok().map(|mtu| (vlan, mtu)));

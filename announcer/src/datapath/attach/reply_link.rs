@@ -7,30 +7,29 @@ use std::{fs, io, path::Path};
 
 use announcer_core::state::Link;
 
-use super::{Hook, ModeSetting, index_of, tc};
-use crate::datapath::{Cleaned, Error, Pins, Sizes, load::load};
+use super::{Hook, ModeSetting, Programs, index_of, tc};
+use crate::datapath::{Cleaned, Error, Pins};
 
 /// Attaches the egress program to an interface that carries only replies to clients, or replaces the program from a
 /// previous agent run.
 ///
-/// `slot` is the datapath's index of an interface that receives load-balanced traffic. Tunnelled packets use that
-/// interface's address as their source IP.
+/// `programs` are those of an interface that receives load-balanced traffic. Tunnelled packets use that interface's
+/// address as their source IP.
 ///
 /// # Errors
 /// Fails if the interface no longer exists or the kernel rejects the program.
-pub fn attach(pins: &Pins, sizes: Sizes, slot: u32, link: &Link) -> Result<(), Error> {
-    let mut object = load(pins, sizes, &[("LINK", slot)])?;
+pub fn attach(pins: &Pins, programs: &mut Programs, link: &Link) -> Result<(), Error> {
     let dir = pins.reply_link(&link.name);
     fs::create_dir_all(&dir).map_err(|source| Error::File { path: dir.clone(), source })?;
-    tc::attach(&mut object, Hook::Egress, link, &dir, ModeSetting::Auto).map(drop)
+    tc::attach(programs, Hook::Egress, link, &dir, ModeSetting::Auto).map(drop)
 }
 
 /// During an upgrade, attaches the new egress program to the named interface. The new program runs before the egress
 /// program of the version that is being replaced.
-pub(in crate::datapath) fn take_over(pins: &Pins, sizes: Sizes, name: &str) -> Result<(), Error> {
+pub(super) fn take_over(pins: &Pins, programs: &mut Programs, name: &str) -> Result<(), Error> {
     // The interface may no longer exist.
     let Some(index) = index_of(name) else { return Ok(()) };
-    attach(pins, sizes, 0, &Link { name: name.to_owned(), index, ..Link::default() })
+    attach(pins, programs, &Link { name: name.to_owned(), index, ..Link::default() })
 }
 
 /// Whether the egress program is still attached to the interface.

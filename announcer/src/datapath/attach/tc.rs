@@ -9,18 +9,15 @@ use std::path::{Path, PathBuf};
 
 use announcer_core::state::{AttachMode, Link};
 use announcer_ebpf::abi::{LAYOUT_VERSION, program};
-use aya::{
-    Ebpf,
-    programs::{
-        Link as _, LinkOrder, ProgramError, SchedClassifier, TcAttachType,
-        links::FdLink,
-        tc::{NlOptions, SchedClassifierLink, TcAttachOptions, TcError, TcHandle, qdisc_add_clsact},
-    },
+use aya::programs::{
+    Link as _, LinkOrder, ProgramError, SchedClassifier, TcAttachType,
+    links::FdLink,
+    tc::{NlOptions, SchedClassifierLink, TcAttachOptions, TcError, TcHandle, qdisc_add_clsact},
 };
 use tracing::warn;
 
-use super::{ModeSetting, adopt_pinned, is_attached_to, missing_program, no_link, rtnetlink, unpin};
-use crate::datapath::{Error, error::os_error, load_tail_calls, sys};
+use super::{ModeSetting, Programs, adopt_pinned, is_attached_to, no_link, rtnetlink, unpin};
+use crate::datapath::{Error, error::os_error, sys};
 
 /// Priority of announcer's tc filters; 1 is the highest. Among filters with equal priority, the newest runs first.
 const PRIORITY: u16 = 1;
@@ -40,7 +37,7 @@ pub(in crate::datapath) enum Hook {
 impl Hook {
     pub(super) const ALL: [Self; 2] = [Self::Ingress, Self::Egress];
 
-    fn program(self) -> &'static str {
+    pub(super) fn program(self) -> &'static str {
         match self {
             Self::Ingress => program::INGRESS,
             Self::Egress => program::EGRESS,
@@ -71,29 +68,15 @@ impl Hook {
     }
 }
 
-/// Loads the hook's program into the kernel, unless it is already loaded.
-pub(super) fn load_program(object: &mut Ebpf, hook: Hook) -> Result<&mut SchedClassifier, Error> {
-    if hook == Hook::Egress {
-        load_tail_calls(object)?;
-    }
-    let name = hook.program();
-    let program: &mut SchedClassifier =
-        object.program_mut(name).and_then(|program| program.try_into().ok()).ok_or_else(|| missing_program(name))?;
-    match program.load() {
-        Ok(()) | Err(ProgramError::AlreadyLoaded) => Ok(program),
-        Err(error) => Err(Error::of_bpf(format!("loading program {name}"), error)),
-    }
-}
-
 /// Attaches the hook's program to an interface, or replaces the program from a previous agent run.
 pub(super) fn attach(
-    object: &mut Ebpf,
+    programs: &mut Programs,
     hook: Hook,
     link: &Link,
     dir: &Path,
     setting: ModeSetting,
 ) -> Result<AttachMode, Error> {
-    let program = load_program(object, hook)?;
+    let program = programs.tc(hook)?;
     if setting != ModeSetting::Clsact {
         match attach_tcx(program, hook, link, &hook.link_pin(dir)) {
             Ok(()) => {
@@ -134,11 +117,6 @@ fn has_filter(hook: Hook, index: u32) -> bool {
     rtnetlink::request((RTM_GETTFILTER, RTM_NEWTFILTER), &request).is_ok()
 }
 
-/// Detaches the hook's program from an interface, whether tcx or clsact. Returns whether it was attached.
-pub(super) fn remove(hook: Hook, link: &str, dir: &Path) -> Result<bool, Error> {
-    remove_of_layout(LAYOUT_VERSION, hook, link, dir)
-}
-
 /// Detaches the hook's program for version `layout` of the BPF map layout. `dir` is the directory in which the program
 /// is pinned. Returns whether the program was attached.
 pub(super) fn remove_of_layout(layout: u32, hook: Hook, link: &str, dir: &Path) -> Result<bool, Error> {
@@ -161,7 +139,9 @@ fn attach_tcx(program: &mut SchedClassifier, hook: Hook, link: &Link, pin: &Path
     if let Some(found) = adopt_pinned(pin, link.index)? {
         if is_first(&found, hook, link) {
             let replaced = found.try_into().map_err(|error| Error::of_bpf(what("adopting"), error)).and_then(|found| {
-                program.attach_to_link(found).map_err(|error| Error::of_bpf(what("replacing"), error))
+                // Only the pin may keep the link alive, so close the descriptor that the program would retain.
+                let replaced = program.attach_to_link(found).and_then(|id| program.take_link(id));
+                replaced.map_err(|error| Error::of_bpf(what("replacing"), error))
             });
             match replaced {
                 Ok(_) => return Ok(()),

@@ -13,19 +13,20 @@ use std::{
 
 use announcer_core::state::{AttachMode, Link, Mac};
 use announcer_ebpf::abi::LinkEntry;
-use aya::Ebpf;
-use tracing::debug;
+use tracing::{debug, warn};
 
 use super::{
-    AttachOptions, Hook, Interface, ModeSetting, attach_ingress, attached_ifindex, name_of, tc, vlan_offload, xdp,
+    Hook, Interface, ModeSetting, Programs, attached_ifindex, interface::name_of, reply_link, tc, vlan_offload, xdp,
     xdp_pin,
 };
-use crate::datapath::{Error, Pins, Sizes, load::load};
+use crate::datapath::{Error, Pins, Sizes};
 
 /// The upgrade of one interface: the new programs, which are loaded but not yet attached, and the pin directories of
 /// the old and new programs.
 pub(in crate::datapath) struct LinkUpgrade {
-    object: Ebpf,
+    programs: Programs,
+    /// The mode of the XDP program that is being replaced, if there is one.
+    xdp: Option<AttachMode>,
     /// The interface's index in the `TABLES` map, which is compiled into its XDP and tc programs.
     slot: u32,
     link: Link,
@@ -58,8 +59,11 @@ pub(in crate::datapath) fn load_all(
         let Some(slot) = links.iter().position(|link| link.ifindex == index) else { continue };
         // The interface may have been deleted or renamed.
         let (Some(name), Ok(interface)) = (name_of(index), Interface::read(index)) else { continue };
-        let mut upgrade = LinkUpgrade {
-            object: load(pins, sizes, &[("LINK", slot as u32)])?,
+        let has_xdp = others.iter().chain([pins]).any(|layout| xdp_pin(&layout.link(&pinned)).exists());
+        let xdp = has_xdp.then_some(if interface.generic { AttachMode::Generic } else { AttachMode::NativeFrags });
+        upgrades.push(LinkUpgrade {
+            programs: Programs::load(pins, sizes, slot as u32, &name, xdp)?,
+            xdp,
             slot: slot as u32,
             interface,
             own_dir: pins.link(&name),
@@ -74,9 +78,7 @@ pub(in crate::datapath) fn load_all(
                 gateways: Vec::new(),
                 attached: None,
             },
-        };
-        upgrade.load()?;
-        upgrades.push(upgrade);
+        });
     }
     Ok(upgrades)
 }
@@ -88,23 +90,8 @@ impl LinkUpgrade {
     }
 
     /// Returns the interface's slot and its loaded programs.
-    pub(in crate::datapath) fn into_programs(self) -> (u32, Ebpf) {
-        (self.slot, self.object)
-    }
-
-    /// Loads the interface's new programs into the kernel. This is done before any program is replaced, because the BPF
-    /// verifier is slow.
-    fn load(&mut self) -> Result<(), Error> {
-        tc::load_program(&mut self.object, Hook::Egress)?;
-        if self.has_pin(|dir| Hook::Ingress.link_pin(dir)) || self.has_pin(|dir| Hook::Ingress.filter_pin(dir)) {
-            tc::load_program(&mut self.object, Hook::Ingress)?;
-        }
-        if self.has_pin(xdp_pin) {
-            let mode = if self.interface.generic { AttachMode::Generic } else { AttachMode::NativeFrags };
-            // Whether the driver supports multi-buffer packets shows only when the program is attached.
-            xdp::load_program(&mut self.object, mode)?;
-        }
-        Ok(())
+    pub(in crate::datapath) fn into_programs(self) -> (u32, Programs) {
+        (self.slot, self.programs)
     }
 
     /// Whether a pin exists in any of this interface's pin directories (one for each BPF map layout version). `pin`
@@ -119,7 +106,15 @@ impl LinkUpgrade {
     /// Fails if the interface no longer exists or rejects the program.
     pub(in crate::datapath) fn attach_egress(&mut self) -> Result<(), Error> {
         fs::create_dir_all(&self.own_dir).map_err(|source| Error::File { path: self.own_dir.clone(), source })?;
-        tc::attach(&mut self.object, Hook::Egress, &self.link, &self.own_dir, ModeSetting::Auto).map(drop)
+        tc::attach(&mut self.programs, Hook::Egress, &self.link, &self.own_dir, ModeSetting::Auto).map(drop)
+    }
+
+    /// Attaches this interface's new egress program to the reply-only interface `name` too.
+    ///
+    /// # Errors
+    /// Fails if that interface rejects the program.
+    pub(in crate::datapath) fn attach_egress_to(&mut self, pins: &Pins, name: &str) -> Result<(), Error> {
+        reply_link::take_over(pins, &mut self.programs, name)
     }
 
     /// Replaces the ingress programs of other BPF map layout versions, at the same hooks and in the same mode.
@@ -139,17 +134,18 @@ impl LinkUpgrade {
             }
         }
         let has_link = self.has_pin(|dir| Hook::Ingress.link_pin(dir));
-        let mode = match (own_pin.exists(), has_link) {
-            (true, _) => ModeSetting::Auto,
-            (false, true) => ModeSetting::Tcx,
-            (false, false) => ModeSetting::Clsact,
-        };
-        let Self { object, link, interface, own_dir, other_dirs, .. } = self;
-        let attached = attach_ingress(object, link, interface, own_dir, AttachOptions { mode, leave_xdp: false })?;
+        let setting = if has_link { ModeSetting::Tcx } else { ModeSetting::Clsact };
+        let Self { programs, link, interface, own_dir, other_dirs, xdp, .. } = self;
+        let mode = tc::attach(programs, Hook::Ingress, link, own_dir, setting)?;
+        if let Some(Err(error)) = xdp.map(|mode| xdp::attach(programs, link, interface, own_dir, mode)) {
+            // The old program must not keep running on the old maps.
+            warn!(link = link.name, %error, "cannot replace the XDP program; detaching it");
+            xdp::detach(&link.name, own_dir)?;
+        }
         for (layout, dir) in other_dirs {
             tc::remove_of_layout(*layout, Hook::Ingress, &link.name, dir)?;
         }
-        debug!(link = link.name, mode = attached.mode.name(), "attached the upgraded ingress programs");
+        debug!(link = link.name, mode = xdp.unwrap_or(mode).name(), "attached the upgraded ingress programs");
         Ok(())
     }
 }

@@ -1,5 +1,5 @@
-//! Applies a forwarding plan (the desired contents of the BPF maps) to this node's datapath. All operations are
-//! synchronous, and none waits for the API server.
+//! Applies a forwarding plan (the desired contents of the BPF maps) to this node's datapath. No operation waits
+//! for the API server.
 
 mod connections;
 mod journal_file;
@@ -14,18 +14,19 @@ use announcer_core::{
         table_history::{FlowCounts, History},
         table_sync::{NodeTables, TableFingerprints},
     },
+    hook_selection::Constraints,
     state::{AttachMode, Link, Moment},
 };
-use announcer_ebpf::abi::{CaptureFilter, Event, MAX_LINKS, Outcome, Ticks};
+use announcer_ebpf::abi::{CaptureFilter, Event, LINK_ADDITIONAL, LINK_PARTIAL_CHECKSUMS, MAX_LINKS, Outcome, Ticks};
 use announcer_node::map_sync::{self, MapSync};
 pub use announcer_node::map_sync::{Applied, DroppedTable, FlowScan, Refusal, flow_key};
 
 use self::journal_file::JournalFile;
 pub use self::types::{Counters, Settings};
-use super::{CapturedPackets, DryRun, Error, Maps, Pins, Sizes, attach, load::load, may_have_partial_checksums};
+use super::{CapturedPackets, DryRun, Error, Maps, Pins, Sizes, attach};
 use crate::datapath::{
     self,
-    attach::{AttachOptions, Attached, Conditions, ModeSetting, reply_link},
+    attach::{Attached, Loader, ModeSetting, Plan, reply_link},
 };
 
 /// This node's datapath.
@@ -34,24 +35,13 @@ pub struct Datapath {
     settings: Settings,
     pins: Pins,
     map_sync: MapSync<Maps>,
-    /// Options for attaching to interfaces.
-    options: AttachOptions,
+    mode: ModeSetting,
+    loader: Loader,
     /// The interfaces to which this agent process has attached the datapath, keyed by name.
-    attached: BTreeMap<String, AttachedLink>,
-    /// The eBPF objects that a layout upgrade has loaded, by interface slot. They are used for the first attachment.
-    upgraded_programs: BTreeMap<u32, aya::Ebpf>,
+    attached: BTreeMap<String, Attached>,
     /// The interfaces that carry only replies to clients, by name. Each has its ifindex and, if attaching the egress
     /// program failed, the error.
     reply_links: BTreeMap<String, (u32, Option<String>)>,
-}
-
-/// An interface that the datapath is attached to.
-#[derive(Debug)]
-struct AttachedLink {
-    index: u32,
-    options: AttachOptions,
-    conditions: Conditions,
-    attached: Attached,
 }
 
 impl Datapath {
@@ -78,12 +68,12 @@ impl Datapath {
             }
         }
         Ok(Self {
+            loader: Loader::new(pins.clone(), sizes(&settings), upgraded_programs),
             settings,
             pins,
             map_sync,
-            options: AttachOptions { mode: ModeSetting::default(), leave_xdp: false },
+            mode: ModeSetting::default(),
             attached: BTreeMap::new(),
-            upgraded_programs,
             reply_links: BTreeMap::new(),
         })
     }
@@ -91,68 +81,64 @@ impl Datapath {
     /// Sets the attach mode.
     #[must_use]
     pub fn with_mode(mut self, mode: ModeSetting) -> Self {
-        self.options.mode = mode;
+        self.mode = mode;
         self
     }
 
-    /// Sets whether to leave the XDP hook free for another program. Takes effect at the next [`Self::attach`].
-    pub fn leave_xdp(&mut self, leave: bool) {
-        self.options.leave_xdp = leave;
-    }
-
     /// Attaches the datapath to an interface in this thread's network namespace, replacing the BPF programs of a
-    /// previous agent run without interrupting traffic.
+    /// previous agent run without interrupting traffic. Does nothing if the attachment is already up to date.
     ///
-    /// Does nothing if this agent's programs are still attached and nothing that affects the attach mode has changed.
-    ///
-    /// # Errors
-    /// Fails if the interface no longer exists, is a bridge or bond port, or supports none of the allowed attach modes.
-    pub fn attach(&mut self, link: &Link) -> Result<AttachMode, Error> {
-        self.attach_with(link, self.options)
-    }
-
-    /// Like [`Self::attach`], but never attaches XDP, whatever the attach mode.
+    /// Returns `None` while the interface's programs are being loaded in the background. Call this again when
+    /// [`Self::poll_load`] returns true.
     ///
     /// # Errors
-    /// Fails if the interface no longer exists, or is a bridge or bond port.
-    pub fn attach_to_tc(&mut self, link: &Link) -> Result<AttachMode, Error> {
-        let mode = if self.options.mode.takes_xdp() { ModeSetting::Auto } else { self.options.mode };
-        self.attach_with(link, AttachOptions { mode, leave_xdp: true })
-    }
-
-    fn attach_with(&mut self, link: &Link, options: AttachOptions) -> Result<AttachMode, Error> {
-        let Some(slot) = self.map_sync.add_link(link, may_have_partial_checksums(&link.name))? else {
+    /// Fails if the interface no longer exists, is a bridge or bond port, or does not support the configured attach
+    /// mode, or if the kernel rejects a program.
+    pub fn try_attach(&mut self, link: &Link, constraints: Constraints) -> Result<Option<Attached>, Error> {
+        let plan = Plan::new(&self.pins, link, self.mode, constraints, self.attached.get(&link.name))?;
+        let mut flags = if plan.may_have_partial_checksums() { LINK_PARTIAL_CHECKSUMS } else { 0 };
+        if constraints.is_additional {
+            flags |= LINK_ADDITIONAL;
+        }
+        let Some(slot) = self.map_sync.add_link(link, flags)? else {
             return Err(Error::TooManyLinks { link: link.name.clone(), most: MAX_LINKS });
         };
-        let state = (link.index, options, Conditions::of(link));
-        if let Some(known) = self.attached.get_mut(&link.name)
-            && (known.index, known.options, known.conditions) == state
-            && attach::is_in_place(&self.pins, &link.name, known.index, &known.attached)
-        {
-            let had_occupant = known.attached.occupant.is_some();
-            known.attached.update_occupant(link.index);
-            // XDP may have become free.
-            if !had_occupant || known.attached.occupant.is_some() {
-                return Ok(known.attached.mode);
+        let Some(attached) = plan.apply(&mut self.loader, slot)? else { return Ok(None) };
+        if self.attached.get(&link.name) != Some(&attached) {
+            self.map_sync.set_attached(&link.name, attached.mode)?;
+            self.attached.insert(link.name.clone(), attached.clone());
+        }
+        Ok(Some(attached))
+    }
+
+    /// Like [`Self::try_attach`], for callers without an event loop: waits for the verifier, and not for a time slot.
+    ///
+    /// # Errors
+    /// Fails if the interface cannot be used, or the kernel rejects a program.
+    pub fn attach(&mut self, link: &Link) -> Result<AttachMode, Error> {
+        loop {
+            match self.try_attach(link, Constraints::NONE)? {
+                Some(attached) => return Ok(attached.mode),
+                None => self.loader.finish(),
             }
         }
-        let upgraded = self.upgraded_programs.remove(&slot);
-        let programs = || upgraded.map_or_else(|| load(&self.pins, sizes(&self.settings), &[("LINK", slot)]), Ok);
-        let attached = attach::attach(&self.pins, programs, link, options)?;
-        let mode = attached.mode;
-        self.map_sync.set_attached(&link.name, mode)?;
-        // Attaching may have changed the NIC's offload settings.
-        let conditions = Conditions::of(link);
-        let known = AttachedLink { index: link.index, options, conditions, attached };
-        self.attached.insert(link.name.clone(), known);
-        Ok(mode)
+    }
+
+    /// Whether BPF programs are being loaded in the background.
+    #[must_use]
+    pub fn is_loading(&self) -> bool {
+        self.loader.is_loading()
+    }
+
+    /// Returns whether a background load has finished since the last call.
+    pub fn poll_load(&mut self) -> bool {
+        self.loader.try_finish()
     }
 
     /// Sets the interfaces that carry only replies to clients: attaches the egress program to `links`, and detaches it
     /// from those no longer listed. Returns the per-interface errors.
     ///
-    /// Loading a program is slow, so an interface on which attaching failed is retried only after it has been
-    /// re-created.
+    /// An interface on which attaching failed is retried only after it has been re-created.
     ///
     /// # Errors
     /// Fails if a pin cannot be read or removed.
@@ -161,8 +147,11 @@ impl Datapath {
         links: impl Iterator<Item = &'l Link>,
     ) -> Result<impl Iterator<Item = &String>, Error> {
         let links: BTreeMap<&str, &Link> = links.map(|link| (link.name.as_str(), link)).collect();
-        for (name, _) in self.pins.reply_links()?.iter().filter(|(name, _)| !links.contains_key(name.as_str())) {
-            reply_link::detach(&self.pins, name)?;
+        // An interface that is about to be served needs the egress program until its own programs are loaded.
+        if !self.is_loading() {
+            for (name, _) in self.pins.reply_links()?.iter().filter(|(name, _)| !links.contains_key(name.as_str())) {
+                reply_link::detach(&self.pins, name)?;
+            }
         }
         self.reply_links.retain(|name, (index, _)| links.get(name.as_str()).is_some_and(|link| link.index == *index));
         links.values().for_each(|link| self.add_reply_link(link));
@@ -178,8 +167,9 @@ impl Datapath {
         };
         // The program needs a served interface, whose address it uses as the tunnel source.
         let served = self.map_sync.link_entries().filter(|(_, entry)| entry.ifindex != link.index);
-        if let Some(slot) = served.map(|(slot, _)| slot).min().filter(|_| !is_done) {
-            let refused = reply_link::attach(&self.pins, sizes(&self.settings), slot, link).err();
+        let slot = served.map(|(slot, _)| slot).filter(|slot| self.loader.get(*slot).is_some()).min();
+        if !is_done && let Some(programs) = slot.and_then(|slot| self.loader.get(slot)) {
+            let refused = reply_link::attach(&self.pins, programs, link).err();
             let refused = refused.map(|error| format!("{}: {error}", link.name));
             self.reply_links.insert(link.name.clone(), (link.index, refused));
         }
@@ -188,13 +178,13 @@ impl Datapath {
     /// Returns how this agent process attached the datapath to an interface.
     #[must_use]
     pub fn attachment(&self, link: &str) -> Option<&Attached> {
-        self.attached.get(link).map(|known| &known.attached)
+        self.attached.get(link)
     }
 
     /// Whether all programs that this agent process attached to an interface are still attached.
     #[must_use]
     pub fn is_in_place(&self, link: &str) -> bool {
-        self.attached.get(link).is_some_and(|known| attach::is_in_place(&self.pins, link, known.index, &known.attached))
+        self.attached.get(link).is_some_and(|attached| attach::is_in_place(&self.pins, link, attached))
     }
 
     /// Whether the BPF maps that this agent has open are still the ones pinned in the BPF file system. If they are not,
@@ -245,6 +235,18 @@ impl Datapath {
         self.map_sync.attached()
     }
 
+    /// Returns the names of all interfaces that have a slot in the maps, even if the datapath is not attached to them.
+    #[must_use]
+    pub fn registered_links(&self) -> Vec<String> {
+        self.map_sync.registered_links()
+    }
+
+    /// Returns the attached interfaces, except those that are in use only because a VIP needs them.
+    pub fn default_links(&self) -> impl Iterator<Item = &String> {
+        let entries = self.map_sync.link_entries().filter(|(_, entry)| entry.flags & LINK_ADDITIONAL == 0);
+        entries.filter_map(|(slot, _)| self.link_of(slot))
+    }
+
     /// Updates the BPF maps to match the forwarding plan. Entries that do not fit are skipped and reported in
     /// [`Applied::refused`].
     ///
@@ -255,7 +257,6 @@ impl Datapath {
     /// Fails if a map operation fails or the index journal cannot be written. The next call resumes where this one
     /// stopped.
     pub fn apply(&mut self, plan: &Forwarding, now: Moment) -> Result<Applied, Error> {
-        self.upgraded_programs.clear();
         Ok(self.map_sync.apply(plan, now, datapath::ticks())?)
     }
 

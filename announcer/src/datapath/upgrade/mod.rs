@@ -28,14 +28,14 @@ use std::{
 };
 
 use announcer_ebpf::abi::{POLICY_COPYING, Runtime, Ticks};
-use aya::{Ebpf, maps::MapData};
+use aya::maps::MapData;
 use tracing::{debug, info, warn};
 
 pub(super) use self::source::describe;
 use self::source::{Source, read_compatible};
 use super::{
     Cleaned, Error, Maps, Pins, Sizes,
-    attach::{reply_link, upgrade},
+    attach::{Programs, upgrade},
     bpffs::is_bpffs,
     cleanup::remove_layout,
     clock::ticks,
@@ -49,7 +49,7 @@ use super::{
 pub struct LayoutUpgrade {
     others: Vec<Pins>,
     ids: Vec<u32>,
-    programs: BTreeMap<u32, Ebpf>,
+    programs: BTreeMap<u32, Programs>,
     flows: u64,
     started: Instant,
     switch: Duration,
@@ -116,10 +116,11 @@ pub fn upgrade_layout(bpffs: &Path, sizes: Sizes) -> Result<Option<LayoutUpgrade
         let result = link.attach_egress();
         warn_failed(link.name(), result);
     }
-    for other in &others {
-        for (name, _) in other.reply_links()? {
-            let result = reply_link::take_over(&own, sizes, &name);
-            warn_failed(&name, result);
+    if let Some(served) = links.first_mut() {
+        for other in &others {
+            for (name, _) in other.reply_links()? {
+                warn_failed(&name, served.attach_egress_to(&own, &name));
+            }
         }
     }
     step("egress_attached");
@@ -159,7 +160,7 @@ impl LayoutUpgrade {
     ///
     /// # Errors
     /// Fails if a pin cannot be removed.
-    pub fn finish(self) -> Result<BTreeMap<u32, Ebpf>, Error> {
+    pub fn finish(self) -> Result<BTreeMap<u32, Programs>, Error> {
         for other in &self.others {
             other.set_unfinished(true)?;
             step("old_layout_retired");

@@ -30,6 +30,8 @@ pub(crate) fn sample_exposition() -> String {
             up: true,
             mode: Some(AttachMode::Tcx),
             secondary_mode: None,
+            attach_reason: None,
+            attach_detail: None,
             occupant: Some("cil_xdp_entry, id 7".to_owned()),
             addresses: Vec::new(),
         }],

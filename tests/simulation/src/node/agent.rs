@@ -282,7 +282,7 @@ impl Agent {
                 self.api.on_heartbeat_lost();
             }
             if let Some(link) = self.controller.state().links.get(LINK).filter(|link| link.attached.is_none()) {
-                self.map_sync.add_link(link, false).expect(IN_MEMORY);
+                self.map_sync.add_link(link, 0).expect(IN_MEMORY);
                 self.map_sync.set_attached(LINK, AttachMode::Native).expect(IN_MEMORY);
                 self.controller.set_attached(LINK, Some(AttachMode::Native), now);
             }

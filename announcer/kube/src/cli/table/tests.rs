@@ -1,4 +1,5 @@
 use announcer_core::{
+    hook_selection::AttachReason,
     problem::{ObjectKind, Problem, ProblemKind},
     state::{ConflictingHost, ForwardingMode, ForwardingSettings},
 };
@@ -40,6 +41,8 @@ fn known() -> Status {
             up: true,
             mode: Some(AttachMode::Native),
             secondary_mode: Some(AttachMode::Tcx),
+            attach_reason: Some(AttachReason::PhysicalNic),
+            attach_detail: Some("the NIC supports native XDP".to_owned()),
             occupant: Some("cil_xdp_entry, id 7".to_owned()),
             addresses: vec!["192.0.2.1/24".to_owned()],
         }],
@@ -103,6 +106,7 @@ fn node_status_shows_interfaces_and_maps() {
 
     INTERFACE  MODE          MAC                MTU   UP   OTHER XDP PROGRAM    ADDRESSES
     eth0       native + tcx  02:00:00:00:00:01  1500  yes  cil_xdp_entry, id 7  192.0.2.1/24
+    eth0 uses XDP because the NIC supports native XDP.
 
     MAP    USED  CAPACITY
     flows  3     262144
