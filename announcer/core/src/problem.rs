@@ -33,7 +33,7 @@ pub enum ProblemKind {
     WatchFailed,
     /// This node does not receive its own heartbeat updates from the API server, so its cluster state may be stale.
     HeartbeatOverdue,
-    /// No agent has renewed its heartbeat Lease recently, so the health of the Services is unknown.
+    /// Service health is unknown, because no heartbeat Lease is recent or the agent has not completed its initial sync.
     ReportsStale,
     /// A node is unreachable.
     NodeDown,

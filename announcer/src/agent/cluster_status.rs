@@ -17,7 +17,7 @@ const MAX_UNHEALTHY_SERIES: usize = 200;
 
 /// Adds the cluster's health, and the numbers of Services and endpoints, to `status`.
 pub(super) fn complete_status(status: Status, state: &ClusterState, now: Moment) -> Status {
-    let health = health::assess(state, now);
+    let health = health::assess_on_agent(state, now);
     let (cluster_problems, omitted) = health.summary();
     let omitted_by_nodes = state.heartbeats.values().map(|heartbeat| heartbeat.report.omitted_problems);
     let served: Vec<_> = served_services(state).collect();
@@ -33,7 +33,7 @@ pub(super) fn complete_status(status: Status, state: &ClusterState, now: Moment)
 
 /// Adds the cluster's health, and the metrics of Services and endpoints, to `readings`.
 pub(super) fn complete_readings(readings: Readings, state: &ClusterState, now: Moment) -> Readings {
-    let health = health::assess(state, now);
+    let health = health::assess_on_agent(state, now);
     let unhealthy = health.unhealthy().take(MAX_UNHEALTHY_SERIES);
     let leases = state.served_vip_leases();
     let vip_services = leases.flat_map(|(vip, lease)| lease.services.iter().map(|name| (*vip, name.clone())));

@@ -21,6 +21,20 @@ pub fn watch_problems(state: &ClusterState) -> impl Iterator<Item = Problem> {
     })
 }
 
+/// Returns the reasons why an agent has not received all initial lists. There is at least one.
+pub(super) fn incomplete_sync(state: &ClusterState) -> Vec<Problem> {
+    let mut problems: Vec<Problem> = watch_problems(state).collect();
+    if problems.is_empty() {
+        let message = format!(
+            "node {} has not completed its initial sync with the API server, so the health of the Services is unknown; \
+             if this persists, check the agent's log on that node",
+            state.node_name
+        );
+        problems.push(Problem::new(ProblemKind::ReportsStale, ObjectKind::Cluster, message));
+    }
+    problems
+}
+
 /// Returns the reasons why `state` may be outdated. While there is one, no Service counts as healthy.
 pub(super) fn staleness(state: &ClusterState, nodes: &Nodes<'_>, now: Moment) -> Vec<Problem> {
     let mut problems: Vec<Problem> = watch_problems(state).collect();

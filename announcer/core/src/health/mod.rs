@@ -48,6 +48,22 @@ pub fn assess(state: &ClusterState, now: Moment) -> Health {
     assess_services(state, &managed_services(state), VipFindings::Merged, now)
 }
 
+/// Like [`assess`], for an agent's state. Until all initial lists have arrived, no Service is judged, because its
+/// endpoints or nodes would appear to be missing.
+#[must_use]
+pub fn assess_on_agent(state: &ClusterState, now: Moment) -> Health {
+    if state.is_complete() {
+        return assess(state, now);
+    }
+    let mut findings = Findings::default();
+    let causes: Vec<_> =
+        cluster::incomplete_sync(state).into_iter().map(|one| (findings.add(one), Verdict::Unknown)).collect();
+    for name in managed_services(state).keys() {
+        findings.conclude(name, false, causes.clone());
+    }
+    findings.into_health()
+}
+
 /// Assesses the cluster and some of the [`managed_services`]. A Service's verdict does not depend on the others.
 fn assess_services(
     state: &ClusterState,

@@ -420,3 +420,16 @@ fn condition_depends_on_neither_other_vips_nor_number_of_cluster_ip_services() {
     assert!(first_change(1, 0).is_some());
     assert_eq!(first_change(5, 10_000), first_change(1, 0));
 }
+
+#[test]
+fn agent_does_not_judge_services_before_endpoints_are_listed() {
+    use crate::state::Kind;
+    let mut state = cluster(2, 1, LAN);
+    state.endpoints.insert(name(0), Vec::new());
+    state.inputs.listed_kinds.extend(Kind::ALL);
+    assert_eq!(assess_on_agent(&state, NOW).services[&name(0)].verdict, Verdict::Unreachable);
+    state.inputs.listed_kinds.remove(&Kind::EndpointSlices);
+    let health = assess_on_agent(&state, NOW);
+    assert_eq!(health.services[&name(0)].verdict, Verdict::Unknown);
+    assert!(health.has_errors());
+}
