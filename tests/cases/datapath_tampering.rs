@@ -14,7 +14,7 @@ use super::{
     shared_cluster::Served,
 };
 use crate::{
-    cluster::NATIVE_XDP,
+    cluster::{Cluster, NATIVE_XDP},
     lab::{
         Lab, Shape,
         foreign::{Foreign, Place},
@@ -34,7 +34,28 @@ pub(super) fn cases() -> Vec<Case> {
     .map(|case| case.group("in_place").limit(120))
     .collect();
     all.push(Case::new(Suite::Lab, "detached_programs_are_detected_in_every_attach_mode", missed).long());
+    all.push(Case::new(Suite::Lab, "agent_moves_its_programs_ahead_of_later_ones", overtaken).limit(120));
     all
+}
+
+/// The other programs accept every packet, which ends the chain, as Cilium's do.
+fn overtaken(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut served = Served::on(Cluster::new(scope.run, Shape { nodes: 1, clients: 1 })?)?;
+    let node = served.cluster.lab.node(1).namespace.clone();
+    for place in [Place::TcxIngress, Place::TcxEgress] {
+        served.cluster.wait_served(served.vip)?;
+        let _foreign = Foreign::attach_first(&node, "eth0", place)?;
+        served.cluster.wait_served(served.vip).with_context(|| format!("with another program at {place:?}"))?;
+    }
+    served.cluster.restart_agents(&["--attach-mode", "clsact"])?;
+    for hook in ["ingress", "egress"] {
+        let filter = format!("filter add dev eth0 {hook} priority 1 handle 1 protocol all bpf direct-action bytecode");
+        // One classic BPF instruction, which returns TC_ACT_OK.
+        let added = node.command("tc").args(filter.split(' ')).arg("1,6 0 0 0").output()?;
+        ensure!(added.status.success(), "tc: {}", String::from_utf8_lossy(&added.stderr));
+        served.cluster.wait_served(served.vip).with_context(|| format!("with another {hook} filter"))?;
+    }
+    Ok(())
 }
 
 fn missed(scope: &mut Scope) -> anyhow::Result<()> {

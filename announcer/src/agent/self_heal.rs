@@ -37,7 +37,7 @@ impl Agent {
             self.controller.state().links.values().filter(|link| link.attached.is_some()).map(|link| &link.name);
         let detached: BTreeSet<String> = served.filter(|link| !self.datapath.is_in_place(link)).cloned().collect();
         if !detached.is_empty() {
-            warn!(links = ?detached, "another process detached announcer's XDP or tc program; reattaching it");
+            warn!(links = ?detached, "another process detached announcer's program or attached one ahead of it; reattaching");
             self.attach(now);
             let is_reattached = |link: &str| detached.contains(link) && self.datapath.is_in_place(link);
             self.controller.on_reattached(is_reattached, &self.datapath);

@@ -18,6 +18,7 @@ const BPF_MAP_UPDATE_ELEM: libc::c_int = 2;
 const BPF_MAP_DELETE_ELEM: libc::c_int = 3;
 const BPF_OBJ_GET: libc::c_int = 7;
 const BPF_OBJ_GET_INFO_BY_FD: libc::c_int = 15;
+const BPF_PROG_QUERY: libc::c_int = 16;
 const BPF_MAP_LOOKUP_BATCH: libc::c_int = 24;
 const BPF_LINK_DETACH: libc::c_int = 34;
 /// The XDP link type in the kernel's `enum bpf_link_type`.
@@ -73,6 +74,18 @@ struct LinkAttr {
     link_fd: u32,
 }
 
+/// The `query` member of `union bpf_attr`. The kernel writes its last field, so it must be complete.
+#[repr(C)]
+#[derive(Default)]
+struct QueryAttr {
+    ifindex: u32,
+    attach_type: u32,
+    _flags: [u32; 2],
+    prog_ids: u64,
+    count: u32,
+    _rest: [u32; 9],
+}
+
 /// The leading fields of the kernel's `struct bpf_link_info`. For XDP and tcx links, `ifindex` is the first field of
 /// its type-specific union.
 #[repr(C)]
@@ -83,7 +96,9 @@ struct LinkInfo {
     prog_id: u32,
     _pad: u32,
     ifindex: u32,
-    _rest: [u32; 27],
+    /// Valid only for tcx links.
+    attach_type: u32,
+    _rest: [u32; 26],
 }
 
 /// The leading fields of the kernel's `struct bpf_map_info`.
@@ -304,6 +319,28 @@ pub(super) fn link_ifindex(link: BorrowedFd<'_>) -> io::Result<u32> {
 /// Fails if bpf(2) fails.
 pub(super) fn xdp_ifindex(link: BorrowedFd<'_>) -> io::Result<Option<u32>> {
     link_info(link).map(|info| (info.kind == BPF_LINK_TYPE_XDP).then_some(info.ifindex))
+}
+
+/// Whether a tcx link's program is the first in its chain. The link's interface must be in this thread's network
+/// namespace. Unlike aya's query, this does not open each program, which needs `CAP_SYS_ADMIN`.
+///
+/// # Errors
+/// Fails if the link is detached or is not a tcx link.
+pub(super) fn is_first_in_chain(link: BorrowedFd<'_>) -> io::Result<bool> {
+    /// `BPF_MPROG_MAX` of the kernel's include/linux/bpf_mprog.h.
+    const MAX_PROGRAMS: u32 = 64;
+    let LinkInfo { prog_id, ifindex, attach_type, .. } = link_info(link)?;
+    let mut ids = [0_u32; MAX_PROGRAMS as usize];
+    let mut attr = QueryAttr {
+        ifindex,
+        attach_type,
+        prog_ids: ids.as_mut_ptr() as u64,
+        count: MAX_PROGRAMS,
+        ..QueryAttr::default()
+    };
+    // SAFETY: `ids` is live and has room for `count` IDs. The other pointers are null, which the kernel ignores.
+    unsafe { bpf(BPF_PROG_QUERY, &mut attr) }?;
+    Ok(ids[0] == prog_id)
 }
 
 fn link_info(link: BorrowedFd<'_>) -> io::Result<LinkInfo> {

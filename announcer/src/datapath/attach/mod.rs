@@ -96,12 +96,12 @@ pub(super) fn has_xdp_on_physical_nic(link: &str, dir: &Path) -> bool {
 }
 
 /// Whether the datapath is still attached to the interface in the way that `attached` describes. Another process may
-/// have detached the BPF programs or removed their pins.
+/// have detached the BPF programs, removed their pins, or attached its own ahead of them.
 #[must_use]
 pub fn is_in_place(pins: &Pins, link: &str, attached: &Attached) -> bool {
     let (dir, index) = (pins.link(link), attached.ifindex());
     (!attached.mode.is_xdp() || is_attached_to(&xdp_pin(&dir), index))
-        && Hook::ALL.into_iter().all(|hook| tc::is_attached(hook, index, &dir))
+        && Hook::ALL.into_iter().all(|hook| tc::is_in_place(hook, index, &dir))
 }
 
 /// Whether a pinned BPF link is attached to the interface with this index.

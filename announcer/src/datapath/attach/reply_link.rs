@@ -35,7 +35,7 @@ pub(super) fn take_over(pins: &Pins, programs: &mut Programs, name: &str) -> Res
 /// Whether the egress program is still attached to the interface.
 #[must_use]
 pub fn is_in_place(pins: &Pins, link: &Link) -> bool {
-    tc::is_attached(Hook::Egress, link.index, &pins.reply_link(&link.name))
+    tc::is_in_place(Hook::Egress, link.index, &pins.reply_link(&link.name))
 }
 
 /// Detaches the egress program from an interface.

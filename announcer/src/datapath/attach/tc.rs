@@ -5,7 +5,10 @@
 //! that later agent runs and `announcer cleanup` can tell that the filter exists. During an upgrade, the BPF programs
 //! of two BPF map layout versions may briefly share a hook; the second ignores packets that the first has rewritten.
 
-use std::path::{Path, PathBuf};
+use std::{
+    os::fd::AsFd,
+    path::{Path, PathBuf},
+};
 
 use announcer_core::state::{AttachMode, Link};
 use announcer_ebpf::abi::{LAYOUT_VERSION, program};
@@ -90,19 +93,21 @@ pub(super) fn attach(
             Err(error) => return Err(no_link(link, error)),
         }
     }
-    attach_filter(program, hook, link, &hook.filter_pin(dir)).map_err(|error| no_link(link, error))?;
+    attach_filter(program, hook, link, dir).map_err(|error| no_link(link, error))?;
     unpin(&hook.link_pin(dir))?;
     Ok(AttachMode::Clsact)
 }
 
-/// Whether the hook's program is attached to the interface with this index, through tcx or clsact.
-pub(super) fn is_attached(hook: Hook, index: u32, dir: &Path) -> bool {
-    is_attached_to(&hook.link_pin(dir), index) || hook.filter_pin(dir).exists() && has_filter(hook, index)
+/// Whether the hook's program is attached to the interface with this index, ahead of all others. A program that runs
+/// earlier, such as that of a CNI that started later, can end the chain.
+pub(super) fn is_in_place(hook: Hook, index: u32, dir: &Path) -> bool {
+    let pin = hook.link_pin(dir);
+    is_attached_to(&pin, index) && is_first_link(&pin) || hook.filter_pin(dir).exists() && is_first_filter(hook, index)
 }
 
-/// Whether announcer's tc filter is still on the interface. The filter disappears if other software deletes the clsact
-/// qdisc.
-fn has_filter(hook: Hook, index: u32) -> bool {
+/// Whether announcer's tc filter is the first on the interface. The filter disappears if other software deletes the
+/// clsact qdisc.
+fn is_first_filter(hook: Hook, index: u32) -> bool {
     // From <linux/rtnetlink.h>, <linux/pkt_sched.h>: clsact with its ingress or egress side.
     const RTM_NEWTFILTER: u16 = 44;
     const RTM_GETTFILTER: u16 = 46;
@@ -113,8 +118,11 @@ fn has_filter(hook: Hook, index: u32) -> bool {
     let protocol = (libc::ETH_P_ALL as u16).to_be();
     let info = u32::from(PRIORITY) << 16 | u32::from(protocol);
     // `struct tcmsg`, which begins with the family and padding.
-    let request = [0, index, u32::from(handle(LAYOUT_VERSION)), parent, info].map(u32::to_ne_bytes).concat();
-    rtnetlink::request((RTM_GETTFILTER, RTM_NEWTFILTER), &request).is_ok()
+    let request = [0, index, 0, parent, info].map(u32::to_ne_bytes).concat();
+    let filters = rtnetlink::dump_start((RTM_GETTFILTER, RTM_NEWTFILTER), &request).unwrap_or_default();
+    // The filters are listed in the order in which they run, after an entry without a handle for their priority.
+    let first = filters.iter().filter_map(|tcmsg| tcmsg.get(8..12)).find(|handle| *handle != [0; 4]);
+    first == Some(&u32::from(handle(LAYOUT_VERSION)).to_ne_bytes())
 }
 
 /// Detaches the hook's program for version `layout` of the BPF map layout. `dir` is the directory in which the program
@@ -137,7 +145,7 @@ pub(super) fn leave_egress_filter(dir: &Path, successor: &Path) -> Result<(), Er
 fn attach_tcx(program: &mut SchedClassifier, hook: Hook, link: &Link, pin: &Path) -> Result<(), Error> {
     let what = |what: &str| format!("{what} program {} with tcx", hook.program());
     if let Some(found) = adopt_pinned(pin, link.index)? {
-        if is_first(&found, hook, link) {
+        if is_first_link(pin) {
             let replaced = found.try_into().map_err(|error| Error::of_bpf(what("adopting"), error)).and_then(|found| {
                 // Only the pin may keep the link alive, so close the descriptor that the program would retain.
                 let replaced = program.attach_to_link(found).and_then(|id| program.take_link(id));
@@ -177,22 +185,21 @@ fn pin_link(link: SchedClassifierLink, pin: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// Whether the BPF link's program is first in the interface's tcx chain. Returns true if the order cannot be
-/// determined.
-fn is_first(found: &FdLink, hook: Hook, link: &Link) -> bool {
-    let chain = SchedClassifier::query_tcx(&link.name, hook.attach_type());
-    let own = found.info().ok().map(|info| info.program_id());
-    match (chain, own) {
-        (Ok((_, programs)), Some(own)) => programs.first().is_none_or(|first| first.id() == own),
-        _ => true,
-    }
+/// Whether a pinned link's program is first in its tcx chain. Returns true if the order cannot be determined.
+fn is_first_link(pin: &Path) -> bool {
+    sys::open_pin(pin).and_then(|link| sys::is_first_in_chain(link.as_fd())).unwrap_or(true)
 }
 
-fn attach_filter(program: &mut SchedClassifier, hook: Hook, link: &Link, pin: &Path) -> Result<(), Error> {
+fn attach_filter(program: &mut SchedClassifier, hook: Hook, link: &Link, dir: &Path) -> Result<(), Error> {
+    let pin = &hook.filter_pin(dir);
     let what = || format!("attaching program {} with clsact", hook.program());
     match qdisc_add_clsact(&link.name) {
         Err(TcError::NetlinkError(error)) if error.raw_os_error() == Some(libc::EEXIST) => {}
         added => added.map_err(|error| Error::of_bpf("adding the clsact qdisc", error))?,
+    }
+    if !is_first_filter(hook, link.index) {
+        // A replaced filter would keep its position.
+        remove_filter(LAYOUT_VERSION, hook, &link.name, dir)?;
     }
     let options = NlOptions { priority: PRIORITY, handle: handle(LAYOUT_VERSION), classid: None };
     let new = program.attach_with_options(&link.name, hook.attach_type(), TcAttachOptions::Netlink(options));
