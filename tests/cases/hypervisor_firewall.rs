@@ -16,7 +16,7 @@ use crate::{
     kube::objects,
     lab::{
         Namespace, Shape, client_address,
-        traffic::{Download, Held, Prober, UdpStream, download, fetch, udp_request, upload},
+        traffic::{BulkConnection, Held, Prober, UdpStream, download, fetch, udp_request, upload},
     },
     runner::{Case, Scope, Suite},
     wait::wait_for,
@@ -306,7 +306,7 @@ fn firewalls_switched(scope: &mut Scope) -> anyhow::Result<()> {
     for pod in &served.cluster.pods {
         pod.namespace.text("ethtool -K eth0 tso off gso off")?;
     }
-    let downloads = (0..12).map(|_| Download::open(client, served.http())).collect::<anyhow::Result<Vec<_>>>()?;
+    let downloads = (0..12).map(|_| BulkConnection::open(client, served.http())).collect::<anyhow::Result<Vec<_>>>()?;
     enable_firewall(&served.cluster)?;
     wait_for_tunnels(&served, true)?;
     all_answered(&served)?;
@@ -314,7 +314,7 @@ fn firewalls_switched(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(outage < MAX_DETECTION_TIME, "requests were lost for {outage:.1?} after the firewalls were enabled");
     // The pods send segments too large for the tunnel until they receive an ICMP error.
     for download in downloads {
-        let transfer = download.finish(1_000_000)?;
+        let transfer = download.download(1_000_000)?;
         ensure!(transfer.sent == transfer.received, "{transfer:?}");
     }
     let rejected = served.cluster.agents.values().map(|agent| outcome(agent, "rejected_too_big"));

@@ -1,21 +1,34 @@
-//! Tests with complete checksums, as on a physical network. By default, a veth neither computes nor verifies them.
+//! Tests with complete checksums and segmented packets, as on a physical network. A veth needs neither by default.
 
-use anyhow::ensure;
+use std::{
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
-use super::shared_cluster::{REPLY_TIMEOUT, Served};
+use announcer_core::state::Family;
+use anyhow::{Context, ensure};
+use serde_json::Value;
+
+use super::{
+    ipv6::DualStack,
+    shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, Served, outcome},
+};
 use crate::{
+    kube::objects::{self, State},
     lab::{
         Namespace,
-        traffic::{download, udp_request, upload},
+        traffic::{BulkConnection, download, fetch, udp_request, upload},
         wire,
     },
     runner::{Case, Scope, Suite},
+    wait::wait_for,
 };
 
 const BYTES: u64 = 50_000_000;
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
+        Case::new(Suite::Lab, "coalesced_packets_are_handed_over_to_node_on_other_host", handed_over).limit(180),
         Case::new(Suite::Lab, "transfers_succeed_without_client_checksum_offload", complete)
             .group("serving")
             .limit(120),
@@ -43,4 +56,40 @@ fn complete(scope: &mut Scope) -> anyhow::Result<()> {
     client.text("ethtool -K eth0 tx on")?;
     served.cluster.set_pods("web", &[0, 1, 2])?;
     served.wait_pods(&["p1-1", "p2-1", "p3-1"])
+}
+
+/// An upload continues to a terminating pod on n2 while n3 has its replacement. Frames to n2 must be segmented, as by a
+/// hypervisor that sends them to another host.
+fn handed_over(scope: &mut Scope) -> anyhow::Result<()> {
+    let DualStack { cluster, v4, v6 } = &*DualStack::of(scope)?;
+    let (lan, client, old, new) = (&cluster.lab.lan, cluster.lab.client(), &cluster.pods[1], &cluster.pods[2]);
+    cluster.pin_leader("n1")?;
+    lan.text("ethtool -K n2 tx off")?;
+    let drops = || -> anyhow::Result<u64> {
+        let port: Value = serde_json::from_str(&lan.text("ip -json -stats link show dev n2")?)?;
+        port[0]["stats64"]["tx"]["dropped"].as_u64().context("ip shows no drop counter")
+    };
+    for vip in [IpAddr::from(*v4), IpAddr::from(*v6)] {
+        let to = SocketAddr::new(vip, 80);
+        let serve_by = |pods: &[_], ready: &str| {
+            cluster.api().apply(&objects::slice_of("web", pods, Family::of(vip)))?;
+            wait_for(&format!("only {ready} gets new connections"), Duration::from_secs(30), || {
+                Ok((0..30).all(|_| fetch(client, to, FETCH_TIMEOUT).is_ok_and(|answer| answer.pod == ready)))
+            })
+        };
+        serve_by(&[(old, State::Ready)], &old.name)?;
+        let connection = BulkConnection::open(client, to)?;
+        serve_by(&[(old, State::Draining), (new, State::Ready)], &new.name)?;
+        let (dropped, handovers) = (drops()?, outcome(&cluster.agents["n3"], "handover_forwarded")?);
+        let transfer = connection.upload(BYTES / 100)?;
+        ensure!(transfer.sent == transfer.received, "{transfer:?}");
+        ensure!(outcome(&cluster.agents["n3"], "handover_forwarded")? > handovers, "n3 handed no packet over");
+        ensure!(
+            drops()? == dropped,
+            "the switch dropped {} frames to {vip} in {:.1?}",
+            drops()? - dropped,
+            transfer.took
+        );
+    }
+    Ok(())
 }

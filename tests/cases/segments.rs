@@ -85,6 +85,10 @@ impl Routed {
 fn directly(scope: &mut Scope) -> anyhow::Result<()> {
     let routed = Routed::of(scope)?;
     routed.carries()?;
+    // The kernel fits coalesced packets into the tunnel by itself. Only single full-size packets need an ICMP error.
+    routed.cluster.lab.client().text("ethtool -K eth0 tx off")?;
+    routed.carries()?;
+    routed.cluster.lab.client().text("ethtool -K eth0 tx on")?;
     let leader = routed.cluster.leader(routed.to.ip())?;
     ensure!(leader != "n3", "a node on another segment is the leader");
     ensure!(outcome(&routed.cluster.agents[&leader], "tunnelled")? > 0, "the leader used no tunnel");

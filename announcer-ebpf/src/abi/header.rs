@@ -94,6 +94,8 @@ pub const POLICY_COPYING: u64 = 1 << 2;
 /// Policy flag: nodes on the same L2 segment are reached over UDP tunnels (see [`super::NODE_BY_UDP`]), and replies
 /// return through the VIP's leader.
 pub const POLICY_BY_UDP: u64 = 1 << 3;
+/// All nodes can receive IPv6 packets through a UDP tunnel, which tc can decapsulate since Linux 6.4.
+pub const POLICY_V6_IN_UDP: u64 = 1 << 4;
 
 /// An interface that the datapath is attached to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

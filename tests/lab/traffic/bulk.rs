@@ -25,20 +25,33 @@ pub struct Transfer {
 
 /// Fetches `count` bytes from `to`.
 pub fn download(from: &Namespace, to: SocketAddr, count: u64) -> anyhow::Result<Transfer> {
-    Download::open(from, to)?.finish(count)
+    BulkConnection::open(from, to)?.download(count)
 }
 
-/// An open connection for a download, on which no request has been sent yet.
+/// An open connection for a bulk transfer, on which no request has been sent yet.
 #[derive(Debug)]
-pub struct Download(TcpStream);
+pub struct BulkConnection(TcpStream);
 
-impl Download {
+impl BulkConnection {
     pub fn open(from: &Namespace, to: SocketAddr) -> anyhow::Result<Self> {
         from.run(|| Ok(Self(connect(to)?)))
     }
 
+    /// Uploads `count` bytes over the connection.
+    pub fn upload(self, count: u64) -> anyhow::Result<Transfer> {
+        let (mut stream, begun) = (self.0, Instant::now());
+        write!(stream, "PUT /sink HTTP/1.1\r\nContent-Length: {count}\r\n\r\n")?;
+        write_stream(&stream, count)?;
+        let mut reader = BufReader::new(stream);
+        skip_head(&mut reader)?;
+        let mut received = String::new();
+        reader.read_line(&mut received)?;
+        let took = begun.elapsed();
+        Ok(Transfer { sent: expected(count)?, received: received.trim().to_owned(), took })
+    }
+
     /// Downloads `count` bytes over the connection.
-    pub fn finish(mut self, count: u64) -> anyhow::Result<Transfer> {
+    pub fn download(mut self, count: u64) -> anyhow::Result<Transfer> {
         let begun = Instant::now();
         write!(self.0, "GET /bytes/{count} HTTP/1.1\r\n\r\n")?;
         let mut reader = BufReader::with_capacity(BLOCK, self.0);
@@ -51,18 +64,7 @@ impl Download {
 
 /// Sends `count` bytes to `to`.
 pub fn upload(from: &Namespace, to: SocketAddr, count: u64) -> anyhow::Result<Transfer> {
-    from.run(|| {
-        let begun = Instant::now();
-        let mut stream = connect(to)?;
-        write!(stream, "PUT /sink HTTP/1.1\r\nContent-Length: {count}\r\n\r\n")?;
-        write_stream(&stream, count)?;
-        let mut reader = BufReader::new(stream);
-        skip_head(&mut reader)?;
-        let mut received = String::new();
-        reader.read_line(&mut received)?;
-        let took = begun.elapsed();
-        Ok(Transfer { sent: expected(count)?, received: received.trim().to_owned(), took })
-    })
+    BulkConnection::open(from, to)?.upload(count)
 }
 
 /// Returns the hexadecimal SHA-256 of everything read from `reader`.

@@ -9,7 +9,7 @@ mod request;
 pub mod server;
 mod udp;
 
-pub use bulk::{Download, Transfer, download, upload};
+pub use bulk::{BulkConnection, Transfer, download, upload};
 pub use held::{Held, HeldReport};
 pub use http3::{HTTP3_PORT, Http3Client, with_http3};
 pub use prober::{Probe, Prober, ProberReport};

@@ -1,7 +1,10 @@
 //! Forwards a packet to another node, directly on the same L2 segment or through a tunnel.
 
 use announcer_ebpf::{
-    abi::{Addr, FragmentEntry, LinkEntry, NO_NODE, NODE_BY_UDP, NODE_REMOTE, NodeEntry, Outcome, PacketRoute},
+    abi::{
+        Addr, FragmentEntry, LinkEntry, NO_NODE, NODE_BY_UDP, NODE_REMOTE, NodeEntry, Outcome, POLICY_V6_IN_UDP,
+        PacketRoute, Tables,
+    },
     handover::wire,
     packet::{Frame, ethernet, ethernet::Mac, icmp::Error, ip, ipv4, ipv6},
 };
@@ -37,7 +40,8 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
     let flags = unsafe { (*node).flags };
     let by_udp = is_by_udp(flags, v6);
     let mut remote = flags & NODE_REMOTE != 0 || by_udp;
-    if remote && packet.sender != NO_NODE && !hook.set_packet_type() {
+    let is_coalesced = !remote && route != FORWARDED && hook.is_gro_packet() && fits_udp_tunnel(tables, node, packet);
+    if (remote || is_coalesced) && packet.sender != NO_NODE && !hook.set_packet_type() {
         return Outcome::DropNodeUnreachable as u32;
     }
     let frame = hook.frame();
@@ -79,17 +83,23 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
             };
             let _ = FRAGMENTS.insert(&packet.fragment_key(), &entry, 0);
         }
+        let protocol = match route {
+            FORWARDED if v6 => ip::IPV6_IN_IP,
+            FORWARDED => ip::IPV4_IN_IP,
+            HANDED_OVER => wire::PROTOCOL_HANDOVER,
+            _ => wire::PROTOCOL_NEW_FLOW,
+        };
+        let len = packet.frame_len - ethernet::LEN as u32;
         if remote {
-            let protocol = match route {
-                FORWARDED if v6 => ip::IPV6_IN_IP,
-                FORWARDED => ip::IPV4_IN_IP,
-                HANDED_OVER => wire::PROTOCOL_HANDOVER,
-                _ => wire::PROTOCOL_NEW_FLOW,
-            };
-            if !encapsulate(hook, packet.frame_len - ethernet::LEN as u32, link, node, protocol) {
+            if !encapsulate(hook, len, link, node, protocol) {
                 return Outcome::DropNodeUnreachable as u32;
             }
-        } else {
+        } else if !is_coalesced || !encapsulate_in_udp(hook, len, link, node, protocol) {
+            // A failed encapsulation has invalidated the packet pointers.
+            let frame = if H::TC { hook.frame() } else { frame };
+            if H::TC && !frame.has(ethernet::LEN) {
+                return Outcome::DropMalformed as u32;
+            }
             ethernet::set_addresses(frame, Mac::new((*node).mac), own_mac(link));
             if route != FORWARDED {
                 frame.store(
@@ -105,6 +115,18 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
             _ => Outcome::HandoverNewFlow as u32,
         }
     }
+}
+
+/// Returns whether a packet can be sent through a UDP tunnel to a node on the same segment.
+///
+/// A handover of a coalesced (GRO or GSO) packet needs that tunnel. The packet must be segmented before it reaches a
+/// cable, and neither a NIC nor a hypervisor can segment a frame with the handover's EtherType.
+#[inline(always)]
+fn fits_udp_tunnel(tables: *const Tables, node: *const NodeEntry, packet: &PacketContext) -> bool {
+    const MAX_FRAME_LEN: u32 = u16::MAX as u32 + ethernet::LEN as u32 - wire::UDP_TUNNEL_LEN as u32;
+    // SAFETY: the pointers refer to valid map values.
+    let (addr, policy) = unsafe { ((*node).addr, (*tables).header.runtime.policy) };
+    addr.is_v4() && packet.frame_len <= MAX_FRAME_LEN && (!packet.is_v6() || policy & POLICY_V6_IN_UDP != 0)
 }
 
 /// Returns the length of the headers that a tunnel to this node adds.
@@ -159,7 +181,7 @@ pub(crate) fn encapsulate<H: Hook>(
     // SAFETY: the pointers refer to valid map values.
     let (to, mac, v4, v6, flags) = unsafe { ((*node).addr, (*node).mac, (*link).v4, (*link).v6, (*node).flags) };
     if flags & NODE_BY_UDP != 0 {
-        return encapsulate_in_udp(hook, len, (v4, to), (own_mac(link), Mac::new(mac)), protocol);
+        return encapsulate_in_udp(hook, len, link, node, protocol);
     }
     let outer_v6 = !to.is_v4();
     let from = if outer_v6 { v6 } else { v4 };
@@ -192,26 +214,32 @@ pub(crate) fn encapsulate<H: Hook>(
     true
 }
 
-/// Encapsulates the packet in UDP for a node on the same L2 segment. The agent enables this only for nodes with an IPv4
-/// address. `addr` and `mac` are (local, remote) pairs.
+/// Encapsulates the packet in UDP for a node on the same L2 segment. The node must have an IPv4 address. Returns
+/// false on failure.
 #[inline(always)]
-fn encapsulate_in_udp<H: Hook>(hook: H, len: u32, addr: (Addr, Addr), mac: (Mac, Mac), protocol: u8) -> bool {
+fn encapsulate_in_udp<H: Hook>(
+    hook: H,
+    len: u32,
+    link: *const LinkEntry,
+    node: *const NodeEntry,
+    protocol: u8,
+) -> bool {
     const LEN: usize = wire::UDP_TUNNEL_LEN;
     let Some(tables_header) = tables_header() else { return false };
-    // SAFETY: the pointer refers to a valid map value.
-    let port = unsafe { (*tables_header).runtime.tunnel_port } as u32;
-    if addr.0.is_unspecified() || port == 0 || !hook.adjust_room(LEN as i32, false) {
+    // SAFETY: the pointers refer to valid map values.
+    let (port, from) = unsafe { ((*tables_header).runtime.tunnel_port as u32, (*link).v4) };
+    if from.is_unspecified() || port == 0 || !hook.adjust_room(LEN as i32, false) {
         return false;
     }
     let frame = hook.frame();
     if !frame.has(ethernet::LEN + LEN) {
         return false;
     }
-    // SAFETY: the length was checked above.
+    // SAFETY: the length was checked above; the rest are map values.
     unsafe {
-        ethernet::set_addresses(frame, mac.1, mac.0);
+        ethernet::set_addresses(frame, Mac::new((*node).mac), own_mac(link));
         frame.store(ethernet::ETHER_TYPE, ethernet::IPV4);
-        write_udp_tunnel(frame.part(ethernet::LEN), (addr.0.as_v4(), addr.1.as_v4()), port, len, protocol);
+        write_udp_tunnel(frame.part(ethernet::LEN), (from.as_v4(), (*node).addr.as_v4()), port, len, protocol);
     }
     true
 }

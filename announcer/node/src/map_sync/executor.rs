@@ -16,7 +16,7 @@ use announcer_core::{
     state::Moment,
 };
 use announcer_ebpf::abi::{
-    Addr, BloomFilter, CaptureFilter, MAX_VIPS, POLICY_BY_UDP, POLICY_REPLY_BY_LEADER, POLICY_SILENT,
+    Addr, BloomFilter, CaptureFilter, MAX_VIPS, POLICY_BY_UDP, POLICY_REPLY_BY_LEADER, POLICY_SILENT, POLICY_V6_IN_UDP,
     RUNTIME_CAPTURING, RUNTIME_EXPIRED, Runtime, TICK_SHIFT, Ticks, VipEntry, addr_bit, hash_addr, mac_bit,
 };
 use announcer_ebpf::{
@@ -244,7 +244,8 @@ impl<S: Store> MapSync<S> {
         runtime.own_node = own_index.map_or(runtime.own_node, u32::from);
         runtime.policy = if plan.silent { POLICY_SILENT } else { 0 }
             | if plan.reply_by_leader { POLICY_REPLY_BY_LEADER } else { 0 }
-            | if plan.uses_tunnels { POLICY_BY_UDP } else { 0 };
+            | if plan.uses_tunnels { POLICY_BY_UDP } else { 0 }
+            | if plan.nodes.values().all(|node| node.takes_v6_by_udp) { POLICY_V6_IN_UDP } else { 0 };
         runtime.tunnel_port = u64::from(plan.tunnel_port.to_be());
         if let Some(routers) = &plan.bfd_routers {
             runtime.bfd_port = if routers.is_empty() { 0 } else { u64::from(bfd::PORT.to_be()) };
