@@ -184,6 +184,9 @@ impl<'a> Plan<'a> {
         let Self { link, setting, reason, occupant, conditions, .. } = self;
         let dir = self.pins.link(&link.name);
         std::fs::create_dir_all(&dir).map_err(|source| Error::File { path: dir.clone(), source })?;
+        // Reuse the link of a reply-only interface. It may have the same program, which tcx does not attach twice.
+        let reply_pin = Hook::Egress.link_pin(&self.pins.reply_link(&link.name));
+        let _was_not_reply_only: std::io::Result<()> = std::fs::rename(reply_pin, Hook::Egress.link_pin(&dir));
         tc::attach(programs, Hook::Egress, link, &dir, setting)?;
         let mode = tc::attach(programs, Hook::Ingress, link, &dir, setting)?;
         let xdp_error = self.current.and_then(|current| current.xdp_error.clone());

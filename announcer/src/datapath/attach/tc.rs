@@ -163,9 +163,15 @@ fn attach_tcx(program: &mut SchedClassifier, hook: Hook, link: &Link, pin: &Path
             );
         }
         // Both run for a moment. The second ignores what the first has rewritten, which no longer concerns a VIP.
-        let new = attach_first(program, hook, link).map_err(|error| Error::of_bpf(what("attaching"), error))?;
-        unpin(pin)?;
-        return pin_link(new, pin);
+        match attach_first(program, hook, link) {
+            Ok(new) => {
+                unpin(pin)?;
+                return pin_link(new, pin);
+            }
+            // A chain cannot contain the same program twice, so the old link must go first.
+            Err(error) if os_error(&error) == Some(libc::EEXIST) => drop(unpin(pin)?),
+            Err(error) => return Err(Error::of_bpf(what("attaching"), error)),
+        }
     }
     let new = attach_first(program, hook, link).map_err(|error| Error::of_bpf(what("attaching"), error))?;
     pin_link(new, pin)
