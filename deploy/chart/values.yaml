@@ -53,7 +53,6 @@ bgp:
 # Agent settings, by flag name (`announcer agent --help`).
 settings: {}
 #  interface: [enp3s0, "bond[0-9]+"]
-#  classless: "no"
 #  failure-detection-time: 500ms
 #  log: info,announcer=debug
 

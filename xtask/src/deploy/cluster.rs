@@ -10,6 +10,8 @@ use super::error::Error;
 use super::plan::{Facts, Node};
 use crate::progress;
 
+const CILIUM_POOLS: &str = "ciliumloadbalancerippools.cilium.io";
+
 /// The target cluster, identified by its kubectl context. Every kubectl command passes `--context`, so switching
 /// contexts during the build cannot redirect the installation to another cluster.
 #[derive(Debug)]
@@ -46,6 +48,8 @@ impl Cluster {
         };
         let nodes = items(&["nodes", "--selector=kubernetes.io/os=linux"])?.iter().map(node).collect();
         let cilium = items(&["configmaps", "--all-namespaces", "--field-selector=metadata.name=cilium-config"])?;
+        let has_pool_crd = !items(&["crds", &format!("--field-selector=metadata.name={CILIUM_POOLS}")])?.is_empty();
+        let cilium_pools = if has_pool_crd { items(&[CILIUM_POOLS])? } else { Vec::new() };
         let is_installed = !items(&["daemonsets", "--field-selector=metadata.name=announcer"])?.is_empty();
         // The table output lists Secrets without transferring their data.
         let secrets = output(&mut get(&["secrets", "--no-headers"])).map_err(failed)?;
@@ -54,6 +58,7 @@ impl Cluster {
             server: self.server.clone(),
             nodes,
             cilium_config: cilium.first().map(|config| config["data"].clone()),
+            cilium_pools: cilium_pools.iter().map(|pool| pool["spec"].clone()).collect(),
             is_installed,
             secrets: secrets.lines().filter_map(|line| line.split_whitespace().next()).map(String::from).collect(),
         })

@@ -43,6 +43,8 @@ pub(super) struct Facts {
     pub(super) nodes: Vec<Node>,
     /// The `data` of ConfigMap `cilium-config`, or `None` if Cilium is not installed.
     pub(super) cilium_config: Option<Value>,
+    /// The `spec` of each CiliumLoadBalancerIPPool.
+    pub(super) cilium_pools: Vec<Value>,
     /// Whether the announcer DaemonSet already exists.
     pub(super) is_installed: bool,
     /// Names of the Secrets in announcer's namespace.
@@ -183,15 +185,26 @@ fn platforms(facts: &Facts) -> Result<Vec<Platform>, Error> {
 fn components(facts: &Facts) -> Vec<Component> {
     // KubePrism exists only on Talos nodes, and the component applies to the whole DaemonSet.
     let is_talos = !facts.nodes.is_empty() && facts.nodes.iter().all(|node| node.os_image.starts_with("Talos"));
-    // By default, Cilium's LB IPAM claims every Service without a class as soon as it has a pool.
-    let cilium_allocates = facts
+    let has_default_ipam = facts
         .cilium_config
         .as_ref()
         .is_some_and(|config| config["enable-lb-ipam"] != "false" && config["default-lb-service-ipam"] != "none");
+    // LB IPAM is enabled by default, but assigns no IP without a pool.
+    let cilium_allocates = has_default_ipam && facts.cilium_pools.iter().any(serves_all_services);
     [is_talos.then_some(Component::Talos), cilium_allocates.then_some(Component::CiliumCoexistence)]
         .into_iter()
         .flatten()
         .collect()
+}
+
+/// Whether the CiliumLoadBalancerIPPool with this `spec` assigns IPs to Services regardless of their labels.
+fn serves_all_services(spec: &Value) -> bool {
+    let selector = &spec["serviceSelector"];
+    let is_selective = selector["matchLabels"].as_object().is_some_and(|labels| !labels.is_empty())
+        || selector["matchExpressions"][0].is_object();
+    // `cidrs` is the older name of `blocks`.
+    let has_addresses = spec["blocks"][0].is_object() || spec["cidrs"][0].is_object();
+    has_addresses && !is_selective && spec["disabled"] != true
 }
 
 /// Returns the command-line name of a value. A component's directory has the same name.
@@ -236,6 +249,7 @@ mod tests {
             server: "https://192.0.2.1:6443".to_owned(),
             nodes: nodes.iter().enumerate().map(node).collect(),
             cilium_config: None,
+            cilium_pools: vec![],
             is_installed: false,
             secrets: vec!["pull".to_owned()],
         }
@@ -267,7 +281,21 @@ mod tests {
         #[case] cilium_config: Option<Value>,
         #[case] expected: &[Component],
     ) {
-        assert_eq!(components(&Facts { cilium_config, ..cluster(&os.map(|os| ("amd64", os))) }), expected);
+        let cilium_pools = vec![json!({"blocks": [{"cidr": "10.0.0.0/24"}], "serviceSelector": {}})];
+        assert_eq!(
+            components(&Facts { cilium_config, cilium_pools, ..cluster(&os.map(|os| ("amd64", os))) }),
+            expected
+        );
+    }
+
+    #[rstest]
+    #[case::no_pool(vec![])]
+    #[case::empty(vec![json!({"blocks": []})])]
+    #[case::disabled(vec![json!({"blocks": [{"cidr": "10.0.0.0/24"}], "disabled": true})])]
+    #[case::selective(vec![json!({"blocks": [{"cidr": "10.0.0.0/24"}], "serviceSelector": {"matchLabels": {"a": "b"}}})])]
+    fn classless_services_are_not_left_to_cilium_without_usable_pool(#[case] cilium_pools: Vec<Value>) {
+        let facts = Facts { cilium_config: Some(json!({})), cilium_pools, ..cluster(&[("amd64", DEBIAN)]) };
+        assert_eq!(components(&facts), []);
     }
 
     #[test]
