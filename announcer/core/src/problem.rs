@@ -129,6 +129,8 @@ pub enum ProblemKind {
     PoolNotReady,
     /// A pool has no free addresses in one address family.
     PoolExhausted,
+    /// Services without a loadBalancerClass are pending: announcer ignores them, and no other allocator is detected.
+    ClasslessIgnored,
     /// A hypervisor firewall was detected. This is advisory: a node cannot check the hypervisor's conntrack settings.
     HypervisorFirewall,
     /// A kind that this version of announcer does not recognize, reported by an agent of another version.

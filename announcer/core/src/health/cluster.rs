@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
-use super::{findings::Findings, nodes::Nodes};
+use super::{
+    findings::{Findings, name_some},
+    nodes::Nodes,
+};
 use crate::{
     forwarding::tunnels,
     names,
     problem::{ObjectKind, Problem, ProblemKind},
-    state::{ClusterState, Moment},
+    state::{Classless, ClusterState, Moment},
 };
 
 /// How long the API server may be late in sending back this node's own heartbeat Lease update before a problem is
@@ -60,6 +63,7 @@ pub(super) fn add_findings(state: &ClusterState, now: Moment, findings: &mut Fin
     let mut problems = Vec::from_iter(tunnels::firewall_warning(state, now));
     let peering = state.peering.error.iter();
     problems.extend(peering.map(|error| Problem::new(ProblemKind::PeeringFailed, ObjectKind::Cluster, error)));
+    problems.extend(ignored_classless_services(state));
     for (name, pool) in &state.pools {
         let mut add = |kind, message: &str| problems.push(Problem::new(kind, ObjectKind::Pool.named(name), message));
         if let Some(ready) = pool.conditions.iter().find(|one| one.kind == names::CONDITION_READY && !one.status) {
@@ -79,4 +83,24 @@ pub(super) fn add_findings(state: &ClusterState, now: Moment, findings: &mut Fin
     for problem in problems {
         findings.add(problem);
     }
+}
+
+/// Returns a problem if `--classless no` leaves Services to another allocator, but none of them has an IP.
+fn ignored_classless_services(state: &ClusterState) -> Option<Problem> {
+    if state.allocator_report()?.classless != Classless::No {
+        return None;
+    }
+    let classless = || state.services.iter().filter(|(_, service)| service.load_balancer && service.class.is_none());
+    if classless().any(|(_, service)| !service.ingress.is_empty()) {
+        return None;
+    }
+    let pending: Vec<_> = classless().filter(|(_, service)| !service.deleting).map(|(name, _)| name).collect();
+    (!pending.is_empty()).then(|| {
+        let message = format!(
+            "no load balancer assigns IPs to the Services without a loadBalancerClass ({}), because the agents run \
+             with --classless no; remove that setting, or the component cilium-coexistence",
+            name_some(pending.iter())
+        );
+        Problem::new(ProblemKind::ClasslessIgnored, ObjectKind::Cluster, message)
+    })
 }

@@ -6,9 +6,10 @@ use crate::{
     names,
     problem::{ObjectKind, Problem, ProblemKind, ProblemKind::*, Severity},
     state::{
-        AdvertisedServices, BgpAdvertisement, BgpClusterConfig, BgpPeer, BgpPeerAddress, Condition, ConflictingHost,
-        DatapathHealth, DhcpServer, Endpoint, Family, Heartbeat, Ingress, LinkReport, Liveness, Mac, Node, NodeReport,
-        ObjectName, Policy, Pool, PoolCounts, Protocol, Selector, Service, ServicePort, TrafficPolicy, VipLease,
+        AdvertisedServices, AllocatorLease, BgpAdvertisement, BgpClusterConfig, BgpPeer, BgpPeerAddress, Classless,
+        Condition, ConflictingHost, DatapathHealth, DhcpServer, Endpoint, Family, Heartbeat, Ingress, LinkReport,
+        Liveness, Mac, Node, NodeReport, ObjectName, Policy, Pool, PoolCounts, Protocol, Selector, Service,
+        ServicePort, TrafficPolicy, VipLease,
     },
     status_reason::StatusReason,
 };
@@ -432,4 +433,17 @@ fn agent_does_not_judge_services_before_endpoints_are_listed() {
     let health = assess_on_agent(&state, NOW);
     assert_eq!(health.services[&name(0)].verdict, Verdict::Unknown);
     assert!(health.has_errors());
+}
+
+#[test]
+fn ignored_classless_service_is_reported_unless_another_allocator_is_active() {
+    let mut state = cluster(2, 1, LAN);
+    state.ipam_lease = Some(AllocatorLease { holder: Some("n1".into()), ..AllocatorLease::default() });
+    let pending = Service { load_balancer: true, ..Service::default() };
+    state.services.insert(name(1), pending.clone());
+    expect(&state, NOW, Verdict::Healthy, &[]);
+    report(&mut state, "n1").classless = Classless::No;
+    expect(&state, NOW, Verdict::Healthy, &[(ClasslessIgnored, 0)]);
+    state.services.insert(name(2), Service { ingress: vec![Ingress { ip: vip(LAN, 2), ip_mode: None }], ..pending });
+    expect(&state, NOW, Verdict::Healthy, &[]);
 }
