@@ -89,7 +89,7 @@ impl Migrate {
         let text = text::report(self.from, &migration, directory);
         show::write(&match self.output {
             OutputFormat::Text => text,
-            OutputFormat::Yaml => files::yaml(&text, &migration.objects())?,
+            OutputFormat::Yaml => files::yaml(&text, &migration.added_objects())?,
             OutputFormat::Json => serde_json::to_string_pretty(&Report::of(&migration))?,
         })?;
         Ok(if migration.is_safe() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -101,6 +101,15 @@ impl<'a> Report<'a> {
         let Migration {
             notes, steps, address_changes: moving, services, blockers, retirement_blockers, commits, ..
         } = migration;
-        Self { objects: migration.objects(), notes, steps, moving, services, blockers, retirement_blockers, commits }
+        Self {
+            objects: migration.added_objects(),
+            notes,
+            steps,
+            moving,
+            services,
+            blockers,
+            retirement_blockers,
+            commits,
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Converts the BGP configuration of other load balancers.
 
-use announcer_core::{names, state::ClusterState};
+use announcer_core::names;
 use jiff::SignedDuration;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
@@ -17,11 +17,11 @@ use crate::crd::{
 };
 
 pub(super) const CILIUM_CLUSTER: &str = "CiliumBGPClusterConfig";
-const CILIUM_PEER: &str = "CiliumBGPPeerConfig";
-const CILIUM_ADVERTISEMENT: &str = "CiliumBGPAdvertisement";
+pub(super) const CILIUM_PEER: &str = "CiliumBGPPeerConfig";
+pub(super) const CILIUM_ADVERTISEMENT: &str = "CiliumBGPAdvertisement";
 pub(super) const CILIUM: [&str; 4] = [CILIUM_CLUSTER, CILIUM_PEER, CILIUM_ADVERTISEMENT, peering_policy::KIND];
 
-const METALLB_PEER: &str = "BGPPeer";
+pub(super) const METALLB_PEER: &str = "BGPPeer";
 const METALLB_ADVERTISEMENT: &str = "BGPAdvertisement";
 const METALLB_BFD: &str = "BFDProfile";
 pub(super) const METALLB: [&str; 3] = [METALLB_PEER, METALLB_ADVERTISEMENT, METALLB_BFD];
@@ -38,31 +38,8 @@ const ADVERTISEMENT_LABEL: &str = "bgp-advertisement";
 const PASSWORD: &str = "store the password in the Secret announcer-bgp in announcer's namespace, under the key specified by \
      authSecretRef";
 
-/// Returns the reasons why the router would lose routes if the old BGP speaker stopped. `migrated` is the cluster state
-/// after the migration.
-pub(super) fn retirement_blockers(objects: &[Value], migrated: &ClusterState) -> Vec<Note> {
-    let peering = [CILIUM_CLUSTER, peering_policy::KIND, METALLB_PEER];
-    let Some(peer) = peering.iter().find_map(|kind| of_kind(objects, kind).next()) else { return vec![] };
-    let mut blockers = Vec::new();
-    if migrated.bgp.clusters.is_empty() || migrated.bgp.advertisements.is_empty() {
-        let text = "the BGP configuration was not fully converted, so the router would lose all routes. Create a \
-             BGPClusterConfig and a BGPServiceAdvertisement after the second commit, and run migrate again";
-        blockers.push(Note::on(peer, text));
-    }
-    let has_other_types = |advertisement: &&Value| {
-        let mut entries = advertisement["spec"]["advertisements"].as_array().into_iter().flatten();
-        entries.any(|entry| entry["advertisementType"] != "Service")
-    };
-    let text = "Cilium also advertises routes other than Service IPs, so it must keep its sessions. Give announcer's \
-         sessions another source IP with transport.sourceInterface, and then remove only Cilium's Service \
-         advertisements and L2 policies";
-    let all = with_modern_kinds(objects, &mut Vec::new());
-    blockers.extend(of_kind(&all, CILIUM_ADVERTISEMENT).find(has_other_types).map(|_| Note::on(peer, text)));
-    blockers
-}
-
 /// Returns Cilium's BGP objects, with each CiliumBGPPeeringPolicy translated to the kinds that replaced it.
-fn with_modern_kinds(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value> {
+pub(super) fn with_modern_kinds(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value> {
     let legacy = of_kind(objects, peering_policy::KIND).flat_map(|policy| peering_policy::modernize(policy, notes));
     CILIUM.iter().flat_map(|kind| of_kind(objects, kind)).cloned().chain(legacy).collect()
 }

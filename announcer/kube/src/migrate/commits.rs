@@ -56,16 +56,26 @@ pub(super) struct Context<'a> {
     pub(super) settings: &'a IpamSettings,
     /// The namespace of announcer's DaemonSet.
     pub(super) namespace: &'a str,
+    /// Whether announcer's BGP sessions use another source IP than the old speaker's, so that both can be established.
+    pub(super) has_own_source: bool,
 }
 
-/// Returns the commits in order. The last one is omitted if the old load balancer must keep announcing IPs.
+/// Returns the commits in order, up to the first one that a blocker makes unsafe. Every output format derives its
+/// objects, files and commands from the result.
 pub(super) fn plan(migration: &Migration, context: &Context<'_>) -> Vec<Commit> {
     let (sessions, others): (Vec<Value>, Vec<Value>) =
         migration.objects().into_iter().partition(|object| object["kind"] == "BGPClusterConfig");
     let (deferred, inert) = others.into_iter().partition(gateways::is_deferred);
-    let mut commits = vec![prepare(migration, context, inert), adopt(migration, context)];
-    commits.extend(connect(context, sessions));
-    commits.extend(migration.retirement_blockers.is_empty().then(|| retire(migration, context, deferred)));
+    let may_retire = migration.retirement_blockers.is_empty();
+    let stages = [
+        (migration.is_safe(), Some(prepare(migration, context, inert))),
+        (migration.is_safe(), Some(adopt(migration, context))),
+        // A session from the old speaker's source IP retires that speaker at its next restart.
+        (may_retire || context.has_own_source, connect(context, sessions)),
+        (may_retire, Some(retire(migration, context, deferred))),
+    ];
+    let safe = stages.into_iter().take_while(|(is_safe, _)| *is_safe);
+    let mut commits: Vec<Commit> = safe.filter_map(|(_, commit)| commit).collect();
     for commit in &mut commits {
         commit.changes.iter_mut().for_each(|change| change.place_in(commit.directory));
     }

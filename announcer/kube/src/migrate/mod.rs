@@ -18,6 +18,7 @@ mod metallb;
 mod node_groups;
 mod peering_policy;
 mod preflight;
+mod retirement;
 mod selectors;
 mod sharing;
 #[cfg(test)]
@@ -27,6 +28,7 @@ mod workloads;
 use std::{collections::BTreeMap, net::IpAddr};
 
 use announcer_core::{
+    health::managed_services,
     ipam::{Classless, IpamSettings},
     names,
     state::{ClusterState, ObjectName, Service},
@@ -66,9 +68,10 @@ pub struct Migration {
     pub services: Vec<ServiceReport>,
     /// Reasons, other than `address_changes`, why the migration must not begin.
     pub blockers: Vec<Note>,
-    /// Reasons why the old load balancer must keep announcing IPs. If there is one, the last commit is omitted.
+    /// Reasons why the old load balancer must keep announcing IPs. If there is one, the last commit is omitted, and so
+    /// are BGP sessions that would replace those of the old load balancer.
     pub retirement_blockers: Vec<Note>,
-    /// The commits, in order.
+    /// The commits that are safe, in order.
     pub commits: Vec<Commit>,
     /// The changes and checks of all commits, as commands.
     pub steps: Vec<Step>,
@@ -197,17 +200,19 @@ pub fn migrate_to(namespace: &str, provider: Provider, objects: &[Value], state:
     if provider == Provider::Cilium {
         gateways::pin(&mut migration, objects, state);
     }
+    retirement::keep_source_interfaces(&mut migration.bgp, state);
     let migrated = migrated_state(&migration, state);
     migration.notes.extend(foreign_settings::notes(&migrated, &settings));
     migration.notes.extend(migrated.policies.is_empty().then(no_policy_note));
     migration.notes.push(dsr_note());
-    migration.notes.extend(first_policy_note(state, &migrated));
+    migration.blockers.extend(first_policy_blocker(state, &migrated));
     preflight::check(&mut migration, &migrated, &settings, objects);
-    migration.retirement_blockers.extend(bgp::retirement_blockers(objects, &migrated));
+    migration.retirement_blockers.extend(retirement::blockers(objects, &migrated));
     if provider == Provider::KubeVip {
         kube_vip::check(&mut migration, objects, &migrated);
     }
-    let context = commits::Context { provider, objects, settings: &settings, namespace };
+    let has_own_source = retirement::has_own_source(objects, &migrated);
+    let context = commits::Context { provider, objects, settings: &settings, namespace, has_own_source };
     migration.commits = commits::plan(&migration, &context);
     migration.steps = commits::steps(&migration.commits);
     migration
@@ -221,14 +226,18 @@ fn no_policy_note() -> Note {
     Note::new("L2AnnouncementPolicy", text)
 }
 
-/// Returns a note if announcer announces Services without a policy, because the first policy ends that default.
-fn first_policy_note(state: &ClusterState, migrated: &ClusterState) -> Option<Note> {
-    let own = state.services.iter().filter(|(_, service)| service.class.as_deref() == Some(names::CLASS));
-    let own: Vec<String> = own.map(|(name, _)| name.to_string()).collect();
+/// Returns a blocker if announcer announces Services without a policy, and the converted policies do not select them.
+fn first_policy_blocker(state: &ClusterState, migrated: &ClusterState) -> Option<Note> {
+    let mut silenced = Vec::new();
+    for name in managed_services(state).into_keys() {
+        let service = &state.services[name];
+        if service.ingress.iter().any(|ingress| !preflight::is_on_lan(migrated, name, service, ingress.ip)) {
+            silenced.push(name.to_string());
+        }
+    }
     let text = "announcer has no L2AnnouncementPolicy yet; create one for these Services before you begin. Once any \
          policy exists, only Services selected by a policy are announced";
-    (!own.is_empty() && state.policies.is_empty() && !migrated.policies.is_empty())
-        .then(|| Note::new(abbreviated_list("Service", own), text))
+    (state.policies.is_empty() && !silenced.is_empty()).then(|| Note::new(abbreviated_list("Service", silenced), text))
 }
 
 /// Returns the note on the setups that break in `dsr` mode. The cluster's objects do not show whether one is in use.
@@ -244,9 +253,17 @@ fn dsr_note() -> Note {
 }
 
 impl Migration {
-    /// The objects to apply, without fields that have their default values.
+    /// The objects that the commits add: pools, then policies, then BGP objects.
     #[must_use]
-    pub fn objects(&self) -> Vec<Value> {
+    pub fn added_objects(&self) -> Vec<Value> {
+        let files = self.commits.iter().flat_map(|commit| &commit.changes).flat_map(|change| &change.files);
+        let added: Vec<&Value> =
+            files.filter(|file| file.action == Action::Add).flat_map(|file| &file.documents).collect();
+        self.objects().into_iter().filter(|object| added.contains(&object)).collect()
+    }
+
+    /// All converted objects, even if they are unsafe to apply, without fields that have their default values.
+    fn objects(&self) -> Vec<Value> {
         let pools = self.pools.iter().map(without_defaults);
         pools.chain(self.policies.iter().map(without_defaults)).chain(self.bgp.iter().cloned()).collect()
     }

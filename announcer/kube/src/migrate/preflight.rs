@@ -94,7 +94,7 @@ fn passthrough(state: &ClusterState, service: &Service) -> Option<Passthrough> {
     state.passthrough(service).or((state.cilium.xdp == CiliumXdp::Used).then_some(Passthrough::CiliumFirst))
 }
 
-fn is_on_lan(state: &ClusterState, name: &ObjectName, service: &Service, ip: IpAddr) -> bool {
+pub(super) fn is_on_lan(state: &ClusterState, name: &ObjectName, service: &Service, ip: IpAddr) -> bool {
     let labels = service.selectable_labels(name);
     state.policies.is_empty()
         || state.policies.values().any(|policy| {

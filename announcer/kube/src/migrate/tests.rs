@@ -72,16 +72,59 @@ fn sessions_are_added_after_adoption_and_before_old_speaker_stops() {
     let metallb = [&controller, &speaker, peer, "{kind: BGPAdvertisement, metadata: {name: all}, spec: {}}"];
     let expected = [&format!("{prepare}, Patch Deployment"), adopt, connect, "Patch DaemonSet"];
     assert_eq!(touched(&plan(Provider::Metallb, &metallb, "")), expected);
-    assert!(!numbers(&plan(Provider::Metallb, &metallb[..3], "")).contains(&"3"), "no advertisement was converted");
+    assert_eq!(numbers(&plan(Provider::Metallb, &metallb[..3], "")), ["1", "2"], "no advertisement was converted");
 }
 
 #[test]
 fn old_speaker_is_kept_if_router_would_lose_needed_route() {
     let unselected = plan(Provider::Cilium, &[CILIUM_POOL, PEERING_POLICY], "labels: {private: x}");
-    assert_eq!(numbers(&unselected), ["1", "2", "2b"]);
+    assert_eq!(numbers(&unselected), ["1", "2"]);
     assert_eq!(unselected.retirement_blockers[0].about, "Service kube-system/api");
+    for routes in ["exportPodCIDR: true", "serviceAdvertisements: [LoadBalancerIP, ClusterIP]"] {
+        let policy = PEERING_POLICY.replace("exportPodCIDR: false", routes);
+        let migration = plan(Provider::Cilium, &[CILIUM_POOL, &policy], "");
+        assert_eq!(numbers(&migration), ["1", "2"], "{routes}");
+        assert!(migration.added_objects().iter().all(|object| object["kind"] != "BGPClusterConfig"), "{routes}");
+    }
+}
+
+#[test]
+fn sessions_join_needed_speaker_only_from_another_source_interface() {
     let with_pods = PEERING_POLICY.replace("exportPodCIDR: false", "exportPodCIDR: true");
-    assert_eq!(numbers(&plan(Provider::Cilium, &[CILIUM_POOL, &with_pods], "")), ["1", "2", "2b"]);
+    let config = "metadata: {name: home-1-1}, spec: {transport: {sourceInterface: lb0}}";
+    let own = format!("{{apiVersion: announcer.dev/v1alpha1, kind: BGPPeerConfig, {config}}}");
+    let separate = plan(Provider::Cilium, &[CILIUM_POOL, &with_pods, &own], "");
+    assert_eq!(numbers(&separate), ["1", "2", "2b"]);
+    assert!(separate.added_objects().iter().any(|object| object["spec"]["transport"]["sourceInterface"] == "lb0"));
+    let ciliums = format!("{{kind: CiliumBGPPeerConfig, {config}}}");
+    assert_eq!(numbers(&plan(Provider::Cilium, &[CILIUM_POOL, &with_pods, &own, &ciliums], "")), ["1", "2"]);
+}
+
+#[test]
+fn old_load_balancer_is_kept_if_announcement_is_not_converted() {
+    let unreadable = "{kind: CiliumL2AnnouncementPolicy, metadata: {name: lan}, spec: {interfaces: 1}}";
+    assert_eq!(numbers(&plan(Provider::Cilium, &[CILIUM_POOL, unreadable], "")), ["1", "2"]);
+    let legacy = "{kind: ConfigMap, metadata: {name: config}, data: {config: 'peers: [{peer-address: 10.0.0.254}]'}}";
+    assert_eq!(numbers(&plan(Provider::Metallb, &[legacy], "")), ["1", "2"]);
+
+    let routes = "{kind: BGPAdvertisement, metadata: {name: all}, spec: {}}";
+    let node = "{apiVersion: v1, kind: Node, metadata: {name: n1}, status: {addresses: [{type: InternalIP, address: 10.0.1.1}]}}";
+    for (field, last) in [("vrf: red", "2"), ("sourceAddress: 10.9.9.9", "2"), ("sourceAddress: 10.0.1.1", "3")] {
+        let peer =
+            format!("{{kind: BGPPeer, metadata: {{name: a}}, spec: {{myASN: 1, peerAddress: 10.0.1.9, {field}}}}}");
+        assert_eq!(numbers(&plan(Provider::Metallb, &[&peer, routes, node], "")).pop(), Some(last), "{field}");
+    }
+}
+
+#[test]
+fn first_policy_must_select_services_that_announcer_already_announces() {
+    let policy = "{kind: CiliumL2AnnouncementPolicy, metadata: {name: lan}, \
+                  spec: {loadBalancerIPs: true, serviceSelector: {matchLabels: {lan: x}}}}";
+    for (labels, expected) in [("", &[][..]), ("labels: {lan: x}", &["1", "2", "3"])] {
+        let own = service("shop/own", "10.0.0.2", labels, "loadBalancerClass: announcer.dev/l2");
+        let migration = plan(Provider::Cilium, &[CILIUM_POOL, &format!("{policy}{own}")], "labels: {lan: x}");
+        assert_eq!(numbers(&migration), expected);
+    }
 }
 
 #[test]
@@ -111,6 +154,7 @@ fn preflight_reports_ip_and_forwarding_mode_of_each_service() {
     }
     let moving = plan(Provider::Cilium, &[CILIUM_POOL], "annotations: {lbipam.cilium.io/ips: 10.0.0.2}");
     assert!(!moving.services[0].keeps_ips && !moving.is_safe());
+    assert!(moving.commits.is_empty() && moving.steps.is_empty() && moving.added_objects().is_empty());
 }
 
 #[test]

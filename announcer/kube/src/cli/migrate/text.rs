@@ -84,7 +84,7 @@ fn findings(migration: &Migration, heading: &str) -> String {
     let changes = changes.flat_map(|report| report.changes.iter().map(|text| format!("{}: {text}", report.service)));
     let sections: [(&str, Vec<String>); 4] = [
         ("Blockers", moving.chain(migration.blockers.iter().map(note)).collect()),
-        ("Why commit 3 is omitted", migration.retirement_blockers.iter().map(note).collect()),
+        ("Why the last commits are omitted", migration.retirement_blockers.iter().map(note).collect()),
         ("Changes to Services", changes.collect()),
         ("Differences in behaviour", migration.notes.iter().map(note).collect()),
     ];
