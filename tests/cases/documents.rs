@@ -8,7 +8,7 @@ use crate::{
     lab::Shape,
     pages::{
         Terminal,
-        blocks::{BGP_PASSWORD, CHANGE_KEY},
+        blocks::{BGP_PASSWORD, CHANGE_KEY, TALOS_HANDOVER},
         manifests::{self, Manifest},
         repository,
     },
@@ -19,6 +19,7 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "api_server_accepts_every_manifest_in_docs", accepted).group("control-plane"),
         Case::new(Suite::Lab, "documented_commands_create_secrets_that_agents_mount", secrets).group("control-plane"),
+        Case::new(Suite::Lab, "talos_handover_removes_only_announcer_from_inventory", handover).group("control-plane"),
     ]
 }
 
@@ -89,5 +90,27 @@ fn secrets(scope: &mut Scope) -> anyhow::Result<()> {
     let volumes = format!("{KUBECTL} get ds/announcer -o jsonpath='{{..secretName}}'");
     let deleted = terminal.run(&format!("{KUBECTL} delete secret $({volumes})"))?;
     ensure!(deleted.lines().count() == 2, "{deleted}");
+    Ok(())
+}
+
+/// Talos prunes the objects whose keys, `NAMESPACE_NAME_GROUP_KIND`, are in its inventory (`kubernetes/ssa` in
+/// siderolabs/go-kubernetes).
+fn handover(scope: &mut Scope) -> anyhow::Result<()> {
+    const INVENTORY: &str = "-n kube-system configmap talos-bootstrap-manifests-inventory";
+    const COREDNS: &str = "kube-system_coredns_apps_Deployment";
+    let terminal = terminal(scope)?;
+    terminal.run(&TALOS_HANDOVER.text()?).context("without an inventory, as before Talos 1.13")?;
+
+    let mut keys = vec![COREDNS.to_owned(), "_lan_announcer.dev_LoadBalancerIPPool".to_owned()];
+    for object in serde_saphyr::from_multiple::<Value>(&terminal.run("kubectl kustomize deploy/overlays/talos")?)? {
+        let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+        let group = text("/apiVersion").split_once('/').unwrap_or_default().0;
+        keys.push([text("/metadata/namespace"), text("/metadata/name"), group, text("/kind")].join("_"));
+    }
+    let entries: Vec<String> = keys.iter().map(|key| format!("--from-literal={key}=")).collect();
+    terminal.run(&format!("kubectl create {INVENTORY} {}", entries.join(" ")))?;
+    terminal.run(&TALOS_HANDOVER.text()?)?;
+    let left = terminal.run(&format!("kubectl get {INVENTORY} -o jsonpath={{.data}}"))?;
+    ensure!(left == format!(r#"{{"{COREDNS}":""}}"#), "the inventory has {left}");
     Ok(())
 }

@@ -69,6 +69,7 @@ taken! {
     CHART_FROM_REGISTRY: CHART "helm install announcer oci:",
     CHART_FROM_CHECKOUT: CHART "helm install announcer deploy/chart",
     CHART_VALUES: CHART "k8sServiceHost",
+    TALOS_HANDOVER: TALOS "talos-bootstrap-manifests-inventory",
     API_SERVICE: KUBE_API "kind: Service",
     API_KUBECONFIG: KUBE_API "set-cluster",
     MIGRATION_ROLE: MIGRATE "--clusterrole announcer-migration",
