@@ -3,7 +3,7 @@
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
 use announcer_core::{bgp::HOST_LINK, names};
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::{Api, api::DeleteParams};
 use serde::Serialize;
@@ -26,13 +26,17 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 /// Delay between attempts to reach the API server.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 pub(super) struct Cleanup {
     #[command(flatten)]
     paths: PathFlags,
     /// Name of this node; if set, the node's heartbeat Lease is also deleted
     #[arg(long, env = "NODE_NAME", value_name = "NAME")]
     node_name: Option<String>,
+    /// Comma-separated names of all nodes that are being cleaned, which take turns to detach XDP [default: the nodes
+    /// that the agent last saw]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', requires = "node_name")]
+    nodes: Vec<String>,
     /// Kubeconfig file used to delete the heartbeat Lease [default: the pod's ServiceAccount]
     #[arg(long, env = "KUBECONFIG", value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
@@ -122,12 +126,16 @@ impl Cleanup {
 
     /// Waits for this node's time slot for detaching XDP. Detaching can reset the NIC, so nodes take turns to avoid
     /// losing connectivity at the same time.
-    ///
-    /// The slots are derived from the node names in the cluster state that the agent last saved to disk.
     fn wait_for_turn(&self, paths: &Paths) -> anyhow::Result<()> {
-        let (Some(node), Some(cluster)) = (&self.node_name, snapshot::read(&paths.run_dir)) else { return Ok(()) };
+        // Without a node name, an operator is cleaning this node alone.
+        let Some(node) = &self.node_name else { return Ok(()) };
         let links = datapath::links_to_interrupt(&paths.bpffs)?;
-        if links.is_empty() || xdp_turn::is_turn_of(node, &cluster.node_names()) {
+        if links.is_empty() {
+            return Ok(());
+        }
+        let saved = snapshot::read(&paths.run_dir);
+        let nodes = schedule(node, &self.nodes, saved.iter().flat_map(|saved| saved.node_names()).collect())?;
+        if xdp_turn::is_turn_of(node, &nodes) {
             return Ok(());
         }
         let links = links.into_iter().collect::<Vec<_>>().join(", ");
@@ -135,7 +143,7 @@ impl Cleanup {
             "waiting for {node}'s turn to detach XDP; nodes take turns because detaching may bring {links} down \
              for a few seconds"
         );
-        while !xdp_turn::is_turn_of(node, &cluster.node_names()) {
+        while !xdp_turn::is_turn_of(node, &nodes) {
             std::thread::sleep(Duration::from_secs(1));
         }
         Ok(())
@@ -178,6 +186,21 @@ impl Cleanup {
             }
         })
     }
+}
+
+/// Returns the sorted names of the nodes that take turns: those that are `given`, or otherwise the `saved` ones.
+///
+/// # Errors
+/// Fails if `node` is not among them. An unknown node list must not let all nodes detach XDP together.
+fn schedule<'n>(node: &str, given: &'n [String], saved: Vec<&'n str>) -> anyhow::Result<Vec<&'n str>> {
+    let mut nodes = if given.is_empty() { saved } else { given.iter().map(String::as_str).collect() };
+    ensure!(
+        nodes.contains(&node),
+        "cannot determine {node}'s turn to detach XDP, because the node list is missing or lacks this node; use \
+         `kubectl announcer cleanup`, or list all nodes in --nodes"
+    );
+    nodes.sort_unstable();
+    Ok(nodes)
 }
 
 /// Removes announcer's files from the run directory, and the directory itself if it is then empty. Deleting the lock
@@ -238,11 +261,7 @@ mod tests {
                 bpffs: Some(dir.path().join("bpf")),
                 run_dir: Some(dir.path().join("run")),
             },
-            node_name: None,
-            kubeconfig: None,
-            namespace: None,
-            output: Output::Json,
-            wait: false,
+            ..Cleanup::default()
         };
         cleanup.run().unwrap();
         assert!(!dir.path().join("run").exists());
@@ -256,8 +275,7 @@ mod tests {
         fs::write(dir.path().join(peers::addresses::FILE), "{}").unwrap();
         let paths =
             PathFlags { config: None, bpffs: Some(dir.path().join("bpf")), run_dir: Some(dir.path().to_owned()) };
-        let cleanup =
-            Cleanup { paths, node_name: None, kubeconfig: None, namespace: None, output: Output::Json, wait: false };
+        let cleanup = Cleanup { paths, ..Cleanup::default() };
         cleanup.run().unwrap();
         assert!(!dir.path().exists(), "remaining files: {:?}", fs::read_dir(dir.path()).unwrap().collect::<Vec<_>>());
     }
@@ -267,10 +285,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let _agent = RunDirLock::take(dir.path()).unwrap();
         let paths = PathFlags { run_dir: Some(dir.path().to_owned()), ..PathFlags::default() };
-        let cleanup =
-            Cleanup { paths, node_name: None, kubeconfig: None, namespace: None, output: Output::Table, wait: false };
+        let cleanup = Cleanup { paths, ..Cleanup::default() };
         let error = cleanup.run().unwrap_err().to_string();
         assert!(error.contains(&format!("pid {}", std::process::id())), "{error}");
+    }
+
+    #[test]
+    fn node_without_node_list_gets_no_turn() {
+        assert!(schedule("n1", &[], vec![]).is_err());
+        assert!(schedule("n1", &[], vec!["n2"]).is_err());
+        assert_eq!(schedule("n1", &[], vec!["n1", "n2"]).unwrap(), ["n1", "n2"]);
+        assert_eq!(schedule("n1", &["n3".into(), "n1".into()], vec!["n1"]).unwrap(), ["n1", "n3"]);
     }
 
     /// Deletes a Lease from a test API server that does not respond to the first `unanswered` requests.
@@ -294,9 +319,7 @@ mod tests {
                 let _ = call.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}");
             }
         });
-        let (paths, output) = (PathFlags::default(), Output::Json);
-        Cleanup { paths, node_name: None, kubeconfig: Some(kubeconfig), namespace: None, output, wait }
-            .delete_lease("n1")
+        Cleanup { kubeconfig: Some(kubeconfig), wait, ..Cleanup::default() }.delete_lease("n1")
     }
 
     #[test]
