@@ -15,8 +15,7 @@ spec:
         app.kubernetes.io/name: announcer-cleanup
         app.kubernetes.io/part-of: announcer
     spec:
-      # Needed to delete the node's heartbeat Lease. Without its roles, cleanup reports that the Lease remains.
-      serviceAccountName: announcer
+      serviceAccountName: announcer-cleanup
       hostNetwork: true
       priorityClassName: system-node-critical
       # Cleanup is complete once the pod is ready.

@@ -3,6 +3,7 @@ kind: Kustomization
 namespace: announcer-system
 # Runs `announcer cleanup` on every node. See docs/guides/operations.md for the order of the steps.
 resources:
+  - access.yaml
   - daemonset.yaml
 images:
   - {name: announcer, newTag: "0.2.0"}

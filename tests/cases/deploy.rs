@@ -29,6 +29,8 @@ pub(super) fn cases() -> Vec<Case> {
             .group("control-plane"),
         Case::new(Suite::Lab, "admission_policy_lets_agents_create_only_peer_key_secret", secrets)
             .group("control-plane"),
+        Case::new(Suite::Lab, "cleanup_manifests_bring_their_own_service_account", cleanup_account)
+            .group("control-plane"),
     ]
 }
 
@@ -64,6 +66,18 @@ fn accepted(scope: &mut Scope) -> anyhow::Result<()> {
     overlay("<this repository>/deploy/components/prometheus-operator")?;
     ensure!(terminal.run("kubectl kustomize .")?.contains("kind: PodMonitor"), "there is no PodMonitor");
     Ok(())
+}
+
+fn cleanup_account(scope: &mut Scope) -> anyhow::Result<()> {
+    let terminal = Terminal::new(cluster(scope)?)?;
+    let applied = terminal.run("kubectl apply -k deploy/cleanup -o name")?;
+    let account =
+        terminal.run(&format!("kubectl -n {SYSTEM} get ds/announcer-cleanup -o jsonpath={{..serviceAccountName}}"))?;
+    ensure!(applied.contains(&format!("serviceaccount/{account}\n")), "{account} is not among {applied}");
+    let can_delete =
+        format!("kubectl -n {SYSTEM} auth can-i delete leases --as system:serviceaccount:{SYSTEM}:{account}");
+    wait_for("the role takes effect", Duration::from_secs(10), || terminal.run(&can_delete).map(|_| true))?;
+    terminal.run("kubectl delete -k deploy/cleanup").map(drop)
 }
 
 fn applied_again(scope: &mut Scope) -> anyhow::Result<()> {

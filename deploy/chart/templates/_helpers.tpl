@@ -49,7 +49,7 @@ the Prometheus job name, and the label by which the plugin finds the pods.
 {{- if not (regexMatch "^(Cluster|ValidatingAdmission)" $object.kind) }}
 {{- $_ := set $object.metadata "namespace" $root.Release.Namespace }}
 {{- end }}
-{{- /* The admission policy and deploy/cleanup depend on the name of the agents' ServiceAccount. */}}
+{{- /* The admission policy depends on the name of the agents' ServiceAccount. */}}
 {{- if not (and (eq $object.kind "ServiceAccount") (eq $object.metadata.name "announcer")) }}
 {{- $_ := set $object.metadata "name" (include "announcer.rename" (list $root $object.metadata.name)) }}
 {{- end }}
