@@ -24,7 +24,7 @@ spec:
         kubernetes.io/os: linux
       tolerations:
         - operator: Exists
-      # The pod becomes ready when the node is clean.
+      # The pod becomes ready when the node is clean. `kubectl announcer cleanup` runs this container too.
       initContainers:
         - name: cleanup
           image: announcer

@@ -48,6 +48,7 @@ mod path_mtu_and_icmp;
 mod peers;
 mod plain_lab;
 mod plugin;
+mod plugin_cleanup;
 mod plugin_connectivity;
 mod plugin_views;
 mod pools;
@@ -139,6 +140,7 @@ pub fn all() -> Vec<Case> {
         failure_detector::cases(),
         bad_input::cases(),
         footprint::cases(),
+        plugin_cleanup::cases(),
     ]
     .into_iter()
     .flatten()

@@ -240,6 +240,10 @@ fn notes(cluster: &mut Cluster) -> anyhow::Result<()> {
     for value in ["image.repository", "`pools`", "bgp.advertisements"] {
         ensure!(incomplete.contains(value) && !complete.contains(value), "{value}:\n{incomplete}\n{complete}");
     }
+    let values =
+        json!({"image": {"tag": "v1"}, "imagePullSecrets": [{"name": "pull"}], "settings": {"run-dir": "/run/lb"}});
+    let custom = notes(&values)?;
+    ensure!(custom.contains("cleanup --image announcer:v1 --pull-secret pull --run-dir /run/lb\n"), "{custom}");
     Ok(())
 }
 

@@ -13,7 +13,7 @@ use crate::{
     cluster::SYSTEM,
     pages::{
         Terminal,
-        blocks::{XTASK_DEPLOY, XTASK_DEPLOY_PRINT, XTASK_DEPLOY_PULL_SECRET},
+        blocks::{CLEAN_NODES, XTASK_DEPLOY, XTASK_DEPLOY_PRINT, XTASK_DEPLOY_PULL_SECRET},
     },
     runner::Scope,
     wait::wait_for,
@@ -65,5 +65,10 @@ pub(super) fn installs(scope: &mut Scope) -> anyhow::Result<()> {
     terminal.run(&XTASK_DEPLOY_PULL_SECRET.text()?)?;
     let secrets = &daemonset()?["spec"]["template"]["spec"]["imagePullSecrets"];
     ensure!(secrets[0]["name"] == "registry-credentials", "unexpected imagePullSecrets: {secrets}");
-    release::uninstall(kubernetes)
+
+    // `helm uninstall` also deletes the ServiceAccount.
+    kubernetes.kubectl(&["--namespace", SYSTEM, "delete", "daemonset/announcer", "serviceaccount/announcer"])?;
+    terminal.run(&format!("{} --pull-secret registry-credentials", CLEAN_NODES.text()?.trim_end()))?;
+    terminal.run("kubectl delete --ignore-not-found -k deploy/base")?;
+    release::ensure_removed(kubernetes)
 }

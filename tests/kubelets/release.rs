@@ -100,7 +100,7 @@ pub(super) fn installed(scope: &mut Scope) -> anyhow::Result<()> {
 }
 
 /// Uninstalls announcer with the documented commands for a release, and checks that nothing is left.
-pub(super) fn uninstall(kubernetes: &Kubernetes) -> anyhow::Result<()> {
+fn uninstall(kubernetes: &Kubernetes) -> anyhow::Result<()> {
     let mut terminal = Terminal::new(&kubernetes.cluster)?;
     terminal.prelude = format!("release='{}'", files()?.display());
     terminal.run(&REMOVE_RELEASE.text()?)?;

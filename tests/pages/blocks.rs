@@ -57,6 +57,7 @@ taken! {
     SCRAPE_CONFIG: MONITORING "scrape_configs",
     OPEN_DASHBOARD: DASHBOARD "kubectl announcer ui",
     CHANGE_KEY: OPERATIONS "set_key",
+    CLEAN_NODES: OPERATIONS "kubectl announcer cleanup",
     CLEANUP_OVERLAY: OPERATIONS "<this repository>/deploy/cleanup",
     REMOVE_OVERLAY: OPERATIONS "kubectl apply -k announcer-cleanup",
     REMOVE_RELEASE: OPERATIONS "$release/cleanup.yaml",

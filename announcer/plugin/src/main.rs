@@ -2,6 +2,7 @@
 
 mod agents;
 mod capture;
+mod cleanup;
 mod completion;
 mod connectivity;
 mod explain;
@@ -10,6 +11,7 @@ mod packet_filter;
 #[cfg(test)]
 mod reference;
 mod report;
+mod request;
 mod status;
 mod top;
 mod ui;
@@ -72,6 +74,11 @@ enum Command {
     /// Test the load balancer with temporary Services
     #[command(subcommand)]
     Connectivity(connectivity::Args),
+    /// Remove the datapath from every reachable node, after announcer has been uninstalled
+    ///
+    /// Stops all traffic to load balancer IPs. Exits with 1 if a node was not cleaned, and with 2 if the cleanup cannot
+    /// run. Needs a cluster administrator's permissions.
+    Cleanup(cleanup::Args),
 }
 
 /// Returns `-A` for a command that always shows the whole cluster. kubectl also ignores it for cluster-scoped objects.
@@ -90,6 +97,7 @@ impl Command {
             Self::Completions(args) => args.run(),
             Self::Explain(args) => args.run(access).await,
             Self::Connectivity(args) => args.run(access).await,
+            Self::Cleanup(args) => args.run(access).await,
             Self::Ui(args) => args.run(access).await,
             Self::Top(args) => args.run(access).await,
             Self::Monitor(args) => args.run(access).await,
@@ -103,7 +111,7 @@ impl Command {
     /// Returns the exit code for a command that could not run. Commands whose exit code 1 reports a result use 2.
     fn error_code(&self) -> ExitCode {
         match self {
-            Self::Status(_) | Self::Connectivity(_) => ExitCode::from(2),
+            Self::Status(_) | Self::Connectivity(_) | Self::Cleanup(_) => ExitCode::from(2),
             Self::Explain(_) => ExitCode::from(announcer_core::explain::Report::ERROR),
             Self::Pools(args) => args.error_code(),
             _ => ExitCode::FAILURE,

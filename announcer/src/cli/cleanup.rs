@@ -46,6 +46,9 @@ pub(super) struct Cleanup {
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     output: Output,
+    /// Fail if anything cannot be removed from the node, instead of printing a note
+    #[arg(long)]
+    check: bool,
     /// Retry until the API server is reachable, and keep running after the cleanup (for use in a DaemonSet)
     #[arg(long)]
     wait: bool,
@@ -103,6 +106,7 @@ impl Cleanup {
         }
         remove_run_dir(&paths, &mut removed.cleaned);
         drop(lock);
+        ensure!(!self.check || removed.notes.is_empty(), "{}", removed.notes.join("; "));
         if let Some(node) = &self.node_name {
             let lease = names::node_lease(node);
             match self.delete_lease(&lease) {

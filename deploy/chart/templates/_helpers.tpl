@@ -11,6 +11,16 @@ does not include the release name, and equals the name in deploy/base.
 {{- .Values.fullnameOverride | default $name | replace "." "-" | trunc 63 | trimAll "-" }}
 {{- end }}
 
+{{- /* The agents' image, with its tag and digest. */}}
+{{- define "announcer.image" -}}
+{{- $image := printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) }}
+{{- with .Values.image.digest }}
+{{- if contains "@" $image }}{{ fail "image.tag already contains a digest; remove that digest or image.digest" }}{{ end }}
+{{- $image = printf "%s@%s" $image . }}
+{{- end }}
+{{- $image }}
+{{- end }}
+
 {{- /* Applies the name overrides to a name from manifests/. Takes (list $ name). */}}
 {{- define "announcer.rename" -}}
 {{- regexReplaceAllLiteral "^announcer" (index . 1) (include "announcer.fullname" (first .)) }}

@@ -16,12 +16,7 @@
 {{- if $value }}{{ $_ := set $pod $name $value }}{{ else }}{{ $_ := unset $pod $name }}{{ end }}
 {{- end }}
 
-{{- $image := printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) }}
-{{- with .Values.image.digest }}
-{{- if contains "@" $image }}{{ fail "image.tag already contains a digest; remove that digest or image.digest" }}{{ end }}
-{{- $image = printf "%s@%s" $image . }}
-{{- end }}
-{{- $_ := set $agent "image" $image }}
+{{- $_ := set $agent "image" (include "announcer.image" .) }}
 {{- $_ := set $agent "imagePullPolicy" .Values.image.pullPolicy }}
 {{- $_ := set $agent "resources" (.Values.resources | default dict) }}
 

@@ -22,7 +22,8 @@ use tokio::time::{sleep, timeout};
 
 pub(crate) use self::running::Running;
 
-const SELECTOR: &str = "app.kubernetes.io/name=announcer";
+/// Label selector of the agents' DaemonSet and pods.
+pub(crate) const SELECTOR: &str = "app.kubernetes.io/name=announcer";
 const CONTAINER: &str = "announcer";
 /// Timeout for an API request, for starting a command, and for a health check.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

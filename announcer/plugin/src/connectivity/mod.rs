@@ -19,15 +19,14 @@ use kube::{
     Api, Client,
     api::{DeleteParams, ObjectMeta, PostParams},
 };
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use self::{
     checks::{Checker, Outcome},
     objects::{DEPLOYMENT, NAMESPACE},
 };
-use crate::agents::Agents;
+use crate::{agents::Agents, request::request};
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time for the test pods to become ready, which includes pulling the image.
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -91,11 +90,6 @@ impl Test {
         show::write(&checks::summary(&outcomes))?;
         Ok(if outcomes.contains(&Outcome::Failed) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
     }
-}
-
-/// Awaits an API request, with a timeout.
-async fn request<T>(request: impl Future<Output = kube::Result<T>>) -> anyhow::Result<T> {
-    Ok(timeout(REQUEST_TIMEOUT, request).await.context("the API server did not respond")??)
 }
 
 /// Creates the test's namespace, which also prevents two tests from running at once.
