@@ -46,7 +46,6 @@ spec:
                 type: string
               bfd:
                 description: BFD settings. BFD must also be enabled on the peer. Disabled by default.
-                nullable: true
                 properties:
                   enabled:
                     description: Whether nodes respond to the peer's BFD session.
@@ -54,6 +53,7 @@ spec:
                 required:
                 - enabled
                 type: object
+                x-kubernetes-map-type: atomic
               ebgpMultihop:
                 description: >-
                   IP TTL of the session's packets. Defaults to 255, which allows a peer any
@@ -144,7 +144,6 @@ spec:
                 description: >-
                   Graceful restart (RFC 4724), which makes the peer retain routes while an agent
                   restarts. Enabled by default.
-                nullable: true
                 properties:
                   enabled:
                     description: Whether graceful restart is enabled.
@@ -161,9 +160,9 @@ spec:
                 required:
                 - enabled
                 type: object
+                x-kubernetes-map-type: atomic
               timers:
                 description: BGP timers. Defaults to a hold time of 9 s and a keepalive interval of 3 s.
-                nullable: true
                 properties:
                   connectRetryTimeSeconds:
                     description: Maximum interval between connection attempts, in seconds. Defaults to 10.
@@ -188,6 +187,7 @@ spec:
                     nullable: true
                     type: integer
                 type: object
+                x-kubernetes-map-type: atomic
                 x-kubernetes-validations:
                 - fieldPath: .keepAliveTimeSeconds
                   message: >-
@@ -196,7 +196,6 @@ spec:
                   rule: "!has(self.keepAliveTimeSeconds) || !has(self.holdTimeSeconds) || self.keepAliveTimeSeconds <= self.holdTimeSeconds"
               transport:
                 description: TCP transport settings for the session.
-                nullable: true
                 properties:
                   peerPort:
                     description: TCP port of the peer. Defaults to 179.
@@ -214,6 +213,7 @@ spec:
                     nullable: true
                     type: string
                 type: object
+                x-kubernetes-map-type: atomic
             type: object
           status:
             description: The observed state of the resource.

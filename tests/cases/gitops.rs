@@ -70,6 +70,7 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         case("running_agents_cause_no_drift_in_flux", |cluster| no_drift(cluster, FLUX)),
         case("running_agents_cause_no_drift_in_argo_cd", |cluster| no_drift(cluster, ARGO_CD)),
+        case("git_revert_restores_empty_objects_in_every_kind", reverted),
         case("invalid_pool_reports_stalled_and_not_ready_conditions", waited_for),
         case("agents_are_sole_field_managers_of_leases_and_peer_key_secret", own_objects),
         Case::new(Suite::Lab, "agents_do_not_overwrite_user_provided_peer_key", declared_key).long(),
@@ -155,6 +156,42 @@ fn no_drift(cluster: &mut Cluster, by: Controller) -> anyhow::Result<()> {
         );
     }
     Ok(())
+}
+
+/// Applies an empty object, fills it, and reverts that. An empty `dhcp` or `poolSelector` differs from an absent one.
+fn reverted(cluster: &mut Cluster) -> anyhow::Result<()> {
+    let selector = json!({"matchLabels": {"a": "b"}});
+    let pool = json!({"disabled": true, "dhcp": {}, "routerAdvertisements": {}, "serviceSelector": {}});
+    let policy = json!({"poolSelector": {}, "nodeSelector": {"matchLabels": {}}});
+    let peer = json!({"timers": {}, "transport": {}});
+    let sessions = json!({"nodeSelector": {}, "bgpInstances": [{"name": "a", "localASN": 1, "peers": [{"name": "a", "peerAddress": "127.0.0.1"}]}]});
+    let routes = json!({"advertisements": [{"advertisementType": "Service", "poolSelector": {}}]});
+    let apply = |kind: &str, spec: &Value| {
+        let object = json!({"kind": kind, "metadata": {"name": "reverted"}, "spec": spec});
+        cluster.api().apply(&object).map(|stored| stored["spec"].clone())
+    };
+    for (kind, spec, field, value) in [
+        ("LoadBalancerIPPool", &pool, "/dhcp", &json!({"servers": ["10.25.150.1"]})),
+        ("LoadBalancerIPPool", &pool, "/routerAdvertisements", &json!({"routers": ["fe80::1"]})),
+        ("LoadBalancerIPPool", &pool, "/serviceSelector", &selector),
+        ("L2AnnouncementPolicy", &policy, "/poolSelector", &selector),
+        ("L2AnnouncementPolicy", &policy, "/nodeSelector", &selector),
+        ("BGPPeerConfig", &peer, "/timers", &json!({"holdTimeSeconds": 30})),
+        ("BGPPeerConfig", &peer, "/transport", &json!({"peerPort": 1_179})),
+        ("BGPClusterConfig", &sessions, "/nodeSelector", &selector),
+        ("BGPServiceAdvertisement", &routes, "/advertisements/0/poolSelector", &selector),
+    ] {
+        let before = apply(kind, spec)?;
+        let mut edited = spec.clone();
+        *edited.pointer_mut(field).context("the spec lacks the field")? = value.clone();
+        apply(kind, &edited)?;
+        let after = apply(kind, spec)?;
+        ensure!(after == before, "{kind}{field} was reverted to {after}, not to {before}");
+    }
+    // In YAML, deleting the last line below `dhcp:` leaves null.
+    let emptied = apply("LoadBalancerIPPool", &json!({"dhcp": null}));
+    ensure!(emptied.is_err(), "`dhcp: null` was stored as {emptied:?}");
+    cluster.control.kubectl_checked(&["delete", "anpool,anpolicy,anbgp,anbgppeer,anbgpadvert", "reverted"]).map(drop)
 }
 
 fn is_agent(manager: &str) -> bool {

@@ -192,7 +192,6 @@ spec:
                 description: >-
                   Selects the nodes that establish the sessions. If omitted or empty, all nodes
                   are selected.
-                nullable: true
                 properties:
                   matchExpressions:
                     description: Rules that an object's labels must satisfy.
@@ -241,6 +240,7 @@ spec:
                     maxProperties: 64
                     type: object
                 type: object
+                x-kubernetes-map-type: atomic
             type: object
             x-kubernetes-validations:
             - fieldPath: .bgpInstances

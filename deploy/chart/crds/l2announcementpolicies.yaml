@@ -83,7 +83,6 @@ spec:
                 description: >-
                   Selects the nodes that can announce the Services. If omitted or empty, all
                   nodes are selected.
-                nullable: true
                 properties:
                   matchExpressions:
                     description: Rules that an object's labels must satisfy.
@@ -132,9 +131,9 @@ spec:
                     maxProperties: 64
                     type: object
                 type: object
+                x-kubernetes-map-type: atomic
               poolSelector:
                 description: Selects LoadBalancerIPPools by label, in addition to those in `pools`.
-                nullable: true
                 properties:
                   matchExpressions:
                     description: Rules that an object's labels must satisfy.
@@ -183,6 +182,7 @@ spec:
                     maxProperties: 64
                     type: object
                 type: object
+                x-kubernetes-map-type: atomic
               pools:
                 description: |-
                   Names of the LoadBalancerIPPools whose IPs are announced. If both `pools` and `poolSelector` are omitted, the
@@ -274,7 +274,6 @@ spec:
                 description: |-
                   Selects the Services to announce. If omitted or empty, all Services are selected. In addition to a Service's
                   labels, the selector can match `io.kubernetes.service.namespace` and `io.kubernetes.service.name`.
-                nullable: true
                 properties:
                   matchExpressions:
                     description: Rules that an object's labels must satisfy.
@@ -323,6 +322,7 @@ spec:
                     maxProperties: 64
                     type: object
                 type: object
+                x-kubernetes-map-type: atomic
             type: object
           status:
             description: The observed state of the policy.

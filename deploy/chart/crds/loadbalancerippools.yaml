@@ -168,7 +168,6 @@ spec:
                 description: |-
                   Obtains IPv4 addresses from the LAN's DHCP server instead of from blocks. Set to `{}` for the defaults. Each
                   Service has a separate lease, so the server's reservations and DNS registration work.
-                nullable: true
                 properties:
                   allowedMACs:
                     description: |-
@@ -205,6 +204,7 @@ spec:
                     maxItems: 16
                     type: array
                 type: object
+                x-kubernetes-map-type: atomic
                 x-kubernetes-validations:
                 - fieldPath: .servers
                   message: each server must be an IPv4 address, such as 192.168.1.1
@@ -239,7 +239,6 @@ spec:
                 description: |-
                   Restricts the advertised prefixes that IPv6 suffix blocks are combined with. By default, every global /64 prefix
                   from every router on the LAN is used.
-                nullable: true
                 properties:
                   ranges:
                     description: |-
@@ -260,6 +259,7 @@ spec:
                     maxItems: 16
                     type: array
                 type: object
+                x-kubernetes-map-type: atomic
                 x-kubernetes-validations:
                 - fieldPath: .routers
                   message: each router must be a link-local IPv6 address, such as fe80::1
@@ -271,7 +271,6 @@ spec:
                 description: |-
                   Selects the Services that can use this pool. If omitted or empty, all Services are selected. In addition to a
                   Service's labels, the selector can match `io.kubernetes.service.namespace` and `io.kubernetes.service.name`.
-                nullable: true
                 properties:
                   matchExpressions:
                     description: Rules that an object's labels must satisfy.
@@ -320,6 +319,7 @@ spec:
                     maxProperties: 64
                     type: object
                 type: object
+                x-kubernetes-map-type: atomic
             type: object
             x-kubernetes-validations:
             - fieldPath: .dhcp

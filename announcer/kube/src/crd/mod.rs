@@ -37,7 +37,25 @@ pub fn crds() -> Vec<(String, String)> {
         bgp::BGPPeerConfig::crd(),
         bgp::BGPServiceAdvertisement::crd(),
     ];
-    crds.iter().map(to_file).collect()
+    crds.into_iter().map(|crd| to_file(&with_atomic_objects(crd))).collect()
+}
+
+/// Makes server-side apply replace each object in the spec as a whole, as it does with lists, and reject null for it.
+///
+/// Otherwise, reverting `dhcp: {servers: [...]}` to `dhcp: {}` stores null, because the API server removes an object
+/// together with its last field. Null means absent, which for `dhcp` and `poolSelector` is the opposite of empty.
+fn with_atomic_objects(mut crd: CustomResourceDefinition) -> CustomResourceDefinition {
+    let specs = crd.spec.versions.iter_mut().filter_map(|version| {
+        let root = version.schema.as_mut()?.open_api_v3_schema.as_mut()?;
+        root.properties.as_mut()?.get_mut("spec")?.properties.as_mut()
+    });
+    for field in specs.flat_map(|fields| fields.values_mut()) {
+        if field.type_.as_deref() == Some("object") {
+            field.x_kubernetes_map_type = Some("atomic".to_owned());
+            field.nullable = None;
+        }
+    }
+    crd
 }
 
 fn to_file(crd: &CustomResourceDefinition) -> (String, String) {
