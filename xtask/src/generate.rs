@@ -15,7 +15,9 @@ pub(crate) fn write(workspace: &Workspace) -> Result<()> {
         ("writing docs/reference", &["--lib", "--bin", "kubectl-announcer", "reference::"]),
     ] {
         let mut command = workspace.cargo();
-        command.args(["test", "--locked", "--workspace"]).args(selection).env("ANNOUNCER_GENERATE", "1");
+        // `--lib` would build the fuzz harness as a test, which it does not support.
+        command.args(["test", "--locked", "--workspace", "--exclude", "announcer-fuzz-harness"]);
+        command.args(selection).env("ANNOUNCER_GENERATE", "1");
         progress::step(label, &mut command)?;
     }
     Ok(())
