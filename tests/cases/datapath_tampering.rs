@@ -54,6 +54,9 @@ fn overtaken(scope: &mut Scope) -> anyhow::Result<()> {
         let added = node.command("tc").args(filter.split(' ')).arg("1,6 0 0 0").output()?;
         ensure!(added.status.success(), "tc: {}", String::from_utf8_lossy(&added.stderr));
         served.cluster.wait_served(served.vip).with_context(|| format!("with another {hook} filter"))?;
+        wait_for("only one of the filters is announcer's", Duration::from_secs(10), || {
+            Ok(node.text(&format!("tc filter show dev eth0 {hook}"))?.matches(" handle ").count() == 2)
+        })?;
     }
     Ok(())
 }

@@ -33,6 +33,9 @@ impl Agent {
             warn!("another process modified a VIP entry in the BPF maps; restoring it");
             self.controller.reconcile_now(now);
         }
+        if !self.datapath.are_reply_links_in_place() {
+            self.controller.reconcile_now(now);
+        }
         let served =
             self.controller.state().links.values().filter(|link| link.attached.is_some()).map(|link| &link.name);
         let detached: BTreeSet<String> = served.filter(|link| !self.datapath.is_in_place(link)).cloned().collect();

@@ -34,8 +34,8 @@ pub(super) fn take_over(pins: &Pins, programs: &mut Programs, name: &str) -> Res
 
 /// Whether the egress program is still attached to the interface.
 #[must_use]
-pub fn is_in_place(pins: &Pins, link: &Link) -> bool {
-    tc::is_in_place(Hook::Egress, link.index, &pins.reply_link(&link.name))
+pub fn is_in_place(pins: &Pins, link: &str, index: u32) -> bool {
+    tc::is_in_place(Hook::Egress, index, &pins.reply_link(link))
 }
 
 /// Detaches the egress program from an interface.

@@ -25,6 +25,9 @@ use crate::datapath::{Error, error::os_error, sys};
 /// Priority of announcer's tc filters; 1 is the highest. Among filters with equal priority, the newest runs first.
 const PRIORITY: u16 = 1;
 
+/// An unused layout version, which provides the handle of a [`temporary_filter`].
+const TEMPORARY: u32 = 0;
+
 /// Returns the handle of announcer's tc filter for a map layout version.
 const fn handle(layout: u32) -> TcHandle {
     TcHandle::new(0, 0x616C + layout as u16)
@@ -80,6 +83,7 @@ pub(super) fn attach(
     setting: ModeSetting,
 ) -> Result<AttachMode, Error> {
     let program = programs.tc(hook)?;
+    remove_temporary_filter(hook, &link.name);
     if setting != ModeSetting::Clsact {
         match attach_tcx(program, hook, link, &hook.link_pin(dir)) {
             Ok(()) => {
@@ -128,6 +132,7 @@ fn is_first_filter(hook: Hook, index: u32) -> bool {
 /// Detaches the hook's program for version `layout` of the BPF map layout. `dir` is the directory in which the program
 /// is pinned. Returns whether the program was attached.
 pub(super) fn remove_of_layout(layout: u32, hook: Hook, link: &str, dir: &Path) -> Result<bool, Error> {
+    remove_temporary_filter(hook, link);
     let had_link = unpin(&hook.link_pin(dir))?;
     Ok(remove_filter(layout, hook, link, dir)? || had_link)
 }
@@ -144,6 +149,7 @@ pub(super) fn leave_egress_filter(dir: &Path, successor: &Path) -> Result<(), Er
 
 fn attach_tcx(program: &mut SchedClassifier, hook: Hook, link: &Link, pin: &Path) -> Result<(), Error> {
     let what = |what: &str| format!("{what} program {} with tcx", hook.program());
+    let _temporary;
     if let Some(found) = adopt_pinned(pin, link.index)? {
         if is_first_link(pin) {
             let replaced = found.try_into().map_err(|error| Error::of_bpf(what("adopting"), error)).and_then(|found| {
@@ -169,7 +175,10 @@ fn attach_tcx(program: &mut SchedClassifier, hook: Hook, link: &Link, pin: &Path
                 return pin_link(new, pin);
             }
             // A chain cannot contain the same program twice, so the old link must go first.
-            Err(error) if os_error(&error) == Some(libc::EEXIST) => drop(unpin(pin)?),
+            Err(error) if os_error(&error) == Some(libc::EEXIST) => {
+                _temporary = temporary_filter(program, hook, link);
+                unpin(pin)?;
+            }
             Err(error) => return Err(Error::of_bpf(what("attaching"), error)),
         }
     }
@@ -196,15 +205,35 @@ fn is_first_link(pin: &Path) -> bool {
     sys::open_pin(pin).and_then(|link| sys::is_first_in_chain(link.as_fd())).unwrap_or(true)
 }
 
+fn add_qdisc(link: &Link) -> Result<(), Error> {
+    match qdisc_add_clsact(&link.name) {
+        Err(TcError::NetlinkError(error)) if error.raw_os_error() == Some(libc::EEXIST) => Ok(()),
+        added => added.map_err(|error| Error::of_bpf("adding the clsact qdisc", error)),
+    }
+}
+
+/// Attaches the program as a second filter, which handles the traffic while the program is moved to the head of its
+/// chain. Dropping the result removes the filter. Returns `None` if the kernel rejects it; the move then has a gap.
+fn temporary_filter(program: &mut SchedClassifier, hook: Hook, link: &Link) -> Option<SchedClassifierLink> {
+    add_qdisc(link).ok()?;
+    let options = NlOptions { priority: PRIORITY, handle: handle(TEMPORARY), classid: None };
+    let id = program.attach_with_options(&link.name, hook.attach_type(), TcAttachOptions::Netlink(options)).ok()?;
+    program.take_link(id).ok()
+}
+
+/// Removes the temporary filter of an agent that was killed during a move.
+fn remove_temporary_filter(hook: Hook, link: &str) {
+    let _usually_absent = filter(TEMPORARY, hook, link).map(SchedClassifierLink::detach);
+}
+
 fn attach_filter(program: &mut SchedClassifier, hook: Hook, link: &Link, dir: &Path) -> Result<(), Error> {
     let pin = &hook.filter_pin(dir);
     let what = || format!("attaching program {} with clsact", hook.program());
-    match qdisc_add_clsact(&link.name) {
-        Err(TcError::NetlinkError(error)) if error.raw_os_error() == Some(libc::EEXIST) => {}
-        added => added.map_err(|error| Error::of_bpf("adding the clsact qdisc", error))?,
-    }
-    if !is_first_filter(hook, link.index) {
+    add_qdisc(link)?;
+    let _temporary;
+    if pin.exists() && !is_first_filter(hook, link.index) {
         // A replaced filter would keep its position.
+        _temporary = temporary_filter(program, hook, link);
         remove_filter(LAYOUT_VERSION, hook, &link.name, dir)?;
     }
     let options = NlOptions { priority: PRIORITY, handle: handle(LAYOUT_VERSION), classid: None };

@@ -163,7 +163,7 @@ impl Datapath {
         let is_done = match self.reply_links.get(&link.name) {
             None => false,
             Some((_, Some(_refused))) => true,
-            Some((_, None)) => reply_link::is_in_place(&self.pins, link),
+            Some((_, None)) => reply_link::is_in_place(&self.pins, &link.name, link.index),
         };
         // The program needs a served interface, whose address it uses as the tunnel source.
         let served = self.map_sync.link_entries().filter(|(_, entry)| entry.ifindex != link.index);
@@ -173,6 +173,13 @@ impl Datapath {
             let refused = refused.map(|error| format!("{}: {error}", link.name));
             self.reply_links.insert(link.name.clone(), (link.index, refused));
         }
+    }
+
+    /// Whether the egress program still runs first on each reply-only interface to which it was attached.
+    #[must_use]
+    pub fn are_reply_links_in_place(&self) -> bool {
+        let mut attached = self.reply_links.iter().filter(|(_, (_, refused))| refused.is_none());
+        attached.all(|(name, (index, _))| reply_link::is_in_place(&self.pins, name, *index))
     }
 
     /// Returns how this agent process attached the datapath to an interface.
