@@ -54,11 +54,44 @@ pub mod wire {
         let v6 = encoded & 0x80 != 0;
         ((if v6 { 0x60 } else { 0x40 }) | encoded & 0x0F, v6, encoded >> 4 & 7)
     }
+
+    /// The first of the 32 inner protocol numbers of coalesced handovers in a UDP tunnel.
+    const PROTOCOL_COALESCED: u8 = 0x80;
+
+    /// Returns the inner protocol number that carries a handover's `protocol` and the state in its `encoded` first
+    /// byte. The IP header then stays valid, which a NIC needs in order to segment the packet.
+    #[inline(always)]
+    #[must_use]
+    pub const fn encode_coalesced(protocol: u8, encoded: u8) -> u8 {
+        PROTOCOL_COALESCED | ((protocol == PROTOCOL_NEW_FLOW) as u8) << 4 | encoded >> 4
+    }
+
+    /// Reverses [`encode_coalesced`], given the inner protocol number and the first byte of a packet from a UDP tunnel.
+    /// Returns the arguments for any other protocol number.
+    #[inline(always)]
+    #[must_use]
+    pub const fn decode_coalesced(protocol: u8, first_byte: u8) -> (u8, u8) {
+        if protocol & 0xE0 != PROTOCOL_COALESCED {
+            return (protocol, first_byte);
+        }
+        (if protocol & 0x10 == 0 { PROTOCOL_HANDOVER } else { PROTOCOL_NEW_FLOW }, protocol << 4 | first_byte & 0x0F)
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::wire::{decode_first_byte, encode_first_byte};
+    use super::wire::*;
+
+    #[test]
+    fn coalesced_handover_state_round_trips_through_protocol_number() {
+        for protocol in [PROTOCOL_HANDOVER, PROTOCOL_NEW_FLOW] {
+            for encoded in 0..=u8::MAX {
+                let (original, ..) = decode_first_byte(encoded);
+                assert_eq!(decode_coalesced(encode_coalesced(protocol, encoded), original), (protocol, encoded));
+                assert_eq!(decode_coalesced(protocol, encoded), (protocol, encoded));
+            }
+        }
+    }
 
     #[test]
     fn node_to_node_forwarding_metadata_round_trips_through_ip_version_field() {

@@ -68,10 +68,11 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
         } else {
             ipv4::decrement_ttl(ip, ttl);
         }
-        if route != FORWARDED {
+        let encoded = wire::encode_first_byte(ip.load(0), v6, packet.to_search);
+        if route != FORWARDED && !is_coalesced {
             // The IPv4 header checksum is not updated for this change. It stays correct for the original byte, which
             // the receiver restores first.
-            ip.store(0, wire::encode_first_byte(ip.load(0), v6, packet.to_search));
+            ip.store(0, encoded);
         }
         if packet.fragment == ip::FIRST_FRAGMENT {
             let entry = FragmentEntry {
@@ -94,11 +95,15 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
             if !encapsulate(hook, len, link, node, protocol) {
                 return Outcome::DropNodeUnreachable as u32;
             }
-        } else if !is_coalesced || !encapsulate_in_udp(hook, len, link, node, protocol) {
+        } else if !is_coalesced || !encapsulate_in_udp(hook, len, link, node, wire::encode_coalesced(protocol, encoded))
+        {
             // A failed encapsulation has invalidated the packet pointers.
             let frame = if H::TC { hook.frame() } else { frame };
-            if H::TC && !frame.has(ethernet::LEN) {
+            if H::TC && !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
                 return Outcome::DropMalformed as u32;
+            }
+            if is_coalesced {
+                frame.store(ethernet::LEN, encoded);
             }
             ethernet::set_addresses(frame, Mac::new((*node).mac), own_mac(link));
             if route != FORWARDED {

@@ -80,7 +80,8 @@ pub(crate) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> u32 {
         if !inner.has(ipv4::MIN_LEN) {
             return NOT_OURS;
         }
-        let encoded: u8 = inner.load(0);
+        let (protocol, encoded) =
+            if by_udp { wire::decode_coalesced(protocol, inner.load(0)) } else { (protocol, inner.load(0)) };
         let (first_byte, v6, search) = match protocol {
             ip::IPV4_IN_IP => (encoded, false, 0),
             ip::IPV6_IN_IP => (encoded, true, 0),
