@@ -32,7 +32,13 @@ pub type Sample = BTreeMap<String, String>;
 /// # Errors
 /// Fails with the values that changed.
 pub fn check(cluster: &Cluster, period: Duration) -> anyhow::Result<()> {
-    check_samples(period, || Ok(sample_api_server(cluster)?.into_iter().chain(sample_nodes(cluster)?).collect()))
+    // A ready agent has loaded everything, so a load is a fault even while the cluster settles.
+    let loaded = || cluster.agents.values().map(|agent| open_programs(agent.id())).collect::<anyhow::Result<Vec<_>>>();
+    let before = loaded()?;
+    check_samples(period, || {
+        ensure!(loaded()? == before, "the agents' BPF programs changed from {before:?} to {:?}", loaded()?);
+        Ok(sample_api_server(cluster)?.into_iter().chain(sample_nodes(cluster)?).collect())
+    })
 }
 
 /// Checks that the result of `sample` stops changing, and then stays the same for `period`.
@@ -89,7 +95,6 @@ fn sample_nodes(cluster: &Cluster) -> anyhow::Result<Sample> {
     for (name, agent) in &cluster.agents {
         let node = cluster.node(name)?;
         sample.insert(format!("last log line of {name}"), agent.last_line());
-        sample.insert(format!("programs loaded by {name}"), open_programs(agent.id())?);
         let links: Vec<Value> = serde_json::from_str(&node.namespace.text("ip -json -stats -stats link show")?)?;
         for link in &links {
             let interface = link["ifname"].as_str().context("an interface has no name")?;

@@ -191,9 +191,9 @@ fn by_subnet(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(pins(&cluster)? == before, "the restarted agent detached eth1");
     let report = held.finish()?;
     ensure!(report.broken.is_empty(), "{report:?}");
-    for node in &cluster.lab.nodes {
-        let link = node.namespace.text("ip link show eth1")?;
-        ensure!(!link.contains("xdp"), "{link}");
+    for agent in cluster.agents.values() {
+        let link = &agent.json("status")?["links"][1];
+        ensure!(link["mode"] == "tcx" && link["attachReason"] == "additionalInterface", "{link}");
     }
 
     cluster.api().delete(Kind::Service, Some(NAMESPACE), "web")?;
