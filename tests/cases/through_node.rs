@@ -115,7 +115,7 @@ fn ranges(scope: &mut Scope) -> anyhow::Result<()> {
         let vips = [IpAddr::from(dual.v4), dual.v6.into()];
         Ok(vips.iter().all(|vip| fetch(&road.client, SocketAddr::new(*vip, 80), FETCH_TIMEOUT).is_err()))
     })?;
-    // This many ranges need several nftables transactions, and have many prefix lengths.
+    // This many ranges need several nftables requests.
     let hosts = (0..400).map(|n| format!("10.{}.{}.1/32", n / 200, n % 200));
     only(hosts.chain(["2001:db8::1/128".to_owned()]).collect())?;
     reaches(&road.client, dual, "a client outside the deny list")?;

@@ -21,7 +21,7 @@ pub const MAX_SLOTS: u32 = 1 << 24;
 pub const SERVICE_AFFINITY: u16 = 1 << 0;
 /// The Service uses passthrough mode: packets from admitted clients are passed up to kube-proxy or Cilium.
 pub const SERVICE_PASSTHROUGH: u16 = 1 << 1;
-/// Service flag: only clients in [`ServiceEntry::source_ranges`] are served.
+/// Service flag: only clients that [`ServiceEntry::source_ranges`] admits are served.
 pub const SERVICE_SOURCE_RANGES: u16 = 1 << 2;
 /// Service flag: Kubernetes lists no usable endpoint, so the datapath may reject packets.
 ///
@@ -157,7 +157,8 @@ pub struct ServiceEntry {
     pub table_added: Ticks,
     /// The session affinity timeout, measured from the client's last new connection. 0 disables session affinity.
     pub affinity_timeout: Ticks,
-    /// ID of the prefix group in `RANGES` that lists the allowed client addresses.
+    /// ID of the prefix group in `RANGES` that lists the allowed client addresses, or with [`super::RANGES_DENY`] the
+    /// denied ones. Both are in one word, so that they change atomically.
     pub source_ranges: u32,
     /// The node port that maps to the same pods, in network byte order. 0 if there is none.
     pub node_port: u16,
@@ -168,6 +169,20 @@ pub struct ServiceEntry {
 }
 
 impl ServiceEntry {
+    /// Returns the ID of the Service's prefix group in `RANGES`.
+    #[inline(always)]
+    #[must_use]
+    pub const fn range_group(&self) -> u32 {
+        self.source_ranges & !super::RANGES_DENY
+    }
+
+    /// Whether the Service's prefix group lists the denied clients.
+    #[inline(always)]
+    #[must_use]
+    pub const fn has_deny_list(&self) -> bool {
+        self.source_ranges & super::RANGES_DENY != 0
+    }
+
     /// Returns a copy of this entry that denies all clients. The copy refers to source range group 0, which is always
     /// empty.
     ///

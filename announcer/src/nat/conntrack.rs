@@ -198,7 +198,7 @@ mod tests {
     fn conntrack_entries_of_service_deleted_during_agent_restart_are_stale() {
         for (vip, pod) in [(VIP, PODS[0]), ("[2001:db8::1]:53", "[fd00:244::1]:5353")] {
             let mut flows = UdpFlows::default();
-            let elements = services::elements(service(vip, &[pod]).iter());
+            let elements = services::elements(service(vip, &[pod]).iter(), &Default::default());
             flows.recheck(elements.keys().filter_map(|(_, key)| services::udp_frontend(key)));
             assert!(flows.is_stale(&entry(conntrack::Protocol::Udp, vip, pod)), "{vip}");
         }

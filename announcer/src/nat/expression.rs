@@ -99,12 +99,42 @@ pub(super) fn update(set: &str, key: Register) -> Expressions {
 
 /// Builds an nftables verdict expression. `chain` is the target if the verdict is a jump.
 pub(super) fn verdict(code: Verdict, chain: Option<&str>) -> Expressions {
-    let mut attributes = vec![VerdictAttribute::Code(code)];
-    attributes.extend(chain.map(|chain| VerdictAttribute::Chain(chain.to_owned())));
     Expressions::Immediate(vec![
         Immediate::DestinationRegister(Register::Verdict),
-        Immediate::Data(DataAttribute::Verdict(attributes)),
+        Immediate::Data(verdict_data(code, chain)),
     ])
+}
+
+/// Builds the value of a verdict map's element. `chain` is the target if the verdict is a jump.
+pub(super) fn verdict_data(code: Verdict, chain: Option<&str>) -> DataAttribute {
+    let mut attributes = vec![VerdictAttribute::Code(code)];
+    attributes.extend(chain.map(|chain| VerdictAttribute::Chain(chain.to_owned())));
+    DataAttribute::Verdict(attributes)
+}
+
+/// Builds an expression that hashes `len` bytes at register `at`, and stores a number within `range` there, in host byte
+/// order.
+pub(super) fn hash(at: Register, len: u32, range: std::ops::Range<u32>) -> Expressions {
+    // From <linux/netfilter/nf_tables.h>.
+    const NFTA_HASH_SREG: u16 = 1;
+    const NFTA_HASH_DREG: u16 = 2;
+    const NFTA_HASH_LEN: u16 = 3;
+    const NFTA_HASH_MODULUS: u16 = 4;
+    const NFTA_HASH_SEED: u16 = 5;
+    const NFTA_HASH_OFFSET: u16 = 6;
+    // The seed is fixed, so that a client still maps to the same pod after the table is re-created.
+    const SEED: u32 = 1;
+    other(
+        "hash",
+        &[
+            (NFTA_HASH_SREG, at.into()),
+            (NFTA_HASH_DREG, at.into()),
+            (NFTA_HASH_LEN, len),
+            (NFTA_HASH_MODULUS, range.end - range.start),
+            (NFTA_HASH_SEED, SEED),
+            (NFTA_HASH_OFFSET, range.start),
+        ],
+    )
 }
 
 /// Builds an expression for which the netlink crate has no type. `attributes` are type and value pairs from

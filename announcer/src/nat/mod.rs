@@ -22,6 +22,7 @@ mod reconcile;
 mod rules;
 mod services;
 mod sets;
+mod source_ranges;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

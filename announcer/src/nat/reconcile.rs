@@ -1,10 +1,13 @@
 //! Reconciles the nftables tables.
 
-use std::{collections::BTreeSet, io, net::IpAddr, sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use tracing::info;
 
-use super::{Error, ServedHere, aggregates::AggregatesTable, conntrack::UdpFlows, nftables, rules, services};
+use super::{
+    Error, ServedHere, aggregates::AggregatesTable, conntrack::UdpFlows, nftables, rules, services,
+    source_ranges::FilterChains,
+};
 
 /// Interval between checks for whether announcer's nftables chain was flushed and must be restored. If nothing has
 /// changed, a check reads only the ruleset generation ID.
@@ -41,8 +44,7 @@ enum ServicesTable {
     Unknown,
     Absent,
     Installed {
-        /// The netmasks of source ranges for which the table has a set and a rule. Unused ones are not removed.
-        netmasks: BTreeSet<IpAddr>,
+        chains: FilterChains,
         served: Arc<ServedHere>,
     },
 }
@@ -80,27 +82,25 @@ impl Reconciler {
             self.services = ServicesTable::Absent;
             return Ok(());
         }
-        let (mut netmasks, before) = match known {
-            ServicesTable::Installed { netmasks, served: before }
+        let (mut chains, before) = match known {
+            ServicesTable::Installed { chains, served: before }
                 if before.uplinks == served.uplinks && nftables::exists(services::TABLE)? =>
             {
-                (netmasks, before)
+                (chains, before)
             }
             _ => {
                 nftables::transact(services::install(&served.uplinks))?;
                 info!("installed nftables rules so that clients on this node, or routed through it, can reach VIPs");
                 // Flows that start before the sets are filled are not translated.
                 self.udp_flows.recheck(served.services.keys().copied());
-                (BTreeSet::new(), Arc::default())
+                (FilterChains::default(), Arc::default())
             }
         };
-        for netmask in services::netmasks(&served.services) {
-            if netmasks.insert(netmask) {
-                nftables::transact(services::add_netmask(netmask))?;
-            }
-        }
-        services::change(&before.services, &served.services).try_for_each(nftables::transact)?;
-        self.services = ServicesTable::Installed { netmasks, served: Arc::clone(served) };
+        let filters = served.services.values().filter_map(|service| service.ranges.clone()).collect();
+        chains.add(&filters).try_for_each(nftables::transact)?;
+        services::change(&before.services, &served.services, &chains).try_for_each(nftables::transact)?;
+        chains.retain(&filters).try_for_each(nftables::transact)?;
+        self.services = ServicesTable::Installed { chains, served: Arc::clone(served) };
         Ok(())
     }
 

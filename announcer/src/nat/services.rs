@@ -4,16 +4,17 @@
 //! table inet announcer-services {
 //!     map open4 { type ipv4_addr . inet_proto . inet_service . mark : ipv4_addr . inet_service; }   # VIP, hash : pod
 //!     map limited4 { … }                                   # the same, for Services with loadBalancerSourceRanges
-//!     set clients4_24 { type ipv4_addr . inet_proto . inet_service . ipv4_addr; }     # VIP, allowed /24 network
+//!     map filters4 { type ipv4_addr . inet_proto . inet_service : verdict; }        # VIP : goto its source ranges
 //!     set vips4 { type ipv4_addr; }
 //!     set translated { typeof ct id; flags dynamic, timeout; timeout 2s; }                          # conntrack IDs
 //!     chain services {
 //!         meta nfproto ipv4 update @translated { ct id } dnat ip to                      # only if the map has the key
 //!             ip daddr . meta l4proto . th dport . jhash ip saddr mod 8 map @open4
 //!         meta nfproto ipv4 meta l4proto icmp ip daddr @vips4 redirect
-//!         … the first rule with @limited4, if the client's /24 is in @clients4_24; likewise for other prefix lengths
+//!         meta nfproto ipv4 ip daddr . meta l4proto . th dport vmap @filters4
 //!         … and the same rules for IPv6
 //!     }
+//!     chain admitted { … }                                            # the first rule, with @limited4 and @limited6
 //!     chain passing { type nat hook prerouting priority dstnat + 1; iif SERVED return; jump services; }
 //!     chain own { type nat hook output priority dstnat + 1; jump services; }
 //!     chain leaving {
@@ -27,9 +28,7 @@
 //! alone selects the hash bucket. As with kube-proxy, pods see this node's IP, so replies return through this node. The
 //! node itself answers ICMP.
 //!
-//! Source ranges have one hash set and one rule for each prefix length that has been used. A single interval set would
-//! be simpler, but the kernel needs linear time to delete an element from a set of concatenated intervals
-//! (nft_set_pipapo.c). Deleting 24,000 ranges then takes minutes, and blocks all nftables updates on the node.
+//! [`super::source_ranges`] has the chains that check source ranges, and that continue in the chain `admitted`.
 //!
 //! These rules neither read nor write the packet mark: a VPN's packets often carry a mark that its own rules compare as
 //! a whole. The set `translated` distinguishes our flows from those that other software has translated, even from the
@@ -38,7 +37,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     iter,
-    net::IpAddr,
 };
 
 use announcer_core::{
@@ -48,29 +46,31 @@ use announcer_core::{
     },
     state::Protocol,
 };
-use ipnet::IpNet;
 use netlink_packet_netfilter::{
     NetfilterMessage,
     nftables::{
-        ChainAttribute, ChainMessage, Expressions, Hook, InetHookNumber, MetaKey, NfTablesMessage, Register,
-        RuleAttribute, RuleMessage, SetAttribute, SetDescription, SetFlags, SetMessage, Verdict,
+        ChainAttribute, ChainMessage, DataAttribute, Expressions, Hook, InetHookNumber, MetaKey, NfTablesMessage,
+        Register, RuleAttribute, RuleMessage, SetAttribute, SetDescription, SetFlags, SetMessage, Verdict,
     },
 };
 use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST};
 
 use super::{
     expression::{
-        Header, IPS_DST_NAT, NFT_CT_STATUS, bits, equals, load, load_ct, load_meta, look_up, other, register, update,
-        verdict,
+        Header, IPS_DST_NAT, NFT_CT_STATUS, bits, equals, hash, load, load_ct, load_meta, look_up, other, register,
+        update, verdict, verdict_data,
     },
     netlink::Request,
     rules::{batch, inet, new_table},
     sets::{self, Elements, FAMILIES, Family, INET_PROTO, INET_SERVICE, INTEGER, MARK, fields, octets},
+    source_ranges::FilterChains,
 };
 
 /// Name of the nftables table (family inet) that translates VIPs for packets that bypass the datapath.
 pub(super) const TABLE: &str = "announcer-services";
 const SERVICES: &str = "services";
+/// Name of the chain that translates the packets of clients that a Service's source ranges admit.
+pub(super) const ADMITTED: &str = "admitted";
 
 // From <linux/netfilter/nf_tables.h> and <linux/netfilter/nf_conntrack_common.h>.
 const NFT_NAT_DNAT: u32 = 1;
@@ -78,19 +78,13 @@ const NFTA_NAT_TYPE: u16 = 1;
 const NFTA_NAT_FAMILY: u16 = 2;
 const NFTA_NAT_REG_ADDR_MIN: u16 = 3;
 const NFTA_NAT_REG_PROTO_MIN: u16 = 5;
-const NFTA_HASH_SREG: u16 = 1;
-const NFTA_HASH_DREG: u16 = 2;
-const NFTA_HASH_LEN: u16 = 3;
-const NFTA_HASH_MODULUS: u16 = 4;
-const NFTA_HASH_SEED: u16 = 5;
+const NFT_DATA_VERDICT: u32 = 0xffff_ff00;
 const NFT_CT_ID: u32 = 23;
 const NFTA_MASQ_FLAGS: u16 = 1;
 const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 1 << 4;
 
 /// Number of hash buckets per frontend. Each client IP hashes to a bucket, and each bucket maps to a pod.
 const ROWS: u32 = MAX_ENDPOINTS as u32;
-/// A fixed hash seed, so that a client still maps to the same pod after the table is re-created.
-const SEED: u32 = 1;
 
 /// Name of the nftables set that holds the conntrack IDs of flows recently translated by the DNAT rule ([`to_pod`]).
 const TRANSLATED: &str = "translated";
@@ -103,8 +97,11 @@ const MAX_TRANSLATED: u32 = 1 << 18;
 /// Maximum number of frontends whose elements are in memory at the same time.
 const MAX_CHUNK_FRONTENDS: usize = 256;
 
-/// Returns the map elements and source ranges of these frontends.
-pub(super) fn elements<'s>(services: impl Iterator<Item = (&'s Frontend, &'s NodeService)>) -> Elements {
+/// Returns the map elements of these frontends.
+pub(super) fn elements<'s>(
+    services: impl Iterator<Item = (&'s Frontend, &'s NodeService)>,
+    chains: &FilterChains,
+) -> Elements {
     let mut elements = Elements::new();
     for (Frontend { vip, protocol, port }, service) in services {
         let family = Family::of(*vip);
@@ -113,33 +110,13 @@ pub(super) fn elements<'s>(services: impl Iterator<Item = (&'s Frontend, &'s Nod
         let map = family.set(if service.ranges.is_some() { "limited" } else { "open" });
         for (row, endpoint) in (0..ROWS).zip(service.endpoints.iter().cycle()) {
             let pod = fields(&[&octets(endpoint.ip()), &endpoint.port().to_be_bytes()]);
-            elements.insert((map.clone(), key(&row.to_ne_bytes())), Some(pod));
+            elements.insert((map.clone(), key(&row.to_ne_bytes())), Some(DataAttribute::Value(pod)));
         }
-        for range in service.ranges.iter().flatten() {
-            elements.insert((clients_set(range.netmask()), key(&octets(range.network()))), None);
+        if let Some(chain) = service.ranges.as_ref().and_then(|filter| chains.name(filter)) {
+            elements.insert((family.set("filters"), key(&[])), Some(verdict_data(Verdict::Goto, Some(&chain))));
         }
     }
     elements
-}
-
-/// Returns the netmasks of these Services' source ranges. Each needs [a set and a rule](add_netmask).
-pub(super) fn netmasks(services: &BTreeMap<Frontend, NodeService>) -> BTreeSet<IpAddr> {
-    services.values().flat_map(|service| service.ranges.iter().flatten()).map(IpNet::netmask).collect()
-}
-
-/// Returns the name of the set that holds the source ranges with this netmask, such as `clients4_24`.
-fn clients_set(netmask: IpAddr) -> String {
-    let length: u32 = octets(netmask).iter().map(|octet| octet.count_ones()).sum();
-    format!("{}_{length}", Family::of(netmask).set("clients"))
-}
-
-/// Builds the transaction that adds the set and the rule for the source ranges with this netmask.
-pub(super) fn add_netmask(netmask: IpAddr) -> Vec<Request<NetfilterMessage>> {
-    let family = Family::of(netmask);
-    let (key_type, key_len) = (frontend_and(family, family.address_type), 2 * family.length + 8);
-    let attributes = set(clients_set(netmask), SetFlags::default(), key_type, key_len);
-    let set = NfTablesMessage::NewSet(with_id(SetMessage { attributes }, 1));
-    batch([set, rule(SERVICES, to_pod(family, Some(netmask)))].map(create).into())
 }
 
 /// Returns the names of the nftables maps that map frontends to pods.
@@ -154,10 +131,11 @@ pub(super) fn udp_frontend(key: &[u8]) -> Option<Frontend> {
     (protocol == Protocol::Udp.number()).then_some(Frontend { vip, protocol: Protocol::Udp, port })
 }
 
-/// Builds the transactions that update the sets from `before` to `after`.
+/// Builds the transactions that update the sets from `before` to `after`. `chains` must have the filters of both.
 pub(super) fn change<'s>(
     before: &'s BTreeMap<Frontend, NodeService>,
     after: &'s BTreeMap<Frontend, NodeService>,
+    chains: &'s FilterChains,
 ) -> impl Iterator<Item = Vec<Request<NetfilterMessage>>> + 's {
     let vips = |services: &BTreeMap<Frontend, NodeService>| -> Elements {
         services.keys().map(|Frontend { vip, .. }| ((Family::of(*vip).set("vips"), octets(*vip)), None)).collect()
@@ -166,7 +144,9 @@ pub(super) fn change<'s>(
     let mut changed = all.filter(|frontend| before.get(frontend) != after.get(frontend));
     let chunks = iter::from_fn(move || {
         let chunk: Vec<_> = changed.by_ref().take(MAX_CHUNK_FRONTENDS).collect();
-        let of = |services: &'s BTreeMap<_, _>| elements(chunk.iter().filter_map(|one| services.get_key_value(*one)));
+        let of = |services: &'s BTreeMap<_, _>| {
+            elements(chunk.iter().filter_map(|one| services.get_key_value(*one)), chains)
+        };
         (!chunk.is_empty()).then(|| sets::change(TABLE, &of(before), &of(after)))
     });
     sets::change(TABLE, &vips(before), &vips(after)).into_iter().chain(chunks.flatten()).map(batch)
@@ -184,12 +164,18 @@ pub(super) fn install(uplinks: &BTreeSet<u32>) -> Vec<Request<NetfilterMessage>>
     };
     messages.extend([
         chain(SERVICES, Vec::new()),
+        chain(ADMITTED, Vec::new()),
         hook("passing", InetHookNumber::PreRouting, -99),
         hook("own", InetHookNumber::LocalOut, -99),
         hook("leaving", InetHookNumber::PostRouting, 98),
     ]);
     for family in &FAMILIES {
-        messages.extend([rule(SERVICES, to_pod(family, None)), rule(SERVICES, to_self(family))]);
+        messages.extend([
+            rule(SERVICES, to_pod(family, "open")),
+            rule(SERVICES, to_self(family)),
+            rule(SERVICES, to_filter(family)),
+            rule(ADMITTED, to_pod(family, "limited")),
+        ]);
     }
     for uplink in uplinks {
         let is_from_it =
@@ -203,17 +189,17 @@ pub(super) fn install(uplinks: &BTreeSet<u32>) -> Vec<Request<NetfilterMessage>>
     batch(requests)
 }
 
-fn create(message: NfTablesMessage) -> Request<NetfilterMessage> {
+pub(super) fn create(message: NfTablesMessage) -> Request<NetfilterMessage> {
     let append = if matches!(message, NfTablesMessage::NewRule(_)) { NLM_F_APPEND } else { 0 };
     (NLM_F_REQUEST | NLM_F_CREATE | append, inet(message))
 }
 
-fn chain(name: &str, attributes: Vec<ChainAttribute>) -> NfTablesMessage {
+pub(super) fn chain(name: &str, attributes: Vec<ChainAttribute>) -> NfTablesMessage {
     let names = [ChainAttribute::Table(TABLE.to_owned()), ChainAttribute::Name(name.to_owned())];
     NfTablesMessage::NewChain(ChainMessage { attributes: names.into_iter().chain(attributes).collect() })
 }
 
-fn rule(chain: &str, expressions: Vec<Expressions>) -> NfTablesMessage {
+pub(super) fn rule(chain: &str, expressions: Vec<Expressions>) -> NfTablesMessage {
     NfTablesMessage::NewRule(RuleMessage {
         attributes: vec![
             RuleAttribute::Table(TABLE.to_owned()),
@@ -224,18 +210,21 @@ fn rule(chain: &str, expressions: Vec<Expressions>) -> NfTablesMessage {
 }
 
 /// Builds the set and map definitions for one IP family.
-fn sets(family: &Family) -> [SetMessage; 3] {
+fn sets(family: &Family) -> [SetMessage; 4] {
+    let frontend = (family.address_type << 6 | INET_PROTO) << 6 | INET_SERVICE;
     let map = |name: &str| {
-        let mut map = set(family.set(name), SetFlags::Map, frontend_and(family, MARK), family.length + 12);
+        let mut map = set(family.set(name), SetFlags::Map, frontend << 6 | MARK, family.length + 12);
         map.push(SetAttribute::DataType(family.address_type << 6 | INET_SERVICE));
         map.push(SetAttribute::DataLen(family.length + 4));
         map
     };
     let vips = set(family.set("vips"), SetFlags::default(), family.address_type, family.length);
-    [map("open"), map("limited"), vips].map(|attributes| SetMessage { attributes })
+    let mut filters = set(family.set("filters"), SetFlags::Map, frontend, family.length + 8);
+    filters.push(SetAttribute::DataType(NFT_DATA_VERDICT));
+    [map("open"), map("limited"), filters, vips].map(|attributes| SetMessage { attributes })
 }
 
-fn set(name: String, flags: SetFlags, key_type: u32, key_len: u32) -> Vec<SetAttribute> {
+pub(super) fn set(name: String, flags: SetFlags, key_type: u32, key_len: u32) -> Vec<SetAttribute> {
     vec![
         SetAttribute::Table(TABLE.to_owned()),
         SetAttribute::Name(name),
@@ -243,11 +232,6 @@ fn set(name: String, flags: SetFlags, key_type: u32, key_len: u32) -> Vec<SetAtt
         SetAttribute::KeyType(key_type),
         SetAttribute::KeyLen(key_len),
     ]
-}
-
-/// Returns the nftables type of a key that consists of a VIP, a protocol, a port and a field of type `last`.
-fn frontend_and(family: &Family, last: u32) -> u32 {
-    ((family.address_type << 6 | INET_PROTO) << 6 | INET_SERVICE) << 6 | last
 }
 
 /// Builds the definition of the [`TRANSLATED`] set.
@@ -286,42 +270,40 @@ fn typeof_ct_id() -> Vec<u8> {
     [number(SET_KEY_BYTE_ORDER, BIG_ENDIAN), tlv(SET_KEY_TYPEOF, &expression)].concat()
 }
 
-fn with_id(mut set: SetMessage, id: u32) -> SetMessage {
+pub(super) fn with_id(mut set: SetMessage, id: u32) -> SetMessage {
     set.attributes.push(SetAttribute::Id(id));
     set
 }
 
-/// Builds the DNAT rule that translates a VIP to the pod in the client's hash bucket. With `netmask`, the rule is
-/// for Services with source ranges, and matches the clients in the ranges that have this netmask.
-fn to_pod(family: &Family, netmask: Option<IpAddr>) -> Vec<Expressions> {
-    // After the VIP: protocol, port, and first the client, then its row.
-    let words = family.length / 4;
-    let (vip, protocol, port, client) = (register(0), register(words), register(words + 1), register(words + 2));
-    let pod = register(8);
-    let mut rule = vec![
+/// Builds the expressions that match a packet of `family`, and load its VIP, protocol and port into the first registers.
+fn load_frontend(family: &Family) -> Vec<Expressions> {
+    let (vip, words) = (register(0), family.length / 4);
+    vec![
         load_meta(MetaKey::Nfproto, vip),
         equals(vip, &[family.number.into()]),
         load(Header::Network, family.destination, family.length, vip),
-        load_meta(MetaKey::L4Proto, protocol),
-        load(Header::Transport, 2, 2, port),
-    ];
-    let load_client = || load(Header::Network, family.source, family.length, client);
-    if let Some(netmask) = netmask {
-        rule.extend([load_client(), bits(client, &octets(netmask)), look_up(&clients_set(netmask), vip, None)]);
-    }
+        load_meta(MetaKey::L4Proto, register(words)),
+        load(Header::Transport, 2, 2, register(words + 1)),
+    ]
+}
+
+/// Builds the rule that continues in the chain of the frontend's source ranges, if it has any.
+fn to_filter(family: &Family) -> Vec<Expressions> {
+    let mut rule = load_frontend(family);
+    rule.push(look_up(&family.set("filters"), register(0), Some(Register::Verdict)));
+    rule
+}
+
+/// Builds the DNAT rule that translates a VIP to the pod that `map` has in the client's hash bucket.
+fn to_pod(family: &Family, map: &str) -> Vec<Expressions> {
+    // After the VIP: protocol, port, and first the client, then its row.
+    let words = family.length / 4;
+    let (vip, client, pod) = (register(0), register(words + 2), register(8));
+    let mut rule = load_frontend(family);
     rule.extend([
-        load_client(),
-        other(
-            "hash",
-            &[
-                (NFTA_HASH_SREG, client.into()),
-                (NFTA_HASH_DREG, client.into()),
-                (NFTA_HASH_LEN, family.length),
-                (NFTA_HASH_MODULUS, ROWS),
-                (NFTA_HASH_SEED, SEED),
-            ],
-        ),
-        look_up(&family.set(if netmask.is_some() { "limited" } else { "open" }), vip, Some(pod)),
+        load(Header::Network, family.source, family.length, client),
+        hash(client, family.length, 0..ROWS),
+        look_up(&family.set(map), vip, Some(pod)),
         load_ct(NFT_CT_ID, vip),
         update(TRANSLATED, vip),
         other(

@@ -23,7 +23,7 @@ pub(super) const MARK: u32 = 19;
 
 /// Maximum number of set elements to update in one group of netlink requests. The attribute that lists the elements is
 /// limited to 64 KiB.
-const MAX_GROUP_ELEMENTS: usize = 300;
+pub(super) const MAX_GROUP_ELEMENTS: usize = 300;
 
 /// The nftables rule parameters that differ between IPv4 and IPv6.
 pub(super) struct Family {
@@ -73,7 +73,7 @@ impl Family {
 ///
 /// The value is the mapped data for a map, and `None` for a set. An element takes about 200 bytes here and more in a
 /// request, so callers convert large sets in chunks.
-pub(super) type Elements = BTreeMap<(String, Vec<u8>), Option<Vec<u8>>>;
+pub(super) type Elements = BTreeMap<(String, Vec<u8>), Option<DataAttribute>>;
 
 /// Concatenates fields into a set key or map value, padding each field to a multiple of 4 bytes.
 pub(super) fn fields(fields: &[&[u8]]) -> Vec<u8> {
@@ -111,7 +111,7 @@ pub(super) fn change(table: &str, before: &Elements, after: &Elements) -> Vec<Ve
         for of_set in keys.chunk_by(|one, next| one.0 == next.0) {
             let list = |all: &Elements| -> Vec<_> {
                 let present = of_set.iter().filter_map(|key| Some((&key.1, all.get(*key)?)));
-                present.map(|(key, element)| ListAttribute::Element(attributes(key, element.as_deref()))).collect()
+                present.map(|(key, element)| ListAttribute::Element(attributes(key, element.as_ref()))).collect()
             };
             let message = |list| {
                 let names = [SetElementList::Table(table.to_owned()), SetElementList::Set(of_set[0].0.clone())];
@@ -132,10 +132,9 @@ pub(super) fn change(table: &str, before: &Elements, after: &Elements) -> Vec<Ve
     keys.chunks(MAX_GROUP_ELEMENTS).map(group).collect()
 }
 
-fn attributes(key: &[u8], data: Option<&[u8]>) -> Vec<SetElementAttribute> {
-    let value = |bytes: &[u8]| DataAttribute::Value(bytes.to_vec());
-    let mut attributes = vec![SetElementAttribute::Key(value(key))];
-    attributes.extend(data.map(|data| SetElementAttribute::Data(value(data))));
+fn attributes(key: &[u8], data: Option<&DataAttribute>) -> Vec<SetElementAttribute> {
+    let mut attributes = vec![SetElementAttribute::Key(DataAttribute::Value(key.to_vec()))];
+    attributes.extend(data.cloned().map(SetElementAttribute::Data));
     attributes
 }
 

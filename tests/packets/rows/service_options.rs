@@ -3,7 +3,7 @@
 use announcer::datapath::Store;
 use announcer_ebpf::abi::{
     Outcome::{DeliveredKnown, DeliveredNew, DropMalformed, DropSourceRange, HandoverForwarded, Passthrough},
-    SERVICE_AFFINITY, SERVICE_PASSTHROUGH, SERVICE_SOURCE_RANGES, ServiceEntry, TableRef, ticks_of_ms,
+    RANGES_DENY, SERVICE_AFFINITY, SERVICE_PASSTHROUGH, SERVICE_SOURCE_RANGES, ServiceEntry, TableRef, ticks_of_ms,
 };
 use anyhow::Result;
 use ipnet::IpNet;
@@ -76,6 +76,14 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         .ingress(syn.clone(), pass(Passthrough))
         .then("its range is gone", gone(subnet))
         .ingress(syn.clone(), dropped(DropSourceRange)),
+        Row::new("only clients outside deny list are served", |rig| {
+            only(subnet)(rig)?;
+            let source_ranges = RANGES_DENY | 5;
+            rig.services(ServiceEntry { flags: SERVICE_SOURCE_RANGES, source_ranges, ..served_by(1, one(1)) })
+        })
+        .ingress(syn.clone(), dropped(DropSourceRange))
+        .then("its range is gone", gone(subnet))
+        .ingress(syn.clone(), forwarded(to_one(syn.clone()))),
         Row::new("source range with single address is enforced", only(host))
             .ingress(syn.clone(), forwarded(to_one(syn.clone())))
             .then("its range is gone", gone(host))

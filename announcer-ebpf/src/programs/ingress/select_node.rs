@@ -1,7 +1,7 @@
 //! Backend node selection: the leader maps every packet of a flow to a node with the Service's Maglev table.
 
 use announcer_ebpf::{
-    abi::{Addr, Outcome, RangeKey, SERVICE_SOURCE_RANGES, ServiceEntry},
+    abi::{Addr, Outcome, RANGES_DENY, RangeKey, SERVICE_SOURCE_RANGES, ServiceEntry},
     steering::{self, Selection},
 };
 use aya_ebpf::maps::lpm_trie::Key;
@@ -65,6 +65,13 @@ pub(crate) extern "C" fn announcer_pass_through(packet: *mut PacketContext, serv
 /// Returns whether the Service's `loadBalancerSourceRanges` admit this client.
 #[inline(always)]
 pub(crate) fn is_in_source_ranges(service: &ServiceEntry, client: Addr) -> bool {
-    service.flags & SERVICE_SOURCE_RANGES == 0
-        || RANGES.get(Key::new(160, RangeKey::new(service.source_ranges, client))).is_some()
+    if service.flags & SERVICE_SOURCE_RANGES == 0 {
+        return true;
+    }
+    // The agent can clear this word at any time. The group of a deny list without its flag would be an allow list, so
+    // the word is read only once.
+    // SAFETY: the pointer is derived from a reference.
+    let ranges = unsafe { (&raw const service.source_ranges).read_volatile() };
+    let is_listed = RANGES.get(Key::new(160, RangeKey::new(ranges & !RANGES_DENY, client))).is_some();
+    is_listed == (ranges & RANGES_DENY == 0)
 }

@@ -15,10 +15,13 @@ const MAX_LISTED: usize = 5;
 fn restriction(state: &ClusterState, (name, service): (&ObjectName, &Service), ips: &[IpAddr]) -> Option<Finding> {
     let ranges = service.source_ranges.as_ref()?;
     let allows_lan = |vip: &IpAddr| {
-        let Some(admitted) = service.admitted_ranges(Family::of(*vip)) else { return true };
-        let admitted = IpNet::aggregate(&admitted.into_iter().collect());
+        let Some(filter) = service.source_filter(Family::of(*vip)) else { return true };
         let links = state.heartbeats.values().flat_map(|heartbeat| &heartbeat.report.links);
         let lan = links.flat_map(|link| link.networks()).find(|net| net.contains(vip));
+        if filter.is_deny_list {
+            return lan.is_some_and(|lan| filter.admits(&lan));
+        }
+        let admitted = IpNet::aggregate(&filter.prefixes.to_vec());
         admitted.iter().any(|range| lan.map_or(range.prefix_len() == 0, |lan| range.contains(&lan)))
     };
     let more = (ranges.len() > MAX_LISTED).then(|| format!("{} more ranges", ranges.len() - MAX_LISTED));

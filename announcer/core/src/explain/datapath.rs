@@ -6,6 +6,7 @@ use std::{
 };
 
 use announcer_ebpf::abi::Outcome;
+use ipnet::{IpAdd, IpNet, IpSub};
 
 use super::{Finding, Message, Path, Place, Step, Suspect, Verdict, join, lan::owner};
 use crate::state::{ClusterState, Mac};
@@ -44,10 +45,24 @@ pub fn some_client(state: &ClusterState, path: &Path) -> IpAddr {
         IpAddr::V6(_) => Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into(),
     };
     let service = state.services.get(&path.service).filter(|service| !service.admits(any));
-    let ranges = service.and_then(|service| service.admitted_ranges(crate::state::Family::of(any))).unwrap_or_default();
-    // The complement of a deny list begins and ends with addresses that no client has, so stay close to `any`.
-    let below = ranges.iter().rfind(|range| range.addr() < any);
-    below.or(ranges.first()).and_then(|range| range.hosts().next()).unwrap_or(any)
+    let Some(filter) = service.and_then(|service| service.source_filter(crate::state::Family::of(any))) else {
+        return any;
+    };
+    let candidates: Vec<IpAddr> = if filter.is_deny_list {
+        filter.prefixes.iter().flat_map(adjacent).filter(|ip| filter.admits(&IpNet::from(*ip))).collect()
+    } else {
+        filter.prefixes.iter().filter_map(|range| range.hosts().next()).collect()
+    };
+    // The address space begins and ends with addresses that no client has, so stay close to `any`.
+    candidates.iter().rfind(|ip| **ip < any).or(candidates.first()).copied().unwrap_or(any)
+}
+
+/// Returns the addresses directly before and after `net`, saturating at the ends of the address space.
+fn adjacent(net: &IpNet) -> [IpAddr; 2] {
+    match net {
+        IpNet::V4(net) => [net.network().saturating_sub(1_u32), net.broadcast().saturating_add(1)].map(IpAddr::V4),
+        IpNet::V6(net) => [net.network().saturating_sub(1_u128), net.broadcast().saturating_add(1)].map(IpAddr::V6),
+    }
 }
 
 /// Determines where a traced packet went, from the datapath's result code (`outcome`) and output frame.

@@ -115,7 +115,7 @@ fn backends(
 ) -> Vec<Arc<Backend>> {
     let family = Family::of(vip);
     let by_port = by_port(endpoints.iter().filter(|endpoint| Family::of(endpoint.ip) == family));
-    let ranges = service.admitted_ranges(family);
+    let ranges = service.source_filter(family);
     // Cilium would read a mistyped deny list as an allow list, so the datapath must drop these packets itself.
     let denies_all = service.source_range_errors().iter().any(SourceRangeError::denies_all);
     // In passthrough mode, an allow list in the spec is left to the proxy. kube-proxy admits more clients than the

@@ -167,5 +167,5 @@ fn misspelled_source_range_policy_blocks_all_clients_of_gateway() {
     service.annotations.insert(crate::names::SOURCE_RANGES_POLICY_ANNOTATION.to_owned(), "denny".to_owned());
     let plan = plan(&state, &election);
     assert_eq!(paths(&plan), [None; 2]);
-    assert!(plan.services.values().all(|backend| backend.ranges == Some(BTreeSet::new())));
+    assert!(plan.services.values().all(|backend| backend.ranges == Some(SourceFilter::allow([]))));
 }

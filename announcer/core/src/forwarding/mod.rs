@@ -36,7 +36,8 @@ pub use crate::state::Passthrough;
 use crate::{
     election::{Election, VipDecision},
     state::{
-        ClusterState, Mac, NodeName, NodeState, ObjectName, Protocol, Service, Sharing, VipLease, admission::Fallback,
+        ClusterState, Mac, NodeName, NodeState, ObjectName, Protocol, Service, Sharing, SourceFilter, VipLease,
+        admission::Fallback,
     },
 };
 
@@ -135,8 +136,8 @@ pub struct Backend {
     pub local: BTreeMap<SocketAddr, bool>,
     /// Session affinity timeout. If set, the Maglev lookup hashes only the client's IP address.
     pub affinity: Option<Duration>,
-    /// Allowed client source ranges. `None` allows all clients.
-    pub ranges: Option<BTreeSet<IpNet>>,
+    /// The source ranges. `None` admits all clients.
+    pub ranges: Option<SourceFilter>,
     /// The node port that maps to the same endpoints.
     pub node_port: Option<u16>,
     /// The reason for using passthrough mode (kube-proxy or Cilium). `None` if the datapath serves the frontend.

@@ -8,12 +8,10 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use ipnet::IpNet;
-
 use super::{Backend, Forwarding, Frontend};
 use crate::{
     stable_hash::{FNV_OFFSET_BASIS, finalise, fnv1a},
-    state::{ClusterState, Endpoint, Family, Protocol, Service, endpoint_slices::by_port},
+    state::{ClusterState, Endpoint, Family, Protocol, Service, SourceFilter, endpoint_slices::by_port},
 };
 
 /// Maximum number of endpoints per frontend in a node's nftables rules. Each node selects its own subset.
@@ -29,8 +27,8 @@ pub struct NodeService {
     /// All endpoints that may keep their existing UDP flows, including endpoints that receive no new flows. Empty for
     /// TCP.
     pub serving: BTreeSet<SocketAddr>,
-    /// Allowed client source ranges. `None` allows all clients.
-    pub ranges: Option<BTreeSet<IpNet>>,
+    /// The source ranges. `None` admits all clients.
+    pub ranges: Option<SourceFilter>,
 }
 
 /// Whether any Service may need nftables rules. The result does not depend on endpoints.

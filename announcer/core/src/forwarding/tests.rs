@@ -388,8 +388,8 @@ fn forwarding_plan_includes_source_ranges_and_session_affinity() {
     service.affinity = Some(Duration::from_secs(10_800));
     let plan = plan(&state, &election);
     let ranges = |vip| plan.services[&Frontend { vip, protocol: Protocol::Tcp, port: 80 }].ranges.clone();
-    assert_eq!(ranges(VIP), Some([net("192.0.2.0/24"), net("198.51.100.0/24")].into()));
-    assert_eq!(ranges(v6), Some(BTreeSet::new()), "no range of this family: no client is served");
+    assert_eq!(ranges(VIP), Some(SourceFilter::allow([net("192.0.2.0/24"), net("198.51.100.0/24")])));
+    assert_eq!(ranges(v6), Some(SourceFilter::allow([])), "no range of this family: no client is served");
     assert!(plan.services.values().all(|backend| backend.affinity == Some(Duration::from_secs(10_800))));
     let refused = plan.refused.first().unwrap().to_string();
     assert!(refused.contains("\"any\"") && refused.contains("shop/web"), "{refused}");

@@ -196,7 +196,7 @@ impl ClusterState {
     fn count_prefixes(&self, name: &ObjectName, service: &Service) -> (Option<u64>, [usize; 2]) {
         let revision = self.inputs.revisions.of_service(name);
         let known = self.admission.prefixes.get(name).filter(|(old, _)| revision.is_some() && *old == revision);
-        let count = |family| service.admitted_ranges(family).map_or(0, |ranges| ranges.len());
+        let count = |family| service.source_filter(family).map_or(0, |filter| filter.prefixes.len());
         known.copied().unwrap_or_else(|| (revision, [Family::V4, Family::V6].map(count)))
     }
 }

@@ -40,6 +40,7 @@ mod services;
 mod shared_map;
 mod sharing;
 pub mod snapshot;
+mod source_filter;
 pub mod source_ranges;
 mod vip_leases;
 
@@ -78,6 +79,7 @@ pub use self::{
     },
     shared_map::SharedMap,
     sharing::Sharing,
+    source_filter::{PrefixList, SourceFilter},
     vip_leases::DeletedVipLease,
 };
 pub use crate::names::ObjectName;

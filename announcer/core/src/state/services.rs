@@ -123,7 +123,7 @@ pub struct Service {
     /// The source ranges from `spec.loadBalancerSourceRanges` or [`names::SOURCE_RANGES_ANNOTATION`].
     ///
     /// If `None`, all clients are allowed. The ranges can be either an allow list or a deny list, so use
-    /// [`Self::admits`] or [`Self::admitted_ranges`] to check a client.
+    /// [`Self::admits`] or [`Self::source_filter`] to check a client.
     pub source_ranges: Option<Vec<IpNet>>,
     /// The source ranges that are not valid CIDRs. See [`Self::source_range_errors`].
     pub bad_source_ranges: Vec<String>,

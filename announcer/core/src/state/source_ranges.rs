@@ -12,12 +12,11 @@
 //! skips an invalid range and reads an unknown policy as `allow`; either can admit a client that was meant to be
 //! excluded.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::net::IpAddr;
 
-use announcer_ebpf::abi::MAX_RANGES;
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use ipnet::IpNet;
 
-use super::{Family, Service};
+use super::{Family, Service, SourceFilter};
 use crate::names;
 
 /// Maximum number of invalid source ranges that are kept and reported for one Service.
@@ -128,43 +127,19 @@ impl Service {
         }
     }
 
-    /// Returns the allowed client ranges for one address family, or `None` if all clients are allowed.
-    ///
-    /// A deny list is converted to the prefixes that it does not cover. At most [`MAX_RANGES`] + 1 of these are
-    /// returned. The limit bounds memory use, and the one extra prefix lets the caller detect that the ranges do not
-    /// fit in the datapath.
+    /// Returns the filter for the clients of one IP family, or `None` if all of them are admitted.
     #[must_use]
-    pub fn admitted_ranges(&self, family: Family) -> Option<BTreeSet<IpNet>> {
-        let listed = self.source_ranges.as_ref()?.iter().filter(|range| Family::of(range.addr()) == family);
-        let listed: BTreeSet<IpNet> = listed.map(IpNet::trunc).collect();
+    pub fn source_filter(&self, family: Family) -> Option<SourceFilter> {
+        let listed = self.source_ranges.as_ref()?.iter().copied().filter(|range| Family::of(range.addr()) == family);
         match self.source_ranges_policy() {
-            Policy::Allow => Some(listed),
+            Policy::Allow if listed.clone().any(|range| range.prefix_len() == 0) => None,
+            Policy::Allow => Some(SourceFilter::allow(listed)),
             Policy::Deny if self.bad_source_ranges.is_empty() => {
-                (!listed.is_empty()).then(|| complement(family, &listed).take(MAX_RANGES as usize + 1).collect())
+                Some(SourceFilter::deny(listed)).filter(|filter| !filter.prefixes.is_empty())
             }
-            Policy::Deny | Policy::Unknown(_) => Some(BTreeSet::new()),
+            Policy::Deny | Policy::Unknown(_) => Some(SourceFilter::allow([])),
         }
     }
-}
-
-/// Returns the prefixes that cover all addresses of `family` outside `denied`. The prefixes in `denied` must have no
-/// host bits set.
-fn complement(family: Family, denied: &BTreeSet<IpNet>) -> impl Iterator<Item = IpNet> {
-    let mut pending = vec![match family {
-        Family::V4 => IpNet::from(Ipv4Net::default()),
-        Family::V6 => IpNet::from(Ipv6Net::default()),
-    }];
-    std::iter::from_fn(move || {
-        loop {
-            let net = pending.pop()?;
-            // Prefixes sort by address, then by length, so those within `net` directly follow it.
-            match denied.range(net..).next().filter(|first| net.contains(*first)) {
-                None => return Some(net),
-                Some(first) if *first == net => {}
-                Some(_) => pending.extend(net.subnets(net.prefix_len() + 1).into_iter().flatten()),
-            }
-        }
-    })
 }
 
 #[cfg(test)]
@@ -185,10 +160,9 @@ mod tests {
         }
     }
 
-    /// Whether the ranges from [`Service::admitted_ranges`] contain `client`. Asserts that [`Service::admits`] agrees.
+    /// Whether [`Service::source_filter`] admits `client`. Asserts that [`Service::admits`] agrees.
     fn is_served(service: &Service, client: IpAddr) -> bool {
-        let ranges = service.admitted_ranges(Family::of(client));
-        let is_served = ranges.is_none_or(|ranges| ranges.iter().any(|range| range.contains(&client)));
+        let is_served = service.source_filter(Family::of(client)).is_none_or(|filter| filter.admits(&client.into()));
         assert_eq!(is_served, service.admits(client), "{client}");
         is_served
     }
@@ -214,13 +188,6 @@ mod tests {
             assert_eq!(clients.map(|client| is_served(&service, client)), served, "{policy} {ranges:?}");
             assert_eq!(service.source_range_errors(), Vec::from_iter(error));
         }
-    }
-
-    #[test]
-    fn oversized_source_deny_list_still_exceeds_range_limit_after_truncation() {
-        let hosts = (0..2_000_u128).map(|n| IpNet::from(IpAddr::from(Ipv6Addr::from(n << 100))));
-        let service = Service { source_ranges: Some(hosts.collect()), ..service("deny", &[]) };
-        assert_eq!(service.admitted_ranges(Family::V6).unwrap().len(), MAX_RANGES as usize + 1);
     }
 
     proptest! {

@@ -2,15 +2,22 @@
 //! are immutable: a Service whose ranges change is moved to another group.
 //!
 //! Source ranges fail closed: if a Service's new group cannot be written, the Service keeps its old group only if that
-//! admits no client that is now excluded.
+//! admits no client that is now excluded. An incomplete deny list would admit denied clients, so a group is written
+//! before any entry refers to it, and is removed only after the last one has stopped doing so.
 
 use std::{
+    cell::RefCell,
     collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
-use announcer_core::{forwarding::Forwarding, state::Moment};
-use announcer_ebpf::abi::{MAX_RANGES, MAX_SERVICES, SERVICE_SOURCE_RANGES, ServiceEntry, Ticks, ticks_of_ms};
+use announcer_core::{
+    forwarding::Forwarding,
+    state::{Moment, PrefixList, SourceFilter},
+};
+use announcer_ebpf::abi::{
+    MAX_RANGES, MAX_SERVICES, RANGES_DENY, SERVICE_SOURCE_RANGES, ServiceEntry, Ticks, ticks_of_ms,
+};
 use ipnet::IpNet;
 
 use super::{Refusal, SyncPass, reserve::Reserve};
@@ -23,27 +30,39 @@ const GRACE: Ticks = ticks_of_ms(1_000);
 /// than [`GRACE`].
 const RETRY_DELAY: Duration = Duration::from_millis(1_100);
 
-type RangeSet = BTreeSet<IpNet>;
+/// The prefixes of one group.
+#[derive(Debug)]
+struct Group {
+    list: PrefixList,
+    /// The prefixes in the map. Those of an adopted group can overlap, unlike those in `list`.
+    keys: Vec<IpNet>,
+}
 
 /// The source range groups programmed in the map.
 #[derive(Debug)]
 pub(super) struct Ranges {
-    groups: BTreeMap<RangeSet, u32>,
+    /// The groups that are not retired, by index. After a restart, several can have the same list.
+    groups: BTreeMap<u32, Group>,
+    /// The group that new entries use for each list.
+    by_list: BTreeMap<PrefixList, u32>,
+    /// The results of [`Self::admits_only`] in this pass, by [`ServiceEntry::source_ranges`] and wanted filter. Comparing
+    /// two long lists for each of their ports would stall the event loop.
+    compared: RefCell<BTreeMap<(u32, SourceFilter), bool>>,
     indices: IndexPool,
     reserve: Reserve,
     /// Number of ranges in the map.
     used: usize,
     /// Unused groups in their grace period, as (time retired, group index, ranges).
-    retired: VecDeque<(Ticks, u32, RangeSet)>,
+    retired: VecDeque<(Ticks, u32, Vec<IpNet>)>,
     /// Whether the last [`Self::write`] skipped a group because the map was full.
     is_full: bool,
 }
 
 impl Ranges {
     pub(super) fn adopt(contents: &Contents) -> Self {
-        let mut sets = BTreeMap::<u32, RangeSet>::new();
+        let mut sets = BTreeMap::<u32, Vec<IpNet>>::new();
         for (group, range) in &contents.ranges {
-            sets.entry(*group).or_default().insert(*range);
+            sets.entry(*group).or_default().push(*range);
         }
         // Group 0 stands for the empty set, of which the map has no entry.
         let mut indices = IndexPool::new(MAX_SERVICES);
@@ -51,41 +70,37 @@ impl Ranges {
         for group in sets.keys() {
             indices.reserve(*group, 1);
         }
-        let mut ranges = Self {
-            groups: BTreeMap::new(),
+        let groups: BTreeMap<u32, Group> = sets
+            .into_iter()
+            .map(|(index, keys)| (index, Group { list: keys.iter().copied().collect(), keys }))
+            .collect();
+        Self {
+            by_list: groups.iter().map(|(index, group)| (group.list.clone(), *index)).collect(),
+            groups,
+            compared: RefCell::default(),
             indices,
             reserve: Reserve::new(MAX_RANGES),
             used: contents.ranges.len(),
             retired: VecDeque::new(),
             is_full: false,
-        };
-        for (group, set) in sets {
-            if let Some(duplicate) = ranges.groups.insert(set.clone(), group) {
-                ranges.retired.push_back((0, duplicate, set));
-            }
         }
-        ranges
     }
 
-    /// Returns the group index for a set of source ranges, or `None` if the set is not programmed.
-    pub(super) fn group(&self, set: &RangeSet) -> Option<u32> {
-        // Group 0 has no ranges, so it admits no client.
-        if set.is_empty() { Some(0) } else { self.groups.get(set).copied() }
+    /// Returns the value of [`ServiceEntry::source_ranges`] for `filter`, or `None` if its list is not programmed.
+    pub(super) fn group(&self, filter: &SourceFilter) -> Option<u32> {
+        let group = if filter.prefixes.is_empty() { 0 } else { *self.by_list.get(&filter.prefixes)? };
+        Some(if filter.is_deny_list { group | RANGES_DENY } else { group })
     }
 
-    /// Whether every client IP that `entry` allows is also in `wanted`.
-    ///
-    /// The check is conservative. It may return false if one of the entry's ranges is covered by several ranges in
-    /// `wanted` together, but by no single one.
-    pub(super) fn admits_only(&self, entry: &ServiceEntry, wanted: &RangeSet) -> bool {
-        let is_wanted =
-            |range: &IpNet| std::iter::successors(Some(*range), IpNet::supernet).any(|net| wanted.contains(&net));
-        let group = entry.source_ranges;
-        let current = || self.groups.iter().find(|(_, index)| **index == group);
+    /// Whether `wanted` admits every client that `entry` admits. The check is [conservative](SourceFilter::is_subset).
+    pub(super) fn admits_only(&self, entry: &ServiceEntry, wanted: &SourceFilter) -> bool {
+        let is_subset = |group: &Group| {
+            let current = SourceFilter { is_deny_list: entry.has_deny_list(), prefixes: group.list.clone() };
+            let mut compared = self.compared.borrow_mut();
+            *compared.entry((entry.source_ranges, wanted.clone())).or_insert_with(|| current.is_subset(wanted))
+        };
         entry.flags & SERVICE_SOURCE_RANGES != 0
-            && (group == 0
-                || self.group(wanted) == Some(group)
-                || current().is_some_and(|(set, _)| set.iter().all(is_wanted)))
+            && (entry.source_ranges == 0 || self.groups.get(&entry.range_group()).is_some_and(is_subset))
     }
 
     /// Writes the source range groups that are missing from the map. Must be called before any Service uses them.
@@ -97,7 +112,8 @@ impl Ranges {
     ) -> Result<(), Error> {
         self.is_full = false;
         for backend in plan.services.values() {
-            let Some(set) = backend.ranges.as_ref().filter(|set| self.group(set).is_none()) else { continue };
+            let Some(filter) = backend.ranges.as_ref().filter(|filter| self.group(filter).is_none()) else { continue };
+            let set = &filter.prefixes;
             let room = self.used + set.len() <= MAX_RANGES as usize
                 && self.reserve.grant(&backend.service.namespace, set.len(), self.used, 0);
             let Some(group) = room.then(|| self.indices.take(1)).flatten() else {
@@ -109,8 +125,7 @@ impl Ranges {
                         "the source ranges of Service {} (traffic from allowed clients may be dropped)",
                         backend.service
                     ),
-                    remedy: "reduce the number of loadBalancerSourceRanges in this or other Services (for a deny \
-                         list, the remaining allowed ranges count toward the limit)",
+                    remedy: "reduce the number of loadBalancerSourceRanges in this or other Services",
                     service: Some(backend.service.clone()),
                 });
                 continue;
@@ -118,11 +133,12 @@ impl Ranges {
             self.used += set.len();
             let written = set.iter().try_for_each(|range| store.add_range(group, *range));
             if written.is_err() {
-                // An incomplete group would admit too few clients, so remove it again.
-                self.retired.push_back((pass.ticks, group, set.clone()));
+                // An incomplete group would admit the wrong clients, so remove it again.
+                self.retired.push_back((pass.ticks, group, set.to_vec()));
                 return written;
             }
-            self.groups.insert(set.clone(), group);
+            self.groups.insert(group, Group { list: set.clone(), keys: set.to_vec() });
+            self.by_list.insert(set.clone(), group);
             pass.writes += set.len();
         }
         Ok(())
@@ -131,13 +147,10 @@ impl Ranges {
     /// Retires the source range groups that no Service entry in `entries` uses. Schedules another sync pass if a
     /// Service is waiting for free space in the source range map.
     pub(super) fn remove<'e>(&mut self, entries: impl Iterator<Item = &'e ServiceEntry>, pass: &mut SyncPass) {
-        let used: BTreeSet<u32> = entries.map(|entry| entry.source_ranges).collect();
-        let gone: Vec<RangeSet> =
-            self.groups.iter().filter(|(_, group)| !used.contains(group)).map(|(set, _)| set.clone()).collect();
-        for set in gone {
-            if let Some(group) = self.groups.remove(&set) {
-                self.retired.push_back((pass.ticks, group, set));
-            }
+        let used: BTreeSet<u32> = entries.map(ServiceEntry::range_group).collect();
+        self.by_list.retain(|_, index| used.contains(index));
+        for (index, group) in self.groups.extract_if(.., |index, _| !used.contains(index)) {
+            self.retired.push_back((pass.ticks, index, group.keys));
         }
         if self.is_full && !self.retired.is_empty() {
             pass.recheck_at(Some(Moment(pass.now.0 + RETRY_DELAY)));
@@ -146,6 +159,7 @@ impl Ranges {
 
     /// Removes unused source range groups from the BPF map once their grace period has expired.
     pub(super) fn reclaim(&mut self, store: &mut impl Store, pass: &mut SyncPass) -> Result<(), Error> {
+        self.compared.get_mut().clear();
         self.indices.reclaim(pass.ticks);
         self.reserve.advance(pass.ticks);
         while let Some((since, group, set)) = self.retired.front()

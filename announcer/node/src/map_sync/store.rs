@@ -53,7 +53,7 @@ pub trait Store {
     fn remove_peer(&mut self, key: &PeerKey) -> Result<(), Error>;
     fn set_source(&mut self, net: IpNet, entry: &SourceEntry) -> Result<(), Error>;
     fn remove_source(&mut self, net: IpNet) -> Result<(), Error>;
-    /// Adds `net` to a source range group. Clients in `net` can then reach the Services that use the group.
+    /// Adds `net` to a source range group. No Service may use the group yet.
     fn add_range(&mut self, group: u32, net: IpNet) -> Result<(), Error>;
     fn remove_range(&mut self, group: u32, net: IpNet) -> Result<(), Error>;
     fn set_endpoint(&mut self, index: u32, entry: &EndpointEntry) -> Result<(), Error>;

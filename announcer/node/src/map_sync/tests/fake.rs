@@ -91,7 +91,7 @@ impl Kernel {
                 self.vips.get(&key.addr).is_some_and(|(index, _)| *index == entry.vip),
                 "{key:?} refers to a missing VIP"
             );
-            let group = entry.source_ranges;
+            let group = entry.range_group();
             let restricted = entry.flags & SERVICE_SOURCE_RANGES != 0 && group != 0;
             assert!(
                 !restricted || self.ranges.iter().any(|(of, _)| *of == group),
@@ -224,7 +224,7 @@ impl Store for Fake {
 
     fn add_range(&mut self, group: u32, net: IpNet) -> Result<(), Error> {
         self.write(|kernel| {
-            let named = kernel.services.values().any(|entry| entry.source_ranges == group && group != 0);
+            let named = kernel.services.values().any(|entry| entry.range_group() == group && group != 0);
             assert!(!named, "group {group} was modified while in use");
             kernel.ranges.insert((group, net));
         })

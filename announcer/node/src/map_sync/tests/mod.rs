@@ -298,7 +298,7 @@ fn services_with_identical_source_ranges_share_bpf_map_entries() {
     let mut plan = plan(&[Pods(80, 1, 1), Pods(81, 1, 1), Pods(82, 1, 1)]);
     let mut restrict = |port: u16, ranges: &[&str]| {
         let backend = plan.services.get_mut(&frontend(port)).unwrap();
-        let ranges = ranges.iter().map(|range| range.parse().unwrap()).collect();
+        let ranges = announcer_core::state::SourceFilter::allow(ranges.iter().map(|range| range.parse().unwrap()));
         *backend = std::sync::Arc::new(Backend { ranges: Some(ranges), ..(**backend).clone() });
         plan.clone()
     };

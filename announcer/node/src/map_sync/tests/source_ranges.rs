@@ -2,6 +2,7 @@
 
 use std::{net::Ipv4Addr, sync::Arc};
 
+use announcer_core::state::SourceFilter;
 use announcer_ebpf::abi::MAX_RANGES;
 use ipnet::IpNet;
 
@@ -15,7 +16,14 @@ fn restricted(clients: &[usize]) -> Forwarding {
     let mut plan = plan(&[Pods(80, 1, 1), Pods(81, 1, 1)]);
     let ranges = clients.iter().map(|at| IpNet::new(CLIENTS[*at].into(), 24).unwrap().trunc());
     Arc::make_mut(plan.services.get_mut(&frontend(80)).unwrap()).ranges =
-        (!clients.is_empty()).then(|| ranges.collect());
+        (!clients.is_empty()).then(|| SourceFilter::allow(ranges));
+    plan
+}
+
+/// Builds the plan of [`restricted`] with a deny list.
+fn denying(clients: &[usize]) -> Forwarding {
+    let mut plan = restricted(clients);
+    Arc::make_mut(plan.services.get_mut(&frontend(80)).unwrap()).ranges.as_mut().unwrap().is_deny_list = true;
     plan
 }
 
@@ -23,7 +31,8 @@ fn admitted(agent: &Agent) -> [bool; 2] {
     let (entry, kernel) = (agent.entry(80), agent.fake.0.borrow());
     CLIENTS.map(IpAddr::from).map(|client| {
         entry.flags & SERVICE_SOURCE_RANGES == 0
-            || kernel.ranges.iter().any(|(group, range)| *group == entry.source_ranges && range.contains(&client))
+            || kernel.ranges.iter().any(|(group, range)| *group == entry.range_group() && range.contains(&client))
+                != entry.has_deny_list()
     })
 }
 
@@ -45,7 +54,7 @@ fn source_ranges_fail_closed_while_their_bpf_map_is_full() {
         let filled = |clients: &[usize]| {
             let mut plan = restricted(clients);
             let hosts = (before.len() as u32..MAX_RANGES / 8 * 7).map(|n| IpNet::from(IpAddr::from(Ipv4Addr::from(n))));
-            Arc::make_mut(plan.services.get_mut(&frontend(81)).unwrap()).ranges = Some(hosts.collect());
+            Arc::make_mut(plan.services.get_mut(&frontend(81)).unwrap()).ranges = Some(SourceFilter::allow(hosts));
             plan
         };
         assert!(agent.apply(&filled(before)).refused.is_empty());
@@ -61,12 +70,13 @@ fn source_ranges_fail_closed_while_their_bpf_map_is_full() {
 
 #[test]
 fn source_ranges_fail_closed_when_map_write_fails() {
-    for before in [&[][..], &[0], &[0, 1]] {
+    let plans = [restricted(&[]), restricted(&[0]), restricted(&[0, 1]), denying(&[1])];
+    for (before, after) in plans.iter().flat_map(|before| [(before, restricted(&[1])), (before, denying(&[0]))]) {
         for writes in 0.. {
             let mut agent = Agent::new();
-            agent.apply(&restricted(before));
+            agent.apply(before);
             // Another change, whose write precedes those of the ranges.
-            let after = Forwarding { silent: true, ..restricted(&[1]) };
+            let after = Forwarding { silent: true, ..after.clone() };
             agent.fake.0.borrow_mut().fails_after = Some(writes);
             let result = agent.try_apply(&after);
             assert!(!admitted(&agent)[0], "{before:?}, failure after {writes} writes");
@@ -78,4 +88,30 @@ fn source_ranges_fail_closed_when_map_write_fails() {
             }
         }
     }
+}
+
+#[test]
+fn deny_list_is_empty_allow_list_for_datapath_without_deny_flag() {
+    let mut agent = Agent::new();
+    agent.apply(&denying(&[0]));
+    assert_eq!(admitted(&agent), [false, true]);
+    let (entry, kernel) = (agent.entry(80), agent.fake.0.borrow());
+    assert_eq!(kernel.ranges.len(), 1);
+    assert!(kernel.ranges.iter().all(|(group, _)| *group != entry.source_ranges));
+}
+
+#[test]
+fn adopted_deny_list_is_kept_while_in_use_despite_duplicate() {
+    // The agent exits before it has removed an unused copy. The fake checks after each write that used groups exist.
+    let mut agent = Agent::new();
+    agent.apply(&denying(&[0]));
+    let (group, range) = *agent.fake.0.borrow().ranges.first().unwrap();
+    agent.fake.0.borrow_mut().ranges.insert((group + 1, range));
+    agent.restart();
+    for _ in 0..2 {
+        agent.wait(Duration::from_secs(2));
+        agent.apply(&denying(&[0]));
+        assert_eq!(admitted(&agent), [false, true]);
+    }
+    assert_eq!(agent.fake.0.borrow().ranges.len(), 1);
 }
