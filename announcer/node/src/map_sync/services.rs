@@ -159,7 +159,7 @@ pub(super) fn write<S: Store>(
 }
 
 /// Makes a Service entry deny all clients if it could not be updated and still allows a client that the forwarding plan
-/// excludes. Source ranges therefore fail closed.
+/// excludes. Source ranges therefore fail closed, even those of a Service that is no longer admitted.
 pub(super) fn fail_closed(
     services: &mut BTreeMap<Frontend, ProgrammedService>,
     plan: &Forwarding,
@@ -167,12 +167,11 @@ pub(super) fn fail_closed(
     store: &mut impl Store,
     pass: &mut SyncPass,
 ) {
-    for (frontend, backend) in &plan.services {
-        if let Some(wanted) = &backend.ranges
-            && let Some(service) = services.get_mut(frontend)
-            && !service.backend.as_ref().is_some_and(|written| Arc::ptr_eq(written, backend))
-            && !ranges.admits_only(&service.entry, wanted)
-        {
+    for (frontend, service) in services {
+        let is_safe = |backend: &Arc<Backend>| {
+            backend.ranges.as_ref().is_none_or(|wanted| ranges.admits_only(&service.entry, wanted))
+        };
+        if !plan.services.get(frontend).is_some_and(is_safe) {
             store.deny_all_clients(&service.entry.key);
             (service.entry, service.backend) = (service.entry.denying_all_clients(), None);
             pass.writes += 1;

@@ -115,3 +115,12 @@ fn adopted_deny_list_is_kept_while_in_use_despite_duplicate() {
     }
     assert_eq!(agent.fake.0.borrow().ranges.len(), 1);
 }
+
+#[test]
+fn entry_that_cannot_be_removed_admits_no_client() {
+    let mut agent = Agent::new();
+    agent.apply(&denying(&[0]));
+    agent.fake.0.borrow_mut().fails_after = Some(0);
+    assert!(agent.try_apply(&plan(&[Pods(81, 1, 1)])).is_err());
+    assert_eq!(admitted(&agent), [false, false]);
+}
