@@ -19,6 +19,7 @@ mod connections;
 mod control_plane;
 pub(crate) mod datapath;
 mod datapath_tampering;
+mod deny_list;
 mod deploy;
 mod dhcp;
 mod documents;
@@ -104,6 +105,7 @@ pub fn all() -> Vec<Case> {
         datapath_tampering::cases(),
         path_mtu_and_icmp::cases(),
         service_fields::cases(),
+        deny_list::cases(),
         cilium_gateway::cases(),
         segments::cases(),
         second_segment::cases(),

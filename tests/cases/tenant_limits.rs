@@ -154,10 +154,12 @@ fn attack(scope: &mut Scope, ip_mode: &str, memory_limit: u64) -> anyhow::Result
     wait_reason(cluster, "padded", StatusReason::Satisfied)?;
 
     // Fill the namespace's limits for ports, source ranges and endpoints with Services that are admitted.
-    let admitted = |name| {
+    let admitted = |name: &str| {
         let mut service = service(name, 2_000);
         service["metadata"]["annotations"] = annotations.clone();
-        service["spec"]["loadBalancerSourceRanges"] = json!(["10.0.0.0/24", "10.2.0.0/24"]);
+        let network = name.as_bytes()[0];
+        service["spec"]["loadBalancerSourceRanges"] =
+            (0..4_900).map(|n| format!("{}/32", address(network, 2 * n))).collect();
         service
     };
     let names = ["a", "b", "c", "d", "e"];

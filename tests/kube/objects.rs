@@ -57,6 +57,14 @@ pub fn service(name: &str) -> Value {
     })
 }
 
+/// Adds `count` UDP ports without endpoints to a Service.
+pub fn add_ports(service: &mut Value, count: usize) {
+    let port = |port: usize| json!({"name": format!("p{port}"), "protocol": "UDP", "port": port});
+    if let Some(ports) = service["spec"]["ports"].as_array_mut() {
+        ports.extend((1_000..1_000 + count).map(port));
+    }
+}
+
 /// Builds a dual-stack LoadBalancer Service whose primary IP family is `first`.
 #[must_use]
 pub fn dual_stack_service(name: &str, first: Family) -> Value {

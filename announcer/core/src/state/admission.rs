@@ -12,6 +12,8 @@
 //! A Service that is not admitted has no map entries. It is in passthrough mode, unless that would weaken its source
 //! ranges; then no client is admitted.
 
+mod usage;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
@@ -19,9 +21,10 @@ use std::{
     sync::Arc,
 };
 
+use self::usage::{Totals, Usage};
 use super::{
-    ClusterState, Family, ObjectName, Service, VipLease,
-    limits::{Limit, Resource, Scope},
+    ClusterState, Family, ObjectName, Service, SourceFilter, VipLease,
+    limits::{Limit, Scope},
 };
 use crate::{names, status_reason::StatusReason};
 
@@ -65,17 +68,19 @@ impl fmt::Display for OverLimit {
     }
 }
 
-/// A Service's amounts of [`Resource::Ports`] and [`Resource::SourceRanges`], or their sums.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Amounts {
-    ports: usize,
-    ranges: usize,
+/// A Service's source filters. They are cached, because sorting a long list is slow.
+#[derive(Debug, Clone, PartialEq)]
+struct Filters {
+    /// The Service revision from which the filters were computed.
+    revision: Option<u64>,
+    by_family: [Option<SourceFilter>; 2],
 }
 
-impl Amounts {
-    fn add(&mut self, other: Self) {
-        *self = Self { ports: self.ports + other.ports, ranges: self.ranges + other.ranges };
-    }
+/// A Service that has VIPs, and the room that it needs.
+struct Request<'s> {
+    name: &'s ObjectName,
+    service: &'s Service,
+    usage: Usage,
 }
 
 /// The result of the last [`ClusterState::admit`].
@@ -83,14 +88,19 @@ impl Amounts {
 pub struct Admission {
     /// The cluster revision from which the result was computed.
     revision: u64,
-    admitted: BTreeMap<ObjectName, Amounts>,
+    admitted: BTreeMap<ObjectName, Usage>,
     /// The VIPs whose Leases list each Service.
     vips: BTreeMap<ObjectName, Vec<IpAddr>>,
     /// The Services that are not admitted, by UID.
     refused: BTreeMap<String, OverLimit>,
-    /// The number of admitted IPv4 and IPv6 prefixes of each Service with source ranges, and the Service revision from
-    /// which they were counted. Counting is slow for a deny list.
-    prefixes: BTreeMap<ObjectName, (Option<u64>, [usize; 2])>,
+    /// The filters of each Service with source ranges.
+    filters: BTreeMap<ObjectName, Filters>,
+}
+
+impl Admission {
+    fn filter(&self, name: &ObjectName, vip: IpAddr) -> Option<&SourceFilter> {
+        self.filters.get(name)?.by_family[usize::from(vip.is_ipv6())].as_ref()
+    }
 }
 
 impl Service {
@@ -143,36 +153,28 @@ impl ClusterState {
         let mut next = Admission::default();
         let mut requests = Vec::new();
         for (name, vips) in vips {
-            let vips = next.vips.entry(name.clone()).or_insert(vips);
+            next.vips.insert(name.clone(), vips.clone());
             let Some(service) = self.services.get(name) else { continue };
-            let fallback = self.fallback(service);
-            let mut ranges = 0;
-            if fallback == Fallback::Closed {
-                let counted @ (_, [v4, v6]) = self.count_prefixes(name, service);
-                next.prefixes.insert(name.clone(), counted);
-                ranges = vips.iter().map(|vip| if vip.is_ipv4() { v4 } else { v6 }).sum();
+            if service.source_ranges.is_some() {
+                next.filters.insert(name.clone(), self.filters(name, service));
             }
-            let amounts = Amounts { ports: service.ports.len() * vips.len(), ranges: service.ports.len() * ranges };
-            let before = self.admission.admitted.get(name);
-            let has_grown = before.is_none_or(|old| old.ports < amounts.ports || old.ranges < amounts.ranges);
-            let is_last = self.is_admitted_last(service);
-            requests.push(((is_last, has_grown, service.created, name), service, amounts, fallback));
+            let stored = vips.iter().filter_map(|vip| next.filter(name, *vip)).filter(|_| self.needs_entries(service));
+            let lists = stored.map(|filter| filter.prefixes.clone()).collect();
+            requests.push(Request { name, service, usage: Usage::new(service.ports.len() * vips.len(), lists) });
         }
-        requests.sort_unstable_by_key(|(order, ..)| *order);
-        let (mut cluster, mut namespaces) = (Amounts::default(), BTreeMap::<&str, Amounts>::new());
-        for ((.., name), service, amounts, fallback) in requests {
-            let namespace = namespaces.entry(&name.namespace).or_default();
-            let exceeded = Resource::Ports
-                .exceeded_by(amounts.ports, namespace.ports, cluster.ports)
-                .or_else(|| Resource::SourceRanges.exceeded_by(amounts.ranges, namespace.ranges, cluster.ranges))
-                .or_else(|| Some(self.inputs.endpoint_usage.refused.get(name)?.1));
-            if let Some(limit) = exceeded {
-                let fits_in_passthrough = fallback != Fallback::Closed || !service.may_proxy_misread_ranges();
-                next.refused.insert(service.uid.clone(), OverLimit { limit, fallback, fits_in_passthrough });
-            } else {
-                namespace.add(amounts);
-                cluster.add(amounts);
-                next.admitted.insert(name.clone(), amounts);
+        requests.sort_by_cached_key(|one| {
+            let growth = one.usage.growth(self.admission.admitted.get(one.name));
+            (self.is_admitted_last(one.service), growth, one.service.created, one.name)
+        });
+        let mut totals = Totals::default();
+        for request @ Request { name, service, usage, .. } in &requests {
+            let endpoints = self.inputs.endpoint_usage.refused.get(*name).map(|(_, limit)| *limit);
+            match endpoints.or_else(|| totals.take(&name.namespace, &mut Usage::default(), usage).err()) {
+                None => _ = next.admitted.insert((*name).clone(), usage.clone()),
+                Some(limit) => {
+                    let over = self.refusal(request, limit);
+                    next.refused.insert(service.uid.clone(), over);
+                }
             }
         }
         next
@@ -180,24 +182,34 @@ impl ClusterState {
 
     /// Whether `service` must leave its room to others: the allocator has refused it, or a refusal does not affect it.
     pub(super) fn is_admitted_last(&self, service: &Service) -> bool {
-        service.has_limit_condition() || self.fallback(service) == Fallback::Unaffected
+        service.has_limit_condition() || !self.needs_entries(service)
     }
 
-    fn fallback(&self, service: &Service) -> Fallback {
-        let is_dsr = self.forwarding_settings().passthrough(service, self.cilium.proxy_name.as_deref()).is_none();
-        match (is_dsr, service.source_ranges.is_some()) {
-            (true, true) => Fallback::Closed,
-            (true, false) => Fallback::Passthrough,
-            (false, true) if service.may_proxy_misread_ranges() => Fallback::Closed,
-            (false, _) => Fallback::Unaffected,
-        }
+    /// Whether the datapath forwards the traffic of `service`, or checks its source ranges, if it is admitted.
+    fn needs_entries(&self, service: &Service) -> bool {
+        self.forwarding_settings().passthrough(service, self.cilium.proxy_name.as_deref()).is_none()
+            || service.source_ranges.is_some() && service.may_proxy_misread_ranges()
     }
 
-    fn count_prefixes(&self, name: &ObjectName, service: &Service) -> (Option<u64>, [usize; 2]) {
+    fn refusal(&self, request: &Request<'_>, limit: Limit) -> OverLimit {
+        let service = request.service;
+        let fallback = if !self.needs_entries(service) {
+            Fallback::Unaffected
+        } else if service.source_ranges.is_none() {
+            Fallback::Passthrough
+        } else {
+            Fallback::Closed
+        };
+        let fits_in_passthrough = service.source_ranges.is_none() || !service.may_proxy_misread_ranges();
+        OverLimit { limit, fallback, fits_in_passthrough }
+    }
+
+    fn filters(&self, name: &ObjectName, service: &Service) -> Filters {
         let revision = self.inputs.revisions.of_service(name);
-        let known = self.admission.prefixes.get(name).filter(|(old, _)| revision.is_some() && *old == revision);
-        let count = |family| service.source_filter(family).map_or(0, |filter| filter.prefixes.len());
-        known.copied().unwrap_or_else(|| (revision, [Family::V4, Family::V6].map(count)))
+        match self.admission.filters.get(name) {
+            Some(known) if revision.is_some() && known.revision == revision => known.clone(),
+            _ => Filters { revision, by_family: [Family::V4, Family::V6].map(|family| service.source_filter(family)) },
+        }
     }
 }
 

@@ -17,7 +17,7 @@ pub const CLUSTER_PORTS: u32 = SERVICE_ENTRIES / 4 * 3;
 pub enum Resource {
     /// Ports, counted once for each VIP.
     Ports,
-    /// Admitted client prefixes, counted once for each port and VIP.
+    /// Allowed or denied client prefixes. Identical lists count once.
     SourceRanges,
     /// Endpoints, counted once for each port of their EndpointSlice.
     Endpoints,
@@ -60,10 +60,13 @@ impl Resource {
     /// Returns the first limit that is exceeded if a Service takes `amount`, in addition to what the other Services of
     /// its namespace and of the cluster use.
     pub(super) fn exceeded_by(self, amount: usize, namespace: usize, cluster: usize) -> Option<Limit> {
-        [(Scope::Service, 0), (Scope::Namespace, namespace), (Scope::Cluster, cluster)]
-            .map(|(scope, used)| (Limit { resource: self, scope }, used.saturating_add(amount)))
-            .into_iter()
-            .find_map(|(limit, total)| (total > limit.maximum()).then_some(limit))
+        self.exceeded_at([0, namespace, cluster].map(|used| used.saturating_add(amount)))
+    }
+
+    /// Returns the first limit that is exceeded by the `totals` of a Service, of its namespace and of the cluster.
+    pub(super) fn exceeded_at(self, totals: [usize; 3]) -> Option<Limit> {
+        let limits = [Scope::Service, Scope::Namespace, Scope::Cluster].map(|scope| Limit { resource: self, scope });
+        limits.into_iter().zip(totals).find_map(|(limit, total)| (total > limit.maximum()).then_some(limit))
     }
 }
 
@@ -71,7 +74,7 @@ impl fmt::Display for Limit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let what = match self.resource {
             Resource::Ports => "ports (ports × IPs)",
-            Resource::SourceRanges => "source ranges (allowed prefixes × ports × IPs)",
+            Resource::SourceRanges => "source ranges",
             Resource::Endpoints => "endpoints (endpoints × ports)",
         };
         let scope = match self.scope {

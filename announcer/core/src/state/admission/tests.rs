@@ -10,6 +10,7 @@ use crate::{
     state::{
         Condition, Lease, Moment, Protocol, ServicePort, SliceEndpoints, StateEvent, VipLease, WatchUpdate,
         endpoint_slices::{SliceEndpoint, SlicePort},
+        limits::Resource,
     },
 };
 
@@ -101,6 +102,29 @@ fn source_ranges_of_refused_service_fail_closed() {
     let plan = plan(&state);
     assert!(!plan.vips[&vip(0)].passthrough);
     assert!(plan.backends().all(|(_, backend)| backend.service == name(1)));
+}
+
+fn denying(count: u32, service: Service) -> Service {
+    let annotations = [(names::SOURCE_RANGES_POLICY_ANNOTATION.to_owned(), "deny".to_owned())].into();
+    Service { annotations, source_ranges: hosts(count), ..service }
+}
+
+#[test]
+fn deny_list_counts_once_for_all_ports_and_services() {
+    let mut state = ClusterState::new("n1");
+    (0..6).for_each(|n| put(&mut state, n, denying(10_000, service(n, 3))));
+    put(&mut state, 6, denying(14_576, service(6, 3)));
+    assert_eq!(plan(&state).services.len(), 7 * 3);
+    put(&mut state, 7, denying(1, service(7, 3)));
+    assert_eq!(exceeded(&state, 7), Some((Resource::SourceRanges, Scope::Namespace)));
+}
+
+#[test]
+fn service_that_stops_sharing_its_list_displaces_no_other() {
+    let mut state = ClusterState::new("n1");
+    (0..2).for_each(|n| put(&mut state, n, denying(13_000, service(n, 1))));
+    put(&mut state, 0, denying(12_999, service(0, 1)));
+    assert_eq!([0, 1].map(|n| exceeded(&state, n).is_some()), [true, false]);
 }
 
 #[test]
@@ -224,11 +248,11 @@ proptest! {
         let mut state = ClusterState::new("n1");
         for (n, ports, ranges) in changes {
             let before = state.admission.admitted.clone();
-            put(&mut state, n, Service { source_ranges: hosts(ranges).filter(|_| ranges > 6), ..service(n, ports) });
+            put(&mut state, n, Service { source_ranges: hosts(ranges * 700).filter(|_| ranges > 6), ..service(n, ports) });
             let admitted = &state.admission.admitted;
             prop_assert!(before.keys().all(|other| *other == name(n) || admitted.contains_key(other)));
-            let mut total = Amounts::default();
-            admitted.values().for_each(|amounts| total.add(*amounts));
+            let mut total = Usage::default();
+            admitted.values().for_each(|usage| total.add(usage));
             let maximum = |resource| Limit { resource, scope: Scope::Cluster }.maximum();
             prop_assert!(total.ports <= maximum(Resource::Ports) && total.ranges <= maximum(Resource::SourceRanges));
         }
