@@ -1,17 +1,20 @@
-//! Tests of Services that switch between the eBPF datapath and passthrough mode (forwarding by kube-proxy). An nftables
-//! table simulates kube-proxy.
+//! Tests of Services that switch between the eBPF datapath and passthrough mode (forwarding by kube-proxy). In most of
+//! them, an nftables table simulates kube-proxy.
 
 use std::{net::Ipv4Addr, time::Duration};
 
 use announcer_core::state::limits::{self, Limit, Resource};
 use anyhow::ensure;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::shared_cluster::FETCH_TIMEOUT;
 use crate::{
     cluster::Cluster,
-    kube::objects,
-    lab::{POD_PORT, Shape, traffic::fetch},
+    kube::{KubeProxy, Rules, objects},
+    lab::{
+        POD_PORT, Shape, client_address,
+        traffic::{Held, fetch},
+    },
     runner::{Case, Scope, Suite},
     wait::wait_for,
 };
@@ -23,8 +26,13 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "service_switches_to_ebpf_when_agent_starts_on_backend_node", late_agent).long(),
         Case::new(Suite::Lab, "service_switches_to_kube_proxy_when_pod_moves_to_node_without_agent", moved_pod),
-        Case::new(Suite::Lab, "service_over_limit_is_forwarded_by_kube_proxy_unless_it_has_source_ranges", over_limit)
-            .long(),
+        Case::new(
+            Suite::Lab,
+            "service_over_limit_is_forwarded_by_undetected_proxy_unless_it_has_source_ranges",
+            over_limit,
+        )
+        .long(),
+        Case::new(Suite::Lab, "kube_proxy_enforces_allow_list_of_service_over_limit", allow_list).limit(180).long(),
     ]
 }
 
@@ -98,9 +106,7 @@ fn over_limit(scope: &mut Scope) -> anyhow::Result<()> {
     proxy_to_second_pod(&cluster, vip)?;
     let maximum = Limit { resource: Resource::Ports, scope: limits::Scope::Service }.maximum();
     let mut large = objects::service("web");
-    let extra = (1_000..1_000 + maximum).map(|port| json!({"name": format!("p{port}"), "port": port}));
-    let ports: Value = large["spec"]["ports"].as_array().into_iter().flatten().cloned().chain(extra).collect();
-    large["spec"]["ports"] = ports;
+    objects::add_ports(&mut large, maximum);
     cluster.api().apply(&large)?;
     wait_pod(&cluster, vip, "p2-1")?;
 
@@ -113,4 +119,34 @@ fn over_limit(scope: &mut Scope) -> anyhow::Result<()> {
 
     cluster.api().apply(&objects::service("web"))?;
     wait_pod(&cluster, vip, "p1-1")
+}
+
+/// The Service is closed until the agent detects kube-proxy, and again once its ranges become a deny list.
+fn allow_list(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = Cluster::new(scope.run, Shape { nodes: 1, clients: 2 })?;
+    cluster.add_pods(&[1])?;
+    let to = (cluster.serve("web", &[0])?, 80).into();
+    let wait_served = |cluster: &Cluster, expected: [bool; 2]| {
+        wait_for(&format!("the clients that are served are {expected:?}"), 6 * SWITCH_TIMEOUT, || {
+            Ok([0, 1].map(|n| fetch(&cluster.lab.clients[n], to, FETCH_TIMEOUT).is_ok()) == expected)
+        })
+    };
+    wait_served(&cluster, [true, true])?;
+    let mut large = objects::service("web");
+    objects::add_ports(&mut large, 2_100);
+    large["spec"]["loadBalancerSourceRanges"] = json!([format!("{}/32", client_address(1))]);
+    cluster.api().apply(&large)?;
+    wait_served(&cluster, [false, false])?;
+    let _proxy = KubeProxy::start(&cluster.lab, &cluster.control, cluster.lab.node(1), Rules::Nftables)?;
+    wait_served(&cluster, [true, false])?;
+
+    let held = Held::open(cluster.lab.client(), to, 10, Duration::from_millis(20))?;
+    cluster.restart_agents(&[])?;
+    wait_served(&cluster, [true, false])?;
+    let broken = held.finish()?.broken.len();
+    ensure!(broken == 0, "the agent's restart broke {broken} of 10 connections");
+
+    large["metadata"]["annotations"] = json!({announcer_core::names::SOURCE_RANGES_POLICY_ANNOTATION: "deny"});
+    cluster.api().apply(&large)?;
+    wait_served(&cluster, [false, false])
 }

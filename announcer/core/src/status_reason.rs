@@ -62,7 +62,8 @@ reasons! {
     ForwardingModeOverridden: "The Service is not in the forwarding mode that its annotation requests; the message gives \
          the reason.",
     LimitExceeded: "The Service has more ports, source ranges or endpoints than the datapath has room for. It keeps its \
-         IP addresses, and is in passthrough mode; if it has source ranges, no client is served.",
+         IP addresses, and is in passthrough mode; if no detected service proxy enforces its source ranges, no \
+         client is served.",
     MalformedRequest: "An annotation or field of the Service has an invalid value.",
     Moving: "The Service is moving to a new IP address.",
     NoAdvertisedPrefix: "The pool has IPv6 suffix blocks, but no node has received a prefix in a Router Advertisement.",

@@ -9,9 +9,10 @@
 //! Nodes that saw changes in a different order, or have just restarted, can differ in the first two groups. The third
 //! makes all of them converge on the allocator's result.
 //!
-//! A Service that is not admitted has no map entries. It is in passthrough mode, unless that would weaken its source
-//! ranges; then no client is admitted.
+//! A Service that is not admitted has no map entries. It is in passthrough mode if the service proxy admits exactly the
+//! same clients. Otherwise, no client is served.
 
+mod proxy_ranges;
 mod usage;
 
 use std::{
@@ -51,7 +52,9 @@ pub enum Fallback {
 impl fmt::Display for OverLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let effect = match self.fallback {
-            Fallback::Closed => "its source ranges cannot be enforced and no client is served",
+            Fallback::Closed => {
+                "no client is served, because no detected service proxy enforces the same source ranges"
+            }
             Fallback::Unaffected | Fallback::Passthrough => "its traffic is left to kube-proxy or Cilium",
         };
         let (limit, key) = (self.limit, names::FORWARDING_ANNOTATION);
@@ -172,7 +175,7 @@ impl ClusterState {
             match endpoints.or_else(|| totals.take(&name.namespace, &mut Usage::default(), usage).err()) {
                 None => _ = next.admitted.insert((*name).clone(), usage.clone()),
                 Some(limit) => {
-                    let over = self.refusal(request, limit);
+                    let over = self.refusal(&next, request, &next.vips[*name], limit);
                     next.refused.insert(service.uid.clone(), over);
                 }
             }
@@ -191,11 +194,13 @@ impl ClusterState {
             || service.source_ranges.is_some() && service.may_proxy_misread_ranges()
     }
 
-    fn refusal(&self, request: &Request<'_>, limit: Limit) -> OverLimit {
+    /// Decides what happens to the traffic to `vips`, for which the Service gets no entries.
+    fn refusal(&self, next: &Admission, request: &Request<'_>, vips: &[IpAddr], limit: Limit) -> OverLimit {
         let service = request.service;
+        let filters: Vec<_> = vips.iter().filter_map(|vip| Some((*vip, next.filter(request.name, *vip)?))).collect();
         let fallback = if !self.needs_entries(service) {
             Fallback::Unaffected
-        } else if service.source_ranges.is_none() {
+        } else if self.proxy_admits_same_clients(service, &filters) {
             Fallback::Passthrough
         } else {
             Fallback::Closed

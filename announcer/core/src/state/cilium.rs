@@ -25,6 +25,10 @@ pub struct CiliumSettings {
     /// Cilium serves the Services without that label.
     #[serde(default)]
     pub proxy_name: Option<String>,
+    /// Whether Cilium is known to enforce source ranges: it replaces kube-proxy, and `enable-svc-source-range-check` is
+    /// not disabled.
+    #[serde(default)]
+    pub checks_source_ranges: bool,
 }
 
 impl CiliumSettings {

@@ -170,7 +170,8 @@ pub struct NodeReport {
     pub forwarding: ForwardingSettings,
     /// Whether kube-proxy or Cilium on the node is ready for the traffic of passthrough VIPs.
     pub proxy: ProxyState,
-    /// Whether kube-proxy's health endpoint on the node reports success, or the node is booting and expects it to.
+    /// Whether kube-proxy's health endpoint on the node has reported success and is still open, or the node is booting
+    /// and expects it to.
     pub uses_kube_proxy: bool,
     /// Whether the node runs Cilium's Envoy as a separate pod, and that pod's health endpoint reports it as ready.
     /// `None` until the agent has checked.

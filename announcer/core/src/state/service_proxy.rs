@@ -94,9 +94,13 @@ impl ClusterState {
         } else {
             ProxyState::Starting
         };
+        // Admission depends on the report, so a restart of the agent or a slow sync of kube-proxy must not withdraw it.
+        let is_still_used = matches!(probes.kube_proxy, ProxyHealth::Pending | ProxyHealth::Unhealthy)
+            && self.heartbeats.get(&self.node_name).is_some_and(|own| own.report.uses_kube_proxy);
         // A waiting node repeats the report, because no kube-proxy is healthy when all nodes boot together.
-        self.uses_kube_proxy =
-            probes.kube_proxy == ProxyHealth::Healthy || proxy == ProxyState::Starting && is_used_elsewhere;
+        self.uses_kube_proxy = probes.kube_proxy == ProxyHealth::Healthy
+            || is_still_used
+            || proxy == ProxyState::Starting && is_used_elsewhere;
         if self.own_proxy.replace(proxy) != Some(proxy) {
             self.inputs.revisions.bump_cluster();
         }
@@ -157,6 +161,16 @@ mod tests {
             }
             assert_eq!(observe(&mut state, [last, Unknown], true), Ready);
             assert_eq!(state.uses_kube_proxy, uses_kube_proxy);
+        }
+    }
+
+    #[test]
+    fn kube_proxy_stays_reported_until_its_port_is_closed() {
+        for (kube_proxy, expected) in [(Pending, true), (Unhealthy, true), (Absent, false), (Unknown, false)] {
+            let mut state = node(false);
+            state.heartbeats.entry("n1".to_owned()).or_default().report.uses_kube_proxy = true;
+            observe(&mut state, [kube_proxy, Unknown], true);
+            assert_eq!(state.uses_kube_proxy, expected, "{kube_proxy:?}");
         }
     }
 

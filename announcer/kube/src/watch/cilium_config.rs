@@ -37,6 +37,7 @@ const MASQUERADE: [&str; 2] = ["enable-ipv4-masquerade", "enable-ipv6-masquerade
 const KUBE_PROXY_REPLACEMENT: &str = "kube-proxy-replacement";
 const L2_ANNOUNCEMENTS: &str = "enable-l2-announcements";
 const PROXY_NAME: &str = "k8s-service-proxy-name";
+const SOURCE_RANGE_CHECK: &str = "enable-svc-source-range-check";
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// A kind whose CRD every Cilium installation has. A tenant cannot create CRDs.
 const CILIUM_KIND: &str = "CiliumNode";
@@ -182,6 +183,7 @@ fn merge(configs: &BTreeMap<Option<String>, CiliumSettings>, may_have_cilium: bo
         speaks_bgp: used.iter().any(|config| config.speaks_bgp),
         announces: used.iter().any(|config| config.announces),
         has_bpf_host_routing: trusted.iter().any(|config| config.has_bpf_host_routing),
+        checks_source_ranges: trusted.iter().any(|config| config.checks_source_ranges),
         uses_dsr: trusted.iter().any(|config| config.uses_dsr),
         health_port: trusted.iter().find_map(|config| config.health_port),
         proxy_name: trusted.iter().find_map(|config| config.proxy_name.clone()),
@@ -204,6 +206,7 @@ fn read(config: &ConfigMap) -> CiliumSettings {
         speaks_bgp: setting(BGP_CONTROL_PLANE) == "true",
         announces: setting(L2_ANNOUNCEMENTS) == "true",
         has_bpf_host_routing: replaces_kube_proxy && !uses_iptables && setting(HOST_LEGACY_ROUTING) != "true",
+        checks_source_ranges: replaces_kube_proxy && setting(SOURCE_RANGE_CHECK) != "false",
         uses_dsr: setting(LOAD_BALANCER_MODE) == "dsr",
         health_port: setting(AGENT_HEALTH_PORT).parse().ok(),
         proxy_name: Some(setting(PROXY_NAME)).filter(|name| !name.is_empty()).map(str::to_owned),

@@ -128,6 +128,46 @@ fn service_that_stops_sharing_its_list_displaces_no_other() {
 }
 
 #[test]
+fn service_is_passed_through_only_if_detected_proxy_admits_same_clients() {
+    let v6: IpAddr = "2001:db8::1".parse().unwrap();
+    let allowing = |ranges: &[&str]| Service {
+        source_ranges: Some(ranges.iter().map(|range| range.parse().unwrap()).collect()),
+        ..service(0, 2_100)
+    };
+    let both = || allowing(&["192.0.2.1/32", "2001:db8:1::/48"]);
+    let other_proxy = Service {
+        labels: [(names::PROXY_NAME_LABEL.into(), "other".into())].into(),
+        annotations: [(names::FORWARDING_ANNOTATION.into(), "dsr".into())].into(),
+        ..both()
+    };
+    // No proxy, kube-proxy, Cilium, both, and Cilium with its check disabled.
+    let proxies = [(false, None), (true, None), (false, Some(true)), (true, Some(true)), (false, Some(false))];
+    for (what, service, expected) in [
+        ("all clients", allowing(&["0.0.0.0/0", "::/0"]), [true; 5]),
+        ("both families", both(), [false, true, true, true, false]),
+        ("one family", allowing(&["192.0.2.1/32"]), [false, false, true, false, false]),
+        ("deny list", denying(1, both()), [false, false, true, false, false]),
+        ("too long for Cilium", denying(32, both()), [false; 5]),
+        ("annotation", Service { has_annotated_ranges: true, ..both() }, [false; 5]),
+        ("external IP", Service { external_ips: [v6].into(), ..both() }, [false; 5]),
+        ("invalid range", Service { bad_source_ranges: vec!["010.0.0.0/8".into()], ..both() }, [false; 5]),
+        ("other proxy", other_proxy, [false; 5]),
+    ] {
+        let passed = proxies.map(|(has_kube_proxy, cilium)| {
+            let mut state = ClusterState::new("n1");
+            state.heartbeats.entry("n2".into()).or_default().report.uses_kube_proxy = has_kube_proxy;
+            state.nodes.entry("n2".into()).or_default();
+            (state.cilium.replaces_kube_proxy, state.cilium.checks_source_ranges) =
+                (cilium.is_some(), cilium == Some(true));
+            state.vip_leases.insert(v6, VipLease { services: [name(0)].into(), ..VipLease::default() });
+            put(&mut state, 0, service.clone());
+            plan(&state).vips[&vip(0)].passthrough
+        });
+        assert_eq!(passed, expected, "{what}");
+    }
+}
+
+#[test]
 fn message_asks_for_allow_list_if_passthrough_alone_would_not_help() {
     for has_annotated_ranges in [false, true] {
         let mut state = ClusterState::new("n1");
