@@ -37,6 +37,9 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "service_ips_are_renumbered_when_advertised_ipv6_prefix_changes", followed)
             .long()
             .limit(300),
+        Case::new(Suite::Lab, "deprecated_ip_is_released_if_service_would_exceed_limit", without_room)
+            .long()
+            .limit(180),
         Case::new(Suite::Lab, "rogue_router_advertisements_leave_no_lasting_state", rogue::contained).long().limit(240),
     ]
 }
@@ -165,5 +168,32 @@ fn followed(scope: &mut Scope) -> anyhow::Result<()> {
         )?;
         answers(&cluster, ip)?;
     }
+    Ok(())
+}
+
+/// 700 ports fit on two IPs, but not on three. No service proxy runs, so a Service that is not admitted is closed.
+fn without_room(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = Cluster::new(scope.run, Shape { nodes: 1, clients: 1 })?;
+    cluster.add_pods(&[1])?;
+    cluster.api().apply(&objects::pool("provider", json!([{"start": "::1:10", "stop": "::1:1f"}])))?;
+    let router = Router::start(&cluster.lab, 1)?;
+    let mut service = objects::dual_stack_service("web", Family::V4);
+    objects::add_ports(&mut service, 698);
+    service["spec"]["loadBalancerSourceRanges"] = json!(["10.0.0.0/8", "2001:db8::/32"]);
+    cluster.api().apply(&service)?;
+    for family in [Family::V4, Family::V6] {
+        cluster.api().apply(&objects::slice_of("web", &[(&cluster.pods[0], State::Ready)], family))?;
+    }
+    let [first, second] = [1, 2].map(|prefix| address(prefix, 0x1_0010));
+    answers(&cluster, first)?;
+    let v4 = cluster.address("web", WITHIN)?;
+    cluster.wait_served(v4)?;
+
+    let held = Held::open(cluster.lab.client(), (v4, 80).into(), 10, Duration::from_millis(20))?;
+    router.renumber(&cluster.lab, 1, 2)?;
+    shows(&cluster, "web", &[v4.into(), second.into()])?;
+    answers(&cluster, second)?;
+    let broken = held.finish()?.broken.len();
+    ensure!(broken == 0, "{broken} of 10 IPv4 connections broke");
     Ok(())
 }

@@ -353,12 +353,12 @@ impl Planner {
         };
         let mut is_closed = false;
         for (name, service) in services {
-            match state.over_limit(service).map(|over| over.fallback) {
+            match state.over_limit_at(service, vip) {
                 None => entry.passthrough |= self.serve(plan, state, vip, name, service),
-                Some(Fallback::Closed) => is_closed = true,
-                Some(Fallback::Passthrough | Fallback::Unaffected) => {
+                Some(over) if over.fallback == Fallback::Closed => is_closed = true,
+                Some(over) => {
                     let endpoints = state.endpoints.get(name).map(Vec::as_slice).unwrap_or_default();
-                    let reason = state.passthrough(service);
+                    let reason = state.passthrough(service).or(Some(Passthrough::OverLimit(over.limit)));
                     let backend = backends::without_entries(&self.roles, (name, service), endpoints, (vip, reason));
                     plan.over_limit.entry(vip).or_default().push(Arc::new(backend));
                     entry.passthrough = true;

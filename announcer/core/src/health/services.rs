@@ -125,6 +125,9 @@ impl ServiceCheck<'_, '_> {
             }
             return subject.findings.conclude(name, true, subject.effects);
         }
+        for (vip, over) in self.state.vips_without_room(service).filter(|(vip, _)| published.contains(vip)) {
+            subject.add(ProblemKind::ServiceConditionFailed, format!("on {vip}, {over}"), Verdict::Degraded);
+        }
         let mut is_unreachable = is_refused || !published.is_empty();
         for vip in published {
             is_unreachable &= !self.check_vip(&mut subject, vip);

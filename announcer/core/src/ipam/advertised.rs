@@ -149,7 +149,8 @@ mod tests {
             fixtures::{SETTINGS, asking, condition, ip, name, plans, pool, service, shown, state},
         },
         state::{
-            AdvertisedPrefix, AllowedPrefixes, ClusterState, Family, Heartbeat, LinkReport, Pool, Service, SuffixBlock,
+            AdvertisedPrefix, AllowedPrefixes, ClusterState, Family, Heartbeat, LinkReport, Pool, Protocol, Service,
+            ServicePort, SuffixBlock,
         },
     };
 
@@ -207,6 +208,32 @@ mod tests {
         advertise(&mut state, &[("2001:db8:3::/64", 900, 900)]);
         allocate(&mut state, NOW);
         assert_eq!(shown(&state, "web"), ["2001:db8:3::1:10"]);
+    }
+
+    #[test]
+    fn address_without_room_is_released_once_deprecated_and_service_stays_admitted() {
+        for web in [service(), asking("::1:10")] {
+            let mut state = cluster(None);
+            let port = |port| ServicePort { name: String::new(), protocol: Protocol::Udp, port, node_port: None };
+            state.services.insert(name("web"), Service { ports: (1..=1_100).map(port).collect(), ..of_v6(web) });
+            let (old, new) = ("2001:db8:1::/64", "2001:db8:2::/64");
+            for (prefixes, expected) in [
+                (&[(old, 600, 300)][..], &["2001:db8:1::1:10"][..]),
+                (&[(old, 600, 300), (new, 900, 900)], &["2001:db8:1::1:10", "2001:db8:2::1:10"]),
+                (&[(old, 600, 0), (new, 900, 900)], &["2001:db8:2::1:10"]),
+            ] {
+                advertise(&mut state, prefixes);
+                for _ in 0..3 {
+                    allocate(&mut state, NOW);
+                    // The fixtures change the state without increasing its revision.
+                    state.admission = Default::default();
+                    state.admit();
+                    assert_eq!(state.over_limit_at(&state.services[&name("web")], ip(expected[0])), None);
+                }
+                assert_eq!(shown(&state, "web"), expected);
+                assert_eq!(condition(&state, "web").0, "Satisfied");
+            }
+        }
     }
 
     #[test]

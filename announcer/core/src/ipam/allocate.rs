@@ -66,11 +66,7 @@ impl Assignments<'_, '_> {
     /// Sorts each Service's addresses into the order in which its status lists them.
     pub(super) fn sort_addresses(&mut self) {
         let pools = self.pools;
-        let is_outdated = |ip: &IpAddr| {
-            let current = pools.with_same_suffix(*ip);
-            !current.is_empty() && !current.contains(ip)
-        };
-        self.claims.iter_mut().for_each(|claim| claim.sort_addresses(is_outdated));
+        self.claims.iter_mut().for_each(|claim| claim.sort_addresses(|ip| pools.is_deprecated(*ip)));
     }
 
     /// Allocates an address for each IP family that the Service still needs. With `PreferDualStack`, one family is

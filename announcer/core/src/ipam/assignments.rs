@@ -44,6 +44,8 @@ pub(super) struct ServiceClaim<'w> {
     pub(super) addresses: Vec<IpAddr>,
     /// Addresses that another controller or user wrote to the Service's status in place of the assigned ones.
     overwriting: Vec<IpAddr>,
+    /// The deprecated IPs for which the datapath has no room; see [`crate::state::admission`].
+    without_room: Vec<IpAddr>,
     /// The `ipMode` to write to the Service's status.
     pub(super) ip_mode: IpMode,
     /// Why the Service's request is not fully satisfied.
@@ -108,6 +110,8 @@ pub(super) enum ReleaseReason {
     NoPool,
     /// The address's IPv6 prefix is no longer advertised.
     NoPrefix,
+    /// The address's IPv6 prefix is deprecated, and the Service fits within the limits only without the address.
+    NoRoom,
     /// The address's DHCP lease has expired or was revoked.
     DhcpLeaseExpired,
     /// None of the pools that the Service requests exists.
@@ -140,6 +144,7 @@ impl fmt::Display for ReleaseReason {
             Self::NoPool => f.write_str("the address is no longer in any pool"),
             Self::DhcpLeaseExpired => f.write_str("the DHCP lease expired, or the server revoked it"),
             Self::NoPrefix => f.write_str("the IPv6 prefix is no longer advertised on the LAN"),
+            Self::NoRoom => f.write_str("the IPv6 prefix is deprecated, and the address would exceed a port limit"),
             Self::NoNamedPool => f.write_str("the requested pool does not exist"),
             Self::NotSelected(pool) => {
                 write!(f, "pool {pool} no longer selects this Service")
@@ -160,14 +165,21 @@ impl<'p, 'w> Assignments<'p, 'w> {
     ) -> Self {
         let claim = |(name, service): &NamedService<'w>| {
             let sharing = Sharing::of(service);
+            let request = Request::of(service);
+            let refused = state.vips_without_room(service).map(|(ip, _)| ip);
+            let without_room: Vec<IpAddr> =
+                refused.filter(|ip| pools.is_deprecated(*ip) && !request.addresses.contains(ip)).collect();
+            let mut request = request.resolved(pools, service);
+            request.addresses.retain(|ip| !without_room.contains(ip));
             ServiceClaim {
                 named: (name, service),
-                request: Request::of(service).resolved(pools, service),
+                request,
                 sharing_terms: sharing.as_ref().map(Sharing::terms),
                 sharing,
                 labels: pools.selective.then(|| service.selectable_labels(name)),
                 addresses: Vec::new(),
                 overwriting: Vec::new(),
+                without_room,
                 ip_mode: IpMode::default(),
                 refusals: Vec::new(),
             }
@@ -285,6 +297,9 @@ impl<'p, 'w> Assignments<'p, 'w> {
         }
         if let Some(holder) = self.reserved.revoked_by(ip) {
             return Some(ReleaseReason::Reserved(holder.to_owned()));
+        }
+        if self.claims[index].without_room.contains(&ip) {
+            return Some(ReleaseReason::NoRoom);
         }
         // An invalid request releases nothing.
         let none = Request::default();

@@ -110,6 +110,12 @@ impl<'w> Pools<'w> {
         blocks.filter_map(|block| Some(block.addresses(block.of(ip)?))).flatten().collect()
     }
 
+    /// Whether `ip` has one of a pool's IPv6 suffixes under a prefix that a preferred prefix has replaced.
+    pub(super) fn is_deprecated(&self, ip: IpAddr) -> bool {
+        let current = self.with_same_suffix(ip);
+        !current.is_empty() && !current.contains(&ip)
+    }
+
     /// Returns the key under which `ip` is counted against the pool's limit of addresses per Service.
     ///
     /// IPv6 addresses that have the same suffix under different advertised prefixes have the same key, so they count as

@@ -1,4 +1,4 @@
-//! Decides which Services the datapath has room for. A Service is admitted whole or not at all.
+//! Decides which Services the datapath has room for. A Service is admitted with all of its ports or none.
 //!
 //! Services are considered in this order, each against the [limits](super::limits) less what the earlier ones use:
 //!
@@ -8,6 +8,10 @@
 //!
 //! Nodes that saw changes in a different order, or have just restarted, can differ in the first two groups. The third
 //! makes all of them converge on the allocator's result.
+//!
+//! After an IPv6 prefix has changed, a Service has the same suffix under several prefixes. Only the first such IP in its
+//! status counts above, and the allocator lists deprecated IPs last. The *secondary* IPs get the room that all Services
+//! leave. The allocator releases one that gets none, as soon as it is deprecated.
 //!
 //! A Service that is not admitted has no map entries. It is in passthrough mode if the service proxy admits exactly the
 //! same clients. Otherwise, no client is served.
@@ -26,6 +30,7 @@ use self::usage::{Totals, Usage};
 use super::{
     ClusterState, Family, ObjectName, Service, SourceFilter, VipLease,
     limits::{Limit, Scope},
+    pool_selection::follows_prefix,
 };
 use crate::{names, status_reason::StatusReason};
 
@@ -83,7 +88,9 @@ struct Filters {
 struct Request<'s> {
     name: &'s ObjectName,
     service: &'s Service,
+    /// The usage without the secondary VIPs.
     usage: Usage,
+    secondary: Vec<IpAddr>,
 }
 
 /// The result of the last [`ClusterState::admit`].
@@ -96,6 +103,8 @@ pub struct Admission {
     vips: BTreeMap<ObjectName, Vec<IpAddr>>,
     /// The Services that are not admitted, by UID.
     refused: BTreeMap<String, OverLimit>,
+    /// The secondary VIPs of admitted Services that have no room, by UID.
+    refused_vips: BTreeMap<String, BTreeMap<IpAddr, OverLimit>>,
     /// The filters of each Service with source ranges.
     filters: BTreeMap<ObjectName, Filters>,
 }
@@ -122,6 +131,18 @@ impl ClusterState {
         self.admission.refused.get(&service.uid).copied()
     }
 
+    /// Returns why `service` has no entries for `vip`: the Service is not admitted, or `vip` is a secondary IP without room.
+    #[must_use]
+    pub fn over_limit_at(&self, service: &Service, vip: IpAddr) -> Option<OverLimit> {
+        self.over_limit(service).or_else(|| self.admission.refused_vips.get(&service.uid)?.get(&vip).copied())
+    }
+
+    /// Returns the secondary IPs of an admitted Service that need room and have none.
+    pub(crate) fn vips_without_room(&self, service: &Service) -> impl Iterator<Item = (IpAddr, OverLimit)> {
+        let refused = self.admission.refused_vips.get(&service.uid).into_iter().flatten();
+        refused.filter(|(_, over)| over.fallback != Fallback::Unaffected).map(|(vip, over)| (*vip, *over))
+    }
+
     /// Decides which Services are admitted, and returns whether the result has changed. Call this after applying a batch
     /// of events, and before planning.
     pub fn admit(&mut self) -> bool {
@@ -130,7 +151,7 @@ impl ClusterState {
             return false;
         }
         let next = self.next_admission();
-        let is_changed = next.refused != self.admission.refused;
+        let is_changed = next.refused != self.admission.refused || next.refused_vips != self.admission.refused_vips;
         if is_changed {
             self.inputs.revisions.bump_cluster();
         }
@@ -161,9 +182,15 @@ impl ClusterState {
             if service.source_ranges.is_some() {
                 next.filters.insert(name.clone(), self.filters(name, service));
             }
+            let (vips, secondary) = self.split_secondary(service, vips);
             let stored = vips.iter().filter_map(|vip| next.filter(name, *vip)).filter(|_| self.needs_entries(service));
             let lists = stored.map(|filter| filter.prefixes.clone()).collect();
-            requests.push(Request { name, service, usage: Usage::new(service.ports.len() * vips.len(), lists) });
+            requests.push(Request {
+                name,
+                service,
+                usage: Usage::new(service.ports.len() * vips.len(), lists),
+                secondary,
+            });
         }
         requests.sort_by_cached_key(|one| {
             let growth = one.usage.growth(self.admission.admitted.get(one.name));
@@ -180,7 +207,27 @@ impl ClusterState {
                 }
             }
         }
+        for request in requests.iter().filter(|request| !request.secondary.is_empty()) {
+            let Some(mut own) = next.admitted.get(request.name).cloned() else { continue };
+            let more = Usage::new(request.service.ports.len(), BTreeSet::new());
+            for vip in &request.secondary {
+                if let Err(limit) = totals.take(&request.name.namespace, &mut own, &more) {
+                    let over = self.refusal(&next, request, &[*vip], limit);
+                    next.refused_vips.entry(request.service.uid.clone()).or_default().insert(*vip, over);
+                }
+            }
+        }
         next
+    }
+
+    /// Divides a Service's VIPs into those that it needs and the secondary ones, each in the order of its status.
+    fn split_secondary(&self, service: &Service, mut vips: Vec<IpAddr>) -> (Vec<IpAddr>, Vec<IpAddr>) {
+        vips.sort_by_key(|vip| service.ingress.iter().position(|at| at.ip == *vip).unwrap_or(usize::MAX));
+        let mut suffixes = BTreeSet::new();
+        vips.into_iter().partition(|vip| match vip {
+            IpAddr::V6(ip) if follows_prefix(self, *vip) => suffixes.insert(ip.to_bits() & u128::from(u64::MAX)),
+            _ => true,
+        })
     }
 
     /// Whether `service` must leave its room to others: the allocator has refused it, or a refusal does not affect it.

@@ -56,6 +56,13 @@ fn belongs_to(state: &ClusterState, ip: IpAddr, name: &str, pool: &Pool) -> bool
     has_block(pool) || is_dynamic() && !state.pools.values().any(has_block)
 }
 
+/// Whether `ip` consists of a pool's IPv6 suffix and an advertised prefix.
+pub(super) fn follows_prefix(state: &ClusterState, ip: IpAddr) -> bool {
+    let pools = || state.pools.values();
+    pools().flat_map(|pool| &pool.suffixes).any(|block| has_suffix(state, ip, block))
+        && !pools().flat_map(|pool| &pool.blocks).any(|block| block.first <= ip && ip <= block.last)
+}
+
 /// Whether `ip` has one of the block's suffixes, and its prefix is not known to belong to another interface.
 fn has_suffix(state: &ClusterState, ip: IpAddr, block: &SuffixBlock) -> bool {
     let IpAddr::V6(v6) = ip else { return false };
