@@ -44,7 +44,8 @@ pub struct OverLimit {
 }
 
 /// What happens to the traffic of a Service that is not admitted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "camelCase")]
 pub enum Fallback {
     /// The Service is in passthrough mode anyway.
     Unaffected,

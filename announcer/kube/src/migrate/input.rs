@@ -32,8 +32,9 @@ impl ObjectQuery {
 }
 
 /// The queries of every migration.
-pub(super) const QUERIES: [ObjectQuery; 8] = [
+pub(super) const QUERIES: [ObjectQuery; 9] = [
     ObjectQuery::all("", "Service"),
+    ObjectQuery::all("discovery.k8s.io", "EndpointSlice"),
     ObjectQuery::all("", "Node"),
     ObjectQuery { group: "", kind: "ConfigMap", fields: "metadata.name=cilium-config" },
     ObjectQuery::all(GROUP, "LoadBalancerIPPool"),

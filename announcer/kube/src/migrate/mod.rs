@@ -14,6 +14,7 @@ mod gateways;
 mod in_use;
 mod input;
 mod kube_vip;
+mod limits;
 mod metallb;
 mod node_groups;
 mod peering_policy;

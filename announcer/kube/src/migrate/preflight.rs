@@ -6,12 +6,13 @@ use announcer_core::{
     ipam::{IpamSettings, preview::Preview},
     state::{
         BgpPeerConfig, CiliumXdp, ClusterState, Family, ForwardingMode, ObjectName, Passthrough, Protocol, Service,
+        admission::Fallback,
     },
 };
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{AddressChange, Migration, Note, name_of, of_kind, served};
+use super::{AddressChange, Migration, Note, limits, name_of, of_kind, served};
 
 /// A Service as it will be after the migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -22,6 +23,8 @@ pub struct ServiceReport {
     /// Whether `ips` includes every IP that the Service has now.
     pub keeps_ips: bool,
     pub forwarding: ForwardingMode,
+    /// What happens to the traffic if the Service exceeds a limit, or `None` if it fits or needs no room.
+    pub over_limit: Option<Fallback>,
     /// Whether ARP and NDP are answered for every IP.
     pub l2: bool,
     /// Whether every IP is advertised to a BGP peer.
@@ -35,13 +38,20 @@ pub struct ServiceReport {
 /// Fills in the migration's `services` and `address_changes`. `migrated` is the cluster state after the migration.
 pub(super) fn check(migration: &mut Migration, migrated: &ClusterState, settings: &IpamSettings, objects: &[Value]) {
     let preview = Preview::new(migrated, settings);
+    let mut exceeded = limits::exceeded(migrated, &preview, objects);
+    for (name, over) in exceeded.iter().filter(|(_, over)| over.fallback == Fallback::Closed) {
+        migration.blockers.push(Note::new(format!("Service {name}"), over.to_string()));
+    }
     for (name, service) in served(migrated, settings) {
         let mut now: Vec<IpAddr> = service.ingress.iter().map(|ingress| ingress.ip).collect();
         now.sort_unstable();
         now.dedup();
         let allocation = preview.services.get(name).cloned().unwrap_or_default();
         let ips: Vec<IpAddr> = allocation.addresses.into_iter().collect();
-        let passthrough = passthrough(migrated, service);
+        let over_limit = exceeded.remove(name);
+        let left_to_proxy = over_limit.filter(|over| over.fallback == Fallback::Passthrough);
+        let passthrough =
+            left_to_proxy.map(|over| Passthrough::OverLimit(over.limit)).or(passthrough(migrated, service));
         let all = |holds: fn(&ClusterState, &ObjectName, &Service, IpAddr) -> bool| {
             !ips.is_empty() && ips.iter().all(|ip| holds(migrated, name, service, *ip))
         };
@@ -49,6 +59,7 @@ pub(super) fn check(migration: &mut Migration, migrated: &ClusterState, settings
             service: name.to_string(),
             keeps_ips: now.iter().all(|ip| ips.contains(ip)),
             forwarding: if passthrough.is_some() { ForwardingMode::Passthrough } else { ForwardingMode::Dsr },
+            over_limit: over_limit.map(|over| over.fallback),
             l2: all(is_on_lan),
             bgp: all(is_advertised),
             api_server: exposes_api_server(name, service, objects),
@@ -87,6 +98,10 @@ pub(super) fn check(migration: &mut Migration, migrated: &ClusterState, settings
             migration.address_changes.push(AddressChange { service, now, then: ips, why: allocation.events });
         }
         migration.services.push(report);
+    }
+    // A Service with only external IPs has no report.
+    for (name, over) in exceeded.iter().filter(|(_, over)| over.fallback == Fallback::Passthrough) {
+        migration.notes.push(Note::new(format!("Service {name}"), over.to_string()));
     }
 }
 

@@ -11,7 +11,10 @@ use futures::{
     future::{BoxFuture, join_all},
 };
 use k8s_openapi::{
-    api::core::v1::{Node, Service},
+    api::{
+        core::v1::{Node, Service},
+        discovery::v1::EndpointSlice,
+    },
     jiff::Timestamp,
 };
 use kube::{
@@ -160,6 +163,13 @@ pub fn from_objects(objects: &[Value]) -> ClusterState {
         state.nodes.extend(nodes::read(&node).map(|converted| (convert::name(&node), converted)));
     }
     state
+}
+
+/// Returns the event that lists the EndpointSlices in `objects`.
+pub(crate) fn endpoint_slices_in(objects: &[Value]) -> StateEvent {
+    let slices = objects.iter().filter_map(typed::<EndpointSlice>);
+    let slices = slices.filter_map(|slice| Some((convert::object_name(&slice), endpoint_slices::read(&slice)?)));
+    StateEvent::EndpointSlices(WatchUpdate::Replace(slices.collect()))
 }
 
 /// Parses `object` as a `K`. Returns `None` if it has another kind or is malformed.

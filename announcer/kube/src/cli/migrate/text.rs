@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use announcer_core::state::admission::Fallback;
+
 use crate::{
     cli::{
         style,
@@ -66,7 +68,7 @@ fn services(migration: &Migration) -> String {
             report.service.clone(),
             list(&report.ips),
             if report.keeps_ips { "yes" } else { "NO" }.to_owned(),
-            report.forwarding.to_string(),
+            if report.over_limit == Some(Fallback::Closed) { "NONE".to_owned() } else { report.forwarding.to_string() },
             list(protocols.filter_map(|(is_used, name)| is_used.then_some(name))),
         ]);
     }
