@@ -129,7 +129,7 @@ pub enum ProblemKind {
     PoolNotReady,
     /// A pool has no free addresses in one address family.
     PoolExhausted,
-    /// Services without a loadBalancerClass are pending: announcer ignores them, and no other allocator is detected.
+    /// Services without a loadBalancerClass are pending: announcer ignores them, and no other allocator serves them.
     ClasslessIgnored,
     /// A hypervisor firewall was detected. This is advisory: a node cannot check the hypervisor's conntrack settings.
     HypervisorFirewall,

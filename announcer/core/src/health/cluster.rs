@@ -85,22 +85,29 @@ pub(super) fn add_findings(state: &ClusterState, now: Moment, findings: &mut Fin
     }
 }
 
-/// Returns a problem if `--classless no` leaves Services to another allocator, but none of them has an IP.
+/// Returns a problem if announcer leaves Services without a class to another allocator, which has given them no IP.
 fn ignored_classless_services(state: &ClusterState) -> Option<Problem> {
-    if state.allocator_report()?.classless != Classless::No {
+    let (pending, served): (Vec<_>, Vec<_>) = state
+        .services
+        .iter()
+        .filter(|(_, service)| service.load_balancer && service.class.is_none() && !service.deleting)
+        .filter(|(_, service)| service.conditions.iter().all(|condition| condition.kind != names::CONDITION_IPAM))
+        .partition(|(_, service)| service.ingress.is_empty());
+    if pending.is_empty() {
         return None;
     }
-    let classless = || state.services.iter().filter(|(_, service)| service.load_balancer && service.class.is_none());
-    if classless().any(|(_, service)| !service.ingress.is_empty()) {
-        return None;
-    }
-    let pending: Vec<_> = classless().filter(|(_, service)| !service.deleting).map(|(name, _)| name).collect();
-    (!pending.is_empty()).then(|| {
-        let message = format!(
-            "no load balancer assigns IPs to the Services without a loadBalancerClass ({}), because the agents run \
-             with --classless no; remove that setting, or the component cilium-coexistence",
-            name_some(pending.iter())
-        );
-        Problem::new(ProblemKind::ClasslessIgnored, ObjectKind::Cluster, message)
-    })
+    let cause = match (state.allocator_report()?.classless, served.first()) {
+        (Classless::Yes, _) | (Classless::Auto, None) => return None,
+        (Classless::No, None) => {
+            "the agents run with --classless no; remove that setting, or the component cilium-coexistence".to_owned()
+        }
+        (_, Some((other, _))) => format!(
+            "announcer leaves them to the load balancer of {other}; check that load balancer's pools, or re-create \
+             the Services with loadBalancerClass {}",
+            names::CLASS
+        ),
+    };
+    let pending = name_some(pending.iter().map(|(name, _)| name));
+    let message = format!("Services without a loadBalancerClass have no IP ({pending}), because {cause}");
+    Some(Problem::new(ProblemKind::ClasslessIgnored, ObjectKind::Cluster, message))
 }

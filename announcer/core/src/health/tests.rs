@@ -436,7 +436,7 @@ fn agent_does_not_judge_services_before_endpoints_are_listed() {
 }
 
 #[test]
-fn ignored_classless_service_is_reported_unless_another_allocator_is_active() {
+fn ignored_classless_service_is_reported_until_it_has_ip() {
     let mut state = cluster(2, 1, LAN);
     state.ipam_lease = Some(AllocatorLease { holder: Some("n1".into()), ..AllocatorLease::default() });
     let pending = Service { load_balancer: true, ..Service::default() };
@@ -445,5 +445,11 @@ fn ignored_classless_service_is_reported_unless_another_allocator_is_active() {
     report(&mut state, "n1").classless = Classless::No;
     expect(&state, NOW, Verdict::Healthy, &[(ClasslessIgnored, 0)]);
     state.services.insert(name(2), Service { ingress: vec![Ingress { ip: vip(LAN, 2), ip_mode: None }], ..pending });
+    // The other allocator's pool does not select the first Service.
+    for classless in [Classless::No, Classless::Auto] {
+        report(&mut state, "n1").classless = classless;
+        expect(&state, NOW, Verdict::Healthy, &[(ClasslessIgnored, 0)]);
+    }
+    state.services.remove(&name(1));
     expect(&state, NOW, Verdict::Healthy, &[]);
 }
