@@ -5,6 +5,7 @@ mod addresses;
 mod advertised_prefix;
 mod agents;
 mod announceable;
+mod api_connections;
 mod api_faults;
 mod attach_modes;
 mod attacker;
@@ -84,6 +85,7 @@ pub fn all() -> Vec<Case> {
         node_failure::cases(),
         announceable::cases(),
         api_faults::cases(),
+        api_connections::cases(),
         links::cases(),
         kube_proxy::cases(),
         passthrough::cases(),

@@ -35,8 +35,17 @@ impl Served {
 
     /// Like [`Self::of`], for a group whose agents all have these flags.
     pub(crate) fn with_flags<'s>(scope: &'s mut Scope, flags: &'static [&'static str]) -> anyhow::Result<&'s mut Self> {
+        Self::shared(scope, Shape::default(), flags)
+    }
+
+    /// Like [`Self::of`], for a group that needs only one node.
+    pub(crate) fn on_one_node(scope: &mut Scope) -> anyhow::Result<&mut Self> {
+        Self::shared(scope, Shape { nodes: 1, clients: 1 }, &[])
+    }
+
+    fn shared<'s>(scope: &'s mut Scope, shape: Shape, flags: &'static [&'static str]) -> anyhow::Result<&'s mut Self> {
         let served = scope.shared(|scope| {
-            let mut cluster = Cluster::without_agents(scope.run, Shape::default())?;
+            let mut cluster = Cluster::without_agents(scope.run, shape)?;
             cluster.set_flags(flags)?;
             cluster.start()?;
             Self::on(cluster)

@@ -95,7 +95,7 @@ fn own_clock(lab: &Lab) -> anyhow::Result<[(&'static str, PathBuf); 4]> {
 }
 
 /// The log filter for agents in tests: the default filter, plus debug logs for datapath upgrades.
-pub(crate) const LOG: &str = "info,kube_client::client::builder=off,announcer::datapath::upgrade=debug";
+pub(crate) const LOG: &str = "info,announcer::datapath::upgrade=debug";
 
 /// Returns the path of the agent binary: `ANNOUNCER_BIN` if set, otherwise `announcer` in the test executable's
 /// directory.

@@ -1,6 +1,6 @@
 use std::path::{Path, PathBuf};
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 
 /// Paths of kube-apiserver, etcd and kubectl.
 #[derive(Debug, Clone)]
@@ -15,6 +15,12 @@ impl Binaries {
     #[must_use]
     pub fn other(name: &str) -> Option<PathBuf> {
         Self::directories().into_iter().map(|directory| directory.join(name)).find(|path| path.is_file())
+    }
+
+    /// Returns the path of a required binary that `cargo xtask` provides.
+    pub fn program(name: &str) -> anyhow::Result<PathBuf> {
+        Self::other(name)
+            .with_context(|| format!("{name} not found; run this through `cargo xtask`, which installs it"))
     }
 
     /// Returns the directories to search for binaries: `KUBEBUILDER_ASSETS`, then the output directory of `cargo

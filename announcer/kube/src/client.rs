@@ -4,14 +4,13 @@ use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, sync::Arc, time::Du
 
 use kube::{
     Client, Config,
-    client::ClientBuilder,
     config::{KubeConfigOptions, Kubeconfig},
 };
 use tokio::time::timeout;
-use tower_layer::layer_fn;
 
 use super::{
     request_metrics::{CountRequests, RequestCounter},
+    transport,
     watch::errors::with_causes,
 };
 
@@ -57,11 +56,6 @@ impl std::fmt::Debug for ApiServer {
     }
 }
 
-/// Timeout for opening a TCP connection to the API server.
-///
-/// The timeout is short because SYN retransmissions back off exponentially. After an outage, a new attempt therefore
-/// connects sooner than one that is still pending.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Creates a client from `kubeconfig` or the pod's ServiceAccount, without sending a request. `count` is called for
@@ -96,18 +90,17 @@ pub async fn connect_with(config: Config, kubeconfig: Option<PathBuf>) -> Result
 }
 
 async fn build_client(
-    mut config: Config,
+    config: Config,
     kubeconfig: Option<PathBuf>,
     count: RequestCounter,
 ) -> Result<ApiServer, ConnectError> {
-    config.connect_timeout = Some(CONNECT_TIMEOUT);
     let url = config.cluster_url.to_string();
     let addresses = resolve(config.cluster_url.host()).await;
-    let stack = ClientBuilder::try_from(config).map_err(|error| match kubeconfig {
+    let inner = transport::build(&config).map_err(|error| match kubeconfig {
         Some(path) => ConnectError::Kubeconfig { path, reason: with_causes(&error) },
         None => ConnectError::NotInCluster { reason: with_causes(&error) },
     })?;
-    let client = stack.with_layer(&layer_fn(|inner| CountRequests { inner, count: Arc::clone(&count) })).build();
+    let client = Client::new(CountRequests { inner, count }, config.default_namespace);
     Ok(ApiServer { client, url, addresses })
 }
 

@@ -11,6 +11,7 @@ pub mod failover;
 pub mod migrate;
 mod request_metrics;
 pub mod traffic_rates;
+mod transport;
 pub mod view;
 pub mod watch;
 

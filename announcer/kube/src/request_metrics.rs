@@ -8,7 +8,7 @@ use std::{
 
 use futures::{FutureExt, future::BoxFuture};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
-use tower_service::Service;
+use tower::Service;
 
 /// Callback invoked once per API request, with the HTTP method and the response's status code and headers. The second
 /// argument is `None` if no response was received.

@@ -80,12 +80,9 @@ fn configure_malloc() {
 }
 
 /// Sets up logging to stderr, filtered by `ANNOUNCER_LOG` (in the filter syntax of the `tracing` crate).
-///
-/// The default level is info. The Kubernetes client's own messages about failed requests are suppressed, because the
-/// agent logs those failures with more context.
+/// The default level is info.
 fn log_to_stderr(format: LogFormat) {
-    let filter = EnvFilter::try_from_env("ANNOUNCER_LOG")
-        .unwrap_or_else(|_| EnvFilter::new("info,kube_client::client::builder=off"));
+    let filter = EnvFilter::try_from_env("ANNOUNCER_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     // This fails only in tests, where a logger is already set.
     let _already_set = match format {

@@ -31,7 +31,7 @@ pub(crate) enum Need {
     Kube,
     /// The tools for creating network namespaces and sending traffic through them.
     Lab,
-    /// The DHCP, router advertisement and BGP daemons that run on the test lab's LAN.
+    /// The DHCP, router advertisement, BGP and proxy daemons that run on the test lab's LAN.
     Routers,
     /// kube-proxy, and the tools for installing NAT rules on the test lab's nodes.
     Proxy,
@@ -120,6 +120,7 @@ pub(crate) fn run(workspace: &Workspace, needs: &[Need]) -> Result<()> {
     if needs.contains(&Need::Routers) {
         changed |= unpacked::ROUTERS.ensure(workspace, &mut apt)?;
         changed |= unpacked::BGP.ensure(workspace, &mut apt)?;
+        changed |= unpacked::PROXIES.ensure(workspace, &mut apt)?;
         changed |= unpacked::CLOCK.ensure(workspace, &mut apt)?;
     }
     if needs.contains(&Need::Proxy) {

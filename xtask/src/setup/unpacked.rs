@@ -88,6 +88,14 @@ pub(crate) const BGP: Unpacked = Unpacked {
     about: "FRR (zebra, bgpd, bfdd), BIRD (bird, birdc) and GoBGP (gobgpd, gobgp)",
 };
 
+/// An HTTP proxy and a SOCKS proxy, for the kubeconfig's `proxy-url`.
+pub(crate) const PROXIES: Unpacked = Unpacked {
+    name: "proxies",
+    packages: &["tinyproxy-bin", "microsocks"],
+    programs: &["tinyproxy", "microsocks"],
+    about: "tinyproxy and microsocks",
+};
+
 /// faketime, which simulates wall clock jumps for one process.
 pub(crate) const CLOCK: Unpacked =
     Unpacked { name: "faketime", packages: &["faketime"], programs: &["faketime"], about: "faketime and its library" };

@@ -56,8 +56,8 @@ pub fn watch(
     sender: mpsc::Sender<StateEvent>,
 ) -> JoinSet<()> {
     let client = &api.client;
-    // The Lease watch detects a dead connection, because heartbeats arrive regularly. It then restarts the other
-    // watches too.
+    // TCP keepalive does not detect an API server that hangs, or that fails behind a proxy. The Lease watch does,
+    // because heartbeats arrive regularly. It then restarts the other watches too.
     let (restarts, _) = watch::channel(0_u64);
     let restarts = Arc::new(restarts);
     let mut tasks = JoinSet::new();

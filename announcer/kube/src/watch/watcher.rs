@@ -33,7 +33,7 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 const RECOVERED_AFTER: Duration = Duration::from_secs(30);
 
 /// A counter that all watches share. Incrementing it restarts the watches that have no idle timeout, because they
-/// cannot detect a dead connection themselves.
+/// cannot detect a hanging API server themselves.
 pub(super) type Restarts = Arc<watch::Sender<u64>>;
 
 /// kube's default exponential backoff with jitter, capped at [`MAX_RETRY_DELAY`].

@@ -277,7 +277,7 @@ mod tests {
         most: Arc<AtomicUsize>,
     }
 
-    impl tower_service::Service<Request<Body>> for Server {
+    impl tower::Service<Request<Body>> for Server {
         type Response = Response<Body>;
         type Error = std::convert::Infallible;
         type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
