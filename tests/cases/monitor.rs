@@ -1,22 +1,82 @@
-//! Tests `announcer monitor` running on all nodes at once.
+//! Tests `announcer monitor` on the nodes.
 
-use std::{collections::BTreeSet, thread, time::Duration};
+use std::{
+    collections::BTreeSet,
+    net::{Ipv4Addr, UdpSocket},
+    thread,
+    time::Duration,
+};
 
 use announcer::datapath::{Maps, Pins, Sizes};
 use announcer_ebpf::abi::{DEFAULT_FLOWS, RUNTIME_CAPTURING};
 use anyhow::{anyhow, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::shared_cluster::Served;
 use crate::{
-    lab::client_address,
+    kube::objects,
+    lab::{Process, client_address},
     runner::{Case, Scope, Suite},
     wait::wait_for,
 };
 
 pub(super) fn cases() -> Vec<Case> {
     let name = "monitor_shows_forwarding_decisions_and_disables_capture_on_exit";
-    vec![Case::new(Suite::Lab, name, monitored).group("agents").limit(60)]
+    vec![
+        Case::new(Suite::Lab, name, monitored).group("agents").limit(60),
+        Case::new(Suite::Lab, "monitor_names_first_packets_of_capture_and_of_new_pod", first_packets)
+            .group("one-node")
+            .limit(120),
+    ]
+}
+
+/// Packets arrive continuously while a capture starts, and while a pod is added.
+fn first_packets(scope: &mut Scope) -> anyhow::Result<()> {
+    let served = Served::on_one_node(scope)?;
+    let pods = served.cluster.add_pods(&[1, 1])?;
+    let cluster = &served.cluster;
+    // The endpoints of another Service lengthen the time that the agent needs to collect the names.
+    let endpoint = |number| {
+        let address = Ipv4Addr::from_bits(Ipv4Addr::new(10, 99, 0, 1).to_bits() + number);
+        json!({"addresses": [address], "nodeName": "n1", "targetRef": {"kind": "Pod", "name": format!("p{number}")}})
+    };
+    let mut slice = objects::slice("large", &[]);
+    slice["endpoints"] = (0..1_000).map(endpoint).collect();
+    cluster.serve("large", &[])?;
+    cluster.api().apply(&slice)?;
+    let vip = cluster.serve("named", &pods[..1])?;
+    cluster.wait_served(vip)?;
+
+    let watch = || {
+        let arguments = ["monitor", &vip.to_string(), "--outcome=delivered_new", "--output=json"];
+        let monitor = Process::start(cluster.lab.run, "first-packets", cluster.agents["n1"].cli_command(&arguments)?)?;
+        for count in 1..=pods.len() {
+            cluster.set_pods("named", &pods[..count])?;
+            let pod = &cluster.pods[pods[count - 1]].name;
+            wait_for(&format!("monitor shows {pod}"), Duration::from_secs(20), || Ok(monitor.log().contains(pod)))?;
+        }
+        anyhow::Ok(monitor.log())
+    };
+    let output = thread::scope(|threads| {
+        let watcher = threads.spawn(watch);
+        cluster.lab.client().run(|| {
+            while !watcher.is_finished() {
+                UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?.send_to(b"new flow", (vip, 53))?;
+                thread::sleep(Duration::from_micros(200));
+            }
+            anyhow::Ok(())
+        })?;
+        watcher.join().map_err(|_| anyhow!("the monitor's thread panicked"))?
+    })?;
+    // The log also has warnings about lost packets, and its last line may be incomplete.
+    let packets: Vec<Value> = output.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
+    ensure!(!packets.is_empty(), "monitor printed no JSON: {output}");
+    for packet in packets {
+        let has_place = packet["node"] == "n1" && packet["link"] == "eth0";
+        let has_pod = packet["pod"].as_str().is_some_and(|pod| pod.starts_with("default/"));
+        ensure!(has_place && has_pod && packet["flow"]["service"] == "default/named", "a name is missing: {packet}");
+    }
+    cluster.remove("large")
 }
 
 fn monitored(scope: &mut Scope) -> anyhow::Result<()> {

@@ -192,9 +192,14 @@ impl Agent {
 
     /// Runs `announcer <arguments>` on the node, with this agent's directories.
     pub fn cli(&self, arguments: &[&str]) -> anyhow::Result<Output> {
+        self.cli_command(arguments)?.output().context("running announcer")
+    }
+
+    /// Builds the command that [`Self::cli`] runs.
+    pub fn cli_command(&self, arguments: &[&str]) -> anyhow::Result<Command> {
         let mut command = command(&self.namespace, Build::Usual)?;
         command.args(arguments).arg("--run-dir").arg(&self.run_dir).arg("--bpffs").arg(&self.bpffs);
-        command.output().context("running announcer")
+        Ok(command)
     }
 
     /// Runs `announcer <arguments>` with the agent's API credentials, like `kubectl exec` in its pod.

@@ -49,7 +49,7 @@ impl Drop for PacketCapture {
 }
 
 /// Lookup tables that resolve the indices and addresses in a captured packet record to names.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Names {
     node: String,
     nodes: BTreeMap<u16, String>,
@@ -67,19 +67,18 @@ impl Agent {
         };
         let mut capture = match self.packet_capture.take() {
             Some(capture) => capture,
-            None => PacketCapture::start(self.datapath.captured_packets()?, filter)
+            None => PacketCapture::start(self.datapath.captured_packets()?, filter, self.packet_names())
                 .context("cannot start the packet capture thread")?,
         };
         capture.filter = filter;
-        let records = capture.records.subscribe();
-        self.packet_capture = Some(capture);
+        let capture = self.packet_capture.insert(capture);
         self.datapath.set_capture(Some(CaptureFilter {
             addr: filter.address.map(Addr::from).unwrap_or_default(),
             max_len: filter.max_len,
             ..CaptureFilter::default()
         }))?;
-        self.name_captured_packets();
-        Ok(records)
+        // Subscribe last, because the previous filter may truncate frames that this listener needs in full.
+        Ok(capture.records.subscribe())
     }
 
     /// Stops the capture if it has no listeners left.
@@ -92,9 +91,19 @@ impl Agent {
         }
     }
 
-    /// Refreshes the tables that map captured packets to node, interface, Service and pod names.
-    pub(super) fn name_captured_packets(&self) {
-        let Some(capture) = &self.packet_capture else { return };
+    /// Runs `change`, which may reprogram the datapath, and then refreshes the names of a running capture.
+    ///
+    /// Captured packets wait in the perf buffers meanwhile. Otherwise, the first packets of a new interface, Service,
+    /// pod or node would be reported without its name.
+    pub(super) fn with_capture_paused(&mut self, change: impl FnOnce(&mut Self)) {
+        let Some(capture) = &self.packet_capture else { return change(self) };
+        let names = Arc::clone(&capture.names);
+        let mut names = names.lock().unwrap_or_else(PoisonError::into_inner);
+        change(self);
+        *names = self.packet_names();
+    }
+
+    fn packet_names(&self) -> Names {
         let services = self.controller.forwarding().services.iter().map(|(frontend, backend)| {
             let port = (SocketAddr::new(frontend.vip, frontend.port), frontend.protocol.number());
             (port, backend.service.to_string())
@@ -103,14 +112,13 @@ impl Agent {
             let named = endpoints.iter().filter_map(|endpoint| Some((endpoint.ip, endpoint.pod.as_ref()?)));
             named.map(|(ip, pod)| (ip, format!("{}/{pod}", service.namespace)))
         });
-        let names = Names {
+        Names {
             node: self.settings.node_name.clone(),
             nodes: self.datapath.node_names().collect(),
             links: (0..MAX_LINKS).map(|slot| self.datapath.link_of(slot).cloned().unwrap_or_default()).collect(),
             services: services.collect(),
             pods: pods.collect(),
-        };
-        *capture.names.lock().unwrap_or_else(PoisonError::into_inner) = names;
+        }
     }
 }
 
@@ -124,9 +132,9 @@ fn common(one: PacketFilter, other: PacketFilter) -> PacketFilter {
 
 impl PacketCapture {
     /// Starts the thread that reads captured packets from the datapath and broadcasts them to the listeners.
-    fn start(mut packets: CapturedPackets, filter: PacketFilter) -> io::Result<Self> {
+    fn start(mut packets: CapturedPackets, filter: PacketFilter, names: Names) -> io::Result<Self> {
         let (records, _) = broadcast::channel(MAX_BACKLOG);
-        let capture = Self { records, filter, names: Arc::default(), has_ended: Arc::default() };
+        let capture = Self { records, filter, names: Arc::new(Mutex::new(names)), has_ended: Arc::default() };
         let (records, names, has_ended) =
             (capture.records.clone(), Arc::clone(&capture.names), Arc::clone(&capture.has_ended));
         let read = move || {

@@ -58,7 +58,6 @@ impl Agent {
             self.nat.set(self.served_here(&self.controller.forwarding().local_services()));
         }
         self.publish_heartbeat(now);
-        self.name_captured_packets();
         self.allocate();
         if !self.controller.is_endpoint_update() {
             self.publish_path_events();

@@ -187,7 +187,7 @@ impl Agent {
         let now = self.clock.now();
         self.update_probe_keys();
         if self.controller.tick(&self.datapath, now) {
-            self.reconcile(now);
+            self.with_capture_paused(|agent| agent.reconcile(now));
         } else if self.controller.is_allocation_due(now) {
             self.allocate();
         }
