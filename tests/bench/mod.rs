@@ -20,7 +20,7 @@ use clap::{Subcommand, ValueEnum};
 pub enum Command {
     /// Measure the datapath's cost per packet.
     Datapath(datapath::Options),
-    /// Compare end-to-end forwarding with kube-proxy.
+    /// Compare end-to-end forwarding with kube-proxy and with a static route.
     Lab(lab::Options),
     /// Measure time and memory for 10,000 ports with 100,000 endpoints.
     Scale(scale::Options),

@@ -14,7 +14,7 @@ use crate::{build, kube, test};
 pub(crate) enum Bench {
     /// Nanoseconds per packet, measured with BPF_PROG_TEST_RUN
     Datapath,
-    /// Forwarding performance in the lab, compared with kube-proxy's rules
+    /// Forwarding performance in the lab, compared with kube-proxy's rules and a static route
     Lab,
     /// Time and memory for 10,000 Service ports with 100,000 endpoints
     Scale,
@@ -63,7 +63,7 @@ pub(crate) fn bench(workspace: &Workspace, what: Bench, arguments: &[String]) ->
     let (what, needs, profile): (_, &[Need], _) = match what {
         // The kernel takes the measurement, so the build profile does not matter.
         Bench::Datapath => ("datapath", &[Need::Build], Profile::Debug),
-        Bench::Lab => ("lab", &[Need::Build, Need::Kube, Need::Lab, Need::Proxy], Profile::Release),
+        Bench::Lab => ("lab", &[Need::Build, Need::Kube, Need::Lab, Need::Proxy, Need::Load], Profile::Release),
         Bench::Scale => ("scale", &[Need::Build, Need::Kube, Need::Lab], Profile::Release),
         Bench::Failover => ("failover", &[Need::Build, Need::Kube, Need::Lab], Profile::Release),
         Bench::Routes => {

@@ -4,9 +4,12 @@
 //! with XDP and UDP tunnels between nodes, as hypervisor firewalls require. In the fourth, the leader uses kube-proxy's
 //! nftables rules. Everything runs on one CPU, so the combined CPU time of client, server and kernel is the cost of the
 //! whole path.
+//!
+//! Afterwards, [`static_route`] compares real agents that have the default settings with nodes that have no announcer.
 
 mod kernel;
 mod report;
+mod static_route;
 mod traffic;
 
 use std::{net::SocketAddr, time::Duration};
@@ -30,7 +33,7 @@ pub struct Options {
     /// Number of rounds. Each round measures every path once.
     #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Duration of each measurement, in milliseconds.
+    /// Duration of each measurement, in milliseconds. For iperf3 and wrk, it is rounded up to whole seconds.
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u64).range(10..))]
     time: u64,
     /// CPU to pin to. Defaults to the last allowed CPU.
@@ -59,6 +62,19 @@ pub(super) fn run(options: &Options) -> Result<()> {
     reaper::remove_stale();
     // Child processes and threads inherit the CPU affinity.
     let cpu = cpu::pin(options.cpu)?;
+    let time = Duration::from_millis(options.time);
+    let paths = measure_paths(cpu, options.rounds, time)?;
+    let runs = [5, 6].map(|number| RunId::new(std::process::id(), number));
+    let report = Report::new(cpu, options.rounds, paths, static_route::measure(runs, options.rounds, time)?);
+    match options.output {
+        Output::Table => report.print(),
+        Output::Json => println!("{}", serde_json::to_string_pretty(&report)?),
+    }
+    Ok(())
+}
+
+/// Returns the name of each forwarding path and its measurements, one per round.
+fn measure_paths(cpu: usize, rounds: u32, time: Duration) -> Result<Vec<(&'static str, Vec<Measured>)>> {
     let shape = Shape { nodes: 2, clients: 1 };
     let [xdp, tc, tunnels, kernels] =
         [1, 2, 3, 4].map(|number| Lab::new(RunId::new(std::process::id(), number), shape));
@@ -81,10 +97,9 @@ pub(super) fn run(options: &Options) -> Result<()> {
         path("veth offload", &kernels, &pods[2], true),
         path("tunnels", &tunnels, &pods[3], false),
     ];
-    let time = Duration::from_millis(options.time);
     let mut measured: [Vec<Measured>; 5] = Default::default();
-    for round in 0..=options.rounds {
-        eprintln!("round {round} of {}", options.rounds);
+    for round in 0..=rounds {
+        eprintln!("round {round} of {rounds}");
         for (path, measured) in paths.iter().zip(&mut measured) {
             let one = path.measure(cpu, time).with_context(|| format!("measuring path {:?}", path.name))?;
             // Round 0 is a warm-up.
@@ -93,12 +108,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
             }
         }
     }
-    let report = Report::new(cpu, options.rounds, paths.iter().map(|path| path.name).zip(measured).collect());
-    match options.output {
-        Output::Table => report.print(),
-        Output::Json => println!("{}", serde_json::to_string_pretty(&report)?),
-    }
-    Ok(())
+    Ok(paths.iter().map(|path| path.name).zip(measured).collect())
 }
 
 impl Path<'_> {

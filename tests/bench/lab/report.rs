@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::{super::median, traffic::Load};
+use super::{super::median, static_route, traffic::Load};
 
 /// The measurements of one forwarding path in one round.
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -23,6 +23,7 @@ pub(super) struct Report {
     /// The name of each benchmarked forwarding path and its measurements, one per round. The first three entries are
     /// XDP, tc and kube-proxy, in that order.
     paths: Vec<(&'static str, Vec<Measured>)>,
+    static_route: Vec<static_route::Row>,
 }
 
 /// A row of the report table: its label, the number of decimal places, and a function that extracts the value.
@@ -49,8 +50,13 @@ const LINES: [Line; 8] = [
 ];
 
 impl Report {
-    pub(super) fn new(cpu: usize, rounds: u32, paths: Vec<(&'static str, Vec<Measured>)>) -> Self {
-        Self { cpu, rounds, paths }
+    pub(super) fn new(
+        cpu: usize,
+        rounds: u32,
+        paths: Vec<(&'static str, Vec<Measured>)>,
+        static_route: Vec<static_route::Row>,
+    ) -> Self {
+        Self { cpu, rounds, paths, static_route }
     }
 
     pub(super) fn print(&self) {
@@ -75,6 +81,7 @@ impl Report {
             costs.map(|(_, _, of)| median(&self.ratios(1, *of))).all(|ratio| ratio.is_some_and(|ratio| ratio < 1.0));
         println!("\ngoal: tc uses less CPU than kube-proxy in every row: {}", if is_met { "met" } else { "NOT met" });
         println!("{NOTES}");
+        static_route::print(&self.static_route);
     }
 
     /// For each round, divides a measurement of the announcer path with index `ours` by the same measurement of the

@@ -41,6 +41,8 @@ pub(crate) enum Need {
     Kubelets,
     /// QEMU and the kernels for the VM tests.
     Vm,
+    /// The load generators and the web server of `bench lab`.
+    Load,
     /// cargo-deny, which checks the dependencies' licences and sources.
     Lint,
     /// cargo-fuzz, and the C++ compiler that builds libFuzzer.
@@ -48,8 +50,8 @@ pub(crate) enum Need {
 }
 
 impl Need {
-    /// The dependency groups that `cargo xtask setup` installs. `Dns`, `Kubelets` and `Fuzz` are excluded: they are
-    /// slow to install, and only opt-in test suites need them.
+    /// The dependency groups that `cargo xtask setup` installs. The others are excluded, because only opt-in test
+    /// suites and benchmarks need them.
     pub(crate) const DEFAULT: [Self; 7] =
         [Self::Build, Self::Kube, Self::Lab, Self::Routers, Self::Proxy, Self::Vm, Self::Lint];
 }
@@ -144,6 +146,9 @@ pub(crate) fn run(workspace: &Workspace, needs: &[Need]) -> Result<()> {
     }
     if needs.contains(&Need::Vm) {
         changed |= kernels::ensure(workspace)?;
+    }
+    if needs.contains(&Need::Load) {
+        changed |= unpacked::LOAD.ensure(workspace, &mut apt)?;
     }
     if needs.contains(&Need::Lint) {
         changed |= CARGO_DENY.ensure(workspace)?;

@@ -100,6 +100,14 @@ pub(crate) const PROXIES: Unpacked = Unpacked {
 pub(crate) const CLOCK: Unpacked =
     Unpacked { name: "faketime", packages: &["faketime"], programs: &["faketime"], about: "faketime and its library" };
 
+/// Load generators for TCP and HTTP, and a web server.
+pub(crate) const LOAD: Unpacked = Unpacked {
+    name: "load",
+    packages: &["iperf3", "wrk", "nginx"],
+    programs: &["iperf3", "wrk", "nginx"],
+    about: "iperf3, wrk and nginx",
+};
+
 /// The container runtime for the kubelets.
 pub(crate) const CONTAINERD: Unpacked = Unpacked {
     name: "containerd",
