@@ -37,7 +37,7 @@ pub(crate) enum Bench {
 pub(crate) enum Vm {
     /// Boot a VM with this terminal as its console; `exit` shuts it down, Ctrl-A X powers it off
     Shell {
-        /// Kernel to boot: 6.1, 6.12 or newest
+        /// Kernel to boot: 6.1, 6.12, newest, or generic (6.12 with the drivers of physical NICs)
         #[arg(long, default_value = "6.12")]
         kernel: String,
     },

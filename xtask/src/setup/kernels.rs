@@ -1,5 +1,5 @@
-//! Downloads Debian kernels for the VM tests, with a separate apt configuration that leaves the host's unchanged. If a
-//! kernel is unavailable, the reason is recorded and its tests are skipped.
+//! Downloads Debian kernels for the VM tests. If a kernel is unavailable, the reason is recorded and its tests are
+//! skipped.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,7 +8,8 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 
-use crate::progress;
+use super::io::{files, output, write};
+use super::separate_apt::SeparateApt;
 use crate::workspace::Workspace;
 
 /// A kernel series and the Debian suite that has its latest version. The security suites are used because they are
@@ -17,22 +18,28 @@ struct Series {
     name: &'static str,
     archive: &'static str,
     suite: &'static str,
+    /// The metapackage that depends on the latest kernel.
+    package: &'static str,
 }
 
-const SERIES: [Series; 3] = [
-    Series { name: "6.1", archive: "debian-security", suite: "bookworm-security" },
-    Series { name: "6.12", archive: "debian-security", suite: "trixie-security" },
-    Series { name: "newest", archive: "debian", suite: "sid" },
+const SERIES: [Series; 4] = [
+    Series { name: "6.1", archive: "debian-security", suite: "bookworm-security", package: CLOUD },
+    Series { name: "6.12", archive: "debian-security", suite: "trixie-security", package: CLOUD },
+    Series { name: "generic", archive: "debian-security", suite: "trixie-security", package: GENERIC },
+    Series { name: "newest", archive: "debian", suite: "sid", package: CLOUD },
 ];
 
-/// The metapackage that depends on the latest cloud kernel.
-const PACKAGE: &str = "linux-image-cloud-amd64";
-const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
+/// The cloud kernel, which is small and boots quickly.
+const CLOUD: &str = "linux-image-cloud-amd64";
+/// The generic kernel, which also has the drivers of physical NICs.
+const GENERIC: &str = "linux-image-amd64";
 /// Kernel modules that the tests may load. Their dependencies are included automatically.
-const MODULES: [&str; 12] = [
+const MODULES: [&str; 14] = [
     "virtio_pci",
     "virtio_net",
     "vmxnet3",
+    "e1000e",
+    "igb",
     "veth",
     "dummy",
     "bridge",
@@ -84,10 +91,10 @@ impl Series {
             bail!("the kernels for the VM tests require an amd64 host");
         }
         let fetched = dir.join("fetched");
-        let apt = SeparateApt::create(&fetched, self)?;
-        apt.run("apt-get", &["update"], "updating the package list")?;
-        let image = apt.depends(PACKAGE)?.into_iter().find(|name| is_image(name));
-        let image = image.with_context(|| format!("{PACKAGE} in {} does not depend on a kernel image", self.suite))?;
+        let apt = SeparateApt::create(&fetched, self.archive, self.suite)?;
+        let image = apt.depends(self.package)?.into_iter().find(|name| is_image(name));
+        let image =
+            image.with_context(|| format!("{} in {} does not depend on a kernel image", self.package, self.suite))?;
         // Newer kernels are split into several packages, and the image package itself is empty.
         let mut packages = apt.depends(&image)?;
         packages.retain(|name| name.starts_with("linux-binary-") || name.starts_with("linux-modules-"));
@@ -95,13 +102,8 @@ impl Series {
             packages.push(image);
         }
         let names: Vec<&str> = packages.iter().map(String::as_str).collect();
-        apt.run("apt-get", &[&["download"], names.as_slice()].concat(), &format!("downloading {}", names.join(", ")))?;
         let root = fetched.join("root");
-        let mut version = String::new();
-        for package in files(&fetched)?.iter().filter(|path| path.extension().is_some_and(|e| e == "deb")) {
-            progress::step("unpacking the package", Command::new("dpkg-deb").arg("-x").arg(package).arg(&root))?;
-            version = text(Command::new("dpkg-deb").arg("-f").arg(package).arg("Version"))?.trim().to_owned();
-        }
+        let version = apt.unpack(&names, &root)?;
         let modules = [root.join("usr/lib/modules"), root.join("lib/modules")].into_iter().find(|dir| dir.is_dir());
         let modules = modules.context("the kernel package contains no modules")?;
         let modules = files(&modules)?.pop().context("the kernel package contains no modules")?;
@@ -115,66 +117,8 @@ impl Series {
     }
 }
 
-/// Returns the URL of the host's Debian mirror, without the trailing `/debian`.
-fn mirror() -> Result<String> {
-    let sites = text(Command::new("apt-get").args(["indextargets", "--format", "$(SITE)", "Created-By: Packages"]))?;
-    let mirror = sites.lines().find_map(|site| site.trim_end_matches('/').strip_suffix("/debian"));
-    mirror.map(str::to_owned).context(
-        "apt has no Debian mirror configured; set ANNOUNCER_DEBIAN_MIRROR to a mirror URL without the trailing \
-         /debian",
-    )
-}
-
 fn is_image(package: &str) -> bool {
     package.strip_prefix("linux-image-").is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
-}
-
-/// An apt configuration with its own sources, package lists and caches.
-struct SeparateApt {
-    dir: PathBuf,
-    options: Vec<String>,
-}
-
-impl SeparateApt {
-    fn create(dir: &Path, series: &Series) -> Result<Self> {
-        for part in ["lists/partial", "cache/archives/partial"] {
-            fs::create_dir_all(dir.join(part)).with_context(|| format!("cannot create {}", dir.display()))?;
-        }
-        let mirror = std::env::var("ANNOUNCER_DEBIAN_MIRROR").or_else(|_| mirror())?;
-        let Series { archive, suite, .. } = series;
-        write(&dir.join("sources.list"), &format!("deb [signed-by={KEYRING}] {mirror}/{archive} {suite} main\n"))?;
-        let at = |path: &str| dir.join(path).display().to_string();
-        let options = [
-            ("Dir::Etc::sourcelist", at("sources.list")),
-            ("Dir::Etc::sourceparts", "/dev/null".to_owned()),
-            ("Dir::Etc::preferences", "/dev/null".to_owned()),
-            ("Dir::Etc::preferencesparts", "/dev/null".to_owned()),
-            ("Dir::State::lists", at("lists")),
-            ("Dir::State::status", "/dev/null".to_owned()),
-            ("Dir::Cache", at("cache")),
-            ("APT::Architecture", "amd64".to_owned()),
-            ("Acquire::Languages", "none".to_owned()),
-            ("Acquire::IndexTargets::deb::DEP-11::DefaultEnabled", "false".to_owned()),
-        ];
-        let options = options.into_iter().flat_map(|(name, value)| ["-o".to_owned(), format!("{name}={value}")]);
-        Ok(Self { dir: dir.to_owned(), options: options.collect() })
-    }
-
-    fn command(&self, program: &str, arguments: &[&str]) -> Command {
-        let mut command = Command::new(program);
-        command.current_dir(&self.dir).args(&self.options).args(arguments).env("LC_ALL", "C");
-        command
-    }
-
-    fn run(&self, program: &str, arguments: &[&str], label: &str) -> Result<()> {
-        progress::step(label, &mut self.command(program, arguments))
-    }
-
-    /// Returns the names of a package's dependencies.
-    fn depends(&self, package: &str) -> Result<Vec<String>> {
-        let text = text(&mut self.command("apt-cache", &["depends", "--important", package]))?;
-        Ok(text.lines().filter_map(|line| Some(line.trim().strip_prefix("Depends: ")?.to_owned())).collect())
-    }
 }
 
 /// Copies [`MODULES`] and their dependencies into `modules/`, uncompressed. Modules that are not found are assumed to
@@ -243,29 +187,6 @@ fn depends_of(module: &[u8]) -> Vec<String> {
     value.split(',').filter(|name| !name.is_empty()).map(|name| name.replace('-', "_")).collect()
 }
 
-fn files(dir: &Path) -> Result<Vec<PathBuf>> {
-    let entries = fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
-    let mut paths: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
-    paths.sort();
-    Ok(paths)
-}
-
-fn write(path: &Path, text: &str) -> Result<()> {
-    fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
-}
-
-fn output(command: &mut Command) -> Result<Vec<u8>> {
-    let output = command.output().with_context(|| format!("cannot start {}", command.get_program().display()))?;
-    if !output.status.success() {
-        bail!("{command:?} failed: {}", String::from_utf8_lossy(&output.stderr).trim());
-    }
-    Ok(output.stdout)
-}
-
-fn text(command: &mut Command) -> Result<String> {
-    Ok(String::from_utf8_lossy(&output(command)?).into_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -294,6 +215,6 @@ mod tests {
     #[test]
     fn distinguishes_kernel_image_from_metapackage() {
         assert!(is_image("linux-image-6.1.0-58-cloud-amd64"));
-        assert!(!is_image(PACKAGE));
+        assert!(!is_image(CLOUD));
     }
 }

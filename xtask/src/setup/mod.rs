@@ -5,8 +5,11 @@ mod bpf_linker;
 mod cargo_tool;
 mod cross;
 mod go;
+mod io;
 mod kernels;
+mod qemu;
 mod rust_src;
+mod separate_apt;
 mod shared;
 mod unpacked;
 
@@ -146,6 +149,7 @@ pub(crate) fn run(workspace: &Workspace, needs: &[Need]) -> Result<()> {
     }
     if needs.contains(&Need::Vm) {
         changed |= kernels::ensure(workspace)?;
+        changed |= qemu::ensure(workspace);
     }
     if needs.contains(&Need::Load) {
         changed |= unpacked::LOAD.ensure(workspace, &mut apt)?;
