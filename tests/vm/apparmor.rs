@@ -27,7 +27,7 @@ pub(super) fn cases() -> Vec<Case> {
 }
 
 fn confined(scope: &mut Scope, kernel: &str) -> anyhow::Result<()> {
-    let mut nodes = Nodes::boot(scope, &[kernel], Hardware { nics: 1, queues: 1 })?;
+    let mut nodes = Nodes::boot(scope, &[kernel], Hardware::default())?;
     let profile = Some(include_str!("container.profile").to_owned());
     let agent = Container { profile: profile.clone(), ..Container::deployed(&nodes, NODE, "base", "announcer")? };
     let cleanup = Container { profile, ..Container::deployed(&nodes, NODE, "cleanup", "announcer-cleanup")? };

@@ -3,6 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use announcer::datapath::{
+    attach::ModeSetting,
     sync::{Datapath, Settings},
     {self},
 };
@@ -32,7 +33,7 @@ const RUN_DIR: &str = "/run/announcer";
 
 /// The names of the datapath attachment tests, which the host instructs the VM to run.
 pub(super) const NAMES: [&str; 3] = [
-    "virtio-net uses native XDP, with jumbo frames if supported",
+    "virtio-net can use native XDP, with jumbo frames if supported",
     "agent restart replaces BPF programs and cleanup detaches them",
     "migration to new BPF map layout preserves map entries and BPF links",
 ];
@@ -42,9 +43,10 @@ pub(super) fn cases() -> Vec<Case> {
     NAMES.into_iter().zip(bodies).map(|(name, body)| Case::new(Suite::Vm, name, body)).collect()
 }
 
+/// Opens the datapath with `--attach-mode native`, which attaches programs to both XDP and tc.
 pub(super) fn open() -> anyhow::Result<Datapath> {
     let settings = Settings { bpffs: BPFFS.into(), run_dir: RUN_DIR.into(), node_name: "n1".to_owned(), flows: 1_024 };
-    Ok(Datapath::open(settings)?)
+    Ok(Datapath::open(settings)?.with_mode(ModeSetting::Native))
 }
 
 pub(super) fn clean() -> anyhow::Result<()> {
@@ -56,14 +58,17 @@ fn by_mtu(scope: &mut Scope) -> anyhow::Result<()> {
     set_up(INTERFACE)?;
     let mut forwarder = open()?;
     // virtio_net supports multi-buffer XDP since Linux 6.3.
-    let large = if release().starts_with("6.1.") { AttachMode::Clsact } else { AttachMode::NativeFrags };
-    for (mtu, expected) in [(1_500, AttachMode::NativeFrags), (9_000, large), (1_500, AttachMode::NativeFrags)] {
+    let has_multi_buffer = !release().starts_with("6.1.");
+    for (mtu, is_supported) in [(1_500, true), (9_000, has_multi_buffer), (1_500, true)] {
         set_mtu(INTERFACE, mtu)?;
-        let mode = forwarder.attach(&read(INTERFACE)?)?;
-        scope.note(format!("MTU {mtu}: {}", mode.name()));
-        ensure!(mode == expected, "with an MTU of {mtu} the mode is {mode:?}");
+        let mode = forwarder.attach(&read(INTERFACE)?);
+        let expected = is_supported.then_some(&AttachMode::NativeFrags);
+        ensure!(mode.as_ref().ok() == expected, "with an MTU of {mtu} the mode is {mode:?}");
+        scope.note(format!("MTU {mtu}: {}", mode.map_or("rejected", AttachMode::name)));
         ensure!(read(INTERFACE)?.mtu == mtu, "the MTU changed from {mtu} to {}", read(INTERFACE)?.mtu);
-        if mode == AttachMode::Clsact {
+        if !is_supported {
+            // The datapath keeps its programs loaded while it is open.
+            forwarder = open()?;
             wait_for("the driver releases the previous XDP program", Duration::from_secs(10), || {
                 let mut loaded = loaded_programs();
                 Ok(!loaded.any(|it| it.is_ok_and(|it| it.name() == program::XDP_FRAGS.as_bytes())))

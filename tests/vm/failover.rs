@@ -1,10 +1,11 @@
-//! Tests failover on bonds, VLANs, bridges and jumbo frames, with veth and netkit pods.
+//! Tests failover on several NIC drivers, bonds, VLANs, bridges and jumbo frames, with veth and netkit pods.
 //!
 //! Each case has two nodes with the same [`Topology`]. The backend node runs one pod for each kind of pod interface,
 //! and each pod has its own dual-stack Service. The other node is the leader for all VIPs until it loses power.
 
 use std::{
     net::{IpAddr, SocketAddr},
+    path::Path,
     time::{Duration, Instant},
 };
 
@@ -13,13 +14,14 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 
 use super::{
+    drivers,
     netkit::Mode,
     nodes::{Hardware, LED_BY, Nodes, WAIT_TIMEOUT},
     protocol::Order,
     topologies::{TOPOLOGIES, Topology, Wiring},
 };
 use crate::{
-    cluster::pool_address,
+    cluster::{NATIVE_XDP, pool_address},
     kube::objects,
     lab::{
         Namespace, client_address, lan_v6, pod_address, pod_v6,
@@ -37,8 +39,6 @@ const PODS: [(u8, &str, Option<Mode>); 3] =
     [(1, "veth", None), (2, "netkit-l2", Some(Mode::L2)), (3, "netkit-l3", Some(Mode::L3))];
 /// The failure detection time. With the default, the probes alone would keep an emulated CPU busy.
 const DETECTION_TIME: &str = "2s";
-/// Timeout for loading the datapath up to twice. Under emulation on a busy host, each load has taken 40 s.
-const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// Number of long-lived connections per VIP. Emulated nodes forward only about 300 small packets per second.
 const CONNECTIONS: usize = 10;
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
@@ -59,7 +59,8 @@ pub(super) fn cases() -> Vec<Case> {
 }
 
 fn survive(scope: &mut Scope, topology: Topology) -> anyhow::Result<()> {
-    let mut nodes = Nodes::boot(scope, &topology.kernels, Hardware { nics: topology.nics(), queues: 1 })?;
+    let mut nodes =
+        Nodes::boot(scope, &topology.kernels, Hardware { nics: topology.nics(), queues: 1, model: topology.model })?;
     let wiring = Wiring::connect(&mut nodes, topology)?;
     start_pods(&mut nodes, topology)?;
     publish(&nodes, topology)?;
@@ -74,6 +75,9 @@ fn survive(scope: &mut Scope, topology: Topology) -> anyhow::Result<()> {
 fn inject_faults(scope: &mut Scope, nodes: &mut Nodes, wiring: &Wiring, client: &Client) -> anyhow::Result<()> {
     client.wait_leader(nodes, LEADER)?;
     client.check_transfers().context("before any fault")?;
+    if client.topology.checks_steady_state {
+        drivers::check_steady_state(nodes)?;
+    }
     let held = client.hold()?;
 
     // Each member is unplugged in turn, so that the test does not depend on which one carries the traffic.
@@ -119,20 +123,21 @@ fn start_pods(nodes: &mut Nodes, topology: Topology) -> anyhow::Result<()> {
 
 /// Starts the agents and waits until they use their final attach mode. Returns each node's kernel and attach mode.
 fn start_agents(nodes: &mut Nodes, topology: Topology) -> anyhow::Result<Vec<String>> {
-    let flags = [&["--failure-detection-time", DETECTION_TIME], topology.flags()].concat();
+    let mode = if topology.forces_xdp { NATIVE_XDP } else { &[] };
+    let flags = [&["--failure-detection-time", DETECTION_TIME], mode, topology.flags()].concat();
     for node in [LEADER, BACKEND] {
+        if topology.hardens_jit {
+            nodes.write(node, Path::new("/proc/sys/net/core/bpf_jit_harden"), "2")?;
+        }
         nodes.start_agent(node, &flags)?;
     }
     let mut notes = Vec::new();
     for node in [LEADER, BACKEND] {
-        // On a bond, an agent starts with tc and switches to XDP in its time slot.
-        let mode = wait_until(&format!("{node} uses the best attach mode"), START_TIMEOUT, || {
-            let mode = nodes.mode(node, topology.uplink())?;
-            ensure!(mode != "none" && mode.contains("native") == topology.supports_xdp(), "the mode is {mode}");
-            Ok(Some(mode))
-        })?;
-        nodes.wait_ready(node)?;
-        notes.push(format!("{}: {mode}", nodes.release(nodes.cluster.node(node)?)));
+        let (uses_xdp, reason) = topology.attachment();
+        let mode =
+            nodes.wait_attached(node, topology.uplink(), reason)?.mode.context("the datapath is not attached")?;
+        ensure!(mode.is_xdp() == uses_xdp, "{node} uses {mode:?}");
+        notes.push(format!("{}: {}", nodes.release(nodes.cluster.node(node)?), mode.name()));
     }
     Ok(notes)
 }

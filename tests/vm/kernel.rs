@@ -10,6 +10,8 @@ use crate::runner::skip;
 
 /// Names of the kernels that the tests boot, the oldest first. `cargo xtask setup` fetches them.
 pub(super) const KERNELS: [&str; 3] = ["6.1", "6.12", "newest"];
+/// Name of the kernel that also has the drivers of physical NICs.
+pub(super) const GENERIC: &str = "generic";
 
 /// A Linux kernel and its modules, from which a test VM can boot.
 #[derive(Debug, Clone)]

@@ -16,7 +16,7 @@ use serde_json::json;
 use super::{
     accelerator::Accelerator,
     initramfs::Archive,
-    kernel::{Kernel, guest},
+    kernel::{Kernel, directory, guest},
     programs,
     protocol::{Order, Response, ResponseReader},
     qmp,
@@ -24,9 +24,10 @@ use super::{
 use crate::{
     lab::{Namespace, RunId, reaper},
     packets::verifier::OBJECT,
-    runner::Verdict,
+    runner::{Verdict, skip},
 };
 
+const QEMU: &str = "qemu-system-x86_64";
 /// VM memory in MiB, enough for the default map sizes.
 const MEMORY: u32 = 768;
 /// Timeout for a command that the host sends to the VM. The slowest one starts an agent, without waiting for it to be
@@ -63,7 +64,47 @@ pub(super) enum Nics {
         lan: Namespace,
         taps: Vec<(String, Mac)>,
         queues: u8,
+        model: Model,
     },
+}
+
+/// A NIC model. The physical ones need the generic kernel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Model {
+    Virtio,
+    /// Intel 82574L, whose driver has no native XDP.
+    E1000e,
+    /// Intel 82576, whose driver has native XDP and resets the link to attach it.
+    Igb,
+}
+
+impl Model {
+    /// Returns the name of the kernel module.
+    pub(super) fn driver(self) -> &'static str {
+        match self {
+            Self::Virtio => "virtio_net",
+            Self::E1000e => "e1000e",
+            Self::Igb => "igb",
+        }
+    }
+
+    /// Returns QEMU's name for the device, with its options.
+    fn device(self) -> &'static str {
+        match self {
+            // LACP does not aggregate a NIC whose speed and duplex mode are unknown.
+            Self::Virtio => "virtio-net-pci,speed=1000,duplex=full",
+            Self::E1000e | Self::Igb => self.driver(),
+        }
+    }
+
+    /// Returns a QEMU that emulates the model, or skips the case if there is none.
+    fn emulator(self) -> anyhow::Result<PathBuf> {
+        if self != Self::Igb {
+            return Ok(QEMU.into());
+        }
+        let newer = directory()?.join("qemu/usr/bin").join(QEMU);
+        if newer.is_file() { Ok(newer) } else { skip("no QEMU that emulates igb: run `cargo xtask setup`") }
+    }
 }
 
 /// The run ID, log directory and VM name that determine the paths of a VM's files.
@@ -243,11 +284,10 @@ pub(super) fn command(
     variables: &str,
 ) -> anyhow::Result<Command> {
     pack(kernel, config, initramfs).with_context(|| initramfs.display().to_string())?;
-    let program = "qemu-system-x86_64";
     let (mut command, processors) = match &config.nics {
         // The tap devices are in the LAN namespace.
-        Nics::Lan { lan, queues, .. } => (lan.command(program), *queues),
-        Nics::None | Nics::Nowhere | Nics::Joined => (Command::new(program), 1),
+        Nics::Lan { lan, queues, model, .. } => (lan.command(model.emulator()?), *queues),
+        Nics::None | Nics::Nowhere | Nics::Joined => (Command::new(QEMU), 1),
     };
     command
         .args(accelerator.arguments())
@@ -268,7 +308,7 @@ pub(super) fn command(
                 command.args(["-device", &format!("{model},netdev={id},romfile=")]);
             }
         }
-        Nics::Lan { taps, queues, .. } => {
+        Nics::Lan { taps, queues, model, .. } => {
             let (several, vectors) = match queues {
                 1 => (String::new(), String::new()),
                 // One MSI-X vector per RX and TX queue, plus two for the device.
@@ -279,8 +319,7 @@ pub(super) fn command(
                     "-netdev",
                     &format!("tap,id={tap},ifname={tap},script=no,downscript=no,vhost=off{several}"),
                 ]);
-                // LACP does not aggregate a NIC whose speed and duplex mode are unknown.
-                let device = format!("virtio-net-pci,netdev={tap},mac={mac},speed=1000,duplex=full,romfile={vectors}");
+                let device = format!("{},netdev={tap},mac={mac},romfile={vectors}", model.device());
                 command.args(["-device", &device]);
             }
         }

@@ -1,4 +1,6 @@
 //! A cluster with mixed kernel versions, in which the leader and the backend node run different kernels.
+//!
+//! The nodes use XDP. The `virtio` topology of [`super::failover`] covers tc.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -12,6 +14,7 @@ use super::{
     nodes::{Nodes, WAIT_TIMEOUT},
 };
 use crate::{
+    cluster::NATIVE_XDP,
     lab::{
         Namespace, client_address,
         traffic::{self, Held, Prober},
@@ -44,7 +47,7 @@ pub(super) fn cases() -> Vec<Case> {
 }
 
 fn nodes(scope: &mut Scope) -> anyhow::Result<&mut Nodes> {
-    scope.shared(|scope| Nodes::new(scope, &KERNELS))
+    scope.shared(|scope| Nodes::new(scope, &KERNELS, NATIVE_XDP))
 }
 
 fn together(scope: &mut Scope) -> anyhow::Result<()> {
@@ -117,7 +120,7 @@ fn boots_again(scope: &mut Scope) -> anyhow::Result<()> {
     let (client, to) = (nodes.cluster.lab.client().clone(), SocketAddr::from((vip, 80)));
     let (held, opened) = hold(nodes, &client, to)?;
     nodes.start("n1")?;
-    nodes.join("n1")?;
+    nodes.join("n1", NATIVE_XDP)?;
     nodes.wait_ready("n1")?;
     nodes.wait_leader(vip, "n1")?;
     let before = held.exchanged();

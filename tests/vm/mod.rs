@@ -9,6 +9,7 @@ mod apparmor;
 mod attach;
 mod bytecode;
 mod container;
+mod drivers;
 mod failover;
 mod initramfs;
 pub mod inside;
@@ -91,7 +92,9 @@ pub fn all() -> Vec<Case> {
         all.push(case("all packet tests pass", tables).limit(1_200).long());
         all.push(case("VM powers off cleanly", Box::new(power_off)));
     }
-    for cases in [mixed::cases, talos::cases, apparmor::cases, uplinks::cases, failover::cases, vlan_tags::cases] {
+    for cases in
+        [mixed::cases, talos::cases, apparmor::cases, uplinks::cases, failover::cases, drivers::cases, vlan_tags::cases]
+    {
         all.extend(cases());
     }
     all

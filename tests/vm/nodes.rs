@@ -8,14 +8,15 @@ use std::{
     time::Duration,
 };
 
-use announcer_core::state::Mac;
+use announcer_core::{hook_selection::AttachReason, state::Mac};
+use announcer_kube::agent_status::{LinkStatus, Status};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
 use super::{
     accelerator::Accelerator,
     kernel::Kernel,
-    machine::{Machine, Nics, Place, VmConfig},
+    machine::{Machine, Model, Nics, Place, VmConfig},
     protocol::Order,
 };
 use crate::{
@@ -30,11 +31,14 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-const MODULES: &[&str] = &["virtio_pci", "virtio_net", "veth", "sch_ingress", "cls_bpf", "8021q", "bonding", "bridge"];
+const MODULES: &[&str] = &["virtio_pci", "veth", "sch_ingress", "cls_bpf", "8021q", "bonding", "bridge"];
 /// Host binaries to copy into each VM node. `apparmor_parser` is needed to load AppArmor profiles.
 const PROGRAMS: &[&str] = &["ip", "apparmor_parser"];
 /// Default timeout for waiting on a VM node. It is long because emulated CPUs are slow and share the host's cores.
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for loading the datapath and waiting for an XDP time slot. Under emulation on a busy host, a load has taken
+/// 40 s.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(300);
 /// The Service label whose value names the node that should announce the Service's VIP.
 pub(super) const LED_BY: &str = "lab.example/led-by";
 /// Port of the agent's metrics and health endpoints.
@@ -59,15 +63,22 @@ pub(super) struct Hardware {
     pub(super) nics: u8,
     /// Number of queues per NIC, and of CPUs.
     pub(super) queues: u8,
+    pub(super) model: Model,
+}
+
+impl Default for Hardware {
+    fn default() -> Self {
+        Self { nics: 1, queues: 1, model: Model::Virtio }
+    }
 }
 
 impl Nodes {
-    /// Boots a node with each of these kernels and waits until all agents are ready.
-    pub(super) fn new(scope: &Scope, kernels: &[&str]) -> anyhow::Result<Self> {
-        let mut nodes = Self::boot(scope, kernels, Hardware { nics: 1, queues: 1 })?;
+    /// Boots a node with each of these kernels and waits until all agents, which get `extra` flags, are ready.
+    pub(super) fn new(scope: &Scope, kernels: &[&str], extra: &[&str]) -> anyhow::Result<Self> {
+        let mut nodes = Self::boot(scope, kernels, Hardware::default())?;
         // Start the agents sequentially, because each start is CPU-intensive under emulation.
         for name in nodes.names() {
-            nodes.join(&name)?;
+            nodes.join(&name, extra)?;
             nodes.wait_ready(&name)?;
         }
         Ok(nodes)
@@ -134,8 +145,9 @@ impl Nodes {
         kernel: &Kernel,
         taps: Vec<(String, Mac)>,
     ) -> anyhow::Result<Machine> {
-        let nics = Nics::Lan { lan: self.cluster.lab.lan.clone(), taps, queues: self.hardware.queues };
-        let config = VmConfig { modules: MODULES, programs: PROGRAMS, nics };
+        let Hardware { queues, model, .. } = self.hardware;
+        let nics = Nics::Lan { lan: self.cluster.lab.lan.clone(), taps, queues, model };
+        let config = VmConfig { modules: &[MODULES, &[model.driver()]].concat(), programs: PROGRAMS, nics };
         let place = Place { run: self.cluster.lab.run, logs: &self.logs, name };
         Machine::start(place, kernel, self.accelerator, &config)
     }
@@ -147,12 +159,12 @@ impl Nodes {
         self.running.get(name).with_context(|| format!("{name} is powered off"))?.set_carrier(tap, plugged)
     }
 
-    /// Configures a booting node's network and starts its pod and agent.
-    pub(super) fn join(&mut self, name: &str) -> anyhow::Result<()> {
+    /// Configures a booting node's network and starts its pod, and its agent with `extra` flags.
+    pub(super) fn join(&mut self, name: &str, extra: &[&str]) -> anyhow::Result<()> {
         self.set_up(name)?;
         let lines = self.cluster.lab.link_lines(self.cluster.node(name)?, "eth0");
         self.execute(name, &Order::Ip(lines))?;
-        self.start_agent(name, &[])
+        self.start_agent(name, extra)
     }
 
     /// Waits for a node to boot, sets its sysctls and starts its pod. Does not configure the uplink or start the agent.
@@ -201,6 +213,25 @@ impl Nodes {
             let answer = get(&self.cluster.lab.lan, at, "/readyz")?;
             ensure!(answer.starts_with("HTTP/1.1 200"), "/readyz: {answer}");
             Ok(true)
+        })
+    }
+
+    /// Runs `announcer <arguments>` on a node and returns its output.
+    pub(super) fn announcer(&mut self, name: &str, arguments: &[&str]) -> anyhow::Result<String> {
+        self.execute(name, &Order::Announcer(arguments.iter().map(|one| (*one).to_owned()).collect()))
+    }
+
+    /// Waits until the agent is ready and has attached the datapath to `link` for `reason`, and returns the
+    /// interface's status.
+    pub(super) fn wait_attached(&mut self, name: &str, link: &str, reason: AttachReason) -> anyhow::Result<LinkStatus> {
+        wait_until(&format!("{link} of {name} has the attach reason {reason:?}"), ATTACH_TIMEOUT, || {
+            // Frequent queries would compete with the verifier for the emulated CPU.
+            std::thread::sleep(Duration::from_secs(5));
+            let status: Status = serde_json::from_str(&self.announcer(name, &["status", "--output=json"])?)?;
+            let found = status.links.into_iter().find(|found| found.name == link).context("it is not selected")?;
+            ensure!(found.up && found.attach_reason == Some(reason), "{found:?}");
+            self.wait_ready(name)?;
+            Ok(Some(found))
         })
     }
 

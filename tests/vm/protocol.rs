@@ -45,6 +45,8 @@ pub(super) enum Order {
     Contained(Container),
     /// Return the contents of a file.
     Read(PathBuf),
+    /// Return the IDs of all loaded BPF programs.
+    Programs,
     /// Disable module loading and make the root file system read-only.
     Seal,
     /// Run announcer to completion and return its output.

@@ -1,5 +1,5 @@
 //! Tests the agent on a Talos-like node with no module loading, a read-only root and no shell. The agent runs as its
-//! manifest specifies.
+//! manifest specifies, and therefore with the default attach mode.
 
 use std::net::SocketAddr;
 
@@ -8,6 +8,7 @@ use rustix::thread::CapabilitySet;
 
 use super::{
     container::{Container, bring_volumes},
+    drivers::received_frame_size,
     kernel::KERNELS,
     nodes::{Hardware, Nodes, WAIT_TIMEOUT},
     protocol::Order,
@@ -15,11 +16,14 @@ use super::{
 use crate::{
     lab::{API_SERVER, client_address, traffic},
     runner::{Case, Scope, Suite},
+    wait::wait_until,
 };
 
 const NODE: &str = "n1";
 /// Listen address of KubePrism, Talos' node-local API server proxy.
 const PRISM: ([u8; 4], u16) = ([127, 0, 0, 1], 7445);
+/// Minimum mean frame size that shows receive coalescing: twice the MTU.
+const MIN_COALESCED_BYTES: u64 = 3_000;
 
 pub(super) fn cases() -> Vec<Case> {
     let kernel = KERNELS[1];
@@ -28,7 +32,7 @@ pub(super) fn cases() -> Vec<Case> {
 }
 
 fn sealed(scope: &mut Scope, kernel: &str) -> anyhow::Result<()> {
-    let mut nodes = Nodes::boot(scope, &[kernel], Hardware { nics: 2, queues: 1 })?;
+    let mut nodes = Nodes::boot(scope, &[kernel], Hardware { nics: 2, ..Hardware::default() })?;
     let container = Container::deployed(&nodes, NODE, "overlays/talos", "announcer")?;
     nodes.set_up(NODE)?;
     let lines = nodes.cluster.lab.link_lines(nodes.cluster.node(NODE)?, "eth0");
@@ -36,6 +40,7 @@ fn sealed(scope: &mut Scope, kernel: &str) -> anyhow::Result<()> {
     nodes.execute(NODE, &Order::Relay { from: PRISM.into(), to: (API_SERVER, 6443).into() })?;
     bring_volumes(&mut nodes, NODE)?;
     nodes.execute(NODE, &Order::Seal)?;
+    let frame_size_before = received_frame_size(&mut nodes, NODE)?;
     let process = nodes.execute(NODE, &Order::Contained(container.clone()))?;
 
     let vip = nodes.serve("web", NODE, &[NODE])?;
@@ -43,6 +48,15 @@ fn sealed(scope: &mut Scope, kernel: &str) -> anyhow::Result<()> {
     nodes.cluster.wait_served(vip)?;
     let answer = traffic::fetch(nodes.cluster.lab.client(), SocketAddr::from((vip, 80)), WAIT_TIMEOUT)?;
     ensure!(answer.client.ip() == client_address(1), "the pod sees {}", answer.client);
+
+    // XDP would limit virtio's frames to the MTU. The mean also varies with TCP's pacing and the agent's own traffic.
+    let sizes = wait_until("received frames keep their size", WAIT_TIMEOUT, || {
+        let size = received_frame_size(&mut nodes, NODE)?;
+        let sizes = format!("received frames have {frame_size_before} bytes without announcer, and {size} with it");
+        ensure!(size >= MIN_COALESCED_BYTES.max(frame_size_before / 4), "{sizes}");
+        Ok(Some(sizes))
+    })?;
+    scope.note(sizes);
 
     let status = nodes.execute(NODE, &Order::Read(format!("/proc/{process}/status").into()))?;
     let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);

@@ -2,10 +2,12 @@
 
 use std::net::Ipv4Addr;
 
+use announcer_core::hook_selection::AttachReason;
 use anyhow::ensure;
 
 use super::{
-    kernel::KERNELS,
+    kernel::{GENERIC, KERNELS},
+    machine::Model,
     nodes::{Nodes, WAIT_TIMEOUT},
     protocol::Order,
     switch::{LACP, Switch},
@@ -48,20 +50,40 @@ pub(super) struct Topology {
     pub(super) upper: Upper,
     /// The MTU in bytes of the NICs, the pods and the client.
     pub(super) mtu: usize,
+    pub(super) model: Model,
+    /// Whether the agents have `--attach-mode native` instead of the default.
+    pub(super) forces_xdp: bool,
+    /// Whether `net.core.bpf_jit_harden` is 2, as on Talos. The JIT then blinds constants, which lengthens all jumps.
+    pub(super) hardens_jit: bool,
+    /// Whether the test includes two idle minutes for the steady-state oracle.
+    pub(super) checks_steady_state: bool,
 }
 
-const PLAIN: Topology =
-    Topology { name: "", kernels: [KERNELS[0], KERNELS[1]], bond: None, upper: Upper::None, mtu: 1_500 };
+const PLAIN: Topology = Topology {
+    name: "",
+    kernels: [KERNELS[0], KERNELS[1]],
+    bond: None,
+    upper: Upper::None,
+    mtu: 1_500,
+    model: Model::Virtio,
+    forces_xdp: false,
+    hardens_jit: false,
+    checks_steady_state: false,
+};
 const NEWER: Topology = Topology { kernels: [KERNELS[1], KERNELS[2]], ..PLAIN };
 
-pub(super) const TOPOLOGIES: [Topology; 7] = [
-    Topology { name: "active-backup bond", bond: Some(Bond::ActiveBackup), ..PLAIN },
-    Topology { name: "LACP bond", bond: Some(Bond::Lacp), ..NEWER },
+pub(super) const TOPOLOGIES: [Topology; 11] = [
+    Topology { name: "virtio", checks_steady_state: true, ..PLAIN },
+    Topology { name: "e1000e", model: Model::E1000e, kernels: [GENERIC; 2], checks_steady_state: true, ..PLAIN },
+    Topology { name: "igb", model: Model::Igb, kernels: [GENERIC; 2], checks_steady_state: true, ..PLAIN },
+    Topology { name: "hardened JIT", hardens_jit: true, forces_xdp: true, ..PLAIN },
+    Topology { name: "active-backup bond", bond: Some(Bond::ActiveBackup), forces_xdp: true, ..PLAIN },
+    Topology { name: "LACP bond", bond: Some(Bond::Lacp), forces_xdp: true, ..NEWER },
     Topology { name: "VLAN on NIC", upper: Upper::Vlan, ..PLAIN },
     Topology { name: "VLAN on bond", bond: Some(Bond::ActiveBackup), upper: Upper::Vlan, ..NEWER },
     Topology { name: "VLAN without node IPs", upper: Upper::UnnumberedVlan, ..PLAIN },
     Topology { name: "bridge", upper: Upper::Bridge, ..PLAIN },
-    Topology { name: "jumbo frames", mtu: 9_000, ..NEWER },
+    Topology { name: "jumbo frames", mtu: 9_000, forces_xdp: true, ..NEWER },
 ];
 
 impl Topology {
@@ -84,9 +106,15 @@ impl Topology {
         }
     }
 
-    /// Whether the uplink's driver supports native XDP.
-    pub(super) fn supports_xdp(&self) -> bool {
-        self.uplink() == self.lower()
+    /// Returns whether the uplink must use XDP, and the reason that the agent must report.
+    pub(super) fn attachment(&self) -> (bool, AttachReason) {
+        match self.model {
+            _ if self.forces_xdp => (true, AttachReason::Configured),
+            _ if self.uplink() != self.lower() => (false, AttachReason::SoftwareDevice),
+            Model::Virtio => (false, AttachReason::VirtualNic),
+            Model::E1000e => (false, AttachReason::XdpFailed),
+            Model::Igb => (true, AttachReason::PhysicalNic),
+        }
     }
 
     /// The flags that an agent needs in order to serve the client.

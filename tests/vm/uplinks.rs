@@ -24,6 +24,8 @@ struct Uplink {
     what: &'static str,
     /// The interface that has the node's IP.
     link: &'static str,
+    /// The agent's `--attach-mode`. On virtio, `auto` selects tc.
+    mode: &'static str,
     /// `ip` commands that create the uplink on the node. They avoid the name `bond0`, because the bonding driver
     /// creates an interface with that name when it is loaded.
     made: &'static [&'static str],
@@ -39,10 +41,21 @@ struct Uplink {
 }
 
 const UPLINKS: [Uplink; 5] = [
-    Uplink { what: "two queues", link: "eth0", made: &[], lan: &[], vlan: None, large: &[], gone: &[], lan_again: &[] },
+    Uplink {
+        what: "two queues",
+        link: "eth0",
+        mode: "native",
+        made: &[],
+        lan: &[],
+        vlan: None,
+        large: &[],
+        gone: &[],
+        lan_again: &[],
+    },
     Uplink {
         what: "MTU 9000",
         link: "eth0",
+        mode: "auto",
         // Raise the MTU of the pod's veth too, or no jumbo frames are sent.
         made: &[
             "link set eth0 mtu 9000",
@@ -64,6 +77,7 @@ const UPLINKS: [Uplink; 5] = [
     Uplink {
         what: "VLAN trunk",
         link: "eth0.7",
+        mode: "auto",
         made: &["link set eth0 up", "link add link eth0 name eth0.7 type vlan id 7"],
         lan: &[],
         vlan: Some(7),
@@ -74,6 +88,7 @@ const UPLINKS: [Uplink; 5] = [
     Uplink {
         what: "bond",
         link: "bond1",
+        mode: "native",
         made: &[
             "link add bond1 type bond mode active-backup miimon 100",
             "link set eth0 down",
@@ -90,6 +105,7 @@ const UPLINKS: [Uplink; 5] = [
     Uplink {
         what: "bridge",
         link: "br0",
+        mode: "auto",
         made: &["link add br0 type bridge", "link set eth0 master br0 up"],
         lan: &[],
         vlan: None,
@@ -109,7 +125,7 @@ pub(super) fn cases() -> Vec<Case> {
 }
 
 fn every(scope: &mut Scope, kernel: &'static str) -> anyhow::Result<()> {
-    let mut nodes = Nodes::boot(scope, &[kernel], Hardware { nics: 2, queues: 2 })?;
+    let mut nodes = Nodes::boot(scope, &[kernel], Hardware { nics: 2, queues: 2, ..Hardware::default() })?;
     nodes.set_up(NODE)?;
     nodes.publish("web", NODE, &[NODE])?;
     // Jumbo frames are used only if both ends support them.
@@ -131,7 +147,7 @@ fn serve_by(nodes: &mut Nodes, uplink: &Uplink) -> anyhow::Result<String> {
     nodes.cluster.lab.lan.ip(&lines(uplink.lan))?;
     let trunk = uplink.vlan.map(|vlan| Trunk::make(&nodes.cluster.lab.lan, NODE, vlan)).transpose()?;
     nodes.execute(NODE, &Order::Ip(made))?;
-    nodes.start_agent(NODE, &["--interface", uplink.link])?;
+    nodes.start_agent(NODE, &["--interface", uplink.link, "--attach-mode", uplink.mode])?;
     nodes.wait_ready(NODE)?;
 
     let vip = nodes.cluster.address("web", WAIT_TIMEOUT)?;
@@ -145,6 +161,7 @@ fn serve_by(nodes: &mut Nodes, uplink: &Uplink) -> anyhow::Result<String> {
     let transfer = traffic::upload(client, to, BYTES).with_context(|| format!("{BYTES} bytes: {}", nodes.packets()))?;
     ensure!(transfer.sent == transfer.received, "uplink {}: {transfer:?}", uplink.what);
     let mode = nodes.mode(NODE, uplink.link)?;
+    ensure!(mode.contains("native") == (uplink.mode == "native"), "uplink {} uses {mode}", uplink.what);
     for link in uplink.large {
         let mtu = nodes.execute(NODE, &Order::Read(format!("/sys/class/net/{link}/mtu").into()))?;
         ensure!(mtu.trim() == "9000", "the MTU of {link} is {mtu}");

@@ -66,6 +66,11 @@ impl Node {
                 return Ok(self.agent.as_ref().and_then(Supervised::id).context("the agent has exited")?.to_string());
             }
             Order::Read(path) => return fs::read_to_string(&path).with_context(|| path.display().to_string()),
+            Order::Programs => {
+                let ids: Vec<u32> = aya::programs::loaded_programs().flatten().map(|program| program.id()).collect();
+                ensure!(!ids.is_empty(), "the kernel lists no BPF programs");
+                return Ok(format!("{ids:?}"));
+            }
             Order::Seal => seal()?,
             Order::Announcer(arguments) => return run_announcer(&arguments),
             Order::Relay { from, to } => relay(from, to)?,
