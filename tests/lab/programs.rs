@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::Node;
 
-/// The IDs of the programs on an interface's XDP and tcx hooks.
+/// The IDs of the BPF programs on an interface's XDP and tcx hooks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Programs {
     pub xdp: Option<u64>,
@@ -22,7 +22,7 @@ impl Programs {
 }
 
 impl Node {
-    /// Returns the programs that are attached to one of the node's interfaces.
+    /// Returns the BPF programs that are attached to one of the node's interfaces.
     pub fn programs(&self, interface: &str) -> anyhow::Result<Programs> {
         let link: Value = serde_json::from_str(&self.namespace.text(&format!("ip -json link show dev {interface}"))?)?;
         let tcx = |hook| -> anyhow::Result<Vec<u32>> {

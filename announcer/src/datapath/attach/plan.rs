@@ -151,7 +151,7 @@ impl<'a> Plan<'a> {
         self.conditions.devices.iter().any(|device| *device != DeviceClass::Physical)
     }
 
-    /// Attaches the programs for the interface slot `slot`, unless they are already attached as planned. Returns `None`
+    /// Attaches the BPF programs for the interface slot `slot`, unless they are already attached as planned. Returns `None`
     /// without changing the interface if they are still being loaded.
     ///
     /// # Errors

@@ -83,7 +83,7 @@ impl Programs {
     }
 }
 
-/// The programs of all interface slots. Only one load runs at a time, because each needs about 30 MiB.
+/// The BPF programs of all interface slots. Only one load runs at a time, because each needs about 30 MiB.
 #[derive(Debug)]
 pub(in crate::datapath) struct Loader {
     pins: Pins,
@@ -96,16 +96,16 @@ pub(in crate::datapath) struct Loader {
 }
 
 impl Loader {
-    /// Creates a loader. `loaded` has the programs that a layout upgrade has already loaded, by slot.
+    /// Creates a loader. `loaded` has the BPF programs that a layout upgrade has already loaded, by slot.
     pub(in crate::datapath) fn new(pins: Pins, sizes: Sizes, loaded: BTreeMap<u32, Programs>) -> Self {
         Self { pins, sizes, loaded, running: None, failure: None }
     }
 
-    /// Returns the programs for the interface `link` in `slot`, including the XDP program for the mode `xdp`, if any.
+    /// Returns the BPF programs for the interface `link` in `slot`, including the XDP program for the mode `xdp`, if any.
     /// Returns `None` if they are not loaded yet; call this again after [`Self::finish`].
     ///
     /// # Errors
-    /// Fails if the programs are not loaded and a load has failed within [`RETRY_DELAY`].
+    /// Fails if the BPF programs are not loaded and a load has failed within [`RETRY_DELAY`].
     pub(in crate::datapath) fn request(
         &mut self,
         slot: u32,
@@ -129,7 +129,7 @@ impl Loader {
         Ok(None)
     }
 
-    /// Returns the programs for `slot` if they are loaded.
+    /// Returns the BPF programs for `slot` if they are loaded.
     pub(in crate::datapath) fn get(&mut self, slot: u32) -> Option<&mut Programs> {
         self.loaded.get_mut(&slot)
     }
