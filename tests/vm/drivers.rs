@@ -4,6 +4,7 @@ use std::{fs, net::SocketAddr, time::Duration};
 
 use announcer_core::hook_selection::AttachReason;
 use anyhow::{Context, ensure};
+use serde_json::json;
 
 use super::{
     kernel::GENERIC,
@@ -24,7 +25,34 @@ const UPLOAD_BYTES: u64 = 3_000_000;
 
 pub(super) fn cases() -> Vec<Case> {
     let name = "igb: status names setting that allows jumbo frames, and that setting works";
-    vec![Case::new(Suite::Vm, name, jumbo_frames_on_igb).limit(600).long()]
+    vec![
+        Case::new(Suite::Vm, "igb: XDP is released while Cilium's acceleration is enabled", released_to_cilium)
+            .limit(600)
+            .long(),
+        Case::new(Suite::Vm, name, jumbo_frames_on_igb).limit(600).long(),
+    ]
+}
+
+/// Cilium's agent exits if the XDP hook is in use, and the node then has no working CNI plugin.
+fn released_to_cilium(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut nodes = Nodes::boot(scope, &[GENERIC], Hardware { model: Model::Igb, ..Hardware::default() })?;
+    nodes.join(NODE, &[])?;
+    let (used, released) = (("disabled", AttachReason::PhysicalNic), ("native", AttachReason::ReservedForCilium));
+    for (acceleration, reason) in [used, released, used] {
+        let (metadata, data) = (
+            json!({"name": "cilium-config", "namespace": "kube-system"}),
+            json!({"bpf-lb-acceleration": acceleration}),
+        );
+        nodes
+            .cluster
+            .api()
+            .apply(&json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data}))?;
+        nodes.wait_attached(NODE, "eth0", reason)?;
+        // The kernel rejects this command while a BPF link has the hook.
+        let is_free = nodes.execute(NODE, &Order::Ip(vec!["link set eth0 xdp off".to_owned()])).is_ok();
+        ensure!(is_free == (acceleration == "native"), "with acceleration {acceleration}, the hook is free: {is_free}");
+    }
+    Ok(())
 }
 
 /// igb has no multi-buffer XDP, so `igb_change_mtu` rejects frames that exceed one receive buffer.
