@@ -11,7 +11,7 @@ use serde_json::json;
 use super::{
     Combination,
     commands::{filter, route_default, set_bridge_netfilter},
-    dimensions::{BGP, Guard, IPV6, client, nics, topology},
+    dimensions::{BGP, Guard, IPV6, client, topology},
 };
 use crate::{
     cases::bgp::{self, NODES_AS, ROUTER_AS, router::Router},
@@ -70,9 +70,7 @@ impl Twins {
                 Ok(agent::get(&node.namespace, at, "/healthz")?.starts_with("HTTP/1.1 200"))
             })?;
         }
-        // A BGP session selects no interface. `status` requests this flag if the default route is on another one.
-        let needs_flag = combination.has(BGP) && (combination.has(nics::NAT) || combination.has(nics::MANAGEMENT));
-        cluster.restart_agents(if needs_flag { &["--interface", "eth0"] } else { &[] })?;
+        cluster.restart_agents(&[])?;
         let mut pairs = Vec::new();
         for ((name, _), pods) in SERVICES.into_iter().zip(pods) {
             let twin = serve(&cluster, combination, &format!("{name}-twin"), "passthrough", &pods)?;

@@ -8,7 +8,7 @@ mod aggregates;
 mod routes;
 mod status;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},

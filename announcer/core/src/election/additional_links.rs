@@ -1,4 +1,4 @@
-//! Selects the interfaces that VIPs and peers need in addition to the interface of the default route.
+//! Selects the interfaces that VIPs, BGP sessions and peers need in addition to the interface of the default route.
 //!
 //! Only VIPs with a Lease count. The allocator creates one only for an address that an administrator has put in a pool,
 //! so a tenant cannot select an interface with `spec.externalIPs`.
@@ -7,7 +7,8 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use super::{ElectionSettings, candidates::CandidateIndex};
 use crate::state::{
-    ClusterState, Link, Liveness, Moment,
+    BgpPeerAddress, ClusterState, Link, Liveness, Moment, bgp_peers,
+    bgp_selection::active_clusters,
     link_pattern::LinkPattern,
     segments::{anycast, is_link_local},
 };
@@ -20,7 +21,8 @@ use crate::state::{
 /// | selectable interfaces | Those, unless the VIP's policies allow the default interface instead. |
 /// | no interface | Those that a policy of the VIP names with a pattern that does not match the default interface. |
 ///
-/// A policy's node selector is ignored, because backend nodes need the interface too.
+/// A BGP peer selects the interface that connects to it. The node selectors of policies and BGPClusterConfigs are
+/// ignored, because backend nodes need the interface too.
 ///
 /// The interface of the kernel's route to a peer is selected as well, unless the default interface leads to that peer.
 #[must_use]
@@ -59,6 +61,16 @@ pub fn additional_links(state: &ClusterState, now: Moment, settings: &ElectionSe
         };
         selected.extend(table.selectable.values().filter(is_needed).map(|link| &link.name));
     }
+    for peer in active_clusters(state).flat_map(|(_, cluster)| &cluster.peers) {
+        let is_needed = |link: &&Link| connects_to(state, link, &peer.address);
+        if !table.links.values().any(|link| is_needed(&link)) {
+            selected.extend(table.selectable.values().filter(is_needed).map(|link| &link.name));
+        }
+    }
+    // The BGP objects may be listed last, and routers keep their routes while an agent restarts.
+    if !state.objects.knows_bgp() {
+        selected.extend(reported.map(|link| &link.name).filter(|name| table.selectable.contains_key(*name)));
+    }
     for peer in state.membership.heartbeats().keys().filter(|node| **node != state.node_name) {
         let links: Vec<_> =
             state.addresses_of_node(peer).filter_map(|ip| Some(&state.host.route_to(ip)?.link)).collect();
@@ -67,6 +79,17 @@ pub fn additional_links(state: &ClusterState, now: Moment, settings: &ElectionSe
         }
     }
     selected.into_iter().cloned().collect()
+}
+
+/// Whether the BGP peer at `address` is on the segment of `link`.
+fn connects_to(state: &ClusterState, link: &Link, address: &BgpPeerAddress) -> bool {
+    match address {
+        BgpPeerAddress::Link(name) => *name == link.name,
+        _ => bgp_peers::find(state, address).is_ok_and(|(ip, scope)| match scope {
+            0 => is_in_subnet(link, ip),
+            index => index == link.index,
+        }),
+    }
 }
 
 /// Whether `peer` has never answered on the default interface, although its agent is connected through another.
@@ -132,6 +155,22 @@ mod tests {
             let route = PeerRoute { link: link.to_owned(), next_hop, mac: None };
             state.host.link_table.peer_routes.insert(next_hop, Some(route));
             assert_eq!(selected(&state).first().map(String::as_str), expected);
+        }
+    }
+
+    #[test]
+    fn interface_to_bgp_peer_is_selected_unless_default_interface_connects_to_it() {
+        let mut state = node_with("203.0.113.7", &[]);
+        state.objects.bgp = crate::bgp::tests::cluster("n1", 1).0.objects.bgp;
+        let at_ip = |ip: &str| BgpPeerAddress::Ip { ip: ip.parse().unwrap(), link: None };
+        for (address, expected) in [
+            (at_ip("10.1.0.1"), &["eth1"][..]),
+            (BgpPeerAddress::Link("vlan50".to_owned()), &["vlan50"]),
+            (at_ip("192.0.2.254"), &[]),
+            (at_ip("198.51.100.1"), &[]),
+        ] {
+            state.objects.bgp.clusters.get_mut("home").unwrap().peers[0].address = address;
+            assert_eq!(selected(&state), expected);
         }
     }
 

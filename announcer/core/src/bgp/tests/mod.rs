@@ -40,7 +40,7 @@ pub(super) fn forwarding_plan(state: &ClusterState) -> Forwarding {
 
 /// Builds a three-node cluster as seen by node `me`, with `services` Services. Service s1 has VIP 10.9.0.1 and a pod on
 /// n1, s2 has VIP 10.9.0.2 and a pod on n2, and so on.
-pub(super) fn cluster(me: &str, services: u8) -> (ClusterState, Forwarding) {
+pub(crate) fn cluster(me: &str, services: u8) -> (ClusterState, Forwarding) {
     let mut state = ClusterState::new(me);
     for n in 1..=3_u8 {
         let name = format!("n{n}");
