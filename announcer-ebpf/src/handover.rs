@@ -42,7 +42,8 @@ pub mod wire {
     pub const SOURCE_TRANSLATED: u8 = 1;
 
     /// Returns the Window field of a probe in a TCP segment, from which the receiver can tell whether the source was
-    /// translated on the way. All values are in network byte order. The result is never 0xFFFF, which disables the check.
+    /// translated on the way. `ip` is the last 32 bits of the source IP, and all values are in network byte order.
+    /// The result is never 0xFFFF, which disables the check.
     #[inline(always)]
     #[must_use]
     pub const fn source_digest(ip: u32, port: u16) -> u16 {

@@ -10,6 +10,8 @@ pub(super) const KNOWN_FAULTS: &[(&str, &[Value], Expectation)] = &[
     ("Vagrant", &[nics::NAT], Works),
     ("node as NAT router", &[topology::NAT_NODE], Works),
     ("port forward on hypervisor", &[switch::BRIDGE_NETFILTER, client::PORT_FORWARD], Works),
+    ("IPv6 port forward on hypervisor", &[switch::BRIDGE_NETFILTER, client::PORT_FORWARD, IPV6], Works),
+    ("IPv6 behind hypervisor firewall", &[switch::PROXMOX, IPV6], Works),
     ("node in other subnet", &[topology::ROUTED_NODE], Works),
     ("node without IPv6 gateway", &[client::ROUTED, node::NO_IPV6_GATEWAY, IPV6], Works),
     ("Wi-Fi bridge", &[switch::WIFI_BRIDGE], Works),

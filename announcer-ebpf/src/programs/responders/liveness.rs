@@ -8,7 +8,7 @@ use announcer_ebpf::{
     packet::{
         Frame, ethernet,
         ethernet::Mac,
-        ip, ipv4,
+        ip, ipv4, ipv6,
         liveness::{LEN, LivenessMessage, PROBE, STATE, YIELD_REQUEST, YIELDED},
         transport,
     },
@@ -128,37 +128,55 @@ pub(crate) fn receive_state<H: Hook>(hook: H) -> u32 {
 /// [`answer`] can handle. Returns whether the packet was such a probe.
 #[inline(always)]
 pub(crate) fn take_out_of_segment<H: Hook>(hook: H) -> bool {
-    const MESSAGE: usize = ipv4::MIN_LEN + transport::TCP_LEN;
-    const WINDOW: usize = ipv4::MIN_LEN + 14;
-    let (frame, Some(tables)) = (hook.frame(), tables()) else { return false };
-    if !frame.has(ethernet::LEN + MESSAGE + LEN) {
+    let frame = hook.frame();
+    if !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
         return false;
     }
-    // SAFETY: checked; the rest are map values.
+    // SAFETY: the length was checked above.
     unsafe {
         let ip = frame.part(ethernet::LEN);
-        if frame.load::<u16>(ethernet::ETHER_TYPE) != ethernet::IPV4
-            || ip.load::<u8>(0) != 0x45
-            || ip.load::<u8>(ipv4::PROTOCOL) != ip::TCP
-            || ip.load::<u16>(ipv4::MIN_LEN + transport::URGENT_POINTER) != wire::PROBE_IN_SEGMENT
-            || ip.load::<u8>(MESSAGE) != PROBE
+        if frame.load::<u16>(ethernet::ETHER_TYPE) == ethernet::IPV6 {
+            ip.load::<u8>(ipv6::NEXT_HEADER) == ip::TCP && rewrite_segment(frame, ipv6::LEN, ipv6::SOURCE + 12)
+        } else {
+            ip.load::<u8>(0) == 0x45
+                && ip.load::<u8>(ipv4::PROTOCOL) == ip::TCP
+                && rewrite_segment(frame, ipv4::MIN_LEN, ipv4::SOURCE)
+        }
+    }
+}
+
+/// Implements [`take_out_of_segment`] for one IP family. The offsets are those of the TCP header and of the source IP's
+/// last 32 bits in the packet, and must be constants.
+#[inline(always)]
+fn rewrite_segment(frame: PacketPointer, tcp: usize, source: usize) -> bool {
+    const WINDOW: usize = 14;
+    let message = tcp + transport::TCP_LEN;
+    if !frame.has(ethernet::LEN + message + LEN) {
+        return false;
+    }
+    // SAFETY: the frame length was checked to cover the message; the rest are map values.
+    unsafe {
+        let ip = frame.part(ethernet::LEN);
+        if ip.load::<u16>(tcp + transport::URGENT_POINTER) != wire::PROBE_IN_SEGMENT || ip.load::<u8>(message) != PROBE
         {
             return false;
         }
+        let Some(tables) = tables() else { return false };
         let Some(peer) = find_peer(ethernet::source(frame)) else { return false };
         let (from, to) = ((*node(tables, (*peer).node)).addr, (*link(tables.cast())).v4);
         let port = (*tables).header.runtime.tunnel_port as u32;
         if !from.is_v4() || to.is_unspecified() || port == 0 {
             return false;
         }
-        let sent: u16 = ip.load(WINDOW);
-        let received = wire::source_digest(ip.load(ipv4::SOURCE), ip.load(ipv4::MIN_LEN + transport::SOURCE_PORT));
+        let sent: u16 = ip.load(tcp + WINDOW);
+        let received = wire::source_digest(ip.load(source), ip.load(tcp + transport::SOURCE_PORT));
         let translation = if sent == u16::MAX || sent == received { 0 } else { wire::SOURCE_TRANSLATED };
+        frame.store(ethernet::ETHER_TYPE, ethernet::IPV4);
         forward::write_udp_tunnel(ip, (from.as_v4(), to.as_v4()), port, LEN as u32, wire::PROTOCOL_LIVENESS);
         ip.store(ipv4::MIN_LEN + transport::UDP_LEN + 2, translation);
         // What is left at the end is padding.
         for at in (0..LEN).step_by(8) {
-            ip.store(wire::UDP_TUNNEL_LEN + at, ip.load::<u64>(MESSAGE + at));
+            ip.store(wire::UDP_TUNNEL_LEN + at, ip.load::<u64>(message + at));
         }
     }
     true

@@ -5,7 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddrV4},
+    net::SocketAddr,
     time::Duration,
 };
 
@@ -95,9 +95,8 @@ impl<S: Store> MapSync<S> {
                 && at.protocol == TCP
                 && entry.state.is_answered()
                 && (MIN_STALL..stalled_for).contains(&elapsed(now, entry.seen))
-                && let Some(ends) = ipv4_ends(&flow)
             {
-                (scan.stalled_handshake, stalled_for) = (Some(ends), elapsed(now, entry.seen));
+                (scan.stalled_handshake, stalled_for) = (Some(ends(&flow)), elapsed(now, entry.seen));
             }
             let is_reset = entry.state.has_validated_reset();
             if !is_reset {
@@ -204,10 +203,9 @@ impl<S: Store> MapSync<S> {
     }
 }
 
-/// Returns the client and the frontend of an IPv4 flow.
-fn ipv4_ends(flow: &FlowKey) -> Option<(SocketAddrV4, SocketAddrV4)> {
-    let (IpAddr::V4(client), IpAddr::V4(vip)) = (flow.client.ip(), flow.vip.ip()) else { return None };
-    Some((SocketAddrV4::new(client, u16::from_be(flow.client_port)), SocketAddrV4::new(vip, u16::from_be(flow.port))))
+/// Returns the client and the frontend of a flow.
+fn ends(flow: &FlowKey) -> (SocketAddr, SocketAddr) {
+    ((flow.client.ip(), u16::from_be(flow.client_port)).into(), (flow.vip.ip(), u16::from_be(flow.port)).into())
 }
 
 fn service_of(flow: &FlowKey) -> Frontend {

@@ -50,8 +50,8 @@ pub struct FlowScan {
     pub udp_affinities: u64,
     /// Whether the last failover broke the majority of connections. Detected only when UDP tunnels are in use.
     pub breaks_at_failover: bool,
-    /// The client and the frontend of the latest IPv4 handshake that a pod has answered, but that has not completed.
-    pub stalled_handshake: Option<(std::net::SocketAddrV4, std::net::SocketAddrV4)>,
+    /// The client and the frontend of the latest handshake that a pod has answered, but that has not completed.
+    pub stalled_handshake: Option<(std::net::SocketAddr, std::net::SocketAddr)>,
     /// Number of flows per frontend.
     pub by_frontend: BTreeMap<Frontend, u64>,
     /// The recent TCP connections of each frontend that has any.

@@ -1,6 +1,6 @@
 //! Encodes and parses [`liveness`] frames in userspace, including the Ethernet header.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use announcer_core::state::Mac;
 use announcer_ebpf::checksum;
@@ -18,6 +18,7 @@ use announcer_ebpf::{
 pub const ETHER_TYPE: u16 = u16::from_be(wire::ETHER_TYPE_HANDOVER);
 
 const IPV4: [u8; 2] = [8, 0];
+pub(super) const IPV6: [u8; 2] = [0x86, 0xdd];
 
 /// The kinds of frames that the failure detector sends and receives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -82,8 +83,8 @@ pub fn in_ip(frame: &[u8], from: Ipv4Addr, to: Ipv4Addr, len: u16) -> Vec<u8> {
 /// [`wire::PROBE_IN_SEGMENT`]). It is used to detect hypervisor firewalls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientSegment {
-    pub client: SocketAddrV4,
-    pub service: SocketAddrV4,
+    pub client: SocketAddr,
+    pub service: SocketAddr,
     /// The TCP flags, either SYN or ACK.
     pub flags: u8,
 }
@@ -96,7 +97,7 @@ impl ClientSegment {
         let (sequence, acknowledged) =
             if self.flags == transport::SYN { (0, 0) } else { (1 + message.len() as u32, 1_u32) };
         let ports = [client.port().to_be_bytes(), service.port().to_be_bytes()].concat();
-        let digest = wire::source_digest(u32::from_ne_bytes(client.ip().octets()), client.port().to_be());
+        let digest = wire::source_digest(Addr::from(client.ip()).as_v4(), client.port().to_be());
         let (header_len, window) = (5 << 4, digest.to_ne_bytes());
         let mut tcp = [
             &ports[..],
@@ -109,9 +110,17 @@ impl ClientSegment {
             message,
         ]
         .concat();
-        let sum = transport_checksum(&client.ip().octets(), &service.ip().octets(), ip::TCP, &tcp);
+        let [from, to] = [client, service].map(|end| match end.ip() {
+            IpAddr::V4(ip) => ip.octets().to_vec(),
+            IpAddr::V6(ip) => ip.octets().to_vec(),
+        });
+        let sum = transport_checksum(&from, &to, ip::TCP, &tcp);
         tcp[transport::TCP_CHECKSUM..][..2].copy_from_slice(&sum.to_ne_bytes());
-        [macs, &IPV4, &ipv4_header(*client.ip(), *service.ip(), ip::TCP, tcp.len()), &tcp].concat()
+        if let (IpAddr::V4(from), IpAddr::V4(to)) = (client.ip(), service.ip()) {
+            return [macs, &IPV4, &ipv4_header(from, to, ip::TCP, tcp.len()), &tcp].concat();
+        }
+        let len = (tcp.len() as u16).to_be_bytes();
+        [macs, &IPV6, &[0x60, 0, 0, 0], &len, &[ip::TCP, ip::DEFAULT_TTL], &from, &to, &tcp].concat()
     }
 }
 

@@ -6,13 +6,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use announcer_core::state::Mac;
 
 use super::{
-    frames::{FrameKind, mac, transport_checksum},
+    frames::{FrameKind, IPV6, mac, transport_checksum},
     targets::{OwnPort, PeerAddress},
 };
 
 const BROADCAST: Mac = Mac([0xff; 6]);
 const ARP: [u8; 2] = [0x08, 0x06];
-const IPV6: [u8; 2] = [0x86, 0xdd];
 const ICMPV6: u8 = 58;
 const SOLICITATION: u8 = 135;
 pub const ADVERTISEMENT: u8 = 136;

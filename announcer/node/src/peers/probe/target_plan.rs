@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddrV4},
+    net::{IpAddr, SocketAddr},
 };
 
 use announcer_core::{
@@ -26,7 +26,7 @@ impl ProbeTargets {
         cilium_first: bool,
         failovers: BTreeMap<IpAddr, Failover>,
         keys: [[u64; 2]; 2],
-        stalled_handshake: Option<(SocketAddrV4, SocketAddrV4)>,
+        stalled_handshake: Option<(SocketAddr, SocketAddr)>,
     ) -> Self {
         let links = state.host.links.values().filter(|link| link.up && link.attached.is_some());
         let mut links: BTreeMap<String, OwnPort> = links
@@ -58,13 +58,13 @@ impl ProbeTargets {
 }
 
 /// Selects the Services for firewall detection: one per port, because firewall rules usually match ports, not
-/// addresses.
-fn services_to_try<'f>(frontends: impl Iterator<Item = &'f Frontend>) -> Vec<SocketAddrV4> {
+/// addresses. IPv4 is preferred, because its test packets have a routable source.
+fn services_to_try<'f>(frontends: impl Iterator<Item = &'f Frontend>) -> Vec<SocketAddr> {
     let tcp = frontends.filter(|frontend| frontend.protocol == Protocol::Tcp);
     let mut by_port = BTreeMap::new();
     for frontend in tcp {
-        if let IpAddr::V4(vip) = frontend.vip {
-            by_port.insert(frontend.port, SocketAddrV4::new(vip, frontend.port));
+        if frontend.vip.is_ipv4() || !by_port.contains_key(&frontend.port) {
+            by_port.insert(frontend.port, SocketAddr::new(frontend.vip, frontend.port));
         }
     }
     by_port.into_values().take(MAX_FIREWALL_TEST_SERVICES).collect()
@@ -197,6 +197,6 @@ mod tests {
         let closed = (1..=100).map(|number| frontend([192, 0, 2, number], 5432));
         let frontends: Vec<Frontend> = closed.chain([frontend([192, 0, 2, 200], 443)]).collect();
         let tried = services_to_try(frontends.iter());
-        assert_eq!(tried.iter().map(SocketAddrV4::port).collect::<Vec<_>>(), [443, 5432]);
+        assert_eq!(tried.iter().map(SocketAddr::port).collect::<Vec<_>>(), [443, 5432]);
     }
 }

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
 use announcer_core::{
@@ -26,7 +26,7 @@ pub struct ProbeTargets {
     /// Whether messages to IPv4 nodes are encapsulated in UDP to pass a hypervisor firewall.
     pub uses_tunnels: bool,
     /// A sample of Service addresses, used as destinations for the packets that detect hypervisor firewalls.
-    pub services: Vec<SocketAddrV4>,
+    pub services: Vec<SocketAddr>,
     /// The SYN of a client whose handshake has stalled, with which to test for translation between the nodes.
     pub stalled_handshake: Option<ClientSegment>,
     /// The local interfaces that are up, by name.

@@ -16,7 +16,7 @@
 
 use std::{
     collections::BTreeMap,
-    net::{IpAddr, Ipv4Addr, SocketAddrV4},
+    net::{IpAddr, Ipv6Addr, SocketAddr},
     time::Duration,
 };
 
@@ -54,6 +54,8 @@ const MAX_CONTROLLED_ATTEMPTS: usize = 64;
 const MAX_FAST_RETRIES: usize = 16;
 /// Hold-down time: the firewall is considered disabled only after no filtering has been detected for this long.
 const HOLD_DOWN: Duration = Duration::from_secs(25);
+/// The spoofed source IP for an IPv6 Service, from the documentation prefix (RFC 3849).
+const SPOOFED_IPV6_SOURCE: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TrialStage {
@@ -80,10 +82,10 @@ struct Trial {
     port: OwnPort,
     peer: PeerAddress,
     /// The source address and port of the synthetic client packets. The IP address is this node's own.
-    client: SocketAddrV4,
+    client: SocketAddr,
     /// The spoofed source address for the last step of the firewall test.
-    other: Option<Ipv4Addr>,
-    service: Option<SocketAddrV4>,
+    other: Option<IpAddr>,
+    service: Option<SocketAddr>,
     step: TrialStage,
     /// The nonces of the packets sent in the current step of the firewall test.
     nonces: Vec<u64>,
@@ -237,19 +239,24 @@ impl LinkTrials {
         // Without a tunnel port, tunnels cannot be enabled, so the test is pointless.
         (targets.tunnel_port != 0).then_some(())?;
         let peer = neighbour(targets, link, port, self.skipped)?;
-        // Stay below the kernel's ephemeral port range.
-        let client = SocketAddrV4::new(port.ipv4?, 1_024 + (seed % 30_000) as u16);
-        let is_other = |ip: &IpAddr| *ip != IpAddr::V4(*client.ip()) && *ip != peer.ip;
-        let nodes = targets.nodes.values().filter_map(|links| links.get(link)).map(|address| address.ip);
-        let gateways = targets.gateways.get(link).into_iter().flatten().copied();
-        let mut others = nodes.chain(gateways).filter(is_other).filter_map(v4);
         let service = targets.services.get(self.closed % targets.services.len().max(1)).copied();
+        let service = service.filter(|service| service.is_ipv4() || port.link_local.is_some());
+        let (own, other) = if service.is_some_and(|service| service.is_ipv6()) {
+            (port.link_local?.into(), Some(SPOOFED_IPV6_SOURCE.into()))
+        } else {
+            let own = IpAddr::V4(port.ipv4?);
+            let nodes = targets.nodes.values().filter_map(|links| links.get(link)).map(|address| address.ip);
+            let gateways = targets.gateways.get(link).into_iter().flatten().copied();
+            (own, nodes.chain(gateways).find(|ip| ip.is_ipv4() && *ip != own && *ip != peer.ip))
+        };
+        // Stay below the kernel's ephemeral port range.
+        let client = SocketAddr::new(own, 1_024 + (seed % 30_000) as u16);
         Some(Trial {
             link: link.clone(),
             port: *port,
             peer: *peer,
             client,
-            other: if now >= self.sources_at { others.next() } else { None },
+            other: other.filter(|_| now >= self.sources_at),
             service,
             step: TrialStage::InUdp,
             nonces: Vec::new(),
@@ -328,7 +335,7 @@ impl Trial {
             TrialStage::InFrame | TrialStage::InFrameAlone => Some(Transport::Frame),
             TrialStage::Syn => segment(self.client, SYN),
             TrialStage::Ack => segment(self.client, ACK),
-            TrialStage::SpoofedSyn => segment(SocketAddrV4::new(self.other?, self.client.port()), SYN),
+            TrialStage::SpoofedSyn => segment(SocketAddr::new(self.other?, self.client.port()), SYN),
         }
     }
 }
@@ -348,13 +355,6 @@ fn neighbour<'t>(targets: &'t ProbeTargets, link: &str, port: &OwnPort, skipped:
         addresses.filter(|address| address.ip.is_ipv4() && !address.is_routed && port.ipv4.is_some()).collect();
     ring.sort_unstable_by_key(|address| distance(address.mac));
     ring.get(skipped % ring.len().max(1)).copied()
-}
-
-fn v4(ip: IpAddr) -> Option<Ipv4Addr> {
-    match ip {
-        IpAddr::V4(ip) => Some(ip),
-        IpAddr::V6(_) => None,
-    }
 }
 
 #[cfg(test)]
