@@ -6,6 +6,8 @@
 /// These packets have a dedicated EtherType or, in a tunnel, a dedicated IP protocol number. Their IP version field
 /// carries the address family and the state of the search for the flow's node ([`crate::steering::Route::state`]).
 pub mod wire {
+    use crate::packet::ip;
+
     /// EtherType of a packet that is forwarded after a flow miss (IEEE 802 Local Experimental EtherType 1), in network
     /// byte order.
     pub const ETHER_TYPE_HANDOVER: u16 = 0x88B5_u16.to_be();
@@ -18,6 +20,14 @@ pub mod wire {
     pub const PROTOCOL_HANDOVER: u8 = 253;
     /// The IP protocol number that replaces [`ETHER_TYPE_NEW_FLOW`] in a tunnel.
     pub const PROTOCOL_NEW_FLOW: u8 = 254;
+
+    /// Returns whether tunnels between nodes use an IP protocol number: 4, 41, 253 or 254. The reserved number 255
+    /// matches too.
+    #[inline(always)]
+    #[must_use]
+    pub const fn is_tunnel_protocol(protocol: u8) -> bool {
+        protocol == ip::IPV4_IN_IP || protocol == ip::IPV6_IN_IP || protocol >= PROTOCOL_HANDOVER
+    }
 
     /// The inner protocol number of a liveness message in a UDP tunnel.
     pub const PROTOCOL_LIVENESS: u8 = 255;

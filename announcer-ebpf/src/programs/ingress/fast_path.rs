@@ -41,12 +41,6 @@ use crate::{
 /// A return value indicating that the packet must take the slow path.
 pub(crate) const SLOW_PATH: i32 = i32::MIN;
 
-/// Returns whether an IP protocol number is one that tunnels between nodes use: 4, 41, 253 or 254.
-#[inline(always)]
-const fn maybe_tunnel(protocol: u8) -> bool {
-    protocol == ip::IPV4_IN_IP || protocol == ip::IPV6_IN_IP || protocol >= wire::PROTOCOL_HANDOVER
-}
-
 /// Returns whether an IPv4 UDP packet is addressed to the tunnel port.
 #[inline(always)]
 fn is_to_tunnel_port(tables_header: *const TablesHeader, frame: PacketPointer) -> bool {
@@ -75,7 +69,7 @@ pub(crate) fn packet<H: Hook, const V6: bool>(hook: H, frame: PacketPointer) -> 
     let l4_offset = if V6 { ipv6::LEN } else { ipv4::MIN_LEN };
     if !maybe_vip(tables_header, addr_hash) {
         // A neighbour solicitation for a VIP is sent to a multicast address, not to the VIP.
-        if maybe_tunnel(protocol)
+        if wire::is_tunnel_protocol(protocol)
             || (V6 && protocol == ip::ICMPV6)
             || (!V6 && protocol == ip::UDP && is_to_tunnel_port(tables_header, frame))
             || (protocol == ip::UDP && is_to_bfd_port(tables_header, frame, ethernet::LEN + l4_offset))

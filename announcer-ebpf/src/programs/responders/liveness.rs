@@ -199,7 +199,7 @@ pub(crate) fn take_out_of_tunnel<H: Hook>(hook: H) -> bool {
         let outer = frame.part(ethernet::LEN);
         let inner = outer.part(ipv4::MIN_LEN);
         let udp = inner.part(ipv4::MIN_LEN);
-        if outer.load::<u8>(ipv4::PROTOCOL) != ip::IPV4_IN_IP
+        if !wire::is_tunnel_protocol(outer.load(ipv4::PROTOCOL))
             || frame.load::<u16>(ethernet::ETHER_TYPE) != ethernet::IPV4
             || outer.load::<u64>(ipv4::SOURCE) != inner.load::<u64>(ipv4::SOURCE)
             || outer.load::<u32>(ipv4::DESTINATION) != (*link(tables_header)).v4.as_v4()

@@ -332,7 +332,7 @@ impl FailureDetector {
                 let port = self.targets.links.get(&path.link)?;
                 Some(self.outbox.send_probe(&path.link, port, &(&path.reach).into(), transport))
             };
-            if check.tick(self.now, interval, direct, send) {
+            if check.tick(self.now, interval, direct, &self.targets.tunnel_protocols, send) {
                 self.changed.get_or_insert(self.now);
             }
         }

@@ -73,10 +73,10 @@ pub fn in_udp(frame: &[u8], from: Ipv4Addr, to: Ipv4Addr, port: u16) -> Vec<u8> 
 }
 
 /// Encapsulates the IPv4 packet of a frame in IP-in-IP (RFC 2003), and pads the outer packet to at least `len` bytes.
-pub fn in_ip(frame: &[u8], from: Ipv4Addr, to: Ipv4Addr, len: u16) -> Vec<u8> {
+pub fn in_ip(frame: &[u8], from: Ipv4Addr, to: Ipv4Addr, protocol: u8, len: u16) -> Vec<u8> {
     let (header, inner) = frame.split_at(ethernet::LEN);
     let padding = vec![0; usize::from(len).saturating_sub(20 + inner.len())];
-    [header, &ipv4_header(from, to, ip::IPV4_IN_IP, inner.len() + padding.len()), inner, &padding].concat()
+    [header, &ipv4_header(from, to, protocol, inner.len() + padding.len()), inner, &padding].concat()
 }
 
 /// A synthetic TCP SYN or ACK from a client to a Service, with a liveness message as its payload (see

@@ -28,8 +28,8 @@ pub(super) enum Transport {
     Frame,
     /// Over UDP if both ends have an IPv4 address, otherwise in a raw frame.
     Udp,
-    /// Over UDP inside an IP-in-IP packet, which is padded to `len` bytes.
-    IpInIp { len: u16 },
+    /// Over UDP inside an IP-in-IP packet with this protocol number, which is padded to `len` bytes.
+    IpInIp { protocol: u8, len: u16 },
     /// Inside a synthetic client TCP segment to a Service.
     Segment(ClientSegment),
 }
@@ -101,9 +101,9 @@ impl Outbox {
             (Transport::Udp, Some(from), IpAddr::V4(ip)) => {
                 self.push(link, FrameKind::DatapathByUdp, frames::in_udp(&frame, from, ip, self.tunnel_port));
             }
-            (Transport::IpInIp { len }, Some(from), IpAddr::V4(ip)) => {
+            (Transport::IpInIp { protocol, len }, Some(from), IpAddr::V4(ip)) => {
                 let frame = frames::in_udp(&frame, from, ip, self.tunnel_port);
-                self.push(link, FrameKind::DatapathByUdp, frames::in_ip(&frame, from, ip, len));
+                self.push(link, FrameKind::DatapathByUdp, frames::in_ip(&frame, from, ip, protocol, len));
             }
             // The reply arrives over UDP.
             (Transport::Segment(segment), ..) => self.push(link, FrameKind::DatapathByUdp, segment.around(&frame)),

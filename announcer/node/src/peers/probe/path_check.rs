@@ -11,20 +11,23 @@
 //! | Unverified | Failed | The path misses [`MAX_MISSES`] rounds in a row. |
 //! | Verified | Interrupted | The path misses [`MAX_MISSES`] rounds in a row. |
 //!
-//! Padded probes measure the path MTU of a tunnel in the same rounds, without depending on ICMP (RFC 8899).
+//! A tunnel delivers only if it passes every IP protocol that the datapath would use. Because both nodes send all of
+//! them, the probes also open stateful firewalls. Padded probes measure the path MTU of a tunnel in the same
+//! rounds, without depending on ICMP (RFC 8899).
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
 use announcer_core::state::{Moment, Path, PathResult, PathState};
+use announcer_ebpf::handover::wire;
 
 use super::outbox::Transport;
 
 /// Time to wait for the replies of a round. While a result is in doubt, the next round follows immediately.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(200);
-/// Time for which a late reply still counts.
+/// Time for which a late reply still counts, and for which a round without any reply stays open.
 const MAX_RTT: Duration = Duration::from_secs(1);
 /// Number of consecutive misses after which a path, or a packet size, counts as failed.
 const MAX_MISSES: u32 = 10;
@@ -60,8 +63,12 @@ struct Probe {
 struct CheckedPath {
     result: PathResult,
     link_mtu: u16,
-    /// The length of the largest probe that the path has delivered in the current round; 0 for one without padding.
-    delivered: Option<u16>,
+    /// The IP protocols of the current round that the tunnel has not passed yet.
+    missing: BTreeSet<u8>,
+    /// The length of the largest answered probe of the current round; 0 for one without padding.
+    largest: u16,
+    /// Whether the path has delivered in the current round.
+    has_delivered: bool,
     misses: u32,
     /// Number of consecutive rounds in which the path has delivered a probe.
     hits: u32,
@@ -98,26 +105,37 @@ impl PathCheck {
         let position = self.pending.iter().position(|probe| probe.nonce == nonce);
         let Some(probe) = position.and_then(|at| self.pending.remove(at)) else { return false };
         self.has_answered = self.has_answered.map(|_| true);
-        let len = match probe.transport {
-            Transport::IpInIp { len } => len,
+        let Some(checked) = self.paths.get_mut(&probe.path) else { return false };
+        match probe.transport {
+            Transport::IpInIp { protocol, len } => {
+                checked.missing.remove(&protocol);
+                checked.largest = checked.largest.max(len);
+            }
             // This probe only shows that the peer is alive.
             _ if probe.path.reach.remote => return false,
-            _ => 0,
-        };
-        self.paths.get_mut(&probe.path).is_some_and(|checked| checked.on_delivered(len))
+            _ => {}
+        }
+        checked.missing.is_empty() && checked.on_delivered()
     }
 
     /// Ends the current round or starts the next, if either is due. Returns whether a result has changed.
     ///
-    /// `direct` is the transport of packets to a node on the same segment. `send` returns the nonce of the probe.
+    /// `direct` is the transport of packets to a node on the same segment, and `protocols` are the IP protocols of
+    /// tunnelled requests. `send` returns the nonce of the probe.
     pub(super) fn tick(
         &mut self,
         now: Moment,
         interval: Duration,
         direct: Transport,
+        protocols: &BTreeSet<u8>,
         mut send: impl FnMut(&Path, Transport) -> Option<u64>,
     ) -> bool {
         if now < self.due {
+            return false;
+        }
+        let may_be_answered = self.pending.back().is_some_and(|probe| now.since(probe.sent_at) < MAX_RTT);
+        if self.has_answered == Some(false) && may_be_answered {
+            self.due = Moment(now.0 + ROUND_TIMEOUT);
             return false;
         }
         let mut has_changed = false;
@@ -126,15 +144,17 @@ impl PathCheck {
                 has_changed |= checked.end_round(path.reach.remote);
             }
             if !has_answered || !self.paths.values().any(CheckedPath::is_in_doubt) {
-                self.due = Moment(now.0 + interval);
+                self.due = Moment(now.0 + if has_answered { interval } else { interval.saturating_sub(MAX_RTT) });
                 return has_changed;
             }
         }
         self.pending.retain(|probe| now.since(probe.sent_at) < MAX_RTT);
         self.rounds = self.rounds.wrapping_add(1);
         for (path, checked) in &mut self.paths {
-            checked.delivered = None;
-            for transport in if path.reach.remote { checked.tunnel_probes(self.rounds) } else { vec![direct] } {
+            (checked.largest, checked.has_delivered) = (0, false);
+            for transport in
+                if path.reach.remote { checked.start_tunnel_round(self.rounds, protocols) } else { vec![direct] }
+            {
                 let probe = |nonce| Probe { nonce, sent_at: now, path: path.clone(), transport };
                 self.pending.extend(send(path, transport).map(probe));
             }
@@ -154,26 +174,29 @@ impl CheckedPath {
     }
 
     /// Returns the probes of one round through a tunnel. The first is plain UDP, which shows whether the peer is alive.
-    fn tunnel_probes(&self, round: u32) -> Vec<Transport> {
-        let mut lens = vec![0, self.mtu()];
+    fn start_tunnel_round(&mut self, round: u32, protocols: &BTreeSet<u8>) -> Vec<Transport> {
+        self.missing = protocols.iter().copied().chain([wire::PROTOCOL_HANDOVER, wire::PROTOCOL_NEW_FLOW]).collect();
+        let mut lens = vec![self.mtu()];
         if self.mtu_misses >= MAX_MISSES - 1 || self.result.mtu.is_some() && round.is_multiple_of(RAISE_MTU_ROUNDS) {
-            lens = [0, self.link_mtu]
+            lens = [self.link_mtu]
                 .into_iter()
                 .chain(MTU_PLATEAUS.into_iter().filter(|len| *len < self.link_mtu))
                 .collect();
         }
-        [Transport::Udp].into_iter().chain(lens.into_iter().map(|len| Transport::IpInIp { len })).collect()
+        let plain = self.missing.iter().map(|&protocol| Transport::IpInIp { protocol, len: 0 });
+        let padded = lens.into_iter().map(|len| Transport::IpInIp { protocol: wire::PROTOCOL_HANDOVER, len });
+        [Transport::Udp].into_iter().chain(plain).chain(padded).collect()
     }
 
     /// Records a delivered probe. Returns whether the result has changed.
-    fn on_delivered(&mut self, len: u16) -> bool {
-        let before = self.result;
+    fn on_delivered(&mut self) -> bool {
+        let (before, len) = (self.result, self.largest);
         self.misses = 0;
-        self.hits = self.hits.saturating_add(self.delivered.is_none().into());
+        self.hits = self.hits.saturating_add((!self.has_delivered).into());
         if before.state != PathState::Interrupted || self.hits >= RECOVERY_ROUNDS {
             self.result.state = PathState::Verified;
         }
-        self.delivered = self.delivered.max(Some(len));
+        self.has_delivered = true;
         if len >= self.mtu() {
             (self.result.mtu, self.mtu_misses) = ((len < self.link_mtu).then_some(len), 0);
         }
@@ -183,7 +206,7 @@ impl CheckedPath {
     /// Evaluates a round in which the peer has answered. Returns whether the result has changed.
     fn end_round(&mut self, is_tunnel: bool) -> bool {
         let before = self.result;
-        match self.delivered {
+        match self.has_delivered.then_some(self.largest) {
             None => {
                 (self.misses, self.hits, self.mtu_misses) = (self.misses.saturating_add(1), 0, 0);
                 if self.misses == MAX_MISSES {
@@ -215,6 +238,9 @@ mod tests {
         check: PathCheck,
         now: Moment,
         sent: u64,
+        rtt: Duration,
+        /// The nonces of the replies in flight, with their arrival times.
+        answers: Vec<(Duration, u64)>,
     }
 
     impl Network {
@@ -226,13 +252,12 @@ mod tests {
             };
             self.check.set_paths(&[path("eth0", false), path("eth1", true)].into(), self.now);
             for _ in 0..seconds * 10 {
-                let mut answers = Vec::new();
-                self.check.tick(self.now, Duration::from_secs(2), Transport::Frame, |_, transport| {
+                self.check.tick(self.now, Duration::from_secs(2), Transport::Frame, &[4, 41].into(), |_, transport| {
                     self.sent += 1;
-                    answers.extend(delivers(transport).then_some(self.sent));
+                    self.answers.extend(delivers(transport).then_some((self.now.0 + self.rtt, self.sent)));
                     Some(self.sent)
                 });
-                for nonce in answers {
+                for (_, nonce) in self.answers.extract_if(.., |(arrival, _)| *arrival <= self.now.0) {
                     self.check.on_answer(nonce);
                 }
                 self.now.0 += Duration::from_millis(100);
@@ -259,9 +284,18 @@ mod tests {
         assert_eq!(network.run(5, only_udp), [(Interrupted, None); 2]);
         let before = network.sent;
         network.run(100, only_udp);
-        assert!(network.sent - before <= 4 * 50, "failed paths must be probed at the long interval");
+        assert!(network.sent - before <= 7 * 50, "failed paths must be probed at the long interval");
         assert_eq!(network.run(3, |_| true), [(Interrupted, None); 2]);
         assert_eq!(network.run(5, |_| true), [(Verified, None); 2]);
+    }
+
+    #[test]
+    fn tunnel_fails_if_one_protocol_is_filtered_at_any_rtt() {
+        for (filtered, rtt_ms) in [(4, 0), (41, 0), (253, 300), (254, 700)] {
+            let mut network = Network { rtt: Duration::from_millis(rtt_ms), ..Network::default() };
+            let passes = |transport| !matches!(transport, Transport::IpInIp { protocol, .. } if protocol == filtered);
+            assert_eq!(network.run(15, passes), [(Verified, None), (Failed, None)], "{filtered}");
+        }
     }
 
     #[test]
@@ -269,7 +303,7 @@ mod tests {
         let mut network = Network::default();
         for (limit, seconds, expected) in [(1_430, 3, Some(1_420)), (1_280, 5, Some(1_280)), (1_500, 70, None)] {
             let results =
-                network.run(seconds, |transport| !matches!(transport, Transport::IpInIp { len } if len > limit));
+                network.run(seconds, |transport| !matches!(transport, Transport::IpInIp { len, .. } if len > limit));
             assert_eq!(results, [(Verified, None), (Verified, expected)]);
         }
     }

@@ -9,7 +9,7 @@ use announcer_core::{
     forwarding::{Forwarding, Frontend},
     state::{ClusterState, NodeName, Path, PathState, Protocol, Reach},
 };
-use announcer_ebpf::packet::transport::SYN;
+use announcer_ebpf::packet::{ip, transport::SYN};
 
 use super::{Failover, OwnPort, PeerAddress, ProbeTargets, frames::ClientSegment};
 
@@ -39,6 +39,7 @@ impl ProbeTargets {
         let gateways = state.host.next_hops.iter().map(|(link, hops)| (link.clone(), hops.keys().copied().collect()));
         // Cilium would intercept the firewall detection packets.
         let services = if cilium_first { Vec::new() } else { services_to_try(forwarding.services.keys()) };
+        let tunnel_protocol = |vip: &IpAddr| if vip.is_ipv4() { ip::IPV4_IN_IP } else { ip::IPV6_IN_IP };
         Self {
             services,
             stalled_handshake: stalled_handshake
@@ -49,6 +50,7 @@ impl ProbeTargets {
             uses_tunnels: forwarding.uses_tunnels,
             nodes,
             paths: paths_to_verify(state, forwarding, &links),
+            tunnel_protocols: forwarding.vips.keys().map(tunnel_protocol).collect(),
             states: Self::states_of(state, forwarding),
             gateways: gateways.collect(),
             failovers,

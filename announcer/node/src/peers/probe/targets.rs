@@ -39,6 +39,8 @@ pub struct ProbeTargets {
     pub nodes: BTreeMap<NodeName, BTreeMap<String, PeerAddress>>,
     /// The paths to verify for each node, each with the MTU of its interface in bytes.
     pub paths: BTreeMap<NodeName, BTreeMap<Path, u16>>,
+    /// The IP protocols with which requests to the current VIPs are tunnelled.
+    pub tunnel_protocols: BTreeSet<u8>,
     /// The gateways on each local interface. A reply from one shows that the interface works.
     pub gateways: BTreeMap<String, BTreeSet<IpAddr>>,
     /// The VIPs that this node has taken over. The failure detector sends requests to each VIP's previous leader until
@@ -79,6 +81,7 @@ impl fmt::Debug for ProbeTargets {
             .field("links", &self.links)
             .field("nodes", &self.nodes)
             .field("paths", &self.paths)
+            .field("tunnel_protocols", &self.tunnel_protocols)
             .field("gateways", &self.gateways)
             .field("failovers", &self.failovers)
             .field("states", &self.states)
