@@ -35,12 +35,12 @@ pub mod wire {
     /// Encapsulation overhead of a UDP tunnel in bytes: IPv4 and UDP headers, [`TUNNEL_MARK`], the inner protocol
     /// number, and two zero bytes.
     pub const UDP_TUNNEL_LEN: usize = 32;
-    /// TTL of UDP tunnel packets. Tunnel packets are never routed, so a lower TTL means that the sender is not a node
-    /// on this L2 segment (GTSM, RFC 5082).
+    /// The TTL with which nodes send IPv4 tunnel packets. A lower TTL means that the sender is not a node on this L2
+    /// segment (GTSM, RFC 5082).
     ///
     /// The TTL check keeps pods from sending tunnel packets. A pod's datagram has its node's MAC address and often its
     /// node's IP address, but the node has routed it and therefore decremented its TTL.
-    pub const UDP_TUNNEL_TTL: u8 = 255;
+    pub const TUNNEL_TTL: u8 = 255;
     /// The first payload byte of a UDP tunnel packet. It distinguishes tunnelled packets from datagrams between agents,
     /// which begin with a version number.
     pub const TUNNEL_MARK: u8 = 0xA4;

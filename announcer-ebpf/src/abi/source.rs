@@ -30,8 +30,8 @@ pub struct SourceEntry {
 pub enum SourceKind {
     Node = 1,
     Pod = 2,
-    /// A node on the same L2 segment as this node. An IP-in-IP packet from such a node always carries a reply, never a
-    /// client request.
+    /// A node on the same L2 segment as this node. A request in IP-in-IP from such a node must have the TTL
+    /// [`TUNNEL_TTL`](crate::handover::wire::TUNNEL_TTL).
     Neighbour = 3,
     /// A router whose BFD control packets this node answers. Client traffic may also use this source address.
     Router = 4,

@@ -65,7 +65,8 @@ fn protocol(inner: &Packet) -> u8 {
 /// Encapsulates a packet for the tunnel between two nodes.
 fn tunnel(lan: &Lan, macs: (Mac, Mac), nodes: (usize, usize), inner: &Packet, protocol: u8) -> Packet {
     let ends = ((macs.0, lan.nodes[nodes.0]), (macs.1, lan.nodes[nodes.1]));
-    Packet::other(ends.0, ends.1, protocol).own().payload(&inner.bytes()[14..])
+    let ttl = if lan.vip.is_ipv4() { 255 } else { 64 };
+    Packet::other(ends.0, ends.1, protocol).own().ttl(ttl).payload(&inner.bytes()[14..])
 }
 
 /// Expects the datapath to encapsulate `packet` and transmit it as `frame`. The VIP's byte counter must grow by the
@@ -109,8 +110,8 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         Row::new("peer's tunnel packet is decapsulated and delivered", here)
             .ingress(come(&syn, protocol(&syn)), delivered(DeliveredNew, lan.at_pod(by_router(&syn), 0))),
         Row::new("tunnel packet from non-peer address is passed to the stack", here).ingress(stranger, pass(NotOurs)),
-        Row::new("tunnel packet from node on same L2 segment is not decapsulated", here)
-            .ingress(tunnel(lan, (NODE_MACS[2], OWN), (2, 0), &syn, protocol(&syn)), pass(NotOurs)),
+        Row::new("routed tunnel packet from node on same L2 segment is not decapsulated", here)
+            .ingress(tunnel(lan, (NODE_MACS[2], OWN), (2, 0), &syn, protocol(&syn)).ttl(254), pass(NotOurs)),
         Row::new("peer's tunnel packet to non-VIP address is passed to the stack", here)
             .ingress(come(&others, protocol(&others)), pass(NotOurs)),
         Row::new("packet redirected by another node through IP-in-IP tunnel is delivered to pod", here)
@@ -222,7 +223,7 @@ pub fn replies(lan: &'static Lan) -> Vec<Row> {
     let by_vip = reply.clone().source(lan.vip, PORT);
     let back = tunnel(lan, (OWN, ROUTER), (0, 1), &by_vip, protocol(&by_vip));
     let come = tunnel(lan, (ROUTER, OWN), (1, 0), &by_vip, protocol(&by_vip));
-    let of_neighbour = tunnel(lan, (NODE_MACS[2], OWN), (2, 0), &by_vip, protocol(&by_vip));
+    let of_neighbour = tunnel(lan, (NODE_MACS[2], OWN), (2, 0), &by_vip, protocol(&by_vip)).ttl(254);
     let through_leader = |rig: &mut Rig| {
         answering(rig)?;
         remote(rig)?;

@@ -220,7 +220,7 @@ pub(crate) fn encapsulate<H: Hook>(
             ipv6::write(ip, from, to, protocol, len);
         } else {
             frame.store(ethernet::ETHER_TYPE, ethernet::IPV4);
-            ipv4::write(ip, from.as_v4(), to.as_v4(), (ip::DEFAULT_TTL, protocol), len);
+            ipv4::write(ip, from.as_v4(), to.as_v4(), (wire::TUNNEL_TTL, protocol), len);
         }
     }
     true
@@ -266,7 +266,7 @@ pub(crate) unsafe fn write_udp_tunnel(ip: PacketPointer, addr: (u32, u32), port:
     let len = len + (wire::UDP_TUNNEL_LEN - ipv4::MIN_LEN) as u32;
     // SAFETY: guaranteed by the caller.
     unsafe {
-        ipv4::write(ip, addr.0, addr.1, (wire::UDP_TUNNEL_TTL, ip::UDP), len);
+        ipv4::write(ip, addr.0, addr.1, (wire::TUNNEL_TTL, ip::UDP), len);
         let udp = ip.part(ipv4::MIN_LEN);
         udp.store(0, port | port << 16);
         // No checksum, as is usual for tunnels: the packet has its own.

@@ -69,7 +69,7 @@ pub(crate) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> u32 {
             if protocol == wire::PROTOCOL_LIVENESS {
                 return next::LIVENESS;
             }
-            if outer.load::<u8>(ipv4::TTL) != wire::UDP_TUNNEL_TTL {
+            if outer.load::<u8>(ipv4::TTL) != wire::TUNNEL_TTL {
                 return NOT_OURS;
             }
             (protocol, wire::UDP_TUNNEL_LEN)
@@ -107,10 +107,11 @@ pub(crate) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> u32 {
             (*peer).node
         } else {
             let Some(peer) = find_source(from) else { return NOT_OURS };
-            // Nodes on the same segment do not use IP-in-IP, so such a packet with their address is spoofed. The
+            // A routed packet with the address of a node on the same segment comes from a pod or is spoofed. The
             // exception is a reply that returns through a leader that has moved to the sender's segment.
             let may_return = is_reply && (*tables_header).runtime.policy & POLICY_REPLY_BY_LEADER != 0;
-            if !may_return && peer.kind == SourceKind::Neighbour as u16 {
+            let is_routed = || outer_v6 || outer.load::<u8>(ipv4::TTL) != wire::TUNNEL_TTL;
+            if !may_return && peer.kind == SourceKind::Neighbour as u16 && is_routed() {
                 return NOT_OURS;
             }
             peer.node

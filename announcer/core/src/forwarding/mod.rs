@@ -407,8 +407,8 @@ impl Planner {
         let addresses = addresses.map(|(name, ip)| (name, ip, SourceKind::Node));
         let links = state.membership.heartbeats().iter().flat_map(|(name, heartbeat)| {
             heartbeat.report.links.iter().flat_map(move |link| {
-                let is_tunnelled = plan.nodes.get(name.as_str()).is_some_and(ForwardingNode::is_tunnelled_neighbour);
-                let kind = if candidate_paths::is_neighbour(state, link) && !is_tunnelled {
+                let is_routed = plan.nodes.get(name.as_str()).is_some_and(ForwardingNode::is_routed_neighbour);
+                let kind = if candidate_paths::is_neighbour(state, link) && !is_routed {
                     SourceKind::Neighbour
                 } else {
                     SourceKind::Node

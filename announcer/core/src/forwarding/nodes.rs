@@ -79,6 +79,12 @@ impl ForwardingNode {
         direct.any(|path| self.links.get(&path.link).is_some_and(|best| best.remote))
     }
 
+    /// Whether the node is a [tunnelled neighbour](Self::is_tunnelled_neighbour) whose packets may pass a router.
+    pub(super) fn is_routed_neighbour(&self) -> bool {
+        self.is_tunnelled_neighbour()
+            && self.links.iter().any(|(link, best)| best.remote && !self.result(link).is_bridged)
+    }
+
     /// Whether the node is verified by more than the failure detector's probes. These cover a sole direct path.
     #[must_use]
     pub fn needs_path_probes(&self) -> bool {

@@ -83,4 +83,6 @@ pub struct PathResult {
     pub state: PathState,
     /// The path MTU of a tunnel in bytes, including its header. `None` unless it is smaller than the interface's MTU.
     pub mtu: Option<u16>,
+    /// Whether the path is a tunnel whose packets pass no router.
+    pub is_bridged: bool,
 }

@@ -22,7 +22,7 @@ fn route(state: &mut ClusterState, to: &str, link: &str, mac: Mac) -> Reach {
 }
 
 fn probed(cluster: &mut ClusterState, reach: Reach, state: PathState) {
-    cluster.host.paths.insert(Path { link: "eth0".to_owned(), reach }, PathResult { state, mtu: None });
+    cluster.host.paths.insert(Path { link: "eth0".to_owned(), reach }, PathResult { state, ..PathResult::default() });
 }
 
 fn direct(node: u8) -> Reach {
@@ -64,6 +64,9 @@ fn mac_from_neighbour_table_is_used_only_if_it_alone_delivers_probes() {
         assert_eq!((plan.nodes["n2"].links["eth0"], plan.sources[&net("10.25.0.2/32")].kind), (expected, source));
         assert_eq!(plan.reported_paths().tunnelled.contains("n2"), expected.remote);
     }
+    // Through a bridge, the TTL tells the peer's packets from those of its pods.
+    state.host.paths.values_mut().for_each(|result| result.is_bridged = true);
+    assert_eq!(plan(&state, &election).sources[&net("10.25.0.2/32")].kind, SourceKind::Neighbour);
 }
 
 #[test]

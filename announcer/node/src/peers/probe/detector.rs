@@ -239,7 +239,7 @@ impl FailureDetector {
             return Some(());
         }
         let check = self.path_checks.values_mut().find(|check| check.is_pending(frame.message.nonce))?;
-        if check.on_answer(frame.message.nonce) {
+        if check.on_answer(frame.message.nonce, frame.was_bridged) {
             self.changed.get_or_insert(self.now);
         }
         Some(())

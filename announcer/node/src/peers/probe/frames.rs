@@ -8,7 +8,7 @@ use announcer_ebpf::{
     abi::Addr,
     handover::wire,
     packet::{
-        ethernet, ip,
+        ethernet, ip, ipv4,
         liveness::{self, LivenessMessage},
         transport,
     },
@@ -40,6 +40,8 @@ pub struct Frame {
     pub message: LivenessMessage,
     /// Whether this is the reply to a [`ClientSegment`] that arrived with another source than it was sent with.
     pub was_translated: bool,
+    /// Whether this is a reply over UDP that has passed no router.
+    pub was_bridged: bool,
     tag: u64,
 }
 
@@ -133,7 +135,9 @@ pub(super) fn transport_checksum(from: &[u8], to: &[u8], protocol: u8, message: 
 
 fn ipv4_header(from: Ipv4Addr, to: Ipv4Addr, protocol: u8, content: usize) -> Vec<u8> {
     let length = (20 + content as u16).to_be_bytes();
-    let mut ip = [&[0x45, 0][..], &length, &[0, 0, 0x40, 0, 64, protocol, 0, 0], &from.octets(), &to.octets()].concat();
+    let mut ip =
+        [&[0x45, 0][..], &length, &[0, 0, 0x40, 0, ip::DEFAULT_TTL, protocol, 0, 0], &from.octets(), &to.octets()]
+            .concat();
     let sum = checksum::of(&ip);
     ip[10..12].copy_from_slice(&sum.to_ne_bytes());
     ip
@@ -143,6 +147,7 @@ fn ipv4_header(from: Ipv4Addr, to: Ipv4Addr, protocol: u8, content: usize) -> Ve
 pub fn read(frame: &[u8]) -> Option<Frame> {
     let (header, content) = frame.split_at_checked(ethernet::LEN)?;
     let was_translated = header[ethernet::ETHER_TYPE..] == IPV4 && content.get(30) == Some(&wire::SOURCE_TRANSLATED);
+    let was_bridged = header[ethernet::ETHER_TYPE..] == IPV4 && content.get(ipv4::TTL) == Some(&ip::DEFAULT_TTL);
     let content = match header[ethernet::ETHER_TYPE..].try_into() {
         Ok(IPV4) if content.get(28..30)? == [wire::TUNNEL_MARK, wire::PROTOCOL_LIVENESS] => {
             content.get(wire::UDP_TUNNEL_LEN..)?
@@ -161,7 +166,7 @@ pub fn read(frame: &[u8]) -> Option<Frame> {
     }
     let vip = Addr { high: word(2), low: word(3) };
     let message = LivenessMessage { kind, silence: (first >> 32) as u32, nonce: word(1), vip, term: word(4) };
-    Some(Frame { from: mac(&header[6..])?, to: mac(header)?, message, was_translated, tag: word(5) })
+    Some(Frame { from: mac(&header[6..])?, to: mac(header)?, message, was_translated, was_bridged, tag: word(5) })
 }
 
 /// Reads a MAC address from the first six bytes of `bytes`. Returns `None` if there are fewer.

@@ -101,7 +101,7 @@ impl PathCheck {
     }
 
     /// Handles an authenticated reply. Returns whether a result has changed.
-    pub(super) fn on_answer(&mut self, nonce: u64) -> bool {
+    pub(super) fn on_answer(&mut self, nonce: u64, was_bridged: bool) -> bool {
         let position = self.pending.iter().position(|probe| probe.nonce == nonce);
         let Some(probe) = position.and_then(|at| self.pending.remove(at)) else { return false };
         self.has_answered = self.has_answered.map(|_| true);
@@ -115,7 +115,7 @@ impl PathCheck {
             _ if probe.path.reach.remote => return false,
             _ => {}
         }
-        checked.missing.is_empty() && checked.on_delivered()
+        checked.missing.is_empty() && checked.on_delivered(probe.path.reach.remote && was_bridged)
     }
 
     /// Ends the current round or starts the next, if either is due. Returns whether a result has changed.
@@ -189,9 +189,9 @@ impl CheckedPath {
     }
 
     /// Records a delivered probe. Returns whether the result has changed.
-    fn on_delivered(&mut self) -> bool {
+    fn on_delivered(&mut self, is_bridged: bool) -> bool {
         let (before, len) = (self.result, self.largest);
-        self.misses = 0;
+        (self.misses, self.result.is_bridged) = (0, is_bridged);
         self.hits = self.hits.saturating_add((!self.has_delivered).into());
         if before.state != PathState::Interrupted || self.hits >= RECOVERY_ROUNDS {
             self.result.state = PathState::Verified;
@@ -258,7 +258,7 @@ mod tests {
                     Some(self.sent)
                 });
                 for (_, nonce) in self.answers.extract_if(.., |(arrival, _)| *arrival <= self.now.0) {
-                    self.check.on_answer(nonce);
+                    self.check.on_answer(nonce, false);
                 }
                 self.now.0 += Duration::from_millis(100);
             }

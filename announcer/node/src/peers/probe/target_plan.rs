@@ -164,7 +164,10 @@ mod tests {
         for (link, address, remote, state) in paths {
             links.insert((*link).to_owned(), port);
             let reach = Reach { mac: Mac::default(), address: address.parse().unwrap(), remote: *remote };
-            node.candidates.insert(Path { link: (*link).to_owned(), reach }, PathResult { state: *state, mtu: None });
+            node.candidates.insert(
+                Path { link: (*link).to_owned(), reach },
+                PathResult { state: *state, ..PathResult::default() },
+            );
             node.links.insert((*link).to_owned(), reach);
         }
         let mut forwarding = Forwarding::default();
