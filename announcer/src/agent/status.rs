@@ -87,6 +87,7 @@ impl Inspector<'_> {
                     ip_in_ip: reach.remote,
                     state: if is_alive && !node.needs_path_probes() { PathState::Verified } else { result.state },
                     mtu: result.mtu,
+                    unrouted_families: node.unrouted_families.clone(),
                     detour_for: detours.map(|(from, _)| from.clone()).collect(),
                 });
             }

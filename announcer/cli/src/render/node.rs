@@ -69,7 +69,9 @@ pub fn node(status: &LocalNode) -> String {
                 path.interface.clone(),
                 path.next_hop.to_string(),
                 path.mtu.map_or_else(|| kind.to_owned(), |mtu| format!("{kind}, MTU {mtu}")),
-                path.state.to_string(),
+                path.unrouted_families
+                    .iter()
+                    .fold(path.state.to_string(), |state, family| format!("{state}, no {family} default route")),
                 list(&path.detour_for),
             ]);
         }

@@ -38,7 +38,7 @@ pub struct ForwardingNode {
     pub relays_replies: bool,
     /// The subnets of the interfaces with a usable direct path to the node.
     pub shared_subnets: Vec<IpNet>,
-    /// The IP families in which other nodes have a default gateway, but this one has none. It cannot reply to clients
+    /// The IP families in which other nodes have a default route, but this one has none. It cannot reply to clients
     /// behind a router.
     pub unrouted_families: BTreeSet<Family>,
 }
@@ -144,8 +144,8 @@ fn best_path(paths: &[(Path, PathResult)], was_tunnelled: bool) -> Option<&(Path
 pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeName, ForwardingNode> {
     let reports = state.membership.heartbeats().iter().map(|(name, heartbeat)| (name, &heartbeat.report));
     let is_alive = |name: &str| election.node_states.get(name).is_none_or(|state| state.is_responding());
-    let routed: BTreeSet<Family> =
-        reports.clone().filter(|(name, _)| is_alive(name)).flat_map(|(_, report)| routed_families(report)).collect();
+    let living = reports.clone().filter(|(name, _)| is_alive(name));
+    let routed: BTreeSet<Family> = living.filter_map(|(_, report)| report.routed_families.clone()).flatten().collect();
     let entry_links = entry_links(state);
     let node = |name: &String, report: &NodeReport| {
         let me = *name == state.node_name;
@@ -156,8 +156,10 @@ pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeN
             relays_replies: report.paths.as_ref().is_some_and(|paths| paths.detoured.contains(&state.node_name)),
             ..ForwardingNode::default()
         };
-        if report.ready {
-            node.unrouted_families = &routed - &routed_families(report);
+        if report.ready
+            && let Some(own) = &report.routed_families
+        {
+            node.unrouted_families = &routed - own;
         }
         if me {
             node.links =
@@ -170,10 +172,6 @@ pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeN
     let unreported = NodeReport::default();
     let own = (&state.node_name, state.membership.own_report().unwrap_or(&unreported));
     iter::once(own).chain(reports).map(|(name, report)| (NodeName::from(name.as_str()), node(name, report))).collect()
-}
-
-fn routed_families(report: &NodeReport) -> BTreeSet<Family> {
-    report.gateways.iter().copied().map(Family::of).collect()
 }
 
 /// Returns the interfaces on which packets to any VIP can arrive.

@@ -8,7 +8,7 @@ use std::{
 
 use super::{
     AdvertisedPrefix, AllocatorLease, BgpAdvertisement, BgpClusterConfig, BgpPeerConfig, CiliumSettings,
-    DatapathHealth, DhcpAnswer, HypervisorFirewall, Link, Mac, Node, NodeReport, ObjectName, Path, PathResult,
+    DatapathHealth, DhcpAnswer, Family, HypervisorFirewall, Link, Mac, Node, NodeReport, ObjectName, Path, PathResult,
     PeerRoute, Peering, Policy, Pool, Service, VipLease, endpoint_slices::SliceEndpoints, snapshot::Snapshot,
 };
 
@@ -208,6 +208,7 @@ impl Kind {
 
 /// A Lease in announcer's namespace. The label `announcer.dev/kind` gives its type.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "a Lease has this type only between its watch and the state")]
 pub enum Lease {
     Vip {
         ip: IpAddr,
@@ -240,6 +241,8 @@ pub struct LinkTable {
     pub link_addresses: BTreeMap<String, Vec<IpAddr>>,
     /// Next hops of the default routes.
     pub gateways: BTreeSet<IpAddr>,
+    /// The IP families that have a default route. It may have no next hop, or one of the other family.
+    pub routed_families: BTreeSet<Family>,
     /// Ethernet interfaces that are up and have an address, but that announcer does not use, by name.
     pub other_links: BTreeMap<String, Link>,
     /// Layer 3 interfaces (WireGuard) and TAP devices (ZeroTier, OpenVPN) that are up and have an address. Client

@@ -91,6 +91,7 @@ impl Host {
         let changed = self.links != table.links
             || previous.peer_routes != table.peer_routes
             || previous.layer3_links != table.layer3_links
+            || previous.routed_families != table.routed_families
             || previous.selectable != table.selectable
             || self.addresses != table.addresses
             || self.link_addresses != table.link_addresses

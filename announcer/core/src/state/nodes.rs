@@ -172,6 +172,8 @@ pub struct NodeReport {
     pub links: Vec<LinkReport>,
     /// Next hops of the node's default routes.
     pub gateways: Vec<IpAddr>,
+    /// The IP families in which the node has a default route. `None` if the agent is too old to report them.
+    pub routed_families: Option<BTreeSet<Family>>,
     /// Addresses that were recently removed from `links`, and may be floating IPs on their way to another node. Each
     /// maps to the time at which the node stops reporting it, in Unix seconds of the node's own clock.
     pub former_addresses: BTreeMap<IpAddr, i64>,

@@ -9,7 +9,7 @@ use announcer_core::{
     election::Reason,
     hook_selection::AttachReason,
     problem::Problem,
-    state::{AttachMode, ConflictingHost, ForwardingMode, Liveness, Mac, ObjectName, PathState},
+    state::{AttachMode, ConflictingHost, Family, ForwardingMode, Liveness, Mac, ObjectName, PathState},
 };
 use serde::{Deserialize, Serialize};
 
@@ -55,6 +55,9 @@ pub struct PathStatus {
     pub mtu: Option<u16>,
     /// The other interfaces whose packets to the peer take this path.
     pub detour_for: Vec<String>,
+    /// The IP families in which new flows avoid the peer, because only other nodes have a default route.
+    #[serde(default)]
+    pub unrouted_families: BTreeSet<Family>,
 }
 
 /// The agent's own node. This is also the output of `status --node`.

@@ -89,6 +89,12 @@ pub(super) struct DefaultRoute {
     pub(super) main: bool,
 }
 
+impl DefaultRoute {
+    const fn family(&self) -> Family {
+        if self.v4 { Family::V4 } else { Family::V6 }
+    }
+}
+
 /// How interfaces are selected.
 #[derive(Debug)]
 pub(super) enum Selection {
@@ -171,6 +177,7 @@ impl Selection {
                 .collect(),
             tunnels,
             gateways: snapshot.default_routes.iter().filter_map(|route| route.gateway).collect(),
+            routed_families: snapshot.default_routes.iter().map(DefaultRoute::family).collect(),
             next_hops,
             peer_routes: BTreeMap::new(),
             links,
@@ -193,8 +200,7 @@ fn gateways_by(snapshot: &NetlinkSnapshot, link: u32) -> Vec<(Family, IpAddr)> {
     let mut routes: Vec<&DefaultRoute> =
         snapshot.default_routes.iter().filter(|route| route.link == Some(link) && route.gateway.is_some()).collect();
     routes.sort_by_key(|route| (!route.main, route.metric));
-    let family = |route: &DefaultRoute| if route.v4 { Family::V4 } else { Family::V6 };
-    routes.iter().filter_map(|route| Some((family(route), route.gateway?))).collect()
+    routes.iter().filter_map(|route| Some((route.family(), route.gateway?))).collect()
 }
 
 /// Returns each interface's routable addresses; see [`LinkTable::link_addresses`].

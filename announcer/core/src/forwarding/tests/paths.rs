@@ -121,7 +121,8 @@ fn detour_around_interrupted_path_is_last_resort() {
 fn node_without_gateway_is_avoided_only_if_another_has_one() {
     let (mut state, election) = cluster();
     assert!(nodes(&state, &election)["n2"].unrouted_families.is_empty());
-    report(&mut state, "n3").gateways.push(ip("fe80::1"));
+    report(&mut state, "n2").routed_families = Some([Family::V4].into());
+    report(&mut state, "n3").routed_families = Some([Family::V4, Family::V6].into());
     let nodes = nodes(&state, &election);
     assert_eq!(nodes["n2"].unrouted_families, [Family::V6].into());
     assert!(nodes["n3"].unrouted_families.is_empty());

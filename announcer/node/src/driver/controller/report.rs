@@ -47,6 +47,7 @@ pub(super) fn report(state: &ClusterState, programmed: bool, leaving: bool, unix
         ready: programmed && links.iter().any(|link| link.up),
         leaving,
         links,
+        routed_families: Some(state.host.link_table.routed_families.clone()),
         gateways: state.host.gateways.iter().copied().collect(),
         ..NodeReport::default()
     }
