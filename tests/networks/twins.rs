@@ -5,13 +5,13 @@ use std::{
     time::Duration,
 };
 
-use announcer_core::{health::Finding, names::FORWARDING_ANNOTATION, state::Family};
+use announcer_core::{health::Finding, names::FORWARDING_ANNOTATION, problem::ProblemKind, state::Family};
 use serde_json::json;
 
 use super::{
     Combination,
     commands::{filter, route_default, set_bridge_netfilter},
-    dimensions::{BGP, Guard, IPV6, client, topology},
+    dimensions::{BGP, Guard, IPV6, client, nics, topology},
 };
 use crate::{
     cases::bgp::{self, NODES_AS, ROUTER_AS, router::Router},
@@ -76,6 +76,9 @@ impl Twins {
             let twin = serve(&cluster, combination, &format!("{name}-twin"), "passthrough", &pods)?;
             pairs.push(Pair { name, service: serve(&cluster, combination, name, "dsr", &pods)?, twin });
         }
+        if combination.has(nics::BRIDGED) {
+            follow_bridge_remedy(&cluster)?;
+        }
         let vpn = guards.iter().find_map(|guard| guard.downcast_ref::<RoadWarrior>());
         let client = vpn.map_or(cluster.lab.client(), |vpn| &vpn.client).clone();
         Ok(Self { client, pairs, _guards: guards, cluster })
@@ -90,6 +93,16 @@ impl Twins {
         let patch = json!({"metadata": {"annotations": {FORWARDING_ANNOTATION: "passthrough"}}});
         self.cluster.api().merge(Kind::Service, (Some(NAMESPACE), service), patch, false).map(drop)
     }
+}
+
+/// Disables br_netfilter on each node once it requests that. Until then, kube-proxy forwards both twins.
+fn follow_bridge_remedy(cluster: &Cluster) -> anyhow::Result<()> {
+    cluster.lab.nodes.iter().try_for_each(|node| {
+        wait_for(&format!("{} reports br_netfilter", node.name), WAIT_TIMEOUT, || {
+            cluster.agents[&node.name].has_problem(ProblemKind::DatapathBypassed, "net.bridge.bridge-nf-call-iptables")
+        })?;
+        set_bridge_netfilter(&node.namespace, false)
+    })
 }
 
 /// Makes the LAN host the client's gateway: a router that filters nothing and sends no redirects.

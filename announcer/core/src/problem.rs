@@ -132,6 +132,8 @@ pub enum ProblemKind {
     CompetingAllocator,
     /// A node firewall rule matches the VIP of a Service in dsr mode, so external clients bypass the rule.
     FirewallRuleBypassed,
+    /// An interface is a bridge with br_netfilter, so kube-proxy receives requests before the datapath.
+    DatapathBypassed,
     /// An interface has strict reverse path filtering.
     StrictRpFilter,
     /// Replies leave through a different interface than their requests arrived on.

@@ -272,6 +272,12 @@ impl Platform for Linux {
         has_link(CILIUM_LINK)
     }
 
+    fn has_bridge_netfilter(&self, name: &str) -> bool {
+        let read = |tables| std::fs::read_to_string(format!("/proc/sys/net/bridge/bridge-nf-call-{tables}")).ok();
+        datapath::is_bridge(name)
+            && ["iptables", "ip6tables"].into_iter().filter_map(read).any(|value| value.trim() == "1")
+    }
+
     fn rp_filter(&self, name: &str) -> Option<u8> {
         std::fs::read_to_string(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter")).ok()?.trim().parse().ok()
     }

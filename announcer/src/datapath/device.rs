@@ -121,6 +121,12 @@ pub(super) fn bond_members(bond: &str) -> Vec<String> {
     status.lines().filter_map(|line| line.strip_prefix("Slave Interface: ")).map(str::to_owned).collect()
 }
 
+/// Whether the interface is a Linux bridge.
+#[must_use]
+pub fn is_bridge(link: &str) -> bool {
+    driver(link).is_ok_and(|driver| driver == "bridge")
+}
+
 /// The name of the interface's driver, as `ethtool -i` shows it.
 pub(super) fn driver(link: &str) -> io::Result<String> {
     let mut info = DriverInfo { command: ETHTOOL_GDRVINFO, driver: [0; 32], _rest: [0; 160] };

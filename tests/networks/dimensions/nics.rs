@@ -19,7 +19,7 @@ pub(crate) const MANAGEMENT: Value =
 pub(super) const STORAGE: Value =
     Value::new("storage-nic").once(|cluster| add_switch(&cluster.lab, "storage")).on_boot(add_storage_nic);
 pub(super) const SAME_LAN: Value = Value::new("two-lan-nics").on_boot(add_lan_nic);
-pub(super) const BRIDGED: Value = Value::new("bridged-nic").on_boot(bridge_nic);
+pub(crate) const BRIDGED: Value = Value::new("bridged-nic").on_boot(bridge_nic);
 pub(crate) const MULTIHOMED: Value = Value::new("multihomed").on_boot(multihomed::set_up).unpaired();
 pub(crate) const DEDICATED_VLAN: Value =
     Value::new("dedicated-vlan").flags(&["--interface", "eth0"]).on_boot(dedicated_vlan::set_up).unpaired();
@@ -60,8 +60,7 @@ fn add_lan_nic(cluster: &Cluster, node: &Node) -> anyhow::Result<Guard> {
 
 /// Replaces `eth0` with a bridge of that name, whose port is the NIC.
 fn bridge_nic(cluster: &Cluster, node: &Node) -> anyhow::Result<Guard> {
-    // With br_netfilter, kube-proxy's rules precede the datapath, and neither mode reaches pods on other nodes.
-    set_bridge_netfilter(&node.namespace, false)?;
+    set_bridge_netfilter(&node.namespace, true)?;
     let lines = [
         "addr flush dev eth0",
         "link set eth0 down",

@@ -148,10 +148,25 @@ fn filter_problems(controller: &Controller, platform: &impl Platform) -> Vec<Pro
         let message = reverse_path_problem(link, has_outside_vip, |name| platform.rp_filter(name));
         problems.extend(Problem::each(ProblemKind::StrictRpFilter, &ObjectKind::Interface.named(&link.name), message));
     }
+    if state.host.uses_kube_proxy && forwarding.vips.values().any(|vip| !vip.passthrough) {
+        problems.extend(
+            state.host.links.keys().filter(|name| platform.has_bridge_netfilter(name)).map(|name| bridge_problem(name)),
+        );
+    }
     for (object, message) in bypassed_rules::warnings(state, forwarding, &platform.filtered_destinations()) {
         problems.push(Problem::new(ProblemKind::FirewallRuleBypassed, object, message));
     }
     problems
+}
+
+/// Returns the warning about a bridge on which kube-proxy's rules translate requests to VIPs in `dsr` mode.
+fn bridge_problem(name: &str) -> Problem {
+    let message = format!(
+        "kube-proxy translates requests on the bridge {name} before the datapath, so they lose their source IP or fail; \
+         set the sysctls net.bridge.bridge-nf-call-iptables and net.bridge.bridge-nf-call-ip6tables to 0. If the CNI \
+         uses a bridge, first run `ip link set cni0 type bridge nf_call_iptables 1 nf_call_ip6tables 1`"
+    );
+    Problem::new(ProblemKind::DatapathBypassed, ObjectKind::Interface.named(name), message)
 }
 
 /// Returns a warning if no other node answers liveness probes.

@@ -122,6 +122,11 @@ pub trait Platform {
         false
     }
 
+    /// Whether the interface is a bridge whose packets traverse netfilter before they reach the datapath.
+    fn has_bridge_netfilter(&self, _name: &str) -> bool {
+        false
+    }
+
     /// Returns the sysctl `net.ipv4.conf.<name>.rp_filter`, or `None` if it cannot be read.
     fn rp_filter(&self, _name: &str) -> Option<u8> {
         None
