@@ -12,6 +12,7 @@ use super::{
     client::inside,
     client_traffic::{failure, serving_nodes, wrong_next_hop},
     connections::{ConnectResult, ObservationsByNode},
+    forwarding_mode::untracked_client,
     join,
 };
 use crate::state::{ClusterState, Protocol};
@@ -53,11 +54,19 @@ pub fn judge(state: &ClusterState, path: &Path, attempt: &Attempt, observed: &Ob
     let (text, is_certain) = match failure(state, path, source, observed) {
         Some(text) => (text, true),
         None if failed == 0 => {
-            let evidence = match join(serving_nodes(observed)) {
-                nodes if nodes.is_empty() => "No node confirms it, which is normal with NAT or passthrough mode".into(),
-                nodes => format!("The handshakes completed on {nodes}"),
+            let nodes = join(serving_nodes(observed));
+            return if !nodes.is_empty() {
+                check(CheckResult::Passed, cause!(MachineConnected, "{source} connects to {to}, served by {nodes}."))
+            } else if untracked_client(state, path, source).is_some() {
+                check(CheckResult::Passed, cause!(MachineConnected, "{source} connects to {to}."))
+            } else {
+                let text = cause!(
+                    MachineUnconfirmed,
+                    "{source} connects to {to}, but no node confirms it. Unless a router translates the source IP, a \
+                     proxy or another host has answered."
+                );
+                check(CheckResult::Unknown, text)
             };
-            return check(CheckResult::Passed, cause!(MachineConnected, "{source} connects to {to}. {evidence}."));
         }
         None if state.objects.services.get(&path.service).is_some_and(|service| !service.admits(source)) => {
             return skipped(&format!("the source ranges exclude {source}"));

@@ -132,6 +132,8 @@ pub enum Reason {
     NoClientTraffic,
     /// The plugin has connected from the operator's machine.
     MachineConnected,
+    /// The operator's machine has connected, but no node has recorded it, as with NAT or a transparent proxy.
+    MachineUnconfirmed,
     /// The operator's machine reaches the nodes, but its connections fail and no node has recorded them.
     MachineCannotConnect,
     /// The operator's machine is not a client: it has no route, is a node or pod, or the source ranges deny it.

@@ -319,13 +319,14 @@ fn unanswered_test_connections_do_not_fail_while_real_client_is_served() {
 
 #[test]
 fn connection_from_operator_is_compared_with_records_of_nodes() {
-    use CheckResult::{Failed, Passed, Skipped};
+    use CheckResult::{Failed, Passed, Skipped, Unknown};
     use ConnectResult::{Accepted, TimedOut};
     let (state, laptop) = (working(), Some("192.0.2.77"));
     for (source, result, reaches_node, seen, verdict, expected) in [
         (laptop, Accepted, false, Some(Progress::Completed), Passed, "MachineConnected n2"),
         (laptop, Accepted, false, Some(Progress::Answered), Failed, "ReplyDropped n2"),
         (laptop, TimedOut, false, Some(Progress::Delivered), Failed, "NoReplyFromPod n2"),
+        (laptop, Accepted, false, None, Unknown, "MachineUnconfirmed"),
         (laptop, TimedOut, true, None, Failed, "MachineCannotConnect"),
         (laptop, TimedOut, false, None, Skipped, "MachineNotClient"),
         (Some("192.0.2.3"), Accepted, false, None, Skipped, "MachineNotClient n3"),
