@@ -285,11 +285,11 @@ pub fn only_own_pods(local_node: &str, path: &Path) -> Check {
     ))
 }
 
-/// Reports that the Service has too many ports to test in one run. Returns `None` if `rest` is empty.
+/// Lists the ports that the run has not reached. Returns `None` if `rest` is empty.
 #[must_use]
-pub fn too_many(rest: &[Path]) -> Option<Check> {
+pub fn untested(rest: &[Path]) -> Option<Check> {
     let ports = join(rest.iter().map(|path| format!("{}/{}", path.address(), path.port.protocol)));
-    let text = cause!(TooManyPorts, "Not tested, because there are too many ports: {ports}. Specify one of them.");
+    let text = cause!(PortsNotTested, "Not tested: {ports}. To test one of these ports, specify it.");
     (!rest.is_empty()).then(|| unseen(text))
 }
 

@@ -216,8 +216,8 @@ pub enum Reason {
     LocalNodeDenied,
     /// The port cannot be tested, because it serves neither TCP nor DNS.
     UntestableProtocol,
-    /// The Service has too many ports to test in one run, so some were skipped.
-    TooManyPorts,
+    /// Some ports were not tested, because an earlier one failed or there are too many.
+    PortsNotTested,
     /// A fault that health can also report. The reason is the name of its kind.
     #[serde(untagged)]
     Problem(ProblemKind),

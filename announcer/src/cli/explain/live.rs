@@ -60,23 +60,22 @@ impl LiveChecks<'_> {
             let why = "this machine is not a node; `kubectl announcer explain` runs the check in an agent's pod";
             return findings.add(paths.iter().flat_map(|path| lan::without_agent(path, why)));
         }
-        let (tested, omitted) = paths.split_at(paths.len().min(MAX_PORTS));
         // Real clients are queried first, because the entries of their closed connections expire within seconds.
-        let (mut tested, mut of_clients, mut reached) = (tested.to_vec(), Vec::new(), BTreeSet::new());
+        let (mut tested, mut of_clients, mut reached) =
+            (paths[..paths.len().min(MAX_PORTS)].to_vec(), Vec::new(), BTreeSet::new());
         for path in tested.iter_mut().filter(|path| path.port.protocol == Protocol::Tcp) {
             let Some(check) = self.check_client(path) else { continue };
             reached.extend((check.verdict == CheckResult::Passed).then_some(path.vip));
             of_clients.push(check);
         }
         let mut probed = BTreeSet::new();
-        for path in &tested {
-            if findings.has_failed() {
-                return;
-            }
+        let mut done = 0;
+        while let Some(path) = tested.get(done).filter(|_| !findings.has_failed()) {
             // Probe ARP or NDP once per VIP.
             self.check_path(path, probed.insert(path.vip), findings);
+            done += 1;
         }
-        findings.add(connections::too_many(omitted));
+        findings.add(connections::untested(&paths[done..]));
         if paths.len() > 1 && findings.all.iter().all(|one| one.verdict == CheckResult::Passed) {
             findings.add([connections::all_work(paths)]);
         }

@@ -9,7 +9,7 @@ use announcer_cli::{
     explain::{ExplainArgs, StateChecks, check_state, query},
     show,
 };
-use announcer_core::explain::{Check, CheckResult, Conclusion, lan};
+use announcer_core::explain::{Check, CheckResult, Conclusion, Reason, lan};
 
 use self::{datapath::Agents, live::LiveChecks};
 use super::cluster::ClusterAccess;
@@ -38,10 +38,11 @@ struct Checks<'a> {
 }
 
 impl Checks<'_> {
-    /// Prints and records `findings`. Everything after the first failure is omitted, because it is a consequence.
+    /// Prints and records `findings`. Results after the first failure are omitted, because they are consequences.
     fn add(&mut self, findings: impl IntoIterator<Item = Check>) {
         for finding in findings {
-            if !self.has_failed() && !self.all.contains(&finding) {
+            let is_relevant = !self.has_failed() || finding.reason == Some(Reason::PortsNotTested);
+            if is_relevant && !self.all.contains(&finding) {
                 (self.print)(&finding);
                 self.all.push(finding);
             }
@@ -79,5 +80,31 @@ impl Explain {
         findings.add(explanation.paths.iter().filter_map(|path| path.conflict.as_deref()).map(lan::conflict));
         let report = Conclusion::new(findings.all);
         if self.stream { Ok(ExitCode::SUCCESS) } else { args.printer().finish(&report) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use announcer_core::explain::Step;
+
+    use super::*;
+
+    #[test]
+    fn only_untested_ports_are_listed_after_failure() {
+        let [failure, consequence, untested] = [
+            (CheckResult::Failed, Reason::ConnectionRefused),
+            (CheckResult::Unknown, Reason::BgpOnly),
+            (CheckResult::Unknown, Reason::PortsNotTested),
+        ]
+        .map(|(verdict, reason)| Check {
+            step: Step::Connection,
+            verdict,
+            reason: Some(reason),
+            text: String::new(),
+            diagnosis: None,
+        });
+        let mut checks = Checks { all: Vec::new(), print: &|_| {} };
+        checks.add([failure.clone(), consequence, untested.clone()]);
+        assert_eq!(checks.all, [failure, untested]);
     }
 }
