@@ -2,12 +2,13 @@
 
 use std::{
     net::{Ipv4Addr, TcpListener},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, ensure};
 
 use super::{
+    cilium_objects::definition,
     explain::{BROKEN, Dropping, INCONCLUSIVE, WORKS, expect_of, roles},
     shared_cluster::Served,
 };
@@ -19,6 +20,7 @@ use crate::{
     },
     lab::{Shape, client_address},
     runner::{Case, Scope, Suite},
+    wait::wait_for,
 };
 
 pub(super) fn cases() -> Vec<Case> {
@@ -81,6 +83,23 @@ fn only_pod(scope: &mut Scope) -> anyhow::Result<()> {
     node.ip(&[format!("route add blackhole {client}/32")])?;
     expect(BROKEN, &format!("machine/NoRouteToClient {backend} {client}"))?;
     node.ip(&[format!("route del blackhole {client}/32")])?;
+
+    // A policy of Cilium denies this machine on purpose.
+    let kind = "CiliumClusterwideNetworkPolicy";
+    let policy = serde_json::json!({
+        "apiVersion": "cilium.io/v2", "kind": kind, "metadata": {"name": "inside"},
+        "spec": {"endpointSelector": {}, "ingress": [{"fromEntities": ["cluster"]}]},
+    });
+    let file = cluster.lab.run.directory().join("policy.json");
+    let kubectl = |verb| cluster.control.kubectl_checked(&[verb, "--filename", &file.display().to_string()]);
+    for object in [definition(kind, "ciliumclusterwidenetworkpolicies", &["v2"]), policy] {
+        std::fs::write(&file, object.to_string())?;
+        wait_for("the object is created", Duration::from_secs(20), || kubectl("apply").map(|_| true))?;
+    }
+    let denial = Dropping::new(node, "ip", &format!("ip saddr {client}"))?;
+    expect(INCONCLUSIVE, "machine/NoReplyFromPod ciliumclusterwidenetworkpolicy/inside")?;
+    denial.remove()?;
+    kubectl("delete")?;
 
     // The operator reaches only the API server.
     let leader_ip = cluster.node(leader)?.address;

@@ -13,9 +13,12 @@ rules:
   - apiGroups: [announcer.dev]
     resources: [loadbalancerippools, l2announcementpolicies, bgpclusterconfigs, bgppeerconfigs, bgpserviceadvertisements]
     verbs: [list, watch]
-  # `announcer explain` reports NetworkPolicies that block a client.
+  # `announcer explain` reports network policies that block a client.
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
+    verbs: [list]
+  - apiGroups: [cilium.io]
+    resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies]
     verbs: [list]
   # All nodes derive the flow hash key from the UID of this namespace.
   - apiGroups: [""]

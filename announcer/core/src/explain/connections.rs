@@ -142,7 +142,7 @@ pub fn judge(
     let is_known = |target: &Target| !matches!(target, Target::Unknown(_) | Target::Passthrough);
     // A connection to an unknown backend may have gone to a pod on the probing node, which cannot reply over the LAN.
     let timed_out = || of(ConnectResult::TimedOut).filter(|(_, target)| is_known(target) || !has_own_pods);
-    // A policy that admits the real clients need not admit a node, and a CNI's own policies cannot be listed.
+    // A policy that admits the real clients need not admit a node, and not all kinds of policy can be listed.
     let is_only_client_served = answered().next().is_none() && !path.serving_nodes.is_empty();
     if is_only_client_served && timed_out().any(|(_, target)| path.serving_nodes.contains(node_of(state, path, target)))
     {
@@ -163,7 +163,7 @@ pub fn judge(
             (Target::Passthrough, _) => symptom!(
                 PassthroughTimeout,
                 place(node),
-                [path.policy_hypothesis(), Hypothesis::ServiceProxy, Hypothesis::NodeFirewall],
+                [Hypothesis::NetworkPolicy, Hypothesis::ServiceProxy, Hypothesis::NodeFirewall],
                 "A connection from {local_node} to {vip} timed out. kube-proxy or Cilium on {leader} forwards this \
                  Service, so announcer cannot see how far it got."
             ),

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Advice, Path, Remedy, join};
+use super::{Advice, Path, Remedy};
 
 /// Maximum number of candidates for one symptom.
 const MAX_CANDIDATES: usize = 3;
@@ -30,7 +30,6 @@ pub enum Hypothesis {
     PodFirewall,
     PodRoute,
     NetworkPolicy,
-    CniPolicy,
     NodeFirewall,
     ForwardingBlocked,
     ReplyRoute,
@@ -203,19 +202,16 @@ impl Hypothesis {
                 "The pod replies to {client} through another interface (Multus, a VPN sidecar), or has no route.",
                 "`{in_pod} {ip} route show table all` shows that the route to {client} does not use eth0."
             ),
-            Self::NetworkPolicy => {
-                let which = path.network_policies.as_ref().map_or_else(
-                    || "A NetworkPolicy".to_owned(),
-                    |names| format!("NetworkPolicy {}, which may select the pods,", join(names)),
-                );
+            Self::NetworkPolicy if path.has_policy() => {
+                let names = path.network_policies.join(" ");
                 (
-                    format!("{which} does not allow {client}."),
-                    format!("`{kubectl} describe networkpolicy` shows no `ipBlock` that contains {client}."),
+                    format!("A network policy does not allow {client}."),
+                    format!("`{kubectl} describe {names}` shows no rule that admits {client}."),
                 )
             }
-            Self::CniPolicy => pair!(
-                "A policy of the CNI (Cilium, Calico) or a firewall in the pod does not allow {client}.",
-                "The CNI logs the drop, for example in `hubble observe --verdict DROPPED`."
+            Self::NetworkPolicy => pair!(
+                "A network policy, such as one of Calico, or a firewall in the pod does not allow {client}.",
+                "The CNI logs the drop, or the pod has a rule that matches {client}."
             ),
             Self::NodeFirewall => pair!(
                 "A firewall rule on {node} drops the packets.",

@@ -76,7 +76,7 @@ pub fn judge(state: &ClusterState, path: &Path, attempt: &Attempt, observed: &Ob
             let text = symptom!(
                 MachineCannotConnect,
                 Place { path, node: &path.leader, client: Some(source), pod: None },
-                [wrong_next_hop(path), Hypothesis::ClientPath, path.policy_hypothesis()],
+                [wrong_next_hop(path), Hypothesis::ClientPath, Hypothesis::NetworkPolicy],
                 "{source} reaches the nodes, but {failed} of its {} connections to {to} failed. No node has a record \
                  of them.",
                 results.len()

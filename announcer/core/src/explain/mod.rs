@@ -107,8 +107,8 @@ pub struct Path {
     /// Description of an address conflict that the leader reported for the VIP. `explain` shows it only if its own ARP
     /// or NDP probe does not find a more specific cause.
     pub conflict: Option<String>,
-    /// Names of the NetworkPolicies that may select the Service's pods. `None` if they could not be read.
-    pub network_policies: Option<Vec<String>>,
+    /// The network policies that may select the Service's pods, as `kind/name`.
+    pub network_policies: Vec<String>,
     /// The Service's endpoints, for the pod names in commands.
     pub pods: Arc<[SliceEndpoint]>,
     /// The nodes on which a real client has just completed connections. Empty until the live checks have queried them.
@@ -143,18 +143,9 @@ impl Path {
         Check::new(step, if self.serving_nodes.is_empty() { CheckResult::Unknown } else { CheckResult::Skipped }, text)
     }
 
-    /// Whether a NetworkPolicy was found that may select the pods.
+    /// Whether a network policy was found that may select the pods.
     fn has_policy(&self) -> bool {
-        self.network_policies.as_ref().is_some_and(|names| !names.is_empty())
-    }
-
-    /// Returns [`Hypothesis::NetworkPolicy`], unless it is known that none selects the pods.
-    fn policy_hypothesis(&self) -> Hypothesis {
-        if self.network_policies.as_ref().is_some_and(Vec::is_empty) {
-            Hypothesis::CniPolicy
-        } else {
-            Hypothesis::NetworkPolicy
-        }
+        !self.network_policies.is_empty()
     }
 }
 
@@ -266,7 +257,7 @@ impl<'a> Chain<'a> {
                 service: name.clone(),
                 port: (*port).clone(),
                 conflict: conflict.clone(),
-                network_policies: None,
+                network_policies: Vec::new(),
                 serving_nodes: BTreeSet::new(),
                 pods: Arc::clone(&pods),
             };

@@ -50,7 +50,7 @@ pub(super) fn stalled(
             return symptom!(
                 Problem(AsymmetricReturnPath),
                 place,
-                [Hypothesis::ReplyRoute, Hypothesis::NodeFirewall, path.policy_hypothesis()],
+                [Hypothesis::ReplyRoute, Hypothesis::NodeFirewall, Hypothesis::NetworkPolicy],
                 "Connections from {client} stall on {node}. The requests arrive on {name}, but the route to the \
                  client uses {other}."
             );
@@ -60,13 +60,14 @@ pub(super) fn stalled(
         return symptom!(
             ProxyUnresponsive,
             place,
-            [Hypothesis::Envoy, Hypothesis::NodeFirewall, Hypothesis::CniPolicy],
+            [Hypothesis::Envoy, Hypothesis::NodeFirewall, Hypothesis::NetworkPolicy],
             "Requests for {service} reach {node}, but no reply from Cilium's Envoy leaves that node."
         );
     }
     if is_delivered {
         // Replies are recorded when they leave the node, so a reply that is lost inside it looks the same.
-        let (policy, in_pod, on_node) = (path.policy_hypothesis(), Hypothesis::PodRoute, Hypothesis::ForwardingBlocked);
+        let (policy, in_pod, on_node) =
+            (Hypothesis::NetworkPolicy, Hypothesis::PodRoute, Hypothesis::ForwardingBlocked);
         let ranked = match (path.port.protocol, works_elsewhere, path.has_policy()) {
             (Protocol::Tcp, true, _) => [on_node, in_pod, policy],
             (Protocol::Tcp, false, true) => [policy, in_pod, on_node],

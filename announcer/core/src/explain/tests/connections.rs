@@ -230,14 +230,14 @@ fn timeout_is_inconclusive_if_policy_or_local_pod_explains_it() {
     let observed = Observation { connections: [(8, connection(Progress::Delivered, 1))].into(), ..Default::default() };
     let observed = ObservationsByNode::from([("n2".to_owned(), observed)]);
     let judged = |from, target, policies: &[&str]| {
-        let path = Path { network_policies: Some(policies.iter().map(ToString::to_string).collect()), ..path(&state) };
+        let path = Path { network_policies: policies.iter().map(ToString::to_string).collect(), ..path(&state) };
         let endings = [((8, target), ConnectResult::TimedOut)];
         judge(&state, &path, (from, ip("192.0.2.3")), &endings, (&observed, &BTreeMap::new()))
     };
     let with_policy = judged("n3", pod(2, 5), &["clients"]).unwrap();
     assert!(with_policy.verdict == CheckResult::Unknown && with_policy.is("NoReplyFromPod clients"), "{with_policy:?}");
     let without = judged("n3", pod(2, 5), &[]).unwrap();
-    assert!(without.verdict == CheckResult::Failed && !without.is("NoReplyFromPod NetworkPolicy"), "{without:?}");
+    assert!(without.verdict == CheckResult::Failed && without.is("NoReplyFromPod"), "{without:?}");
     assert_eq!(judged("n2", Target::Passthrough, &[]), None, "Cilium may have selected the pod on n2");
 }
 
@@ -275,7 +275,7 @@ fn seen_on(nodes: &[(&str, Progress)]) -> ObservationsByNode {
 fn evidence_determines_first_of_three_candidates() {
     let state = working();
     let (plain, unanswered) = (path(&state), ("n2", Progress::Delivered));
-    let with_policy = Path { network_policies: Some(vec!["deny".to_owned()]), ..plain.clone() };
+    let with_policy = Path { network_policies: vec!["deny".to_owned()], ..plain.clone() };
     let routed = Path { vip: ip("10.77.0.1"), ..plain.clone() };
     let mut udp = plain.clone();
     udp.port.protocol = Protocol::Udp;
