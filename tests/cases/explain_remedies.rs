@@ -7,6 +7,7 @@ use std::{
 
 use announcer_core::explain::Remedy;
 use anyhow::{Context, ensure};
+use ipnet::Ipv4Net;
 use serde_json::{Value, json};
 use strum::VariantArray;
 
@@ -20,7 +21,7 @@ use crate::{
         Kind,
         objects::{self, NAMESPACE},
     },
-    lab::{Namespace, Shape, client_address, traffic},
+    lab::{Namespace, POD_PORT, Shape, client_address, traffic},
     runner::{Case, Scope, Suite},
     wait::wait_for,
 };
@@ -139,8 +140,26 @@ fn apply(served: &Served, (leader, backend, pod): (&str, &str, usize), remedy: R
             verify(1, &|| fetch(client), &|| node.namespace.text(&allow).map(drop))?;
             rule.remove()
         }
+        Remedy::ReplyThroughNode => {
+            // A Multus interface in the subnet of the clients and the nodes.
+            let (pod, own) = (&cluster.pods[pod].namespace, client_address(9));
+            let subnet = Ipv4Net::new(own, 24)?.trunc();
+            ip(&cluster.lab.lan, &format!("link add multus type veth peer name net1 netns {}", pod.name()))?;
+            cluster.lab.add_port("br0", "multus")?;
+            pod.ip(&[format!("addr add {own}/24 dev net1"), "link set net1 up".to_owned()])?;
+            // The `sbr` plugin moves the interface's routes to a table that only the interface's own IP uses.
+            let sbr = [
+                format!("rule add from {own} table 100"),
+                format!("route del {subnet} dev net1"),
+                format!("route add {subnet} dev net1 table 100"),
+            ];
+            verify(1, &|| fetch(client), &|| pod.ip(&sbr))?;
+            ensure!(traffic::fetch(client, served.http(), FETCH_TIMEOUT)?.client.ip() == address, "masqueraded");
+            traffic::fetch(client, (own, POD_PORT).into(), FETCH_TIMEOUT).context("through the Multus interface")?;
+            ip(pod, "link del net1")
+        }
         // These need their own environment. `explain_detects_stateful_router_that_drops_direct_replies` applies the
-        // first, `explain_in_plugin_finds_faults_of_bgp_router` the second, and the `networks` suite the third.
-        Remedy::ReplyThroughLeader | Remedy::ReplyThroughRouter | Remedy::UsePassthrough => Ok(()),
+        // first, and `explain_in_plugin_finds_faults_of_bgp_router` the second.
+        Remedy::ReplyThroughLeader | Remedy::ReplyThroughRouter => Ok(()),
     }
 }

@@ -16,6 +16,7 @@ use std::{
 
 use announcer_core::{
     health::Finding,
+    names::FORWARDING_ANNOTATION,
     problem::{ProblemKind, Severity},
 };
 use anyhow::{Context, bail, ensure};
@@ -174,7 +175,11 @@ impl TwinTest<'_> {
             PASSTHROUGH_FINDINGS.contains(&finding.problem.kind) && finding.services.iter().any(|it| it.name == service)
         });
         let reason = match finding {
-            Some(finding) => format!("{:?} after {:.0?}", finding.problem.kind, self.started.elapsed()),
+            Some(Finding { problem, .. }) => {
+                let annotation = format!("{FORWARDING_ANNOTATION}=passthrough");
+                ensure!(problem.message.contains(&annotation), "the finding does not name {annotation}: {problem:?}");
+                format!("{:?} after {:.0?}", problem.kind, self.started.elapsed())
+            }
             None if traffic == Traffic::Tftp => "a conntrack helper".to_owned(),
             None if is_late => bail!("health names no remedy after {REPORT_TIMEOUT:?}"),
             None => return Ok(()),

@@ -105,19 +105,14 @@ impl Hypothesis {
     fn at(self, place: Place<'_>) -> Candidate {
         let (text, check) = self.describe(place);
         let remedy = match self {
-            Self::PodRoute => Some(Remedy::UsePassthrough),
+            Self::PodRoute => Some(Remedy::ReplyThroughNode),
             Self::ForwardingBlocked => Some(Remedy::AllowForwarding),
             Self::StatefulFirewall => Some(Remedy::ReplyThroughLeader),
             Self::RouterBypassed => Some(Remedy::ReplyThroughRouter),
             Self::ClientNeighbourEntry => Some(Remedy::DeleteNeighbourEntry),
             _ => None,
         };
-        Candidate {
-            hypothesis: self,
-            text,
-            check,
-            remedy: remedy.map(|remedy| remedy.advice(Some(&place.path.service))),
-        }
+        Candidate { hypothesis: self, text, check, remedy: remedy.map(|remedy| remedy.advice(Some(place.path))) }
     }
 
     fn describe(self, place @ Place { path, node, client, .. }: Place<'_>) -> (String, String) {

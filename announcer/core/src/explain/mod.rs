@@ -52,8 +52,8 @@ use crate::{
     health::diagnosis::diagnose,
     problem::{ObjectKind, ProblemKind},
     state::{
-        ClusterState, Moment, ObjectName, Protocol, ResolvedEndpoint, Resolver, Service, ServicePort,
-        endpoint_slices::SliceEndpoint,
+        ClusterState, ForwardingSettings, Moment, ObjectName, Protocol, ResolvedEndpoint, Resolver, Service,
+        ServicePort, endpoint_slices::SliceEndpoint,
     },
 };
 
@@ -104,6 +104,7 @@ pub struct Path {
     pub is_routed: bool,
     pub service: ObjectName,
     pub port: ServicePort,
+    pub forwarding: ForwardingSettings,
     /// Description of an address conflict that the leader reported for the VIP. `explain` shows it only if its own ARP
     /// or NDP probe does not find a more specific cause.
     pub conflict: Option<String>,
@@ -256,6 +257,7 @@ impl<'a> Chain<'a> {
                 is_routed,
                 service: name.clone(),
                 port: (*port).clone(),
+                forwarding: self.state.forwarding_settings(),
                 conflict: conflict.clone(),
                 network_policies: Vec::new(),
                 serving_nodes: BTreeSet::new(),

@@ -5,8 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Reason;
-use crate::{health::handshakes::passthrough_remedy, problem::ProblemKind, state::ObjectName};
+use super::{Path, Reason};
+use crate::{health::handshakes::POD_ROUTE_REMEDY, problem::ProblemKind};
 
 /// A change that fixes a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::VariantArray)]
@@ -25,8 +25,8 @@ pub enum Remedy {
     LoosenRpFilter,
     /// Delete a stale or static ARP or neighbour entry.
     DeleteNeighbourEntry,
-    /// Let kube-proxy or Cilium forward the Service's traffic.
-    UsePassthrough,
+    /// Make the pod reply through its primary interface.
+    ReplyThroughNode,
     /// Send replies along the path of the requests.
     ReplyThroughLeader,
     /// Let the node forward packets from clients to pods.
@@ -50,8 +50,9 @@ impl Remedy {
     }
 
     /// Returns the instructions. They include a command if the Service is known.
-    pub(super) fn advice(self, service: Option<&ObjectName>) -> Advice {
-        let passthrough = service.map_or_else(|| "use passthrough mode".to_owned(), passthrough_remedy);
+    pub(super) fn advice(self, path: Option<&Path>) -> Advice {
+        let forwarding = path.map(|path| path.forwarding).unwrap_or_default();
+        let passthrough = forwarding.passthrough_remedy(path.map(|path| &path.service));
         let text = match self {
             Self::SetTypeLoadBalancer => "Set `type: LoadBalancer` in the Service.".into(),
             Self::AllowClient => "Change `spec.loadBalancerSourceRanges` so that it allows the client.".into(),
@@ -63,7 +64,10 @@ impl Remedy {
             }
             Self::LoosenRpFilter => "On that node, set the interface's `rp_filter` sysctl to 2.".into(),
             Self::DeleteNeighbourEntry => "Delete the entry.".into(),
-            Self::UsePassthrough => format!("Unless --enforce-forwarding is set, {passthrough}."),
+            Self::ReplyThroughNode => format!(
+                "In the pod, {POD_ROUTE_REMEDY}. With a VPN sidecar, you can instead use externalTrafficPolicy Cluster \
+                 and {passthrough}."
+            ),
             Self::ReplyThroughLeader => "Run the agents with `--reply leader`.".into(),
             Self::AllowForwarding => {
                 format!("Allow forwarding from the clients to the pod IPs. With firewalld, {passthrough}.")

@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use super::Forwarding;
 use crate::{
-    names::FORWARDING_ANNOTATION,
     problem::{Object, ObjectKind},
     state::{ClusterState, ObjectName, Service},
 };
@@ -31,23 +30,20 @@ pub fn warnings(
         let message = format!(
             "a firewall rule in the chain `{chain}` matches {vip}, but external clients bypass it, because Service \
              {name} is in dsr mode; to apply the rule, {}",
-            passthrough_remedy(state)
+            state.forwarding_settings().passthrough_remedy(Some(name))
         );
         (ObjectKind::Service.named(name), message)
     };
     by_service.into_iter().map(warning).collect()
 }
 
-/// Returns the instruction for switching a Service to passthrough mode.
-pub(crate) fn passthrough_remedy(state: &ClusterState) -> String {
-    let allow = if state.forwarding_settings().is_enforced { "disable --enforce-forwarding and " } else { "" };
-    format!("{allow}set the annotation `{FORWARDING_ANNOTATION}: passthrough` on the Service")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::forwarding::tests::{cluster, endpoint, plan, web};
+    use crate::{
+        forwarding::tests::{cluster, endpoint, plan, web},
+        names::FORWARDING_ANNOTATION,
+    };
 
     #[test]
     fn rule_is_reported_only_if_it_matches_vip_in_dsr_mode() {

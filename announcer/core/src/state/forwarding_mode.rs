@@ -9,7 +9,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Service, limits::Limit};
+use super::{ObjectName, Service, limits::Limit};
 use crate::names;
 
 /// A value of [`names::FORWARDING_ANNOTATION`] or `--forwarding`.
@@ -83,6 +83,18 @@ pub struct ForwardingSettings {
 }
 
 impl ForwardingSettings {
+    /// Returns the instruction for switching a Service to passthrough mode. It is a command if the Service is known.
+    pub(crate) fn passthrough_remedy(self, service: Option<&ObjectName>) -> String {
+        let allow = if self.is_enforced { "disable --enforce-forwarding and " } else { "" };
+        let annotation = format!("{}=passthrough", names::FORWARDING_ANNOTATION);
+        match service {
+            Some(ObjectName { namespace, name }) => {
+                format!("{allow}run `kubectl -n {namespace} annotate --overwrite service {name} {annotation}`")
+            }
+            None => format!("{allow}annotate the Service with {annotation}"),
+        }
+    }
+
     /// Returns why all ports of `service` are in passthrough mode, or `None` if the Service is in `dsr` mode.
     ///
     /// A Service with a setting that only the node's proxy can apply is passed through even if `dsr` is enforced, unless

@@ -132,7 +132,9 @@ fn selects(service: &Value, pod: &Value) -> bool {
 
 fn multus(pod: &Value) -> Option<String> {
     pod["metadata"]["annotations"][MULTUS_NETWORKS].as_str().filter(|networks| !networks.is_empty())?;
-    Some("its pods have a Multus interface; requests fail if the route to the client uses that interface".to_owned())
+    let text = "its pods have a Multus interface; requests fail if the route to the client uses that interface, unless \
+                the NetworkAttachmentDefinition has the `sbr` plugin";
+    Some(text.to_owned())
 }
 
 fn vpn_sidecar(pod: &Value) -> Option<String> {

@@ -15,7 +15,7 @@ pub use self::{
     sample::{Connection, Sample},
 };
 use crate::{
-    names::{FORWARDING_ANNOTATION, HANDSHAKE_CHECK_ANNOTATION},
+    names::HANDSHAKE_CHECK_ANNOTATION,
     problem::{ObjectKind, Problem, ProblemKind},
     state::{ClusterState, FailingHandshakes, LinkReport, ObjectName, Progress},
 };
@@ -23,18 +23,23 @@ use crate::{
 /// Maximum number of failing clients, and of working clients, that are compared for one port.
 const MAX_CLIENTS: usize = 16;
 
+/// The remedy for a pod that replies through another interface. Passthrough mode does not help if the service proxy
+/// masquerades to a node IP in that interface's subnet.
+pub(crate) const POD_ROUTE_REMEDY: &str =
+    "route packets from the pod's IP through eth0 (Multus: add the `sbr` plugin to the NetworkAttachmentDefinition)";
+
 /// Describes what `node` has observed, and what to do about it.
 #[must_use]
 pub fn describe(state: &ClusterState, service: &ObjectName, node: &str, failing: &FailingHandshakes) -> Problem {
     let FailingHandshakes { to, client, progress } = *failing;
-    let passthrough = passthrough_remedy(service);
+    let passthrough = state.forwarding_settings().passthrough_remedy(Some(service));
     let (kind, observed) = match progress {
         Progress::Delivered => (
             ProblemKind::HandshakesUnanswered,
             format!(
-                "requests to {to} reach {node}, but no reply leaves it; if the pod replies through another interface \
-                 or the node runs firewalld, {passthrough}; if a policy drops the clients on purpose, set the \
-                 annotation `{HANDSHAKE_CHECK_ANNOTATION}: disabled`"
+                "requests to {to} reach {node}, but no reply leaves it; if the pod has a second interface, \
+                 {POD_ROUTE_REMEDY}; with a VPN sidecar or firewalld, use externalTrafficPolicy Cluster and \
+                 {passthrough}; if a policy denies the clients, annotate with {HANDSHAKE_CHECK_ANNOTATION}=disabled"
             ),
         ),
         Progress::Refused => (
@@ -49,20 +54,15 @@ pub fn describe(state: &ClusterState, service: &ObjectName, node: &str, failing:
                 "if a route or filter on the way back depends on the source IP"
             };
             let observed = format!("replies from {to} leave {node}, but clients keep retrying");
-            (ProblemKind::HandshakesIncomplete, format!("{observed}; {remedy}, {passthrough}"))
+            (
+                ProblemKind::HandshakesIncomplete,
+                format!("{observed}; {remedy}, use externalTrafficPolicy Cluster and {passthrough}"),
+            )
         }
     };
     let message =
         format!("{observed}; for details, run `kubectl announcer explain {service}:{} --from {client}`", to.port());
     Problem::new(kind, ObjectKind::Service.named(service), message)
-}
-
-/// Returns the instructions that make a Service's replies pass through the service proxy's NAT.
-pub(crate) fn passthrough_remedy(ObjectName { namespace, name }: &ObjectName) -> String {
-    format!(
-        "use externalTrafficPolicy Cluster and run `kubectl -n {namespace} annotate --overwrite service {name} \
-         {FORWARDING_ANNOTATION}=passthrough`"
-    )
 }
 
 /// Whether `client` reaches `vip` through a router, although `node` is in the client's subnet and replies directly.
