@@ -26,8 +26,10 @@ pub(super) const QUERIES: [ObjectQuery; 4] = [
 
 /// The pod annotation that requests additional interfaces from Multus.
 const MULTUS_NETWORKS: &str = "k8s.v1.cni.cncf.io/networks";
-/// Parts of the image names of common VPN clients.
-const VPN_IMAGES: [&str; 5] = ["vpn", "gluetun", "wireguard", "tailscale", "pod-gateway"];
+/// Parts of the names of images that contain a VPN client.
+const VPN_IMAGES: [&str; 2] = ["vpn", "gluetun"];
+/// Parts of the names of images that are VPN clients as sidecars, but usually servers on their own.
+const VPN_SIDECAR_IMAGES: [&str; 3] = ["wireguard", "tailscale", "pod-gateway"];
 
 /// Why a Service may fail in `dsr` mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -103,8 +105,10 @@ fn general_rule() -> Note {
     let text = format!(
         "a node's routing and netfilter see the pod's IP and the client's, but never the load balancer IP. Whatever \
          depends on that IP or on kube-proxy's NAT no longer applies: firewall rules (including firewalld's), policy \
-         routing, and conntrack helpers such as those for TFTP and FTP. migrate cannot see these, and health does not \
-         report failed UDP or related connections. To keep the old forwarding, annotate a Service with \
+         routing, and conntrack helpers such as those for TFTP and FTP. Each reply must also leave through the pod's \
+         node, and pass the same stateful routers as its request. migrate cannot see these conditions, and no node can \
+         observe lost UDP replies, failed related connections or packets that a router drops, so test each Service \
+         from a real client. To keep the old forwarding, annotate a Service with \
          {}=passthrough, or set ANNOUNCER_FORWARDING=passthrough for all",
         names::FORWARDING_ANNOTATION
     );
@@ -140,15 +144,21 @@ fn multus(pod: &Value) -> Option<String> {
 fn vpn_sidecar(pod: &Value) -> Option<String> {
     let sidecars = items(&pod["spec"]["initContainers"]).iter().filter(|one| one["restartPolicy"] == "Always");
     let containers: Vec<_> = items(&pod["spec"]["containers"]).iter().chain(sidecars).collect();
-    if containers.len() < 2 || pod["spec"]["hostNetwork"] == true {
+    if pod["spec"]["hostNetwork"] == true {
         return None;
     }
-    let vpn = containers.into_iter().find(|container| {
-        container["image"].as_str().is_some_and(|image| VPN_IMAGES.iter().any(|name| image.contains(name)))
-            || items(&container["securityContext"]["capabilities"]["add"]).iter().any(|added| added == "NET_ADMIN")
+    let vpn = containers.iter().find(|container| {
+        let is_among = |names: &[&str]| {
+            container["image"].as_str().is_some_and(|image| names.iter().any(|name| image.contains(name)))
+        };
+        let is_admin = items(&container["securityContext"]["capabilities"]["add"]).contains(&"NET_ADMIN".into());
+        let mut variables = items(&container["env"]).iter().filter_map(|variable| variable["name"].as_str());
+        is_among(&VPN_IMAGES)
+            || variables.any(|name| name.starts_with("VPN_"))
+            || (containers.len() > 1 && (is_admin || is_among(&VPN_SIDECAR_IMAGES)))
     })?;
     let name = vpn["name"].as_str().unwrap_or_default();
-    Some(format!("container {name} looks like a VPN sidecar; requests fail if the route to the client uses the VPN"))
+    Some(format!("container {name} looks like a VPN client; requests fail if the route to the client uses the VPN"))
 }
 
 /// Describes the risk of a Service with the `Local` policy, if it has pods on several nodes.

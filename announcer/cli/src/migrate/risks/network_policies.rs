@@ -28,7 +28,7 @@ fn restricting(service: &Value, pod: &Value, objects: &[&Value]) -> Option<Vec<S
     labels.insert(NAMESPACE_LABEL.to_owned(), namespace_of(service).to_owned());
     // Cilium's selectors may name the source of a label.
     labels.extend(labels.clone().into_iter().map(|(key, value)| (format!("k8s:{key}"), value)));
-    let (mut names, mut open_rules) = (Vec::new(), Vec::new());
+    let (mut names, mut open_rules, mut deny_rules) = (Vec::new(), Vec::new(), Vec::new());
     for &policy in objects.iter().filter(|one| one["kind"].as_str().is_some_and(|kind| kind.ends_with("NetworkPolicy")))
     {
         let is_cilium = policy["kind"] != "NetworkPolicy";
@@ -36,24 +36,34 @@ fn restricting(service: &Value, pod: &Value, objects: &[&Value]) -> Option<Vec<S
             if isolates(spec, is_cilium, &labels) {
                 names.push(name_of(policy).to_owned());
                 open_rules.extend(items(&spec["ingress"]).iter().filter(|rule| admits_all_sources(rule, is_cilium)));
+                deny_rules.extend(items(&spec["ingressDeny"]).iter().filter(|rule| matches_external_sources(rule)));
             }
         }
     }
     names.dedup();
-    let is_open = |port| open_rules.iter().any(|rule| covers(rule, port, pod));
+    let is_open = |port| {
+        open_rules.iter().any(|rule| covers(rule, port, pod)) && !deny_rules.iter().any(|rule| covers(rule, port, pod))
+    };
     (!names.is_empty() && !items(&service["spec"]["ports"]).iter().all(is_open)).then_some(names)
 }
 
 /// Whether a policy restricts the ingress of a pod with these labels.
 fn isolates(spec: &Value, is_cilium: bool, labels: &BTreeMap<String, String>) -> bool {
     let selector = if is_cilium {
-        selectors::read(&spec["endpointSelector"]).filter(|_| !items(&spec["ingress"]).is_empty())
+        selectors::read(&spec["endpointSelector"])
+            .filter(|_| ["ingress", "ingressDeny"].iter().any(|rules| !items(&spec[rules]).is_empty()))
     } else {
         let types = items(&spec["policyTypes"]);
         let has_ingress = types.is_empty() || types.iter().any(|kind| kind == "Ingress");
         has_ingress.then(|| selectors::read(&spec["podSelector"]).unwrap_or_default())
     };
     selector.is_some_and(|selector| selectors::matcher(&selector).matches(labels))
+}
+
+/// Whether a rule of Cilium names sources outside the cluster.
+fn matches_external_sources(rule: &Value) -> bool {
+    let mut entities = items(&rule["fromEntities"]).iter().filter_map(Value::as_str);
+    rule["fromCIDR"].is_array() || rule["fromCIDRSet"].is_array() || entities.any(|entity| entity.starts_with("world"))
 }
 
 fn admits_all_sources(rule: &Value, is_cilium: bool) -> bool {

@@ -32,6 +32,9 @@ fn service_is_at_risk_only_if_own_pods_have_another_route() {
         (pod("", "containers: [{image: app}, {image: qmcgaw/gluetun}]"), &[VpnSidecar]),
         (pod("", &format!("containers: [{{}}], initContainers: [{{restartPolicy: Always, {admin}}}]")), &[VpnSidecar]),
         (pod("", &format!("containers: [{{}}, {{}}], initContainers: [{{{admin}}}]")), &[]),
+        (pod("", "containers: [{image: binhex/arch-qbittorrentvpn}]"), &[VpnSidecar]),
+        (pod("", "containers: [{image: hotio/qbittorrent, env: [{name: VPN_ENABLED}]}]"), &[VpnSidecar]),
+        (pod("", &format!("containers: [{{image: pihole/pihole, {admin}}}]")), &[]),
         (pod("", "containers: [{image: linuxserver/wireguard}]"), &[]),
     ] {
         assert_eq!(risks("", "", &pod), expected, "{pod}");
@@ -51,6 +54,17 @@ fn policy_is_risk_only_if_source_ip_changes_its_verdict() {
         ("", "podSelector: {matchLabels: {app: mail}}", false),
         ("", "policyTypes: [Egress]", false),
         ("Cilium", "endpointSelector: {matchLabels: {'k8s:app': web}}, ingress: [{fromEntities: [cluster]}]", true),
+        ("Cilium", "endpointSelector: {}, ingressDeny: [{fromEntities: [world]}]", true),
+        (
+            "Cilium",
+            "endpointSelector: {}, ingress: [{fromEntities: [all]}], ingressDeny: [{fromCIDR: [10.0.0.0/8]}]",
+            true,
+        ),
+        (
+            "Cilium",
+            "endpointSelector: {}, ingress: [{fromEntities: [all]}], ingressDeny: [{fromEndpoints: [{}]}]",
+            false,
+        ),
         ("Cilium", "endpointSelector: {}, ingress: [{}]", true),
         ("Cilium", "endpointSelector: {}, ingress: [{fromEntities: [world]}]", false),
         ("Cilium", "endpointSelector: {}, ingress: [{toPorts: [{ports: [{port: '80'}]}]}]", false),
