@@ -1,10 +1,13 @@
 //! Finds the nodes whose MTU is too small for the packets of a VIP.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use crate::{
     problem::{ObjectKind, Problem, ProblemKind},
-    state::{ClusterState, Forwarder, ResolvedService},
+    state::{ClusterState, Forwarder, LinkReport, NodeReport, ResolvedService},
 };
 
 /// The default MTU of Ethernet, in bytes (RFC 894).
@@ -25,12 +28,39 @@ pub(super) fn mismatches(
     if leaders < ETHERNET_MTU && others.clone().next().is_some() && others.all(|other| leaders < other) {
         return vec![mismatch(leader, leaders)];
     }
-    // In passthrough mode, the leader's kernel routes the packets over the pod network, which has its own MTU.
+    let known = backend_nodes(service).into_iter().filter_map(|node| Some((node, mtu(state, node, vip)?)));
+    known.filter(|(_, mtu)| *mtu < leaders.min(ETHERNET_MTU)).map(|(node, mtu)| mismatch(node, mtu)).collect()
+}
+
+/// Returns the nodes to which the datapath forwards. In passthrough mode, the kernel routes the packets over the pod
+/// network, which has its own MTU.
+pub(super) fn backend_nodes<'a>(service: &'a ResolvedService<'_>) -> BTreeSet<&'a str> {
     let groups = service.groups.iter().filter(|group| group.passthrough.is_none());
     let endpoints = groups.flat_map(|group| group.accepting(Forwarder::Datapath));
-    let backends: BTreeSet<&str> = endpoints.filter_map(|endpoint| endpoint.agent_node).collect();
-    let known = backends.into_iter().filter_map(|node| Some((node, mtu(state, node, vip)?)));
-    known.filter(|(_, mtu)| *mtu < leaders.min(ETHERNET_MTU)).map(|(node, mtu)| mismatch(node, mtu)).collect()
+    endpoints.filter_map(|endpoint| endpoint.agent_node).collect()
+}
+
+/// Reports the nodes whose uplink has a smaller MTU than both Ethernet's default and another uplink in its subnet. The
+/// packets for a VIP outside the node subnets arrive on these interfaces.
+pub(super) fn uplink_mismatches(state: &ClusterState) -> Vec<Problem> {
+    let heartbeats = state.membership.heartbeats().iter();
+    let uplinks = heartbeats.filter_map(|(node, heartbeat)| Some((node, uplink(&heartbeat.report)?)));
+    let mut largest = BTreeMap::new();
+    for (_, link) in uplinks.clone() {
+        for subnet in link.networks().filter(|net| !matches!(net.addr(), IpAddr::V6(ip) if ip.is_unicast_link_local()))
+        {
+            let mtu = largest.entry(subnet).or_insert(0);
+            *mtu = link.mtu.min(ETHERNET_MTU).max(*mtu);
+        }
+    }
+    let smaller = uplinks.filter(|(_, link)| link.networks().any(|subnet| largest.get(&subnet) > Some(&link.mtu)));
+    smaller.map(|(node, link)| mismatch(node, link.mtu)).collect()
+}
+
+/// Returns the interface of a node's default gateway, or else the one with the largest MTU.
+fn uplink(report: &NodeReport) -> Option<&LinkReport> {
+    let has_gateway = |link: &LinkReport| link.networks().any(|net| report.gateways.iter().any(|ip| net.contains(ip)));
+    report.links.iter().filter(|link| link.up && link.mtu > 0).max_by_key(|link| (has_gateway(link), link.mtu))
 }
 
 /// Returns the MTU of `node` in the subnet of `vip`. Other interfaces do not count: a storage network may use jumbo

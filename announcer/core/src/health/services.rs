@@ -10,7 +10,6 @@ use super::{
     findings::{Effect, FindingId, Findings},
     gateways, handshakes,
     idle::Absence,
-    mtu,
     nodes::Nodes,
     settings,
     vips::{Layer2, Route, VipCheck, VipHealth, not_announced},
@@ -230,10 +229,8 @@ impl ServiceCheck<'_, '_> {
             resolved.groups.iter_mut().for_each(|group| group.ports.retain(|port| port.spec.port == number));
             resolved.groups.retain(|group| !group.ports.is_empty());
         }
-        if let Layer2::Leader(leader) = health.layer2 {
-            for problem in mtu::mismatches(self.state, vip, leader, &resolved) {
-                subject.add_shared(problem, Verdict::Degraded);
-            }
+        for problem in self.vips.mtu_mismatches(vip, &health, &resolved) {
+            subject.add_shared(problem, Verdict::Degraded);
         }
         self.check_handshakes(subject, &resolved, vip);
         let has_endpoint = if subject.service.is_cilium_proxy() {

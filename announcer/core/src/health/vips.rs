@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
 
-use super::{bgp_sessions::BgpSessions, findings::name_some};
+use super::{bgp_sessions::BgpSessions, findings::name_some, mtu};
 use crate::{
     address_conflict::describe_conflict,
     bgp::{RouteCheck, RouteStatus, backend_nodes},
@@ -14,7 +14,7 @@ use crate::{
         local_endpoints::serving_nodes,
     },
     problem::{ObjectKind, Problem, ProblemKind},
-    state::{ClusterState, Family, LinkReport, ObjectName, Resolver},
+    state::{ClusterState, Family, LinkReport, ObjectName, ResolvedService, Resolver},
 };
 
 /// The result of announcing a VIP by ARP or NDP.
@@ -60,6 +60,7 @@ pub(crate) struct VipCheck<'c, 's> {
     pub(super) sessions: BgpSessions<'s>,
     routes: RouteCheck<'s>,
     subnets: BTreeSet<IpNet>,
+    uplink_mismatches: Vec<Problem>,
     /// Whether any advertisement is restricted to the nodes with endpoints.
     has_local_advertisement: bool,
 }
@@ -72,7 +73,8 @@ impl<'c, 's> VipCheck<'c, 's> {
         let has_local_advertisement = entries.any(|entry| entry.only_with_endpoints);
         let sessions = BgpSessions::new(state, announceable.now());
         let routes = RouteCheck::new(state, announceable.now());
-        Self { state, announceable, sessions, routes, subnets, has_local_advertisement }
+        let uplink_mismatches = mtu::uplink_mismatches(state);
+        Self { state, announceable, sessions, routes, subnets, uplink_mismatches, has_local_advertisement }
     }
 
     /// Checks `vip` for the Service `name`. The VIP does not have to be allocated to that Service yet.
@@ -92,6 +94,24 @@ impl<'c, 's> VipCheck<'c, 's> {
         };
         let is_outside = self.subnets_like(vip).next().is_some() && !self.subnets.iter().any(|net| net.contains(&vip));
         VipHealth { layer2, route, route_problems, is_outside }
+    }
+
+    /// Reports the nodes that receive packets for `vip`, but whose MTU is too small.
+    pub(super) fn mtu_mismatches(
+        &self,
+        vip: IpAddr,
+        health: &VipHealth<'_>,
+        service: &ResolvedService<'_>,
+    ) -> Vec<Problem> {
+        match health.layer2 {
+            Layer2::Leader(leader) if !health.is_outside => mtu::mismatches(self.state, vip, leader, service),
+            _ if health.route == Route::Advertised && !self.uplink_mismatches.is_empty() => {
+                let (entries, backends) = (self.routes.advertisers(vip), mtu::backend_nodes(service));
+                let is_on_path = |node: &str| entries.contains(node) || backends.contains(node);
+                self.uplink_mismatches.iter().filter(|problem| is_on_path(&problem.object.name)).cloned().collect()
+            }
+            _ => Vec::new(),
+        }
     }
 
     /// Returns the address conflict that the VIP's Lease records.

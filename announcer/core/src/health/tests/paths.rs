@@ -35,6 +35,21 @@ fn lost_route_is_not_blamed_on_session_of_node_without_endpoint() {
 }
 
 #[test]
+fn small_mtu_of_backend_or_advertising_node_degrades_bgp_vip() {
+    for node in ["n2", "n3"] {
+        let mut state = cluster(3, 1, ELSEWHERE);
+        peer(&mut state, &[]);
+        report(&mut state, "n1").links[0].mtu = 9_000;
+        report(&mut state, node).links[0].mtu = 1_400;
+        let health = expect(&state, NOW, Verdict::Degraded, &[(MtuMismatch, 1)]);
+        assert_eq!(health.findings[0].problem.object, ObjectKind::Node.named(node));
+        // Between subnets, path MTU discovery works.
+        report(&mut state, node).links[0].addresses = vec!["10.1.0.2/16".parse().unwrap()];
+        expect(&state, NOW, Verdict::Healthy, &[]);
+    }
+}
+
+#[test]
 fn equal_unknown_or_jumbo_mtu_is_no_mismatch() {
     for (leader, backend) in [(1_400, 1_400), (1_500, 0), (1_500, 9_000), (9_000, 1_500)] {
         let mut state = cluster(2, 1, LAN);
