@@ -38,7 +38,7 @@ impl LostEndpoints {
         }
     }
 
-    /// Forgets the nodes that can run pods again.
+    /// Forgets the nodes that can run pods again, or were deleted.
     pub(super) fn prune_nodes(&mut self, objects: &Objects, membership: &Membership, now: Moment) {
         self.0.retain(|node, services| !services.is_empty() && is_out_of_service(objects, membership, node, now));
     }
@@ -51,9 +51,9 @@ impl LostEndpoints {
     }
 }
 
-/// Whether `node` is deleted, NotReady, cordoned or unreachable.
+/// Whether `node` is NotReady, cordoned or unreachable. A deleted node is not: it never returns, so nothing would end
+/// the loss of a Service that has since been scaled to zero.
 pub(crate) fn is_out_of_service(objects: &Objects, membership: &Membership, node: &str, now: Moment) -> bool {
-    objects.is_node_deleted(node)
-        || objects.nodes.get(node).is_some_and(|object| !object.ready || object.unschedulable)
-        || (membership.contains(node) && !membership.is_alive(node, now))
+    let is_unreachable = membership.contains(node) && !membership.is_alive(node, now);
+    objects.nodes.get(node).is_some_and(|object| !object.ready || object.unschedulable || is_unreachable)
 }

@@ -63,3 +63,13 @@ fn condition_shows_loss_to_plugin_and_restarted_agent() {
     set_node(&mut state, "n2", true, false);
     expect(&state, now, Verdict::Idle, &[]);
 }
+
+#[test]
+fn deleting_node_ends_loss() {
+    let (mut state, mut now) = (drained(), NOW);
+    state.objects.listed_kinds.insert(crate::state::Kind::Nodes);
+    run(&mut HealthConditions::default(), &mut state, &mut now, 60);
+    state.set_node_name("n3".to_owned());
+    state.apply(StateEvent::Nodes(WatchUpdate::Delete("n2".to_owned())), now);
+    assert!(is_idle(&state, &name(0), now));
+}
