@@ -24,7 +24,8 @@ impl Absence {
         if service.is_cilium_proxy() || state.objects.endpoint_addresses(name).next().is_some() {
             return None;
         }
-        let node = match state.lost_endpoints.node_of(name) {
+        let reported = || state.allocator_report()?.lost_endpoints.node_of(name);
+        let node = match state.lost_endpoints.node_of(name).or_else(reported) {
             Some(node) => format!("node {node}"),
             None if is_loss_recorded(state, service, now) => "a node".to_owned(),
             None => return Some(Self::Idle),

@@ -6,10 +6,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Membership, Moment, ObjectName, Objects, ServiceEndpoints};
 
 /// The Services without endpoints, by the node that had their last ones and is still out of service.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct LostEndpoints(BTreeMap<String, BTreeSet<ObjectName>>);
 
 impl LostEndpoints {
+    /// Maximum number of losses in a node's report.
+    const MAX_REPORTED: usize = 32;
+
+    /// Returns the losses that fit in a node's report.
+    #[must_use]
+    pub fn for_report(&self) -> Self {
+        let all = self.0.iter().flat_map(|(node, services)| services.iter().map(move |service| (node, service)));
+        let mut reported = Self::default();
+        for (node, service) in all.take(Self::MAX_REPORTED) {
+            reported.0.entry(node.clone()).or_default().insert(service.clone());
+        }
+        reported
+    }
+
     /// Returns a node with which `service` lost its last endpoints.
     pub(crate) fn node_of(&self, service: &ObjectName) -> Option<&str> {
         self.0.iter().find(|(_, services)| services.contains(service)).map(|(node, _)| node.as_str())

@@ -11,7 +11,7 @@ use ipnet::IpNet;
 
 use super::{
     AdvertisedPrefix, Classless, DhcpLease, FailingHandshakes, Family, ForwardingSettings, Mac, Moment, ObjectName,
-    ProxyState, service_versions::Digests, timers::HEARTBEAT_TIMEOUT,
+    ProxyState, lost_endpoints::LostEndpoints, service_versions::Digests, timers::HEARTBEAT_TIMEOUT,
 };
 use crate::problem::{Object, Problem, ProblemKind};
 
@@ -202,6 +202,8 @@ pub struct NodeReport {
     pub omitted_problems: usize,
     /// At most one failing port for each Service. Clients can cause these entries, so only health reads them.
     pub failing_handshakes: Vec<FailingHandshakes>,
+    /// The losses that the node has observed, if it is the allocator. Only health reads them.
+    pub lost_endpoints: LostEndpoints,
     /// The result of the node's test for a hypervisor firewall that drops traffic between nodes.
     pub hypervisor_firewall: HypervisorFirewall,
     /// Whether a probe of this node has ever shown that a hypervisor translates forwarded packets.
@@ -297,6 +299,7 @@ impl NodeReport {
             problems: Vec::new(),
             omitted_problems: 0,
             failing_handshakes: Vec::new(),
+            lost_endpoints: LostEndpoints::default(),
             ..report.clone()
         };
         let is_working = self.ready && self.links.iter().all(|link| link.up);

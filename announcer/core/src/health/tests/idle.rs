@@ -73,3 +73,11 @@ fn deleting_node_ends_loss() {
     state.apply(StateEvent::Nodes(WatchUpdate::Delete("n2".to_owned())), now);
     assert!(is_idle(&state, &name(0), now));
 }
+
+#[test]
+fn report_of_allocator_shows_loss_before_condition_does() {
+    let mut state = drained();
+    state.objects.allocator_lease = Some(AllocatorLease { holder: Some("n1".into()), ..AllocatorLease::default() });
+    report(&mut state, "n1").lost_endpoints = std::mem::take(&mut state.lost_endpoints).for_report();
+    expect(&state, NOW, Verdict::Unreachable, &[(EndpointsLost, 1)]);
+}
