@@ -142,6 +142,10 @@ pub const fn on_reply(entry: &mut FlowEntry, may_establish: bool, segment: Segme
         .without(if segment.is_tcp && !segment.has_any(SYN) { POD_SILENT } else { 0 })
         .with_if(segment.is_tcp, if segment.has_any(RST) { POD_RESET } else { ANSWERED })
         .with_if(segment.has_any(FIN), POD_FIN);
+    // The pod retransmits its SYN-ACK even after the client has given up, and health needs the client's last attempt.
+    if segment.has_any(SYN) && state.is_stalled() {
+        return Update::Stays;
+    }
     // A flow that is waiting for room retries when `seen` is old enough, so a busy pod must not keep refreshing it.
     if !state.has_any(AWAITS_INSERT) || segment.has_any(FIN | RST) || is_idle_for(entry, SEEN_INTERVAL_MS, now) {
         entry.seen = now;

@@ -133,6 +133,7 @@ impl FlowState {
 
     /// Returns whether a TCP flow [is connecting](Self::is_connecting), and its SYN was retransmitted or has caused an
     /// ICMP error.
+    #[inline(always)]
     #[must_use]
     pub const fn is_stalled(self) -> bool {
         self.is_connecting() && self.has_any(STALLED)

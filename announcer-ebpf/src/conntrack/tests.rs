@@ -47,9 +47,10 @@ fn handshake_is_stalled_from_retransmitted_syn_until_ack() {
     let _ = on_request(&mut entry, Table::HalfOpen, syn, 0);
     assert!(!entry.state.is_stalled(), "a duplicate is not a retransmission");
     let _ = on_request(&mut entry, Table::HalfOpen, syn, later);
-    let _ = on_reply(&mut entry, true, Segment::tcp(SYN | ACK, 500, 2), later);
+    let _ = on_reply(&mut entry, true, Segment::tcp(SYN | ACK, 500, 2), 2 * later);
     assert!(entry.state.is_stalled());
-    let _ = on_request(&mut entry, Table::HalfOpen, Segment::tcp(ACK, 2, 501), later);
+    assert_eq!(entry.seen, later, "only the client keeps a stalled handshake active");
+    let _ = on_request(&mut entry, Table::HalfOpen, Segment::tcp(ACK, 2, 501), 2 * later);
     assert!(!entry.state.is_stalled());
 }
 

@@ -65,16 +65,17 @@ impl Attempts {
     /// If the replies bypass the client's router, a stateful router drops the client's ACK. The client has received the
     /// SYN-ACK then, and does not retransmit its SYN.
     pub(super) fn typical(&self, bypasses_router: bool) -> Option<Connection> {
-        let incomplete = if bypasses_router { self.retried.plus(self.unacknowledged) } else { self.retried };
-        // Each result has a minimum count. The pod's retransmissions make one abandoned handshake look persistent.
+        // The pod's retransmissions make a single unacknowledged handshake look persistent.
+        let is_ack_dropped = bypasses_router && self.unacknowledged.count > 1;
+        let incomplete = if is_ack_dropped { self.retried.plus(self.unacknowledged) } else { self.retried };
         let results = [
-            (Progress::Delivered, self.unanswered, 1),
-            (Progress::Refused, self.refused, 1),
-            (Progress::Answered, incomplete, 2),
-            (Progress::Completed, self.completed, 1),
+            (Progress::Delivered, self.unanswered),
+            (Progress::Refused, self.refused),
+            (Progress::Answered, incomplete),
+            (Progress::Completed, self.completed),
         ];
-        let evident = results.into_iter().filter(|(_, tally, minimum)| tally.count >= *minimum);
-        let (progress, tally, _) = evident.max_by_key(|(progress, tally, _)| (tally.count, *progress))?;
+        let evident = results.into_iter().filter(|(_, tally)| tally.count > 0);
+        let (progress, tally) = evident.max_by_key(|(progress, tally)| (tally.count, *progress))?;
         Some(Connection { progress, idle: tally.idle })
     }
 }

@@ -72,7 +72,7 @@ fn harmless_traffic_is_never_reported() {
     let (denied, working) = ((REMOTE, Delivered, true), (NEIGHBOUR, Completed, false));
     let is_quiet = |traffic: &dyn Fn(u32) -> Vec<Attempt>| changes(&cluster(), traffic).is_empty();
     assert!(is_quiet(&|_| [(REMOTE, Delivered, false), (REMOTE, Answered, false)].repeat(50)), "single SYNs");
-    assert!(is_quiet(&|_| vec![(REMOTE, Answered, true)]), "one abandoned handshake");
+    assert!(is_quiet(&|_| vec![(NEIGHBOUR, Answered, false)]), "one abandoned handshake");
     assert!(is_quiet(&|_| vec![(NODE, Delivered, true)]), "test connections");
     assert!(is_quiet(&|second| vec![denied; usize::from(second <= 10)]), "a brief outage");
     assert!(is_quiet(&|second| if second % 30 == 0 { vec![working] } else { vec![denied; 50] }), "one denied client");
@@ -106,4 +106,10 @@ fn annotation_silences_failures() {
     let annotations = [(HANDSHAKE_CHECK_ANNOTATION.to_owned(), "disabled".to_owned())].into();
     state.objects.services.insert(web(), Service { annotations, ..Service::default() });
     assert_eq!(changes(&state, |_| vec![(REMOTE, Delivered, true)]), []);
+}
+
+#[test]
+fn single_connection_that_retransmits_its_syn_is_reported() {
+    let traffic = |second| vec![(REMOTE, Answered, true); usize::from([0, 5, 15, 30, 65].contains(&second))];
+    assert_eq!(changes(&cluster(), traffic), [(15, Some(Answered)), (105, None)]);
 }
