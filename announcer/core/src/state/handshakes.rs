@@ -21,6 +21,7 @@ pub enum Progress {
 
 /// A Service port whose handshakes keep failing on the node that reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct FailingHandshakes {
     /// The VIP and the TCP port.
     pub to: SocketAddr,
@@ -28,6 +29,8 @@ pub struct FailingHandshakes {
     pub client: IpAddr,
     /// How far that client's handshakes get.
     pub progress: Progress,
+    /// Whether that client's requests pass a router, but the node replies directly.
+    pub bypasses_router: bool,
 }
 
 impl FailingHandshakes {

@@ -73,7 +73,8 @@ mod tests {
         let mut events = |service: usize, time| {
             let name = ObjectName { namespace: "shop".to_owned(), name: service.to_string() };
             state.objects.services.insert(name.clone(), Service::default());
-            handshakes.failing = [(name, FailingHandshakes { to, client, progress: Progress::Refused })].into();
+            handshakes.failing =
+                [(name, FailingHandshakes { to, client, progress: Progress::Refused, bypasses_router: false })].into();
             handshakes.take_due_events(&state, Moment(time)).len()
         };
         assert_eq!([0, 1, 0].map(|service| events(service, Duration::ZERO)), [1, 1, 0]);

@@ -31,7 +31,7 @@ pub(crate) const POD_ROUTE_REMEDY: &str =
 /// Describes what `node` has observed, and what to do about it.
 #[must_use]
 pub fn describe(state: &ClusterState, service: &ObjectName, node: &str, failing: &FailingHandshakes) -> Problem {
-    let FailingHandshakes { to, client, progress } = *failing;
+    let FailingHandshakes { to, client, progress, bypasses_router } = *failing;
     let passthrough = state.forwarding_settings().passthrough_remedy(Some(service));
     let (kind, observed) = match progress {
         Progress::Delivered => (
@@ -47,7 +47,7 @@ pub fn describe(state: &ClusterState, service: &ObjectName, node: &str, failing:
             format!("pods on {node} refuse connections to {to}; check that they listen on the Service's targetPort"),
         ),
         Progress::Answered | Progress::Completed => {
-            let remedy = if bypasses_router(state, node, to.ip(), client) {
+            let remedy = if bypasses_router {
                 "the replies bypass the router that forwards the requests, so route them through it with an `ip rule` \
                  for the pod CIDR; if the node does that with a conntrack rule for the VIP"
             } else {
@@ -66,9 +66,12 @@ pub fn describe(state: &ClusterState, service: &ObjectName, node: &str, failing:
 }
 
 /// Whether `client` reaches `vip` through a router, although `node` is in the client's subnet and replies directly.
+/// The interfaces that announcer does not use are known only for the local node.
 pub(crate) fn bypasses_router(state: &ClusterState, node: &str, vip: IpAddr, client: IpAddr) -> bool {
     let links = state.membership.heartbeats().get(node).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
-    links.flat_map(LinkReport::networks).any(|subnet| subnet.contains(&client) && !subnet.contains(&vip))
+    let others = state.host.other_links.values().filter(|link| link.up && node == state.node_name);
+    let mut subnets = links.flat_map(LinkReport::networks).chain(others.flat_map(|link| &link.addresses).copied());
+    subnets.any(|subnet| subnet.contains(&client) && !subnet.contains(&vip))
 }
 
 /// Returns the IPs of the nodes' interfaces, which are the sources of the test connections of `explain`.

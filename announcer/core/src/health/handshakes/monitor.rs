@@ -54,7 +54,7 @@ impl HandshakeMonitor {
         let mut failing = BTreeMap::new();
         self.0.retain(|frontend, port| {
             let Some(service) = service_of(frontend).filter(|name| !is_silenced(state, name)) else { return false };
-            port.reported = port.failure(SocketAddr::new(frontend.vip, frontend.port), now);
+            port.reported = port.failure(state, SocketAddr::new(frontend.vip, frontend.port), now);
             if let Some(reported) = port.reported.filter(|_| failing.len() < FailingHandshakes::MAX_REPORTED) {
                 failing.entry(service).or_insert(reported);
             }
@@ -113,7 +113,7 @@ impl Port {
         self.failing.insert(client, Failures { progress, first, last });
     }
 
-    fn failure(&self, to: SocketAddr, now: Moment) -> Option<FailingHandshakes> {
+    fn failure(&self, state: &ClusterState, to: SocketAddr, now: Moment) -> Option<FailingHandshakes> {
         if self.failing.len() <= self.working.len() {
             return None;
         }
@@ -122,8 +122,9 @@ impl Port {
         self.reported.filter(is_current).or_else(|| {
             let first = self.failing.values().map(|failures| failures.first).min()?;
             let (client, latest) = self.failing.iter().max_by_key(|(_, failures)| failures.last)?;
+            let bypasses_router = bypasses_router(state, &state.node_name, to.ip(), *client);
             (latest.last.since(first) >= MIN_FAILURE_DURATION && now.since(latest.last) <= Sample::WINDOW)
-                .then_some(FailingHandshakes { to, client: *client, progress: latest.progress })
+                .then_some(FailingHandshakes { to, client: *client, progress: latest.progress, bypasses_router })
         })
     }
 }

@@ -4,7 +4,7 @@ use super::*;
 use crate::{
     forwarding::Frontend,
     state::{
-        Heartbeat, Mac, Moment, NodeReport,
+        Heartbeat, Link, Mac, Moment, NodeReport,
         Progress::{Answered, Completed, Delivered, Refused},
         Protocol, Service,
     },
@@ -112,4 +112,12 @@ fn annotation_silences_failures() {
 fn single_connection_that_retransmits_its_syn_is_reported() {
     let traffic = |second| vec![(REMOTE, Answered, true); usize::from([0, 5, 15, 30, 65].contains(&second))];
     assert_eq!(changes(&cluster(), traffic), [(15, Some(Answered)), (105, None)]);
+}
+
+#[test]
+fn missing_acks_are_reported_for_client_in_subnet_of_unused_interface() {
+    let mut state = cluster();
+    let link = Link { up: true, addresses: vec!["11.0.0.9/24".parse().unwrap()], ..Link::default() };
+    state.host.other_links.insert("eth1".to_owned(), link);
+    assert_eq!(changes(&state, |_| vec![(REMOTE, Answered, false); 2]), [(15, Some(Answered))]);
 }

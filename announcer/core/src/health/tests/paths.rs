@@ -77,6 +77,7 @@ fn failing_handshakes_only_degrade_service_that_has_port() {
         to: (vip(LAN, 0), port).into(),
         client: [192, 0, 2, 7].into(),
         progress: Progress::Delivered,
+        bypasses_router: false,
     };
     report(&mut state, "n2").failing_handshakes = vec![to_port(80)];
     assert!(!expect(&state, NOW, Verdict::Degraded, &[(HandshakesUnanswered, 1)]).has_errors());
