@@ -85,8 +85,14 @@ fn each_node(scope: &mut Scope) -> anyhow::Result<()> {
     let reasons: BTreeSet<String> = cluster.events_about("web")?.into_iter().map(|(_, reason, _)| reason).collect();
     ensure!(all.iter().all(|(kind, _)| reasons.contains(<&str>::from(kind))), "{reasons:?}");
 
-    // Alongside a working client, the first one looks as if it were denied on purpose.
-    let working = start(1, 2_500);
+    // The first client looks as if it were denied on purpose once another works, even if only on n1.
+    let second = format!("ip saddr {}", client_address(2));
+    let _only_n1 = ["n2", "n3"]
+        .into_iter()
+        .map(|node| Dropping::new(&cluster.node(node)?.namespace, "ip", &second))
+        .collect::<anyhow::Result<Vec<_>>>()?;
+    // Its connections end before a retransmission, so the other nodes ignore them.
+    let working = start(1, 300);
     wait_findings(cluster, &[])?;
     working.finish()?;
     failing.finish()?;

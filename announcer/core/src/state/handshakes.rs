@@ -37,3 +37,25 @@ impl FailingHandshakes {
     /// Maximum number of Services that one node reports.
     pub const MAX_REPORTED: usize = 32;
 }
+
+/// The only client that fails on some node's port. A policy may deny it on purpose, so that node lists it in its
+/// report, and the nodes on which the port works respond in theirs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct LoneClient {
+    /// The VIP and the TCP port.
+    pub to: SocketAddr,
+    pub client: IpAddr,
+    pub result: ClientResult,
+}
+
+/// What the reporting node has observed of a [`LoneClient`]. A later variant is stronger evidence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum ClientResult {
+    /// The client fails, and the port has no other client.
+    Fails,
+    /// Only other clients complete their handshakes.
+    OthersWork,
+    /// The client completes its handshakes, so no policy denies it.
+    Works,
+}

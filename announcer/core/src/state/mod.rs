@@ -76,7 +76,7 @@ pub use self::{
     endpoint_slices::SliceEndpoints,
     event::{ChangeSet, Kind, Lease, StateEvent, WatchUpdate},
     forwarding_mode::{ForwardingMode, ForwardingSettings, Passthrough},
-    handshakes::{FailingHandshakes, Progress},
+    handshakes::{ClientResult, FailingHandshakes, LoneClient, Progress},
     host::Host,
     links::{AttachMode, Link, Mac},
     membership::Membership,

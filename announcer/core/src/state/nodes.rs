@@ -10,8 +10,8 @@ use std::{
 use ipnet::IpNet;
 
 use super::{
-    AdvertisedPrefix, Classless, DhcpLease, FailingHandshakes, Family, ForwardingSettings, Mac, Moment, ObjectName,
-    ProxyState, lost_endpoints::LostEndpoints, service_versions::Digests, timers::HEARTBEAT_TIMEOUT,
+    AdvertisedPrefix, Classless, DhcpLease, FailingHandshakes, Family, ForwardingSettings, LoneClient, Mac, Moment,
+    ObjectName, ProxyState, lost_endpoints::LostEndpoints, service_versions::Digests, timers::HEARTBEAT_TIMEOUT,
 };
 use crate::problem::{Object, Problem, ProblemKind};
 
@@ -202,6 +202,8 @@ pub struct NodeReport {
     pub omitted_problems: usize,
     /// At most one failing port for each Service. Clients can cause these entries, so only health reads them.
     pub failing_handshakes: Vec<FailingHandshakes>,
+    /// The node's lone failing clients, and its responses to those of other nodes. Only health reads them.
+    pub lone_clients: BTreeSet<LoneClient>,
     /// The losses that the node has observed, if it is the allocator. Only health reads them.
     pub lost_endpoints: LostEndpoints,
     /// The result of the node's test for a hypervisor firewall that drops traffic between nodes.
@@ -299,6 +301,7 @@ impl NodeReport {
             problems: Vec::new(),
             omitted_problems: 0,
             failing_handshakes: Vec::new(),
+            lone_clients: BTreeSet::new(),
             lost_endpoints: LostEndpoints::default(),
             ..report.clone()
         };

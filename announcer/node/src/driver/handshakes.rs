@@ -1,12 +1,15 @@
 //! Publishes the Services whose TCP handshakes keep failing on this node, in its report and as Events.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use announcer_core::{
     forwarding::{Forwarding, Frontend},
     health::handshakes::{HandshakeMonitor, describe},
     ipam::{EventSeverity, EventSubject, ObjectEvent},
-    state::{ClusterState, FailingHandshakes, Moment, ObjectName},
+    state::{ClusterState, FailingHandshakes, LoneClient, Moment, ObjectName},
     status_reason::StatusReason,
 };
 
@@ -20,19 +23,22 @@ const MAX_EVENTS: usize = FailingHandshakes::MAX_REPORTED;
 pub(super) struct Handshakes {
     monitor: HandshakeMonitor,
     failing: BTreeMap<ObjectName, FailingHandshakes>,
+    pub(super) lone_clients: BTreeSet<LoneClient>,
     /// The time of each Event within the last [`EVENT_INTERVAL`].
     recent_events: BTreeMap<ObjectName, Moment>,
 }
 
 impl Handshakes {
-    /// Evaluates a scan of the flow tables, and returns whether [`Self::for_report`] has changed.
+    /// Evaluates a scan of the flow tables, and returns whether the node's report must change.
     pub(super) fn update(&mut self, state: &ClusterState, plan: &Forwarding, scan: &FlowScan, now: Moment) -> bool {
         let service_of = |frontend: &Frontend| {
             let backend = plan.services.get(frontend)?;
             backend.local.values().any(|accepts_flows| *accepts_flows).then_some(&backend.service)
         };
         let failing = self.monitor.update(state, &scan.handshakes, service_of, now);
-        let has_changed = !failing.values().eq(self.failing.values());
+        let lone_clients = self.monitor.lone_clients(state, now);
+        let has_changed = !failing.values().eq(self.failing.values()) || lone_clients != self.lone_clients;
+        self.lone_clients = lone_clients;
         self.failing = failing.into_iter().map(|(name, failing)| (name.clone(), failing)).collect();
         has_changed
     }

@@ -384,6 +384,7 @@ impl<P: Platform> Driver<P> {
             problems,
             omitted_problems,
             failing_handshakes: self.handshakes.for_report(),
+            lone_clients: self.handshakes.lone_clients.clone(),
             lost_endpoints: lost_endpoints.unwrap_or_default(),
             cilium_objects: self.controller.settings().reads_cilium_objects,
             supports_ipv6_decap: self.controller.settings().supports_ipv6_decap,

@@ -4,12 +4,13 @@
 //!
 //! | A port is | When |
 //! | --- | --- |
-//! | reported | Failing clients outnumber working ones, and failures span [`MIN_FAILURE_DURATION`] and continue. |
+//! | suspected | Failing clients outnumber working ones, and failures span [`MIN_FAILURE_DURATION`] and continue. |
+//! | reported | It is suspected. With a [`LoneClient`], after [`RESPONSE_TIMEOUT`], unless only others work elsewhere. |
 //! | cleared | Failing clients no longer outnumber working ones, or the port is no longer checked. |
 
 use std::{
     cell::LazyCell,
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     time::Duration,
 };
@@ -18,13 +19,15 @@ use super::{Connection, MAX_CLIENTS, Sample, bypasses_router, node_ips};
 use crate::{
     forwarding::Frontend,
     names::HANDSHAKE_CHECK_ANNOTATION,
-    state::{ClusterState, FailingHandshakes, Moment, ObjectName, Progress},
+    state::{ClientResult, ClusterState, FailingHandshakes, LoneClient, Moment, ObjectName, Progress, Protocol},
 };
 
 /// Minimum time from a port's first failure to its latest. A failover or the restart of a container takes less.
 const MIN_FAILURE_DURATION: Duration = Duration::from_secs(15);
 /// How long a client counts after its last packet. A client that worked before a fault delays the report by this much.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(40);
+/// Maximum time until the other nodes have responded to a [`LoneClient`], which they do after their next scan.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Tracks the recent clients of this node's TCP ports.
 #[derive(Debug, Default)]
@@ -54,14 +57,48 @@ impl HandshakeMonitor {
         let mut failing = BTreeMap::new();
         self.0.retain(|frontend, port| {
             let Some(service) = service_of(frontend).filter(|name| !is_silenced(state, name)) else { return false };
-            port.reported = port.failure(state, SocketAddr::new(frontend.vip, frontend.port), now);
-            if let Some(reported) = port.reported.filter(|_| failing.len() < FailingHandshakes::MAX_REPORTED) {
+            let since = port.suspected.map_or(now, |(_, since)| since);
+            let to = SocketAddr::new(frontend.vip, frontend.port);
+            port.suspected = port.failure(state, to, now).map(|failure| (failure, since));
+            let may_be_denied = port.lone_client().is_some_and(|lone| {
+                let is_pending = now.since(since) < RESPONSE_TIMEOUT && peer_reports(state, now).next().is_some();
+                let responses = peer_reports(state, now)
+                    .flat_map(|all| all.range(lone..=LoneClient { result: ClientResult::Works, ..lone }));
+                is_pending || responses.map(|response| response.result).max() == Some(ClientResult::OthersWork)
+            });
+            if let Some((reported, _)) = port.suspected
+                && !may_be_denied
+                && failing.len() < FailingHandshakes::MAX_REPORTED
+            {
                 failing.entry(service).or_insert(reported);
             }
             true
         });
         failing
     }
+
+    /// Returns this node's lone failing clients, and its responses to those of the other nodes.
+    #[must_use]
+    pub fn lone_clients(&self, state: &ClusterState, now: Moment) -> BTreeSet<LoneClient> {
+        let requests = peer_reports(state, now).flatten().filter(|lone| lone.result == ClientResult::Fails);
+        let responses = requests.collect::<BTreeSet<_>>().into_iter().filter_map(|lone| {
+            let frontend = Frontend { vip: lone.to.ip(), protocol: Protocol::Tcp, port: lone.to.port() };
+            let working = &self.0.get(&frontend)?.working;
+            let result =
+                if working.contains_key(&lone.client) { ClientResult::Works } else { ClientResult::OthersWork };
+            (!working.is_empty()).then_some(LoneClient { result, ..*lone })
+        });
+        responses.chain(self.0.values().filter_map(Port::lone_client)).take(FailingHandshakes::MAX_REPORTED).collect()
+    }
+}
+
+/// Returns the lone clients in the report of each other agent that is running.
+fn peer_reports(state: &ClusterState, now: Moment) -> impl Iterator<Item = &BTreeSet<LoneClient>> {
+    let ClusterState { membership, node_name, .. } = state;
+    let peers = membership.heartbeats().iter().filter(move |(node, _)| {
+        *node != node_name && membership.is_alive(node, now) && membership.agent_state(node).is_running()
+    });
+    peers.map(|(_, heartbeat)| &heartbeat.report.lone_clients)
 }
 
 fn is_silenced(state: &ClusterState, name: &ObjectName) -> bool {
@@ -75,7 +112,8 @@ struct Port {
     /// The time of each working client's last packet.
     working: BTreeMap<IpAddr, Moment>,
     failing: BTreeMap<IpAddr, Failures>,
-    reported: Option<FailingHandshakes>,
+    /// The current failure, and since when the port has been suspected.
+    suspected: Option<(FailingHandshakes, Moment)>,
 }
 
 /// An uninterrupted series of one client's failures.
@@ -113,13 +151,18 @@ impl Port {
         self.failing.insert(client, Failures { progress, first, last });
     }
 
+    fn lone_client(&self) -> Option<LoneClient> {
+        let (failure, _) = self.suspected.filter(|_| self.failing.len() == 1)?;
+        Some(LoneClient { to: failure.to, client: *self.failing.keys().next()?, result: ClientResult::Fails })
+    }
+
     fn failure(&self, state: &ClusterState, to: SocketAddr, now: Moment) -> Option<FailingHandshakes> {
         if self.failing.len() <= self.working.len() {
             return None;
         }
         // The example stays the same, because each change is written to the heartbeat Lease.
         let is_current = |old: &FailingHandshakes| self.failing.values().any(|one| one.progress == old.progress);
-        self.reported.filter(is_current).or_else(|| {
+        self.suspected.map(|(old, _)| old).filter(is_current).or_else(|| {
             let first = self.failing.values().map(|failures| failures.first).min()?;
             let (client, latest) = self.failing.iter().max_by_key(|(_, failures)| failures.last)?;
             let bypasses_router = bypasses_router(state, &state.node_name, to.ip(), *client);

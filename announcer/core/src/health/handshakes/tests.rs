@@ -121,3 +121,39 @@ fn missing_acks_are_reported_for_client_in_subnet_of_unused_interface() {
     state.host.other_links.insert("eth1".to_owned(), link);
     assert_eq!(changes(&state, |_| vec![(REMOTE, Answered, false); 2]), [(15, Some(Answered))]);
 }
+
+/// Runs n1 and n2 with steady traffic. Returns the second of the first finding, and how often a report has changed.
+fn on_two_nodes(traffic: [&[Attempt]; 2]) -> (Option<u64>, usize) {
+    let frontend = Frontend { vip: [192, 0, 2, 1].into(), protocol: Protocol::Tcp, port: 80 };
+    let (mut state, name, mut first, mut writes) = (cluster(), web(), None, 0);
+    state.membership.insert_heartbeat("n2".to_owned(), Heartbeat::default());
+    let mut monitors = ["n1", "n2"].map(|node| (node, HandshakeMonitor::default()));
+    for second in (0..120).step_by(5) {
+        for ((node, monitor), attempts) in monitors.iter_mut().zip(traffic) {
+            let (now, mut sample) = (Moment(Duration::from_secs(second)), Sample::default());
+            for &(client, progress, is_stalled) in attempts {
+                sample.add(client.to_be_bytes().into(), Connection { progress, idle: Duration::ZERO }, is_stalled);
+            }
+            state.set_node_name((*node).to_owned());
+            if !monitor.update(&state, &[(frontend, sample)].into(), |_| Some(&name), now).is_empty() {
+                first.get_or_insert(second);
+            }
+            let lone_clients = monitor.lone_clients(&state, now);
+            let heartbeat = state.membership.heartbeats_mut().get_mut(*node).unwrap();
+            writes += usize::from(heartbeat.report.lone_clients != lone_clients);
+            (heartbeat.observed, heartbeat.report.lone_clients) = (now, lone_clients);
+        }
+    }
+    (first, writes)
+}
+
+#[test]
+fn lone_client_is_reported_unless_only_others_work_on_another_node() {
+    let (failing, other) = ((REMOTE, Delivered, true), (NEIGHBOUR, Completed, false));
+    assert_eq!(on_two_nodes([&[other], &[other]]), (None, 0));
+    assert_eq!(on_two_nodes([&[other], &[failing]]), (None, 2));
+    assert_eq!(on_two_nodes([&[other, failing], &[failing]]), (None, 2));
+    assert_eq!(on_two_nodes([&[other, (REMOTE, Completed, false)], &[failing]]), (Some(25), 2));
+    assert_eq!(on_two_nodes([&[failing], &[failing]]), (Some(25), 2));
+    assert_eq!(on_two_nodes([&[other], &[failing, (REMOTE + 1, Delivered, true)]]), (Some(15), 0));
+}
