@@ -78,7 +78,7 @@ fn each_node(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(cluster.service_status("web")? == status, "a finding has changed the Service's status");
 
     for (value, expected) in [(Some("disabled"), &[][..]), (None, &all[..])] {
-        let patch = json!({"metadata": {"annotations": {names::HANDSHAKE_CHECK_ANNOTATION: value}}});
+        let patch = json!({"metadata": {"annotations": {names::TRAFFIC_CHECK_ANNOTATION: value}}});
         cluster.api().merge(Kind::Service, (Some(NAMESPACE), "web"), patch, false)?;
         wait_findings(cluster, expected)?;
     }

@@ -82,7 +82,8 @@ pub fn pass(outcome: Outcome) -> Expect {
 
 /// Expects the frame to be dropped, and the VIP's drop counter to be incremented.
 pub fn dropped(outcome: Outcome) -> Expect {
-    let counted = VipCounters { dropped: 1, ..VipCounters::default() };
+    let oversized = u32::from(outcome == Outcome::DropTooBig);
+    let counted = VipCounters { dropped: 1, oversized, ..VipCounters::default() };
     Expect::new(Verdict::Drop, None, outcome, counted)
 }
 
@@ -105,7 +106,8 @@ pub fn handed(outcome: Outcome, frame: impl Frame) -> Expect {
 
 /// Expects the packet to be rejected with the reply `frame`.
 pub fn refused(outcome: Outcome, frame: impl Frame) -> Expect {
-    let counted = VipCounters { dropped: 1, ..VipCounters::default() };
+    let oversized = u32::from(outcome == Outcome::RejectedFragmentable);
+    let counted = VipCounters { dropped: 1, oversized, ..VipCounters::default() };
     Expect::new(Verdict::Tx, Some(frame.frame()), outcome, counted)
 }
 
@@ -120,7 +122,7 @@ fn size(frame: &[u8]) -> u64 {
 
 /// Expects the datapath itself to reply with `frame`, for example to ARP, NDP or an echo request.
 pub fn answered(outcome: Outcome, frame: impl Frame) -> Expect {
-    let answers = u64::from(matches!(outcome, Outcome::ArpAnswered | Outcome::NdpAnswered));
+    let answers = u32::from(matches!(outcome, Outcome::ArpAnswered | Outcome::NdpAnswered));
     let counted = VipCounters { answers, ..VipCounters::default() };
     Expect::new(Verdict::Tx, Some(frame.frame()), outcome, counted)
 }
@@ -273,6 +275,7 @@ fn difference(before: &VipCounters, after: &VipCounters) -> VipCounters {
         replied_packets: after.replied_packets - before.replied_packets,
         replied_bytes: after.replied_bytes - before.replied_bytes,
         answers: after.answers - before.answers,
+        oversized: after.oversized - before.oversized,
         dropped: after.dropped - before.dropped,
     }
 }

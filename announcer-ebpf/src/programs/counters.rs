@@ -12,6 +12,7 @@ const REFUSALS: u64 = 1 << Outcome::RejectedReset as u64
     | 1 << Outcome::RejectedUnreachable as u64
     | 1 << Outcome::RejectedTooBig as u64
     | 1 << Outcome::RejectedFragmentable as u64;
+const OVERSIZED: u64 = 1 << Outcome::RejectedFragmentable as u64 | 1 << Outcome::DropTooBig as u64;
 const DELIVERIES: u64 = 1 << Outcome::DeliveredKnown as u64
     | 1 << Outcome::DeliveredNew as u64
     | 1 << Outcome::DeliveredUnknown as u64
@@ -53,6 +54,7 @@ pub(super) fn count_outcome(index: u32, outcome: u32, bytes: u32) {
             counters.forwarded_bytes += u64::from(bytes);
         } else if (DROPS | REFUSALS) & bit != 0 {
             counters.dropped += 1;
+            counters.oversized = counters.oversized.wrapping_add((OVERSIZED >> (outcome & 63)) as u32 & 1);
         }
     });
 }

@@ -118,9 +118,9 @@ pub const SHARING_NAMESPACES_ANNOTATIONS: [&str; 3] = [
 /// invalid or overridden.
 pub const FORWARDING_ANNOTATION: &str = "announcer.dev/forwarding";
 
-/// Service annotation. The value `disabled` silences the findings and Events about failing TCP handshakes, for example
-/// if a network policy drops most clients on purpose. The metrics are not affected.
-pub const HANDSHAKE_CHECK_ANNOTATION: &str = "announcer.dev/handshake-check";
+/// Service annotation. The value `disabled` silences the findings and Events about failing TCP handshakes and
+/// oversized datagrams, for example if a network policy drops most clients on purpose. The metrics are not affected.
+pub const TRAFFIC_CHECK_ANNOTATION: &str = "announcer.dev/traffic-check";
 
 /// Sets `ipMode` in the Service's status: `VIP` (default) or `Proxy`. With `VIP`, kube-proxy or Cilium handles
 /// in-cluster traffic to the load balancer IP. With `Proxy`, they ignore the IP, and announcer's own rules direct

@@ -14,7 +14,7 @@ use announcer_core::{
     problem::{ObjectKind, Problem, ProblemKind},
     state::{ClusterState, Link, Moment, NodeState, ProxyProbes},
 };
-use announcer_ebpf::abi::Outcome;
+use announcer_ebpf::abi::{Outcome, VipCounters};
 use announcer_kube::failover::{Failover, MeasuredFrom};
 use announcer_kube::watch::Watches;
 use announcer_node::{
@@ -264,8 +264,8 @@ impl Platform for Linux {
         store.outcome(outcome).ok()
     }
 
-    fn dropped_packets(&self, maps: &MapSync<Maps>) -> Option<BTreeMap<IpAddr, u64>> {
-        Some(Counters::read(maps).ok()?.vips.into_iter().map(|(vip, counters)| (vip, counters.dropped)).collect())
+    fn vip_counters(&self, maps: &MapSync<Maps>) -> Option<BTreeMap<IpAddr, VipCounters>> {
+        Some(Counters::read(maps).ok()?.vips)
     }
 
     fn has_cilium(&self) -> bool {

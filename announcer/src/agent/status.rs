@@ -197,7 +197,7 @@ impl Inspector<'_> {
                     ("delivered", vip.delivered_packets, vip.delivered_bytes),
                     ("replied", vip.replied_packets, vip.replied_bytes),
                 ],
-                answers: vip.answers,
+                answers: vip.answers.into(),
                 dropped: vip.dropped,
             })
             .collect();

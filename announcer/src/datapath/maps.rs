@@ -175,7 +175,8 @@ impl Maps {
             delivered_bytes: sum.delivered_bytes + cpu.delivered_bytes,
             replied_packets: sum.replied_packets + cpu.replied_packets,
             replied_bytes: sum.replied_bytes + cpu.replied_bytes,
-            answers: sum.answers + cpu.answers,
+            answers: sum.answers.wrapping_add(cpu.answers),
+            oversized: sum.oversized.wrapping_add(cpu.oversized),
             dropped: sum.dropped + cpu.dropped,
         }))
     }

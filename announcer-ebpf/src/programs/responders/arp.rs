@@ -64,7 +64,7 @@ pub(crate) fn arp<H: Hook>(hook: H) -> u32 {
         arp::write_reply(part, message, own);
         ethernet::set_addresses(frame, message.sender_mac, own);
     }
-    count_vip(index, |counters| counters.answers += 1);
+    count_vip(index, |counters| counters.answers = counters.answers.wrapping_add(1));
     Outcome::ArpAnswered as u32
 }
 

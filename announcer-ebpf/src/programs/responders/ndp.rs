@@ -76,6 +76,6 @@ pub(crate) fn ndp<H: Hook>(hook: H) -> u32 {
         let to = if header.source.is_unspecified() { ndp::ALL_NODES_MAC } else { source };
         ethernet::set_addresses(frame, to, own);
     }
-    count_vip(index, |counters| counters.answers += 1);
+    count_vip(index, |counters| counters.answers = counters.answers.wrapping_add(1));
     Outcome::NdpAnswered as u32
 }

@@ -6,18 +6,21 @@ use std::{
     time::Duration,
 };
 
-use announcer_ebpf::abi::Outcome;
+use announcer_ebpf::abi::{Outcome, VipCounters};
 
+use super::settings::is_silenced;
 use crate::{
-    names,
+    names::TRAFFIC_CHECK_ANNOTATION,
     problem::{ObjectKind, Problem, ProblemKind},
-    state::Moment,
+    state::{ClusterState, Moment},
 };
 
 /// Interval between samples of the counters.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of consecutive samples in which a counter must grow to start a finding, or stay the same to end it.
 const STEADY_SAMPLES: u8 = 3;
+/// Maximum time between the oversized datagrams of a series. A sender that adapts loses one in about ten minutes.
+const MAX_OVERSIZED_GAP: Duration = Duration::from_secs(45);
 /// Maximum number of VIPs with a finding.
 const MAX_VIPS: usize = 3;
 /// The drops that show a fault in the cluster. A client can cause any other drop, or another finding covers it.
@@ -41,13 +44,32 @@ impl Trend {
     }
 }
 
+/// The current series of oversized datagrams to one VIP.
+#[derive(Debug, Clone, Copy, Default)]
+struct Oversized {
+    count: u32,
+    grown_at: Moment,
+    /// Number of samples of the series in which `count` has grown.
+    samples: u8,
+}
+
+impl Oversized {
+    fn next(self, count: u32, now: Moment) -> Self {
+        let samples = if now.since(self.grown_at) <= MAX_OVERSIZED_GAP { self.samples } else { 0 };
+        if count == self.count {
+            Self { samples, ..self }
+        } else {
+            Self { count, grown_at: now, samples: samples.saturating_add(1) }
+        }
+    }
+}
+
 /// Tracks the drop counters of one node.
 #[derive(Debug, Default)]
 pub struct DropMonitor {
     next_sample: Moment,
     faults: [Option<Trend>; FAULTS.len()],
-    /// The datagrams that a router would have fragmented.
-    oversized: Option<Trend>,
+    oversized: BTreeMap<IpAddr, Oversized>,
     vips: BTreeMap<IpAddr, Trend>,
 }
 
@@ -58,36 +80,29 @@ impl DropMonitor {
         now >= self.next_sample
     }
 
-    /// Records the packet counts per outcome and the drop counts per VIP, and returns the current problems of `node`.
+    /// Records the packet counts per outcome and the counters per VIP, and returns this node's current problems.
     ///
     /// The problems have the kind `PacketsDropped` while the node drops packets because of a fault, and
     /// `TunnelMtuExceeded` while they do not fit in a tunnel. Otherwise, clients may be the cause, and the kind is the
     /// advisory `ClientPacketsDropped`, which never leaves the node.
     pub fn sample(
         &mut self,
-        node: &str,
+        state: &ClusterState,
         outcomes: &[(Outcome, u64)],
-        dropped: impl Iterator<Item = (IpAddr, u64)>,
+        vips: &BTreeMap<IpAddr, VipCounters>,
         now: Moment,
     ) -> Vec<Problem> {
         self.next_sample = Moment(now.0 + SAMPLE_INTERVAL);
         let count = |of: Outcome| outcomes.iter().find(|(outcome, _)| *outcome == of).map_or(0, |(_, count)| *count);
-        let oversized = Trend::next(self.oversized, count(Outcome::RejectedFragmentable) + count(Outcome::DropTooBig));
-        self.oversized = Some(oversized);
         let mut causes = BTreeSet::new();
         for (trend, fault) in self.faults.iter_mut().zip(FAULTS) {
             let next = *trend.insert(Trend::next(*trend, count(fault)));
             causes.extend(next.is_growing.then(|| fault.name()));
         }
-        self.vips = dropped.map(|(vip, count)| (vip, Trend::next(self.vips.get(&vip).copied(), count))).collect();
-        let (kind, cause) = if causes.is_empty() && oversized.is_growing {
-            let cause = format!(
-                "datagrams exceed the MTU of the tunnel to a backend node, and their senders do not adapt to it; annotate \
-                 the Service with {}=passthrough",
-                names::FORWARDING_ANNOTATION
-            );
-            (ProblemKind::TunnelMtuExceeded, cause)
-        } else if causes.is_empty() {
+        let trend = |vip, count| Trend::next(self.vips.get(vip).copied(), count);
+        self.vips = vips.iter().map(|(vip, counters)| (*vip, trend(vip, counters.dropped))).collect();
+        let node = &state.node_name;
+        let (kind, cause) = if causes.is_empty() {
             (ProblemKind::ClientPacketsDropped, "closed ports and source ranges are the usual causes".to_owned())
         } else {
             (ProblemKind::PacketsDropped, format!("the node counts {}", Vec::from_iter(causes).join(" and ")))
@@ -100,7 +115,34 @@ impl DropMonitor {
             );
             Problem::new(kind, ObjectKind::Vip.named(vip), message)
         };
-        growing.map(problem).collect()
+        let mut problems: Vec<_> = growing.map(problem).collect();
+        problems.extend(self.sample_oversized(state, vips, now));
+        problems
+    }
+
+    fn sample_oversized(
+        &mut self,
+        state: &ClusterState,
+        vips: &BTreeMap<IpAddr, VipCounters>,
+        now: Moment,
+    ) -> Vec<Problem> {
+        let series = |vip, count| self.oversized.get(vip).copied().unwrap_or_default().next(count, now);
+        let affected = vips.iter().filter(|(_, counters)| counters.oversized > 0);
+        self.oversized = affected.map(|(vip, counters)| (*vip, series(vip, counters.oversized))).collect();
+        let persistent = self.oversized.iter().filter(|(vip, series)| {
+            let mut services = state.objects.served_vip_lease(**vip).into_iter().flat_map(|lease| &lease.services);
+            series.samples >= STEADY_SAMPLES && !services.any(|name| is_silenced(state, name))
+        });
+        let problem = |(vip, _): (&IpAddr, _)| {
+            let message = format!(
+                "node {} keeps dropping datagrams for {vip} that exceed the MTU of the tunnel to a backend node; {}, \
+                 or with {TRAFFIC_CHECK_ANNOTATION}=disabled to silence this warning",
+                state.node_name,
+                state.forwarding_settings().passthrough_remedy(None)
+            );
+            Problem::new(ProblemKind::TunnelMtuExceeded, ObjectKind::Vip.named(vip), message)
+        };
+        persistent.take(MAX_VIPS).map(problem).collect()
     }
 }
 
@@ -112,8 +154,9 @@ mod tests {
     fn run(outcome: Outcome, counts: &[u64]) -> Vec<Vec<Problem>> {
         let mut monitor = DropMonitor::default();
         let sample = |count: &u64| {
-            let vips = (0..50).map(|n| (IpAddr::from([192, 0, 2, n]), *count));
-            monitor.sample("n1", &[(outcome, *count)], vips, Moment::default())
+            let vips = (0..50)
+                .map(|n| (IpAddr::from([192, 0, 2, n]), VipCounters { dropped: *count, ..VipCounters::default() }));
+            monitor.sample(&ClusterState::new("n1"), &[(outcome, *count)], &vips.collect(), Moment::default())
         };
         counts.iter().map(sample).collect()
     }
@@ -141,7 +184,7 @@ mod tests {
     #[test]
     fn counters_are_sampled_every_ten_seconds() {
         let (mut monitor, at) = (DropMonitor::default(), |seconds| Moment(Duration::from_secs(seconds)));
-        monitor.sample("n1", &[], std::iter::empty(), at(100));
+        monitor.sample(&ClusterState::new("n1"), &[], &BTreeMap::new(), at(100));
         assert_eq!([109, 110].map(|seconds| monitor.is_due(at(seconds))), [false, true]);
     }
 }

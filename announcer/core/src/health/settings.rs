@@ -2,7 +2,7 @@
 
 use crate::{
     names,
-    state::{ClusterState, Service},
+    state::{ClusterState, ObjectName, Service},
 };
 
 /// Describes the Service's `loadBalancerClass` if it is meant for announcer but no agent serves it.
@@ -30,7 +30,7 @@ pub(super) fn mistyped_annotations(service: &Service) -> impl Iterator<Item = St
         names::FORWARDING_ANNOTATION,
         names::IP_MODE_ANNOTATION,
         names::DHCP_MAC_ANNOTATION,
-        names::HANDSHAKE_CHECK_ANNOTATION,
+        names::TRAFFIC_CHECK_ANNOTATION,
     ];
     let known = move || {
         let sharing = names::SHARING_KEY_ANNOTATIONS.into_iter().chain(names::SHARING_NAMESPACES_ANNOTATIONS);
@@ -55,4 +55,11 @@ mod tests {
         let messages: Vec<_> = mistyped_annotations(&Service { annotations, ..Service::default() }).collect();
         assert!(messages.len() == MAX_MISTYPED + 1 && messages[MAX_MISTYPED].starts_with("17 more"), "{messages:?}");
     }
+}
+
+/// Whether the Service's annotation silences the findings that its clients can cause.
+pub(super) fn is_silenced(state: &ClusterState, name: &ObjectName) -> bool {
+    let value =
+        state.objects.services.get(name).and_then(|service| service.annotations.get(names::TRAFFIC_CHECK_ANNOTATION));
+    value.is_some_and(|value| value.trim().eq_ignore_ascii_case("disabled"))
 }

@@ -8,7 +8,7 @@ use announcer_core::{
     forwarding::{bypassed_rules, path_problems::path_problems, tunnels},
     health::drops::DropMonitor,
     problem::{Object, ObjectKind, Problem, ProblemKind},
-    state::{Family, HypervisorFirewall, Link, Liveness, Moment, limits::CLUSTER_PORTS},
+    state::{ClusterState, Family, HypervisorFirewall, Link, Liveness, Moment, limits::CLUSTER_PORTS},
 };
 use announcer_ebpf::abi::{self, Outcome};
 
@@ -69,15 +69,15 @@ impl PeriodicChecks {
         }
         self.problems = problems;
         if self.drops.is_due(now) {
-            self.sample_drops(&state.node_name, &maps.sync, platform, now);
+            self.sample_drops(state, &maps.sync, platform, now);
         }
     }
 
-    fn sample_drops<P: Platform>(&mut self, node: &str, maps: &MapSync<P::Store>, platform: &P, now: Moment) {
+    fn sample_drops<P: Platform>(&mut self, state: &ClusterState, maps: &MapSync<P::Store>, platform: &P, now: Moment) {
         let outcomes: Option<Vec<_>> =
             Outcome::ALL.iter().map(|outcome| Some((*outcome, platform.packets(*outcome, maps.store())?))).collect();
-        if let (Some(outcomes), Some(dropped)) = (outcomes, platform.dropped_packets(maps)) {
-            self.drop_problems = self.drops.sample(node, &outcomes, dropped.into_iter(), now);
+        if let (Some(outcomes), Some(vips)) = (outcomes, platform.vip_counters(maps)) {
+            self.drop_problems = self.drops.sample(state, &outcomes, &vips, now);
         }
     }
 

@@ -12,7 +12,7 @@ use announcer_core::{
     problem::Problem,
     state::{AttachMode, ClusterState, Link, Mac, Moment, ProxyProbes},
 };
-use announcer_ebpf::abi::Outcome;
+use announcer_ebpf::abi::{Outcome, VipCounters};
 
 use super::{Action, BgpSessions};
 use crate::map_sync::{MapSync, Store};
@@ -112,8 +112,8 @@ pub trait Platform {
         None
     }
 
-    /// Returns the number of dropped packets for each VIP, or `None` if the counters cannot be read.
-    fn dropped_packets(&self, _maps: &MapSync<Self::Store>) -> Option<BTreeMap<IpAddr, u64>> {
+    /// Returns the counters of each VIP, or `None` if they cannot be read.
+    fn vip_counters(&self, _maps: &MapSync<Self::Store>) -> Option<BTreeMap<IpAddr, VipCounters>> {
         None
     }
 

@@ -15,7 +15,7 @@ pub use self::{
     sample::{Connection, Sample},
 };
 use crate::{
-    names::HANDSHAKE_CHECK_ANNOTATION,
+    names::TRAFFIC_CHECK_ANNOTATION,
     problem::{ObjectKind, Problem, ProblemKind},
     state::{ClusterState, FailingHandshakes, LinkReport, ObjectName, Progress},
 };
@@ -39,7 +39,7 @@ pub fn describe(state: &ClusterState, service: &ObjectName, node: &str, failing:
             format!(
                 "requests to {to} reach {node}, but no reply leaves it; if the pod has a second interface, \
                  {POD_ROUTE_REMEDY}; with a VPN sidecar or firewalld, use externalTrafficPolicy Cluster and \
-                 {passthrough}; if a policy denies the clients, annotate with {HANDSHAKE_CHECK_ANNOTATION}=disabled"
+                 {passthrough}; if a policy denies the clients, annotate with {TRAFFIC_CHECK_ANNOTATION}=disabled"
             ),
         ),
         Progress::Refused => (

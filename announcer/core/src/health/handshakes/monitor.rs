@@ -18,7 +18,7 @@ use std::{
 use super::{Connection, MAX_CLIENTS, Sample, bypasses_router, node_ips};
 use crate::{
     forwarding::Frontend,
-    names::HANDSHAKE_CHECK_ANNOTATION,
+    health::settings::is_silenced,
     state::{ClientResult, ClusterState, FailingHandshakes, LoneClient, Moment, ObjectName, Progress, Protocol},
 };
 
@@ -99,12 +99,6 @@ fn peer_reports(state: &ClusterState, now: Moment) -> impl Iterator<Item = &BTre
         *node != node_name && membership.is_alive(node, now) && membership.agent_state(node).is_running()
     });
     peers.map(|(_, heartbeat)| &heartbeat.report.lone_clients)
-}
-
-fn is_silenced(state: &ClusterState, name: &ObjectName) -> bool {
-    let value =
-        state.objects.services.get(name).and_then(|service| service.annotations.get(HANDSHAKE_CHECK_ANNOTATION));
-    value.is_some_and(|value| value.trim().eq_ignore_ascii_case("disabled"))
 }
 
 #[derive(Debug, Default)]

@@ -103,7 +103,7 @@ fn outage_with_changing_clients_is_reported_once_within_minute() {
 #[test]
 fn annotation_silences_failures() {
     let mut state = cluster();
-    let annotations = [(HANDSHAKE_CHECK_ANNOTATION.to_owned(), "disabled".to_owned())].into();
+    let annotations = [(TRAFFIC_CHECK_ANNOTATION.to_owned(), "disabled".to_owned())].into();
     state.objects.services.insert(web(), Service { annotations, ..Service::default() });
     assert_eq!(changes(&state, |_| vec![(REMOTE, Delivered, true)]), []);
 }

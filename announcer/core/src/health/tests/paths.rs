@@ -106,3 +106,26 @@ fn bgp_vip_has_leader_only_in_node_subnet_or_with_policy() {
         }
     }
 }
+
+#[test]
+fn recurring_oversized_datagrams_are_reported_for_their_vip_unless_silenced() {
+    use announcer_ebpf::abi::VipCounters;
+    // The first VIP gets three datagrams, `interval` seconds apart. Both VIPs have other drops.
+    let reported_at = |state: &ClusterState, interval: u32| {
+        let mut monitor = drops::DropMonitor::default();
+        let is_reported = |second: &u32| {
+            let counters = |oversized| VipCounters { oversized, dropped: (*second).into(), ..VipCounters::default() };
+            let vips = [(vip(LAN, 0), counters((1 + second / interval).min(3))), (vip(LAN, 1), counters(0))].into();
+            let mut problems = monitor.sample(state, &[], &vips, Moment(Duration::from_secs((*second).into())));
+            problems.retain(|problem| problem.kind == TunnelMtuExceeded);
+            assert!(problems.iter().all(|problem| problem.object == ObjectKind::Vip.named(vip(LAN, 0))));
+            !problems.is_empty()
+        };
+        (0..2_000).step_by(10).filter(is_reported).collect::<Vec<_>>()
+    };
+    let mut state = cluster(2, 2, LAN);
+    assert_eq!(reported_at(&state, 30), [60, 70, 80, 90, 100]);
+    assert!(reported_at(&state, 600).is_empty());
+    first_service(&mut state).annotations.insert(names::TRAFFIC_CHECK_ANNOTATION.to_owned(), "disabled".to_owned());
+    assert!(reported_at(&state, 30).is_empty());
+}
