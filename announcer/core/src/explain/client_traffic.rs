@@ -9,7 +9,7 @@ use super::{
     connections::{Observation, ObservationsByNode},
     forwarding_mode, join,
     stalled::stalled,
-    vantage::link_of,
+    vantage::{is_on_link, link_of},
 };
 use crate::{
     health::handshakes::{Connection, Sample},
@@ -46,9 +46,15 @@ pub(super) fn failure(state: &ClusterState, path: &Path, client: IpAddr, all: &O
     Some(stalled(state, place, observed, progress, serving_nodes(all).next().is_some()))
 }
 
-/// Returns the most likely reason why a client's packets reach no node.
-pub(super) fn wrong_next_hop(path: &Path) -> Hypothesis {
-    if path.is_routed { Hypothesis::RouterRoute } else { Hypothesis::ClientNeighbourEntry }
+/// Returns the reasons why the packets of `client` reach no node, the most likely first.
+pub(super) fn lost_requests(state: &ClusterState, path: &Path, client: IpAddr) -> [Hypothesis; 2] {
+    if path.is_routed {
+        [Hypothesis::RouterRoute, Hypothesis::ClientPath]
+    } else if is_on_link(state, path, client) {
+        [Hypothesis::ClientNeighbourEntry, Hypothesis::ClientPath]
+    } else {
+        [Hypothesis::ClientPath, Hypothesis::ClientNeighbourEntry]
+    }
 }
 
 /// Evaluates the connections of the `--from` client to one port.
@@ -75,8 +81,8 @@ pub fn of_client(state: &ClusterState, path: &Path, client: IpAddr, all: &Observ
     let text = symptom!(
         NoClientTraffic,
         Place { path, node: leader, client: Some(client), pod: None },
-        [wrong_next_hop(path), Hypothesis::ClientPath, Hypothesis::ClientNat],
-        "No node has seen a connection from {client} to {to} in the last {age} s. If the client has not tried, \
+        lost_requests(state, path, client).into_iter().chain([Hypothesis::OtherFlow]),
+        "No node has seen a TCP connection from {client} to {to} in the last {age} s. If the client has not tried, \
          connect from it and repeat this command.{}",
         join(link.map(|link| format!(" {leader} announces the IP with MAC address {}.", link.mac)))
     );

@@ -49,7 +49,7 @@ pub enum Hypothesis {
     ClientNeighbourEntry,
     ClientPath,
     ClientFirewall,
-    ClientNat,
+    OtherFlow,
 }
 
 /// A possible cause, and how to confirm it or rule it out.
@@ -273,9 +273,9 @@ impl Hypothesis {
                 "A firewall on {client}, or in front of it, drops the replies.",
                 "Its connections fail whichever node serves them, and other clients work."
             ),
-            Self::ClientNat => pair!(
-                "A router translates the client's source IP.",
-                "`kubectl announcer monitor {vip}` shows another source IP while the client connects."
+            Self::OtherFlow => pair!(
+                "The client uses UDP or another port, which the Service may lack, or a router translates its IP.",
+                "`kubectl announcer monitor {vip}` shows another protocol, port or source while the client connects."
             ),
         }
     }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     Check, CheckResult, Hypothesis, Path, Place, Step,
     client::inside,
-    client_traffic::{failure, serving_nodes, wrong_next_hop},
+    client_traffic::{failure, lost_requests, serving_nodes},
     connections::{ConnectResult, ObservationsByNode},
     forwarding_mode::untracked_client,
     join,
@@ -76,7 +76,7 @@ pub fn judge(state: &ClusterState, path: &Path, attempt: &Attempt, observed: &Ob
             let text = symptom!(
                 MachineCannotConnect,
                 Place { path, node: &path.leader, client: Some(source), pod: None },
-                [wrong_next_hop(path), Hypothesis::ClientPath, Hypothesis::NetworkPolicy],
+                lost_requests(state, path, source).into_iter().chain([Hypothesis::NetworkPolicy]),
                 "{source} reaches the nodes, but {failed} of its {} connections to {to} failed. No node has a record \
                  of them.",
                 results.len()

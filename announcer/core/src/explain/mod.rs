@@ -114,6 +114,8 @@ pub struct Path {
     pub pods: Arc<[SliceEndpoint]>,
     /// The nodes on which a real client has just completed connections. Empty until the live checks have queried them.
     pub serving_nodes: BTreeSet<String>,
+    /// Whether the pods have accepted the nodes' test connections.
+    pub accepts_nodes: bool,
 }
 
 impl Path {
@@ -261,6 +263,7 @@ impl<'a> Chain<'a> {
                 conflict: conflict.clone(),
                 network_policies: Vec::new(),
                 serving_nodes: BTreeSet::new(),
+                accepts_nodes: false,
                 pods: Arc::clone(&pods),
             };
             paths.extend(ports.iter().map(path));

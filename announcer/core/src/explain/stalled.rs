@@ -3,7 +3,7 @@
 use super::{
     Hypothesis, Message, Path, Place, backends,
     connections::Observation,
-    vantage::{link_of, neighbour_address},
+    vantage::{is_on_link, link_of, neighbour_address},
 };
 use crate::{
     health::handshakes::{bypasses_router, node_ips},
@@ -68,7 +68,9 @@ pub(super) fn stalled(
         // Replies are recorded when they leave the node, so a reply that is lost inside it looks the same.
         let (policy, in_pod, on_node) =
             (Hypothesis::NetworkPolicy, Hypothesis::PodRoute, Hypothesis::ForwardingBlocked);
-        let ranked = match (path.port.protocol, works_elsewhere, path.has_policy()) {
+        // A wrong route would affect the client's whole subnet.
+        let is_filtered = path.accepts_nodes && place.client.is_some_and(|client| is_on_link(state, path, client));
+        let ranked = match (path.port.protocol, works_elsewhere, path.has_policy() || is_filtered) {
             (Protocol::Tcp, true, _) => [on_node, in_pod, policy],
             (Protocol::Tcp, false, true) => [policy, in_pod, on_node],
             (Protocol::Tcp, false, false) => [in_pod, on_node, policy],
@@ -88,8 +90,11 @@ pub(super) fn stalled(
     // A node sends its test connections directly to the leader.
     let real_client = place.client.filter(|client| !node_ips(state).contains(client));
     let is_tunnelled = node != path.leader && neighbour_address(state, &path.leader, node, *vip).is_none();
+    let reported =
+        || report.into_iter().flat_map(|report| &report.failing_handshakes).filter(|one| one.bypasses_router);
+    let is_bypassed = |client| bypasses_router(state, node, *vip, client) || reported().any(|one| one.client == client);
     let ranked = [
-        (Hypothesis::RouterBypassed, real_client.is_some_and(|client| bypasses_router(state, node, *vip, client))),
+        (Hypothesis::RouterBypassed, real_client.is_some_and(is_bypassed)),
         (Hypothesis::StatefulFirewall, is_tunnelled),
         (Hypothesis::ClientFirewall, real_client.is_some() && !works_elsewhere),
         (Hypothesis::SourceFilter, true),

@@ -28,6 +28,11 @@ pub(super) fn is_near(link: &LinkReport, address: IpAddr) -> bool {
     link.networks().any(|net| net.contains(&address))
 }
 
+/// Whether `client` is in the leader's subnet, like the sources of the test connections.
+pub(super) fn is_on_link(state: &ClusterState, path: &Path, client: IpAddr) -> bool {
+    link_of(state, &path.leader, path.vip).is_some_and(|link| is_near(link, client))
+}
+
 /// Returns the address of `link` in the family of `vip`, preferring one in the same subnet.
 #[must_use]
 pub fn address_of(link: &LinkReport, vip: IpAddr) -> Option<IpAddr> {

@@ -61,49 +61,51 @@ impl LiveChecks<'_> {
             return findings.add(paths.iter().flat_map(|path| lan::without_agent(path, why)));
         }
         // Real clients are queried first, because the entries of their closed connections expire within seconds.
-        let (mut tested, mut of_clients, mut reached) =
-            (paths[..paths.len().min(MAX_PORTS)].to_vec(), Vec::new(), BTreeSet::new());
-        for path in tested.iter_mut().filter(|path| path.port.protocol == Protocol::Tcp) {
-            let Some(check) = self.check_client(path) else { continue };
-            reached.extend((check.verdict == CheckResult::Passed).then_some(path.vip));
+        let observed: Vec<_> = paths.iter().take(MAX_PORTS).map(|path| self.observe_client(path)).collect();
+        let (mut probed, mut reached, mut of_clients) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        for (path, observed) in paths.iter().zip(&observed) {
+            if findings.has_failed() {
+                break;
+            }
+            let mut path =
+                Path { serving_nodes: client_traffic::serving_nodes(observed).cloned().collect(), ..path.clone() };
+            // Probe ARP or NDP once per VIP.
+            self.check_path(&path, probed.insert(path.vip), findings);
+            path.accepts_nodes = findings.all.last().is_some_and(|check| check.reason == Some(Reason::Connected));
+            let check = match Attempt::find(&self.attempts, &path) {
+                Some(attempt) => Some(local_machine::judge(self.state, &path, attempt, observed)),
+                None => {
+                    self.client_of(&path).map(|client| client_traffic::of_client(self.state, &path, client, observed))
+                }
+            };
+            reached.extend(check.iter().filter(|check| check.verdict == CheckResult::Passed).map(|_| path.vip));
             of_clients.push(check);
         }
-        let mut probed = BTreeSet::new();
-        let mut done = 0;
-        while let Some(path) = tested.get(done).filter(|_| !findings.has_failed()) {
-            // Probe ARP or NDP once per VIP.
-            self.check_path(path, probed.insert(path.vip), findings);
-            done += 1;
-        }
-        findings.add(connections::untested(&paths[done..]));
+        findings.add(connections::untested(&paths[of_clients.len()..]));
         if paths.len() > 1 && findings.all.iter().all(|one| one.verdict == CheckResult::Passed) {
             findings.add([connections::all_work(paths)]);
         }
         // A client need not use every port.
-        findings.add(
-            of_clients.into_iter().filter(|one| reached.is_empty() || one.reason != Some(Reason::NoClientTraffic)),
-        );
+        let of_clients = of_clients.into_iter().flatten();
+        findings.add(of_clients.filter(|one| reached.is_empty() || one.reason != Some(Reason::NoClientTraffic)));
         let untested = paths.iter().filter(|path| path.is_routed && !reached.contains(&path.vip));
         findings.add(untested.map(|path| connections::only_routed(path.vip)));
     }
 
-    /// Evaluates the connections of the operator's machine, or otherwise those of the `--from` client, and sets
-    /// [`Path::serving_nodes`].
-    fn check_client(&self, path: &mut Path) -> Option<Check> {
-        let query = |client| self.observed(path, client, (0, u16::MAX), false);
-        let (check, observed) = if let Some(attempt) = Attempt::find(&self.attempts, path) {
-            let mut observed = attempt.source.map(query).unwrap_or_default();
-            for node in observed.values_mut() {
-                node.connections.retain(|port, _| attempt.results.contains_key(port));
-            }
-            (local_machine::judge(self.state, path, attempt, &observed), observed)
-        } else {
-            let client = self.client.filter(|client| client.is_ipv4() == path.vip.is_ipv4())?;
-            let observed = query(client);
-            (client_traffic::of_client(self.state, path, client, &observed), observed)
-        };
-        path.serving_nodes = client_traffic::serving_nodes(&observed).cloned().collect();
-        Some(check)
+    /// Returns the `--from` client, if it can have TCP connections on `path`.
+    fn client_of(&self, path: &Path) -> Option<IpAddr> {
+        self.client.filter(|client| path.port.protocol == Protocol::Tcp && client.is_ipv4() == path.vip.is_ipv4())
+    }
+
+    /// Queries the connections of the operator's machine, or otherwise those of the `--from` client.
+    fn observe_client(&self, path: &Path) -> connections::ObservationsByNode {
+        let attempt = Attempt::find(&self.attempts, path);
+        let client = attempt.map_or(self.client_of(path), |attempt| attempt.source);
+        let mut observed = client.map(|client| self.observed(path, client, (0, u16::MAX), false)).unwrap_or_default();
+        for node in observed.values_mut() {
+            node.connections.retain(|port, _| attempt.is_none_or(|attempt| attempt.results.contains_key(port)));
+        }
+        observed
     }
 
     fn check_path(&self, path: &Path, is_first: bool, findings: &mut Checks<'_>) {

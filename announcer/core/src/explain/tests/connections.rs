@@ -283,6 +283,8 @@ fn evidence_determines_first_of_three_candidates() {
         (&plain, &[unanswered][..], Hypothesis::PodRoute),
         (&plain, &[unanswered, ("n1", Progress::Completed)], Hypothesis::ForwardingBlocked),
         (&with_policy, &[unanswered], Hypothesis::NetworkPolicy),
+        (&Path { accepts_nodes: true, ..plain.clone() }, &[unanswered], Hypothesis::NetworkPolicy),
+        (&plain, &[], Hypothesis::ClientNeighbourEntry),
         (&udp, &[unanswered], Hypothesis::ApplicationFilter),
         (&routed, &[("n2", Progress::Answered)], Hypothesis::RouterBypassed),
     ] {
@@ -338,4 +340,12 @@ fn connection_from_operator_is_compared_with_records_of_nodes() {
         let check = local_machine::judge(&state, &path, &attempt, &observed);
         assert!(check.verdict == verdict && check.is(expected), "{expected}: {check:?}");
     }
+}
+
+#[test]
+fn firewall_is_first_candidate_for_unseen_client_behind_router() {
+    let state = working();
+    let check = of_client(&state, &path(&state), ip("203.0.113.7"), &ObservationsByNode::new());
+    let Some(Diagnosis::Suspected { candidates }) = check.diagnosis else { panic!("{check:?}") };
+    assert_eq!(candidates[0].hypothesis, Hypothesis::ClientPath);
 }
