@@ -2,7 +2,7 @@
 
 use std::{io::Write, process::ExitCode};
 
-use announcer_core::explain::{Check, CheckResult, Conclusion, Step};
+use announcer_core::explain::{Check, CheckResult, Conclusion, Reason, Step};
 
 use crate::{Output, show, style};
 
@@ -48,6 +48,10 @@ fn last_line(Conclusion { findings, .. }: &Conclusion) -> String {
         "No check failed, but some were not observable."
     } else if findings.iter().all(|finding| finding.step < Step::Nodes) {
         "The cluster state shows no fault. No port was tested."
+    } else if !findings.iter().any(|one| matches!(one.reason, Some(Reason::MachineConnected | Reason::ClientConnected)))
+    {
+        "The nodes reach the Service, but no client was tested. Connect from one, then run this command with --from \
+         and its IP."
     } else {
         "All checks that ran have passed. They do not cover other clients or the application's responses. If a client \
          still fails, connect from it, then run this command with --from and its IP."
