@@ -333,6 +333,7 @@ pub(super) fn is_first_in_chain(link: BorrowedFd<'_>) -> io::Result<bool> {
 
 /// From `enum bpf_attach_type` of <linux/bpf.h>.
 pub(super) const BPF_TCX_INGRESS: u32 = 46;
+pub(super) const BPF_TCX_EGRESS: u32 = 47;
 
 /// Returns the program IDs of a tcx chain, in order. Unlike aya's query, this does not open each program, which
 /// needs `CAP_SYS_ADMIN`.

@@ -60,7 +60,7 @@ pub enum ModeSetting {
     Tc,
     /// tc ingress with a tcx link (requires Linux 6.6).
     Tcx,
-    /// tc ingress with a clsact filter.
+    /// tc ingress with a clsact filter, or with tcx if other tcx programs would run before the filter.
     Clsact,
 }
 
@@ -109,8 +109,7 @@ pub fn is_in_place(pins: &Pins, link: &str, attached: &Attached) -> bool {
 #[must_use]
 pub fn has_cilium_program(pins: &Pins, link: &str, attached: &Attached) -> bool {
     let index = attached.ifindex();
-    let own = usize::from(is_attached_to(&Hook::Ingress.link_pin(&pins.link(link)), index));
-    sys::tcx_programs(index, sys::BPF_TCX_INGRESS).is_ok_and(|programs| programs.len() > own)
+    tc::has_foreign_link(Hook::Ingress, index, &pins.link(link))
         || tc::has_filter(Hook::Ingress, index, "cil_from_netdev")
 }
 

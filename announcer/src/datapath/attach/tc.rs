@@ -88,7 +88,7 @@ pub(super) fn attach(
         hook.program()
     })?;
     remove_temporary_filter(hook, &link.name);
-    if setting != ModeSetting::Clsact {
+    if setting != ModeSetting::Clsact || has_foreign_link(hook, link.index, dir) {
         match attach_tcx(program, hook, link, &hook.link_pin(dir)) {
             Ok(()) => {
                 // Only now remove the filter that an older kernel or another setting needed.
@@ -110,7 +110,15 @@ pub(super) fn attach(
 /// earlier, such as that of a CNI that started later, can end the chain.
 pub(super) fn is_in_place(hook: Hook, index: u32, dir: &Path) -> bool {
     let pin = hook.link_pin(dir);
-    is_attached_to(&pin, index) && is_first_link(&pin) || hook.filter_pin(dir).exists() && is_first_filter(hook, index)
+    is_attached_to(&pin, index) && is_first_link(&pin)
+        || hook.filter_pin(dir).exists() && is_first_filter(hook, index) && !has_foreign_link(hook, index, dir)
+}
+
+/// Whether the hook's tcx chain, which runs before all filters, has a program other than the one pinned in `dir`.
+pub(super) fn has_foreign_link(hook: Hook, index: u32, dir: &Path) -> bool {
+    let attach_type = if hook == Hook::Ingress { sys::BPF_TCX_INGRESS } else { sys::BPF_TCX_EGRESS };
+    let own = usize::from(is_attached_to(&hook.link_pin(dir), index));
+    sys::tcx_programs(index, attach_type).is_ok_and(|programs| programs.len() > own)
 }
 
 /// Whether announcer's tc filter is the first on the interface. The filter disappears if other software deletes the
