@@ -28,7 +28,7 @@ use std::{
 use announcer_ebpf::abi::{MAX_SOURCES, SourceKind, Ticks, ticks_of_ms};
 use ipnet::IpNet;
 
-pub use self::nodes::ForwardingNode;
+pub use self::nodes::{ForwardingNode, entry_links};
 use self::{
     addresses::{PodRanges, may_serve_at, reserved_addresses},
     backends::{CachedBackends, NodeRoles},

@@ -175,7 +175,8 @@ pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeN
 }
 
 /// Returns the interfaces on which packets to any VIP can arrive.
-fn entry_links(state: &ClusterState) -> Vec<&Link> {
+#[must_use]
+pub fn entry_links(state: &ClusterState) -> Vec<&Link> {
     let has_vip = |own: &&Link| state.objects.served_vip_leases().any(|(vip, _)| may_receive(state, own, *vip));
     state.host.links.values().filter(has_vip).collect()
 }

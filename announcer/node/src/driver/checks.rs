@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use announcer_core::{
     explain::connections::strict_filter,
-    forwarding::{bypassed_rules, path_problems::path_problems, tunnels},
+    forwarding::{bypassed_rules, entry_links, path_problems::path_problems, tunnels},
     health::drops::DropMonitor,
     problem::{Object, ObjectKind, Problem, ProblemKind},
     state::{ClusterState, Family, HypervisorFirewall, Link, Liveness, Moment, limits::CLUSTER_PORTS},
@@ -20,6 +20,8 @@ const PROBE_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The `rp_filter` value for strict mode (RFC 3704), which drops a packet if the route back to its source uses another
 /// interface.
 const STRICT: u8 = 1;
+/// Time for which asymmetric routing stays reported, so that the warning does not flap with sparse traffic.
+const ASYMMETRY_HOLD_DOWN: Duration = Duration::from_secs(60);
 
 /// The results of the last round of checks, and the counter values that the next round compares with.
 #[derive(Debug, Default)]
@@ -30,6 +32,8 @@ pub(super) struct PeriodicChecks {
     drop_problems: Vec<Problem>,
     /// The counter of [`Outcome::ReplyByOtherLink`].
     replies_by_other_links: Option<u64>,
+    /// When that counter last grew.
+    asymmetric_at: Option<Moment>,
 }
 
 impl PeriodicChecks {
@@ -61,11 +65,10 @@ impl PeriodicChecks {
         if let Some(replies) = platform.packets(Outcome::ReplyByOtherLink, maps.sync.store())
             && self.replies_by_other_links.replace(replies).is_some_and(|before| replies > before)
         {
-            problems.push(Problem::new(
-                ProblemKind::AsymmetricReturnPath,
-                node,
-                return_path_problem(state.host.links.values()),
-            ));
+            self.asymmetric_at = Some(now);
+        }
+        if self.asymmetric_at.is_some_and(|at| now.since(at) < ASYMMETRY_HOLD_DOWN) {
+            problems.extend(Problem::each(ProblemKind::AsymmetricReturnPath, &node, return_path_problem(state)));
         }
         self.problems = problems;
         if self.drops.is_due(now) {
@@ -247,16 +250,18 @@ fn failover_problem(breaks: bool) -> Option<&'static str> {
 }
 
 /// Returns the warning about asymmetric routing: replies leave through a different interface than the one on which the
-/// requests arrived. `links` are the interfaces that announcer uses on this node.
-fn return_path_problem<'l>(links: impl Iterator<Item = &'l Link>) -> String {
+/// requests arrived. Interfaces that receive packets only from other nodes need no gateway.
+fn return_path_problem(state: &ClusterState) -> Option<String> {
     let lacks_router = |link: &&Link| [Family::V4, Family::V6].iter().any(|family| link.gateway(*family).is_none());
-    let without: Vec<&str> = links.filter(lacks_router).map(|link| link.name.as_str()).collect();
-    format!(
+    let without: Vec<&str> =
+        entry_links(state).into_iter().filter(lacks_router).map(|link| link.name.as_str()).collect();
+    let message = format!(
         "asymmetric routing: replies to clients behind a router leave through a different interface than the requests \
          arrived on, so a stateful firewall or reverse-path filter will drop them. Add a default route for the \
          clients' IP family on {}, with a high metric so that the node's own traffic is unaffected",
         without.join(" and ")
-    )
+    );
+    (!without.is_empty()).then_some(message)
 }
 
 /// Whether the effective `rp_filter` is strict. The kernel uses the maximum of `conf/all/rp_filter` and the interface's
