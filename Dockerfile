@@ -1,6 +1,6 @@
 # Builds the same static agent as `cargo xtask image`, on any operating system:
 #
-#   docker buildx build --platform linux/amd64,linux/arm64 --tag REGISTRY/announcer:0.2.0 --push .
+#   docker buildx build --platform linux/amd64,linux/arm64 --tag REGISTRY/announcer:0.3.0 --push .
 #
 # The compiler runs natively and cross-compiles, so no emulation is needed.
 

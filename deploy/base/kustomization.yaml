@@ -7,7 +7,7 @@ labels:
     pairs:
       app.kubernetes.io/name: announcer
       app.kubernetes.io/part-of: announcer
-      app.kubernetes.io/version: "0.2.0"
+      app.kubernetes.io/version: "0.3.0"
 resources:
   - ../crds
   - namespace.yaml
@@ -15,4 +15,4 @@ resources:
 # Set the image in your overlay: images: [{name: announcer, newName: …}]
 images:
   - name: announcer
-    newTag: "0.2.0"
+    newTag: "0.3.0"

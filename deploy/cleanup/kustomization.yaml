@@ -6,4 +6,4 @@ resources:
   - access.yaml
   - daemonset.yaml
 images:
-  - {name: announcer, newTag: "0.2.0"}
+  - {name: announcer, newTag: "0.3.0"}

@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     fn release_url_must_be_https_or_loopback() {
-        for url in ["http://example.org/v1", "http://127.0.0.1:1@example.org", "v0.2.0"] {
+        for url in ["http://example.org/v1", "http://127.0.0.1:1@example.org", "v0.3.0"] {
             assert!(fetch(url, Path::new("/nowhere")).unwrap_err().to_string().contains("https://"), "{url}");
         }
     }

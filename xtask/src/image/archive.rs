@@ -23,7 +23,7 @@ const USER: &str = "65532:65532";
 /// Image metadata.
 #[derive(Debug)]
 pub(crate) struct Metadata {
-    /// Repository and tag, as `ctr` and `docker` show them: `docker.io/library/announcer:0.2.0`.
+    /// Repository and tag, as `ctr` and `docker` show them: `docker.io/library/announcer:0.3.0`.
     pub(crate) name: String,
     pub(crate) tag: String,
     /// Creation time in RFC 3339 format, or `None` to omit it.

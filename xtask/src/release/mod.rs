@@ -32,7 +32,7 @@ pub(crate) struct Options {
     /// Image name to publish under, without a tag, such as ghcr.io/OWNER/announcer
     #[arg(long)]
     image: String,
-    /// Download URL of the release files, such as `https://github.com/OWNER/REPOSITORY/releases/download/v0.2.0`
+    /// Download URL of the release files, such as `https://github.com/OWNER/REPOSITORY/releases/download/v0.3.0`
     #[arg(long)]
     url: String,
     /// Comma-separated platforms to build for (default: all)
