@@ -1,8 +1,11 @@
 //! Builds the eBPF object and embeds it in the binary. Without the BPF toolchain the object is empty: the build
 //! succeeds, but `announcer agent` refuses to start.
 
+use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
+
+use object::build::elf::{Builder, SectionData};
 
 #[path = "../xtask/src/toolchain.rs"]
 mod toolchain;
@@ -38,7 +41,7 @@ fn build(workspace: &Path) -> Vec<u8> {
         .collect();
     match toolchain::find(workspace) {
         Ok(toolchain) => match toolchain.build(workspace, &features) {
-            Ok(built) => fs::read(&built).unwrap_or_else(|error| panic!("{}: {error}", built.display())),
+            Ok(built) => read_without_dwarf(&built).unwrap_or_else(|error| panic!("{}: {error}", built.display())),
             Err(message) => {
                 eprintln!("{message}");
                 std::process::exit(1);
@@ -54,4 +57,22 @@ fn build(workspace: &Path) -> Vec<u8> {
             Vec::new()
         }
     }
+}
+
+/// Reads an ELF file and removes its DWARF sections, which are three quarters of the eBPF object. The linker derives
+/// BTF from them, and the loader and the verifier use only BTF.
+fn read_without_dwarf(path: &Path) -> Result<Vec<u8>, Box<dyn Error>> {
+    let bytes = fs::read(path)?;
+    let mut elf = Builder::read(bytes.as_slice())?;
+    for section in &mut elf.sections {
+        section.delete = section.name.starts_with(b".debug_") || section.name.starts_with(b".rel.debug_");
+    }
+    // LLVM keeps the names of sections and symbols in one table, but the writer needs one for each.
+    let names = elf.sections.add();
+    names.name = ".shstrtab".into();
+    names.sh_type = object::elf::SHT_STRTAB;
+    names.data = SectionData::SectionString;
+    let mut stripped = Vec::new();
+    elf.write(&mut stripped)?;
+    Ok(stripped)
 }
