@@ -5,7 +5,7 @@ use std::time::Duration;
 use announcer_core::state::Node;
 use announcer_kube::watch::nodes;
 use k8s_openapi::api::apps::v1::DaemonSet;
-use kube::{Api, Client};
+use kube::{Api, Client, core::PartialObjectMeta};
 use tokio::time::timeout;
 
 /// Timeout for API requests during shutdown.
@@ -34,7 +34,7 @@ impl ShutdownContext {
 /// Returns whether the DaemonSet has been deleted or is being deleted. Returns false if the API server is unreachable.
 async fn is_uninstalled(client: Client, namespace: &str, daemonset: Option<&str>) -> bool {
     let Some(name) = daemonset else { return false };
-    let daemonsets: Api<DaemonSet> = Api::namespaced(client, namespace);
+    let daemonsets: Api<PartialObjectMeta<DaemonSet>> = Api::namespaced(client, namespace);
     match timeout(API_TIMEOUT, daemonsets.get_opt(name)).await {
         Ok(Ok(found)) => found.is_none_or(|daemonset| daemonset.metadata.deletion_timestamp.is_some()),
         Ok(Err(_)) | Err(_) => false,
