@@ -10,10 +10,6 @@ on:
 permissions:
   contents: read
 
-env:
-  # Incremental compilation makes a first build slower, and each job builds only once.
-  CARGO_INCREMENTAL: "0"
-
 concurrency:
   group: ci-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
