@@ -120,7 +120,7 @@ pub(crate) fn image_program(workspace: &Workspace, platform: Platform) -> Result
     if !platform.is_native() {
         cross_compile(&mut command, workspace, platform)?;
     }
-    command.args(["--", "-Ctarget-feature=+crt-static", "-Cstrip=debuginfo"]);
+    command.args(["--", "-Ctarget-feature=+crt-static"]);
     progress::step(&format!("building announcer for {target}"), &mut command)?;
     if !platform.is_native() {
         return Ok(workspace.foreign_binary(&target, profile, "announcer"));
@@ -137,7 +137,8 @@ pub(crate) fn image_program(workspace: &Workspace, platform: Platform) -> Result
 /// Fails if no suitable Rust compiler is found.
 pub(crate) fn foreign_core_tests(workspace: &Workspace, platform: Platform) -> Result<Command> {
     let mut command = workspace.cargo();
-    // Use the release profile: emulation is slow, and the image build has already compiled the dependencies.
+    // Use the release profile: emulation is slow. The test harness needs a standard library that unwinds.
+    command.env("CARGO_PROFILE_RELEASE_PANIC", "unwind");
     command.args(["test", "--locked", "--release", "--package", "announcer-core", "--lib"]);
     cross_compile(&mut command, workspace, platform)?;
     command.env(setting(platform, "RUNNER"), platform.emulator()).env("QEMU_LD_PREFIX", platform.libraries());
@@ -149,7 +150,7 @@ fn cross_compile(command: &mut Command, workspace: &Workspace, platform: Platfor
     command.args(["--target", &platform.target()]).env(setting(platform, "LINKER"), platform.linker());
     if !setup::has_library(workspace, platform)? {
         let compiler = toolchain::compiler().map_err(|missing| anyhow!("{missing}"))?;
-        command.arg("-Zbuild-std=std,panic_unwind").env("RUSTC", compiler.1).env("RUSTC_BOOTSTRAP", "1");
+        command.arg("-Zbuild-std=std,panic_abort,panic_unwind").env("RUSTC", compiler.1).env("RUSTC_BOOTSTRAP", "1");
     }
     Ok(())
 }
