@@ -1,29 +1,44 @@
 //! The integration tests: the network namespace lab, the API server, the test cases and their runner.
 
-pub mod bench;
-pub mod cases;
-pub mod chaos;
+#![cfg_attr(not(feature = "suites"), allow(unused, reason = "the demo uses only a part of the lab"))]
+
 pub mod cluster;
 pub mod demo;
-pub mod ebpf_build;
-pub mod ecosystem;
-mod faults;
 pub mod kube;
-pub mod kubelets;
 pub mod lab;
-pub mod networks;
-pub mod packets;
-mod pages;
-pub mod runner;
-pub mod steady_state;
-pub mod vm;
 pub mod wait;
 
-use runner::{Case, Inputs};
+#[cfg(feature = "suites")]
+pub mod bench;
+#[cfg(feature = "suites")]
+pub mod cases;
+#[cfg(feature = "suites")]
+pub mod chaos;
+#[cfg(feature = "suites")]
+pub mod ebpf_build;
+#[cfg(feature = "suites")]
+pub mod ecosystem;
+#[cfg(feature = "suites")]
+mod faults;
+#[cfg(feature = "suites")]
+pub mod kubelets;
+#[cfg(feature = "suites")]
+pub mod networks;
+#[cfg(feature = "suites")]
+pub mod packets;
+#[cfg(feature = "suites")]
+mod pages;
+#[cfg(feature = "suites")]
+pub mod runner;
+#[cfg(feature = "suites")]
+pub mod steady_state;
+#[cfg(feature = "suites")]
+pub mod vm;
 
 /// Returns the test cases of all suites.
+#[cfg(feature = "suites")]
 #[must_use]
-pub fn registry(inputs: &Inputs) -> Vec<Case> {
+pub fn registry(inputs: &runner::Inputs) -> Vec<runner::Case> {
     let mut all = Vec::new();
     all.extend(cases::all());
     all.extend(chaos::cases(&inputs.schedule));

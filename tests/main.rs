@@ -1,13 +1,9 @@
-//! `announcer-tests` runs the test cases, the demo and the benchmarks. `cargo xtask test|demo|bench` builds its
+//! `announcer-tests` runs the test cases, the demo and the benchmarks. `cargo xtask test|bench` builds its
 //! prerequisites and invokes it.
 
 use std::{path::PathBuf, process::ExitCode};
 
-use announcer_tests::{
-    bench, cases, demo,
-    lab::{self, RunId},
-    registry, runner, vm,
-};
+use announcer_tests::{bench, cases, demo, lab::RunId, registry, runner, vm};
 use clap::{Parser, Subcommand};
 
 #[derive(Parser)]
@@ -28,8 +24,8 @@ enum Command {
         #[command(subcommand)]
         what: bench::Command,
     },
-    /// Run the demo: build a cluster in network namespaces, kill the leader's agent, then disconnect the leader.
-    Demo(demo::Options),
+    #[command(flatten)]
+    Demo(demo::Command),
     /// Boot a VM with this terminal as its console.
     VmShell(vm::ShellOptions),
     /// Run the named cases in this process (started by the runner).
@@ -45,12 +41,6 @@ enum Command {
         inputs: runner::Inputs,
         names: Vec<String>,
     },
-    /// Remove a lab when its owner exits (started by the lab).
-    #[command(hide = true)]
-    Guard {
-        #[arg(long)]
-        run: RunId,
-    },
     /// Create a lab and wait to be killed (started by a case).
     #[command(hide = true)]
     HoldLab {
@@ -63,14 +53,6 @@ enum Command {
         #[arg(long)]
         name: String,
     },
-    /// Run a pod's server (started by the lab).
-    #[command(hide = true)]
-    Pod {
-        #[arg(long)]
-        name: String,
-        #[arg(long)]
-        port: u16,
-    },
 }
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -81,15 +63,13 @@ fn main() -> anyhow::Result<ExitCode> {
             }
         }
         Command::Bench { what } => bench::run(&what)?,
-        Command::Demo(options) => demo::demo(&options)?,
+        Command::Demo(command) => command.run()?,
         Command::VmShell(options) => vm::shell(&options)?,
         Command::Case { run, logs, keep, inputs, names } => {
             runner::run_child(registry(&inputs), run, keep, &logs, &names)?
         }
         Command::HoldLab { run } => cases::hold_lab(run)?,
-        Command::Guard { run } => lab::guard(run),
         Command::Envoy { name } => announcer_tests::cluster::cilium::serve_envoy(&name)?,
-        Command::Pod { name, port } => lab::traffic::server::serve(&name, port)?,
     }
     Ok(ExitCode::SUCCESS)
 }

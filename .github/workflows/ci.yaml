@@ -44,6 +44,9 @@ jobs:
         if: matrix.suite == 'lint'
         run: rustup component add rustfmt clippy
       - run: cargo xtask test ${{ matrix.suite }}
+      - name: Run the demo, which is built without the test suites
+        if: matrix.suite == 'chaos'
+        run: cargo xtask demo
 
   # The plugin shares crates with the agent, so a Linux-only dependency in one of them breaks the other builds.
   plugin-for-windows:

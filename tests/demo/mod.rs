@@ -19,7 +19,7 @@ use crate::{
     cluster::{Cluster, pool_address},
     kube::{Kind, objects},
     lab::{
-        RunId, Shape, client_address, reaper,
+        RunId, Shape, client_address, guard, reaper,
         traffic::{self, Prober},
         wire,
     },
@@ -36,7 +36,40 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 /// Upper bound for failover. It exceeds the 25 s after which a node's heartbeat expires.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Options of `announcer-tests demo`.
+/// The demo, and the helper processes that a lab starts from its own executable.
+#[derive(Debug, clap::Parser)]
+pub enum Command {
+    /// Run the demo: build a cluster in network namespaces, kill the leader's agent, then disconnect the leader.
+    Demo(Options),
+    /// Remove a lab when its owner exits (started by the lab).
+    #[command(hide = true)]
+    Guard {
+        #[arg(long)]
+        run: RunId,
+    },
+    /// Run a pod's server (started by the lab).
+    #[command(hide = true)]
+    Pod {
+        #[arg(long)]
+        name: String,
+        #[arg(long)]
+        port: u16,
+    },
+}
+
+impl Command {
+    /// Runs the command.
+    pub fn run(self) -> anyhow::Result<()> {
+        match self {
+            Self::Demo(options) => demo(&options)?,
+            Self::Guard { run } => guard(run),
+            Self::Pod { name, port } => traffic::server::serve(&name, port)?,
+        }
+        Ok(())
+    }
+}
+
+/// Options of the demo.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
     /// Keep the lab running and print commands for exploring it.
@@ -51,7 +84,7 @@ pub struct Options {
 }
 
 /// Runs the demo, or removes the labs of earlier runs.
-pub fn demo(options: &Options) -> anyhow::Result<()> {
+fn demo(options: &Options) -> anyhow::Result<()> {
     if options.clean {
         clean();
         return Ok(());

@@ -49,6 +49,16 @@ pub(crate) fn for_tests(workspace: &Workspace, profile: Profile) -> Result<()> {
     cargo_build(workspace, profile, &TEST_PACKAGES)
 }
 
+/// Builds the agent and the demo, without the kubectl plugin and the test suites.
+///
+/// # Errors
+/// Fails if compilation fails.
+pub(crate) fn for_demo(workspace: &Workspace) -> Result<()> {
+    let mut command = workspace.cargo();
+    command.args(["build", "--locked", "--package=announcer", "--package=announcer-tests", "--no-default-features"]);
+    progress::step("building announcer and the demo", &mut command)
+}
+
 /// Builds the kubectl plugin for this machine and returns its path.
 ///
 /// # Errors
@@ -88,7 +98,7 @@ pub(crate) fn next_layout(workspace: &Workspace) -> Result<()> {
 /// # Errors
 /// Fails if compilation fails.
 pub(crate) fn guest(workspace: &Workspace, program: &str) -> Result<PathBuf> {
-    link_statically(workspace, program, Profile::Debug)
+    link_statically(workspace, "announcer-guest", program, Profile::Debug)
 }
 
 /// Builds the statically linked demo binary for a release and returns its path.
@@ -96,15 +106,15 @@ pub(crate) fn guest(workspace: &Workspace, program: &str) -> Result<PathBuf> {
 /// # Errors
 /// Fails if compilation fails.
 pub(crate) fn demo_program(workspace: &Workspace, profile: Profile) -> Result<PathBuf> {
-    link_statically(workspace, "announcer-demo", profile)
+    link_statically(workspace, "announcer-tests", "announcer-demo", profile)
 }
 
-fn link_statically(workspace: &Workspace, program: &str, profile: Profile) -> Result<PathBuf> {
+fn link_statically(workspace: &Workspace, package: &str, program: &str, profile: Profile) -> Result<PathBuf> {
     let mut command = workspace.cargo();
-    command.args(["rustc", "--locked", "--package", "announcer-guest", "--bin", program]);
+    command.args(["rustc", "--locked", "--package", package, "--bin", program]);
     command.args((profile == Profile::Release).then_some("--release"));
-    // Stripping debug info cuts the size to a third, so the VM unpacks the binary faster.
-    command.args(["--", "-Ctarget-feature=+crt-static", "-Cstrip=debuginfo"]);
+    // Without symbols, the VM unpacks the binary faster.
+    command.args(["--", "-Ctarget-feature=+crt-static", "-Cstrip=symbols"]);
     progress::step(&format!("building {program}"), &mut command)?;
     Ok(workspace.binary(profile, program))
 }

@@ -12,6 +12,8 @@ use crate::setup::{self, Need};
 use crate::workspace::{Profile, Workspace};
 use crate::{build, kube, lab, progress};
 
+/// The agent and the demo binary.
+const PROGRAMS: [&str; 2] = ["announcer", "announcer-demo"];
 /// The release file with the manifests that the demo applies.
 const MANIFESTS: &str = "install.yaml";
 
@@ -33,7 +35,7 @@ pub(crate) struct Options {
 
 /// Returns the release file names of the agent and the demo binary for the host architecture.
 pub(crate) fn released_programs() -> [String; 2] {
-    ["announcer", "announcer-demo"].map(|name| format!("{name}-linux-{}", std::env::consts::ARCH))
+    PROGRAMS.map(|name| format!("{name}-linux-{}", std::env::consts::ARCH))
 }
 
 /// Builds or downloads the binaries and runs the demo.
@@ -44,19 +46,20 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     setup::require_root("cargo xtask demo")?;
     let fetched = workspace.binary(Profile::Release, "fetched");
     // --clean can use any existing demo binary, so it skips setup and the build.
-    let has = |program: PathBuf| options.clean && program.is_file();
+    let has = |program: &Path| options.clean && program.is_file();
     let mut command = if let Some(url) = &options.release {
         setup::run(workspace, &[Need::Kube, Need::Lab])?;
         fetch(url.trim_end_matches('/'), &fetched)?;
         of_release(workspace, &fetched)?
-    } else if has(fetched.join(&released_programs()[1])) {
+    } else if has(&fetched.join(&released_programs()[1])) {
         of_release(workspace, &fetched)?
     } else {
-        if !has(workspace.binary(Profile::Debug, "announcer-tests")) {
+        let [agent, demo] = PROGRAMS.map(|name| workspace.binary(Profile::Debug, name));
+        if !has(&demo) {
             setup::run(workspace, &[Need::Build, Need::Kube, Need::Lab])?;
-            build::for_tests(workspace, Profile::Debug)?;
+            build::for_demo(workspace)?;
         }
-        lab::announcer_tests(workspace, Profile::Debug)?
+        demo_command(workspace, &agent, &demo)?
     };
     let flags = [(options.keep, "--keep"), (options.clean, "--clean")];
     command.arg("demo").args(flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag));
@@ -68,9 +71,14 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
 
 fn of_release(workspace: &Workspace, files: &Path) -> Result<Command> {
     let [agent, demo] = released_programs().map(|name| files.join(name));
+    let mut command = demo_command(workspace, &agent, &demo)?;
+    command.env("ANNOUNCER_MANIFESTS", files.join(MANIFESTS));
+    Ok(command)
+}
+
+fn demo_command(workspace: &Workspace, agent: &Path, demo: &Path) -> Result<Command> {
     let mut command = Command::new(demo);
-    command.env("ANNOUNCER_BIN", agent).env("ANNOUNCER_MANIFESTS", files.join(MANIFESTS));
-    command.env(kube::ASSETS, kube::assets(workspace)?);
+    command.env("ANNOUNCER_BIN", agent).env(kube::ASSETS, kube::assets(workspace)?);
     Ok(command)
 }
 

@@ -2,8 +2,10 @@
 
 mod bulk;
 mod held;
+#[cfg(feature = "suites")]
 mod http3;
 mod prober;
+#[cfg(feature = "suites")]
 mod quic;
 mod request;
 pub mod server;
@@ -11,6 +13,7 @@ mod udp;
 
 pub use bulk::{BulkConnection, Transfer, download, upload};
 pub use held::{Held, HeldReport};
+#[cfg(feature = "suites")]
 pub use http3::{HTTP3_PORT, Http3Client, with_http3};
 pub use prober::{Probe, Prober, ProberReport};
 pub use request::{Response, connect_as, fetch, fetch_as};
