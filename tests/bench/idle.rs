@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 
-use super::{cpu, field, scale::pinned};
+use super::{cpu, field, resident_mib, scale::pinned};
 use crate::{
     cluster::{Agent, Cluster},
     kube::objects,
@@ -93,20 +93,18 @@ pub(super) fn run(options: &Options) -> Result<()> {
         println!("{:<16} {millicores:>10.2} {all_wakeups:>10.1}", "total");
         let maps = pinned(&agent.bpffs().join(format!("v{LAYOUT_VERSION}")))?;
         let maps = maps.iter().map(|(_, bytes)| *bytes).sum::<u64>() as f64 / f64::from(1 << 20);
-        let anonymous = field(&format!("/proc/{}/status", agent.id()), "RssAnon:")? as f64 / 1_024.0;
-        println!("memory: {:.1} MiB ({maps:.1} of maps, {anonymous:.1} anonymous)", maps + anonymous);
+        let (anonymous, executable) = resident_mib(agent.id())?;
+        let total = maps + anonymous + executable;
+        println!("memory: {total:.1} MiB ({maps:.1} of maps, {anonymous:.1} anonymous, {executable:.1} executable)");
         is_cpu_met &= millicores <= CPU_GOAL_MILLICORES;
         is_memory_met &= limit > SMALL_LIMIT || maps + anonymous <= MEMORY_GOAL_MIB;
     }
     let verdict = |is_met: bool| if is_met { "met" } else { "MISSED" };
     println!("\nat most {CPU_GOAL_MILLICORES} millicores: {}", verdict(is_cpu_met));
-    println!("at most {MEMORY_GOAL_MIB} MiB with the maps of a small node: {}", verdict(is_memory_met));
+    println!("at most {MEMORY_GOAL_MIB} MiB of maps and anonymous memory on a small node: {}", verdict(is_memory_met));
     let reference = cluster.lab.node(1).namespace.run(ping_peers)?;
     println!("for comparison, a loop that only pings both peers at the probe interval: {reference:.2} millicores");
-    println!(
-        "CPU time includes the peers' datapaths, which answer probes on the sender's thread in the lab.\n\
-         Memory excludes the executable, which is reclaimable page cache."
-    );
+    println!("CPU time includes the peers' datapaths, which answer probes on the sender's thread in the lab.");
     Ok(())
 }
 

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::{cpu, field};
+use super::{cpu, resident_mib};
 use crate::{
     cluster::{Agent, Cluster},
     kube::{
@@ -121,14 +121,14 @@ fn measure(cluster: &mut Cluster, services: u32) -> Result<()> {
     let ready = begun.elapsed();
     let restarted = work(cluster, ready, Work::none())?;
     ensure!(addresses(cluster)? == given, "a restart changed addresses");
-    let memory = field(&format!("/proc/{}/status", agent(cluster)?.id()), "RssAnon:")? as f64 / 1024.0;
+    let (anonymous, executable) = resident_mib(agent(cluster)?.id())?;
     println!("after restarting the agent:");
     println!(
         "  ready after                             {:6.1} s, with {} writes",
         ready.as_secs_f64(),
         restarted.writes
     );
-    println!("  anonymous memory (RssAnon)              {:6.1} MiB", memory);
+    println!("  anonymous memory and executable         {:6.1} MiB", anonymous + executable);
     let met = |is_met: bool| if is_met { "met" } else { "not met" };
     println!(
         "goals: all IPs allocated within {} s: {}; at most {WRITES_GOAL} writes per Service until then: {}; \

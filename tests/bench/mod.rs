@@ -66,6 +66,22 @@ fn median<T: PartialOrd + Copy>(values: &[T]) -> Option<T> {
     values.get(values.len().saturating_sub(1) / 2).copied()
 }
 
+/// Returns the resident anonymous memory of a process, and the resident part of its executable and libraries, in MiB.
+/// `RssFile` would also count the BPF maps that the process has mapped.
+fn resident_mib(pid: u32) -> Result<(f64, f64)> {
+    let anonymous_kib = field(&format!("/proc/{pid}/status"), "RssAnon:")?;
+    let (mut is_file, mut file_kib) = (false, 0);
+    for line in std::fs::read_to_string(format!("/proc/{pid}/smaps"))?.lines() {
+        match line.split_whitespace().collect::<Vec<_>>()[..] {
+            ["Rss:", kib, _] if is_file => file_kib += kib.parse::<u64>()?,
+            ["Anonymous:", kib, _] if is_file => file_kib -= kib.parse::<u64>()?,
+            [range, ..] if !range.ends_with(':') => is_file = line.contains(" /"),
+            _ => {}
+        }
+    }
+    Ok((anonymous_kib as f64 / 1_024.0, file_kib as f64 / 1_024.0))
+}
+
 /// Reads a numeric field from a file of name-value lines.
 fn field(path: &str, name: &str) -> Result<u64> {
     let text = std::fs::read_to_string(path).with_context(|| path.to_owned())?;

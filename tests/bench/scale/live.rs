@@ -14,7 +14,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use super::{
-    super::{cpu, field},
+    super::{cpu, resident_mib},
     cluster::Cluster as Synthetic,
     latency::{Change, Tables},
 };
@@ -120,7 +120,8 @@ pub(super) fn run(synthetic: &Synthetic) -> Result<()> {
     let load = measure(&cluster, agent, synthetic, false)?;
     println!("One agent, {nodes} nodes, {services} Services, {} endpoints:", synthetic.endpoints());
     load.print();
-    println!("  anonymous memory: {} MiB", field(&format!("/proc/{}/status", agent.id()), "RssAnon:")? >> 10);
+    let (anonymous, executable) = resident_mib(agent.id())?;
+    println!("  anonymous memory and executable: {:.0} MiB", anonymous + executable);
     ensure!(load.rate >= f64::from(RATE) * 0.95, "the API server did not accept {RATE} changes per second");
     let verdict = if load.percentile(99) <= GOAL { "met" } else { "MISSED" };
     println!("99 % of removals within {} ms: {verdict}", GOAL.as_millis());
