@@ -1,8 +1,9 @@
 //! tc egress: ICMP errors about a pod's flow, sent by the pod or by this node as its router. The client knows only the
-//! VIP, so the VIP is restored as the sender of the error and in the quoted packet.
+//! VIP, so the VIP is restored as the sender of the error and in the quoted packet. The error then takes the path of
+//! the flow's replies.
 
 use announcer_ebpf::{
-    abi::{Addr, Outcome, ReplyKey},
+    abi::{Addr, NO_NODE, Outcome, ReplyKey},
     checksum, conntrack,
     packet::{Frame, MAX_PART, ethernet, icmp, ip, ipv4, ipv6, transport},
 };
@@ -11,7 +12,7 @@ use aya_ebpf::{
     helpers::{bpf_l3_csum_replace, bpf_l4_csum_replace, bpf_skb_pull_data, bpf_skb_store_bytes},
 };
 
-use super::{Headers, headers};
+use super::{BY_LEADER, Headers, REDIRECTED, headers, reply_by_leader, return_by_link};
 use crate::programs::{
     backend::{flow_table::find_reply, rewrite::rewrite_addr_with_helpers},
     lookup::tables,
@@ -42,7 +43,8 @@ pub(crate) extern "C" fn announcer_translate_icmp_error(skb: *mut __sk_buff) -> 
         return NOT_OURS;
     }
     let Some(quoted) = parse_quoted(skb, &header, v6) else { return NOT_OURS };
-    let Some(found) = tables().and_then(|tables| find_reply(tables, &quoted.key)) else { return NOT_OURS };
+    let Some(tables) = tables() else { return NOT_OURS };
+    let Some(found) = find_reply(tables, &quoted.key) else { return NOT_OURS };
     // SAFETY: the pointer refers to a valid map value.
     conntrack::on_icmp_error(unsafe { &mut *found.entry }, quoted.key.protocol == ip::TCP);
     // SAFETY: the pointer refers to a valid map value.
@@ -86,10 +88,16 @@ pub(crate) extern "C" fn announcer_translate_icmp_error(skb: *mut __sk_buff) -> 
         }
     }
     let at = if v6 { ipv6::SOURCE } else { ipv4::SOURCE } as u32;
-    if rewrite_addr_with_helpers(skb, ethernet::LEN as u32, v6, at, (header.source, entry.vip)) {
-        Outcome::ErrorTranslated as u32
+    if !rewrite_addr_with_helpers(skb, ethernet::LEN as u32, v6, at, (header.source, entry.vip)) {
+        return MALFORMED;
+    }
+    let leader = reply_by_leader::leader_of(tables, &entry, v6);
+    if leader != NO_NODE && header.total_len <= reply_by_leader::max_len(tables, leader) {
+        BY_LEADER | u32::from(leader)
+    } else if entry.leader == NO_NODE && quoted.pod != entry.vip {
+        Outcome::ErrorTranslated as u32 | return_by_link(skb, entry.link.into(), v6.into()) & REDIRECTED
     } else {
-        MALFORMED
+        Outcome::ErrorTranslated as u32
     }
 }
 
