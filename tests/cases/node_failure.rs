@@ -71,6 +71,11 @@ fn cut_off(scope: &mut Scope) -> anyhow::Result<()> {
     let moved = wait_until("the Lease names another node", FAILOVER_TIMEOUT, || {
         Ok(Some(served.cluster.leader(vip)?).filter(|leader| *leader != old))
     })?;
+    // The write that changes the holder also records the failover.
+    let lease = served.cluster.lease(vip)?.unwrap_or_default();
+    let record = lease["metadata"]["annotations"][announcer_core::names::FAILOVER_ANNOTATION].as_str();
+    let record: serde_json::Value = record.unwrap_or("null").parse()?;
+    ensure!(record["from"] == old.as_str() && record["to"] == moved.as_str(), "{lease}");
 
     let announced: Vec<_> = capture.finish()?.into_iter().filter(|a| a.sender == vip && a.target == vip).collect();
     ensure!(announced.iter().all(|a| a.sender_mac == new && a.frame_source == new), "announced were {announced:?}");

@@ -1,5 +1,5 @@
 //! The machine-readable record of a failover. The new leader attaches it to the `Announced` Event of each Service that
-//! uses the VIP.
+//! uses the VIP. Events expire, so the VIP Lease keeps the last record of a leader that failed or left.
 
 use std::{cmp::Reverse, collections::BTreeMap, net::IpAddr};
 

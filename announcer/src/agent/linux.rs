@@ -9,6 +9,7 @@ use std::{
 };
 
 use announcer_core::{
+    election::Reason,
     forwarding::bypassed_rules::FilteredDestinations,
     hook_selection::{AttachReason, Constraints},
     problem::{ObjectKind, Problem, ProblemKind},
@@ -109,7 +110,7 @@ impl Linux {
         }
     }
 
-    fn report_leadership(&self, leadership: NewLeadership) {
+    fn report_leadership(&mut self, leadership: NewLeadership) {
         let NewLeadership { vip, term, reason, is_failover, from, silent_since, elected_at, events } = leadership;
         let duration = self.clock.now().since(silent_since.unwrap_or(elected_at));
         self.metrics.failover(reason, duration);
@@ -125,6 +126,12 @@ impl Linux {
         });
         for event in &events {
             self.allocation.writer.publish_event_with(event, failover.as_ref());
+        }
+        // A failback or a relocation often follows within minutes, and must not hide the outage.
+        if let Some(failover) = failover
+            && matches!(reason, Reason::LeaderDead | Reason::LeaderIneligible | Reason::LeaderPartitioned)
+        {
+            self.holder_writer.attach(failover);
         }
     }
 

@@ -7,6 +7,7 @@ use std::{
 };
 
 use announcer_core::names;
+use announcer_kube::failover::Failover;
 use announcer_node::driver::HolderWrite;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -29,6 +30,8 @@ pub struct HolderWriter {
     permits: Arc<Semaphore>,
     /// The current or most recent write and its task, keyed by Lease name.
     writes: BTreeMap<String, (HolderWrite, JoinHandle<()>)>,
+    /// The failovers that the Leases do not record yet, keyed by Lease name.
+    failovers: BTreeMap<String, Arc<Failover>>,
 }
 
 impl std::fmt::Debug for HolderWriter {
@@ -54,7 +57,13 @@ impl HolderWriter {
     #[must_use]
     pub fn new(client: Client, namespace: &str) -> Self {
         let permits = Arc::new(Semaphore::new(MAX_CONCURRENT as usize));
-        Self { api: Api::namespaced(client, namespace), permits, writes: BTreeMap::new() }
+        Self { api: Api::namespaced(client, namespace), permits, writes: BTreeMap::new(), failovers: BTreeMap::new() }
+    }
+
+    /// Adds `failover` to the update of its VIP's Lease that the next [`Self::set_desired`] starts, and to the retries
+    /// of that update. The record therefore needs no request of its own.
+    pub fn attach(&mut self, failover: Failover) {
+        self.failovers.insert(names::vip_lease(failover.vip), Arc::new(failover));
     }
 
     /// Sets the Lease holder updates to perform, without blocking.
@@ -75,11 +84,13 @@ impl HolderWriter {
             }
             is_desired
         });
+        self.failovers.retain(|lease, _| desired.contains_key(lease));
         for (lease, write) in desired {
             if let Entry::Vacant(entry) = self.writes.entry(lease) {
                 // The allocator's Lease does not queue: until it has a holder, no Service gets an address.
                 let permits = (write.lease != names::ALLOCATOR_LEASE).then(|| Arc::clone(&self.permits));
-                let task = tokio::spawn(persist(self.api.clone(), permits, write.clone()));
+                let failover = self.failovers.get(&write.lease).cloned();
+                let task = tokio::spawn(persist(self.api.clone(), permits, write.clone(), failover));
                 entry.insert((write, task));
             }
         }
@@ -103,7 +114,12 @@ enum HolderOutcome {
     Failed(String),
 }
 
-async fn persist(api: Api<Lease>, permits: Option<Arc<Semaphore>>, write: HolderWrite) {
+async fn persist(
+    api: Api<Lease>,
+    permits: Option<Arc<Semaphore>>,
+    write: HolderWrite,
+    failover: Option<Arc<Failover>>,
+) {
     let mut delay = FIRST_RETRY_DELAY;
     let mut logged_error = None;
     loop {
@@ -117,7 +133,7 @@ async fn persist(api: Api<Lease>, permits: Option<Arc<Semaphore>>, write: Holder
         };
         let started = Instant::now();
         // The request needs several kilobytes, which thousands of waiting tasks must not reserve.
-        let outcome = Box::pin(attempt(&api, &write)).await;
+        let outcome = Box::pin(attempt(&api, &write, failover.as_deref())).await;
         if let Some(permit) = permit.filter(|_| !write.is_urgent) {
             // This task ends as soon as the watch shows the write.
             let pause = (started.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE);
@@ -151,11 +167,11 @@ async fn persist(api: Api<Lease>, permits: Option<Arc<Semaphore>>, write: Holder
     }
 }
 
-async fn attempt(api: &Api<Lease>, write: &HolderWrite) -> HolderOutcome {
+async fn attempt(api: &Api<Lease>, write: &HolderWrite, failover: Option<&Failover>) -> HolderOutcome {
     let response = match &write.resource_version {
         Some(version) => {
             let params = PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
-            let patch = Patch::Merge(patch(write, version, Timestamp::now()));
+            let patch = Patch::Merge(patch(write, failover, version, Timestamp::now()));
             timeout(REQUEST_TIMEOUT, api.patch(&write.lease, &params, &patch)).await
         }
         None => {
@@ -179,12 +195,17 @@ async fn attempt(api: &Api<Lease>, write: &HolderWrite) -> HolderOutcome {
     }
 }
 
-/// Builds a merge patch that sets the holder, conditional on the resource version `version`.
-fn patch(write: &HolderWrite, version: &str, now: Timestamp) -> Value {
+/// Builds a merge patch that sets the holder, conditional on the resource version `version`. Without `failover`, the
+/// Lease keeps its record of an earlier one.
+fn patch(write: &HolderWrite, failover: Option<&Failover>, version: &str, now: Timestamp) -> Value {
+    let mut metadata = json!({"resourceVersion": version});
+    if let Some(failover) = failover {
+        metadata["annotations"] = json!({names::FAILOVER_ANNOTATION: json!(failover).to_string()});
+    }
     json!({
         "apiVersion": "coordination.k8s.io/v1",
         "kind": "Lease",
-        "metadata": {"resourceVersion": version},
+        "metadata": metadata,
         "spec": spec(write, now),
     })
 }
@@ -228,15 +249,15 @@ mod tests {
 
     #[test]
     fn lease_holder_patch_is_conditional_on_resource_version() {
-        let patch = patch(&write(Some("n1"), 3), "7", Timestamp::UNIX_EPOCH);
-        assert_eq!(patch["metadata"]["resourceVersion"], "7");
+        let patch = patch(&write(Some("n1"), 3), None, "7", Timestamp::UNIX_EPOCH);
+        assert_eq!(patch["metadata"], json!({"resourceVersion": "7"}));
         assert_eq!(patch["spec"]["holderIdentity"], "n1");
         assert_eq!(patch["spec"]["leaseTransitions"], 3);
     }
 
     #[test]
     fn releasing_lease_clears_holder_and_keeps_lease_transitions() {
-        let patch = patch(&write(None, u64::MAX), "7", Timestamp::UNIX_EPOCH);
+        let patch = patch(&write(None, u64::MAX), None, "7", Timestamp::UNIX_EPOCH);
         assert!(patch["spec"]["holderIdentity"].is_null() && patch["spec"]["acquireTime"].is_null());
         assert_eq!(patch["spec"]["leaseTransitions"], i32::MAX);
     }

@@ -45,7 +45,7 @@ impl VipLeases {
     /// Updates the Services listed in the VIP Lease for `address`, if the Lease still has `resource_version`.
     ///
     /// The holder is unchanged. `is_freed` means that the Lease was marked as released before this update. In that
-    /// case, its address conflict annotation is outdated and is removed.
+    /// case, its records of an address conflict and a failover are outdated and are removed.
     ///
     /// # Errors
     /// Returns [`WriteError::Stale`] if the Lease has changed or was deleted, or another variant if the request fails.
@@ -61,6 +61,7 @@ impl VipLeases {
         let mut annotations = annotations(address, users);
         if is_freed {
             annotations.insert(names::CONFLICT_ANNOTATION, None);
+            annotations.insert(names::FAILOVER_ANNOTATION, None);
         }
         let metadata = json!({"resourceVersion": resource_version, "annotations": annotations});
         let patch = Patch::Merge(json!({"metadata": metadata}));

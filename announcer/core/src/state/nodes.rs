@@ -56,10 +56,13 @@ pub struct VipLease {
     /// The address's DHCP lease, if it came from a DHCP server.
     #[serde(default)]
     pub dhcp: Option<DhcpLease>,
+    /// The JSON record of the last failover. Only views read it, so snapshots omit it.
+    #[serde(skip)]
+    pub last_failover: Option<Arc<str>>,
 }
 
 impl VipLease {
-    /// Whether the two Leases are equal, ignoring the leader, election term and resource version.
+    /// Whether the two Leases are equal, ignoring the leader, election term, last failover and resource version.
     #[must_use]
     pub fn equals_except_leader(&self, other: &Self) -> bool {
         (&self.services, &self.sharing_terms, &self.conflict, &self.dhcp)

@@ -135,6 +135,7 @@ impl<'s> Source<'s> {
                 mode: if is_passthrough { ForwardingMode::Passthrough } else { ForwardingMode::Dsr },
                 leader: leader.map(str::to_owned),
                 term,
+                last_failover: lease.last_failover.as_deref().and_then(|json| serde_json::from_str(json).ok()),
                 pool: preview.addresses.get(&address).and_then(|address| address.pool.clone()),
                 services: lease.services.iter().map(ToString::to_string).collect(),
                 advertised_by: routes.advertisers(address).into_iter().collect(),

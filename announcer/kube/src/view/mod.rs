@@ -25,6 +25,7 @@ use self::local::{LocalNode, LocalPeer, LocalService, LocalVip};
 pub use self::{pods::PodView, pools::PoolReport};
 use crate::{
     client::ApiServer,
+    failover::Failover,
     watch::{
         list::{self, ReadError},
         request,
@@ -175,6 +176,8 @@ pub struct VipView {
     /// The node that answers ARP or NDP for the VIP.
     pub leader: Option<String>,
     pub term: u64,
+    /// The last failover from a leader that failed or left. A later failback or rebalancing does not replace it.
+    pub last_failover: Option<Failover>,
     pub pool: Option<String>,
     /// `namespace/name` of each Service that uses the VIP.
     pub services: Vec<String>,

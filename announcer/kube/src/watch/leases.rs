@@ -39,6 +39,7 @@ pub(super) fn read(object: &api::Lease) -> Option<Lease> {
                     term,
                     conflict,
                     released_at,
+                    last_failover: annotation(names::FAILOVER_ANNOTATION).map(Into::into),
                     // If the record is malformed, the address is released and requested again.
                     dhcp: annotation(names::DHCP_ANNOTATION).and_then(|text| serde_json::from_str(text).ok()),
                 },

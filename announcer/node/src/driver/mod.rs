@@ -302,6 +302,10 @@ impl<P: Platform> Driver<P> {
                 self.perform(Action::ReportLeadership(leadership));
             }
         }
+        if is_programmed {
+            // These writes carry the records of the failovers that have just been reported.
+            self.perform(Action::WriteHolders(self.controller.holder_writes(&self.maps.sync, now)));
+        }
         self.reply_path.update(&self.controller, &self.maps.sync, &mut self.platform);
         if is_programmed && let Some(routes) = routes {
             self.bgp_problems.clone_from(&routes.problems);

@@ -46,7 +46,7 @@ use self::{
     datapath_timers::DatapathTimers, debounce::Debounce, effects::Effects, leadership::Failovers,
     node_states::NodeStates, peer_tables::PeerTables, snapshot::SnapshotSchedule, watch_monitor::WatchMonitor,
 };
-use super::{Action, Settings, VipDevices, maps::MapsAt};
+use super::{Action, HolderWrite, Settings, VipDevices, maps::MapsAt};
 use crate::{
     map_sync::{MapSync, Store},
     peers::{addresses, probe::Failover},
@@ -398,12 +398,11 @@ impl Controller {
         if !self.is_endpoint_update {
             self.update_announcements(maps.sync);
         }
-        self.effects.perform(Action::WriteHolders(leadership::holder_writes(
-            &self.state,
-            &self.election,
-            maps.sync,
-            now,
-        )));
+    }
+
+    /// Returns the changes of holder that this node must write to the Leases.
+    pub(super) fn holder_writes(&self, maps: &MapSync<impl Store>, now: Moment) -> Vec<HolderWrite> {
+        leadership::holder_writes(&self.state, &self.election, maps, now)
     }
 
     fn update_announcements(&mut self, maps: &MapSync<impl Store>) {
