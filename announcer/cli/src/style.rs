@@ -10,7 +10,6 @@ use std::{
 };
 
 use anstyle::{AnsiColor, Style};
-use comfy_table::{Cell, Row, Table};
 
 pub const GOOD: Style = AnsiColor::Green.on_default();
 pub const WARNING: Style = AnsiColor::Yellow.on_default();
@@ -18,8 +17,6 @@ pub const BAD: Style = AnsiColor::Red.on_default().bold();
 pub const BOLD: Style = Style::new().bold();
 pub const DIM: Style = Style::new().dimmed();
 
-/// Number of spaces between two columns.
-const GAP: usize = 2;
 /// How long a step runs before its progress is shown.
 const PROGRESS_DELAY: Duration = Duration::from_millis(400);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(120);
@@ -47,7 +44,7 @@ pub fn sanitize(text: &str) -> String {
     text.char_indices().map(sanitized).collect()
 }
 
-fn visible_width(text: &str) -> usize {
+pub(crate) fn visible_width(text: &str) -> usize {
     anstream::adapter::strip_str(text).map(|part| part.chars().count()).sum()
 }
 
@@ -94,46 +91,6 @@ pub fn paragraph(indent: usize, text: &str) -> String {
     lines.iter().map(|line| format!("{:indent$}{line}\n", "")).collect()
 }
 
-/// Formats `table` in kubectl's style. If it is wider than `width`, the widest cells are wrapped at spaces. Names and
-/// addresses are never broken, so a very narrow terminal can still be exceeded.
-#[must_use]
-pub fn fit(table: &Table, width: Option<usize>) -> String {
-    let cells = |row: &Row| row.cell_iter().map(Cell::content).collect::<Vec<_>>();
-    let rows: Vec<_> = table.header().into_iter().chain(table.row_iter()).map(cells).collect();
-    let widths = column_widths(&rows, width.unwrap_or(usize::MAX));
-    let mut text = String::new();
-    for row in &rows {
-        let cells: Vec<_> = row.iter().zip(&widths).map(|(cell, width)| wrap(cell, *width)).collect();
-        for index in 0..cells.iter().map(Vec::len).max().unwrap_or(0) {
-            let mut line = String::new();
-            for (cell, width) in cells.iter().zip(&widths) {
-                let part = cell.get(index).map_or("", String::as_str);
-                line = line + part + &" ".repeat(width.saturating_sub(visible_width(part)) + GAP);
-            }
-            text = text + line.trim_end() + "\n";
-        }
-    }
-    text
-}
-
-/// Narrows the widest column, one character at a time, until the table fits or each column is as narrow as its longest
-/// word.
-fn column_widths(rows: &[Vec<String>], available: usize) -> Vec<usize> {
-    let count = rows.iter().map(Vec::len).max().unwrap_or(0);
-    let longest = |column: usize, separators: &[char]| {
-        let cells = rows.iter().filter_map(|row| row.get(column));
-        cells.flat_map(|cell| cell.split(separators)).map(visible_width).max().unwrap_or(0)
-    };
-    let mut widths: Vec<_> = (0..count).map(|column| longest(column, &['\n'])).collect();
-    let minimums: Vec<_> = (0..count).map(|column| longest(column, &['\n', ' '])).collect();
-    while widths.iter().sum::<usize>() + GAP * count.saturating_sub(1) > available {
-        let shrinkable = widths.iter_mut().zip(&minimums).filter(|(width, minimum)| **width > **minimum);
-        let Some((widest, _)) = shrinkable.max_by_key(|(width, _)| **width) else { break };
-        *widest -= 1;
-    }
-    widths
-}
-
 /// Writes cursor movements and text to a terminal. Unlike colours, cursor movements are kept if NO_COLOR is set.
 pub fn draw(screen: &str) -> std::io::Result<()> {
     let mut terminal = anstream::AutoStream::always(stdout());
@@ -178,40 +135,11 @@ pub async fn progress<T>(label: &str, step: impl Future<Output = T>) -> T {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::table::table, *};
-
-    fn example() -> Table {
-        let mut rows = table(&["SERVICE", "HEALTH", "REASON"]);
-        rows.add_row(["media/jellyfin", &paint(BAD, "not ready"), "the only endpoint is on node worker-1"]);
-        rows
-    }
+    use super::*;
 
     #[test]
     fn wrapping_keeps_command_on_one_line() {
         assert_eq!(wrap("run `ip -s link`, then wait", 9), ["run", "`ip -s link`,", "then wait"]);
-    }
-
-    #[test]
-    fn narrow_table_wraps_between_words_and_ignores_colour() {
-        insta::assert_snapshot!(plain(&fit(&example(), Some(42))), @r"
-        SERVICE         HEALTH     REASON
-        media/jellyfin  not ready  the only
-                                   endpoint is on
-                                   node worker-1
-        ");
-    }
-
-    #[test]
-    fn table_keeps_every_word_whole_at_any_width() {
-        let words = |width| {
-            let mut words: Vec<_> = plain(&fit(&example(), width)).split_whitespace().map(str::to_owned).collect();
-            words.sort();
-            words
-        };
-        for width in 1..80 {
-            assert_eq!(words(Some(width)), words(None));
-            assert!(fit(&example(), Some(width)).lines().all(|line| visible_width(line) <= width.max(32)));
-        }
     }
 
     #[test]

@@ -32,7 +32,7 @@ impl Printer {
     /// # Errors
     /// Fails if standard output cannot be written.
     pub fn finish(self, report: &Conclusion) -> anyhow::Result<ExitCode> {
-        show::print(self.output, report, |report| format!("\n{}", last_line(report)))?;
+        show::print(self.output, report, |report| format!("\n{}", style::paragraph(0, &last_line(report))))?;
         Ok(ExitCode::from(report.code()))
     }
 }

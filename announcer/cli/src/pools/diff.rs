@@ -16,7 +16,7 @@ use kube::{CustomResourceExt, ResourceExt};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{super::objects, ClusterAccess, Output, PoolReport, list, show, table, text, with_notes};
+use super::{super::objects, ClusterAccess, Output, PoolReport, list, show, style, table, text, with_notes};
 
 /// Exit code if any Service's IPs would change. `diff` and `kubectl diff` use the same code to report differences.
 const DIFFERENT: u8 = 1;
@@ -168,10 +168,10 @@ pub(super) fn format_report(report: &DiffOutput) -> String {
             _ => "moves",
         };
         rows.add_row([service.clone(), change.to_owned(), list(now), list(then)]);
-        notes.extend(why.iter().map(|why| format!("{service}: {why}\n")));
+        notes.extend(why.iter().map(|why| style::paragraph(0, &format!("{service}: {why}"))));
     }
     for pool in &report.pools {
-        notes += &format!("pool {}: {} ({})\n", pool.name, pool.message, pool.reason);
+        notes += &style::paragraph(0, &format!("pool {}: {} ({})", pool.name, pool.message, pool.reason));
     }
     let rows = if report.services.is_empty() { "No Service's IPs would change.\n".to_owned() } else { text(&rows) };
     with_notes(&rows, &notes)

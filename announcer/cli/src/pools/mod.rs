@@ -135,7 +135,7 @@ fn format_report(report: &PoolsOutput) -> String {
         let ready = if pool.ready { "yes" } else { "no" };
         pools.add_row([pool.name.clone(), ready.to_owned(), free(&pool.ipv4), free(&pool.ipv6)]);
         if !pool.ready {
-            notes += &format!("pool {}: {} ({})\n", pool.name, pool.message, pool.reason);
+            notes += &style::paragraph(0, &format!("pool {}: {} ({})", pool.name, pool.message, pool.reason));
         }
     }
     let mut addresses = table(&["ADDRESS", "POOL", "SERVICES"]);
@@ -145,7 +145,7 @@ fn format_report(report: &PoolsOutput) -> String {
     for pending in &report.pending {
         let Pending { service, addresses, reason, message } = pending;
         let has = if addresses.is_empty() { String::new() } else { format!(", has {}", list(addresses)) };
-        notes += &format!("{service} is pending{has}: {message} ({reason})\n");
+        notes += &style::paragraph(0, &format!("{service} is pending{has}: {message} ({reason})"));
     }
     let tables = [(report.pools.len(), &pools), (report.addresses.len(), &addresses)];
     let tables: Vec<String> = tables.into_iter().filter(|(rows, _)| *rows > 0).map(|(_, table)| text(table)).collect();

@@ -15,13 +15,12 @@ use announcer_core::{
 use announcer_kube::view::{
     BgpSessionView, ClusterView, DataAge, EndpointView, NodeView, ServiceView, SessionState, VipView,
 };
-use comfy_table::{Cell, Row, Table};
 use strum::VariantArray;
 
 pub use self::node::node;
 use super::{
     style::{BAD, BOLD, DIM, GOOD, WARNING, paint, paragraph},
-    table::{count, duration, list, table, text, with_notes},
+    table::{Table, count, duration, list, table, text, with_notes},
 };
 
 /// Maximum number of findings that `status` lists without `-o wide`.
@@ -127,7 +126,9 @@ pub fn status(view: &ClusterView, wide: bool) -> String {
     lines.push(("Forwarding:", format!("{} ({enforced}); {passthrough} in passthrough mode", view.forwarding.mode)));
     lines.push(("Allocator:", view.allocator.clone().unwrap_or_else(|| "none".to_owned())));
     let mut summary = table(&[]);
-    summary.add_rows(lines.into_iter().map(|(label, value)| [paint(BOLD, label), value]));
+    for (label, value) in lines {
+        summary.add_row([paint(BOLD, label), value]);
+    }
     let mut findings =
         if view.findings.is_empty() { "No problems.\n".to_owned() } else { findings(view.findings.iter(), wide) };
     if view.omitted_problems > 0 {
@@ -176,25 +177,18 @@ fn columns<const N: usize>(
 ) -> Table {
     let shown = if wide { N } else { narrow };
     let mut table = table(&header[..shown]);
-    table.add_rows(rows.map(|row| row[..shown].to_vec()));
+    rows.for_each(|row| table.add_row(&row[..shown]));
     table
 }
 
 /// Appends columns that only an agent can fill, unless no row has values for them.
-fn with_local_columns<const N: usize>(common: Table, header: [&str; N], rows: Vec<Option<[String; N]>>) -> Table {
-    if rows.iter().all(Option::is_none) {
-        return common;
-    }
-    let mut table = Table::new();
-    table.set_header(common.header().into_iter().flat_map(cells).chain(header.map(str::to_owned)));
-    for (row, local) in common.row_iter().zip(rows) {
-        table.add_row(cells(row).chain(local.unwrap_or_else(|| ["-"; N].map(str::to_owned))));
+fn with_local_columns<const N: usize>(mut table: Table, header: [&str; N], rows: Vec<Option<[String; N]>>) -> Table {
+    if rows.iter().any(Option::is_some) {
+        for (index, title) in header.into_iter().enumerate() {
+            table.add_column(title, rows.iter().map(|row| list(row.as_ref().map(|row| &row[index]))));
+        }
     }
     table
-}
-
-fn cells(row: &Row) -> impl Iterator<Item = String> {
-    row.cell_iter().map(Cell::content)
 }
 
 fn liveness(liveness: Liveness) -> &'static str {
@@ -237,7 +231,8 @@ fn nodes(nodes: &[NodeView], wide: bool) -> String {
     };
     let header =
         ["NODE", "READY", "STATE", "VIPS", "REPORT AGE", "VERSION", "POD", "POD STATUS", "RESTARTS", "INTERFACES"];
-    let common = columns(header, 6, wide, nodes.iter().map(row));
+    let common =
+        columns(header, 6, wide, nodes.iter().map(row)).compact_unless(wide, "NODE", &["VERSION", "REPORT AGE"]);
     text(&with_local_columns(common, ["AGENT", "DATAPATH", "TABLES"], nodes.iter().map(local_node_cells).collect()))
 }
 
@@ -247,6 +242,13 @@ pub fn services(services: &[ServiceView], wide: bool) -> String {
     if services.is_empty() {
         return "No Services found.\n".to_owned();
     }
+    let mut notes = findings(findings_of(services).iter(), wide);
+    notes.extend(services.iter().filter(|service| wide || service.local.is_some()).map(service_notes));
+    let tables = with_notes(&text(&service_table(services, wide)), &local_ports(services, wide));
+    with_notes(&tables, &notes)
+}
+
+fn service_table(services: &[ServiceView], wide: bool) -> Table {
     let row = |service: &ServiceView| {
         let ready = service.endpoints.iter().filter(|endpoint| endpoint.ready);
         let mut nodes: Vec<_> = ready.clone().filter_map(|endpoint| endpoint.node.as_ref()).collect();
@@ -266,10 +268,7 @@ pub fn services(services: &[ServiceView], wide: bool) -> String {
         ]
     };
     let header = ["SERVICE", "HEALTH", "IP", "PORTS", "READY", "ANNOUNCED BY", "MODE", "ENDPOINT NODES", "BGP NODES"];
-    let mut notes = findings(findings_of(services).iter(), wide);
-    notes.extend(services.iter().filter(|service| wide || service.local.is_some()).map(service_notes));
-    let tables = with_notes(&text(&columns(header, 7, wide, services.iter().map(row))), &local_ports(services));
-    with_notes(&tables, &notes)
+    columns(header, 7, wide, services.iter().map(row)).compact_unless(wide, "SERVICE", &["MODE", "PORTS", "READY"])
 }
 
 /// Groups `services` by the problems that affect them, errors first.
@@ -303,7 +302,10 @@ fn service_notes(service: &ServiceView) -> String {
 }
 
 /// Formats the ports in an agent's forwarding plan. Returns an empty string if there are none.
-fn local_ports(services: &[ServiceView]) -> String {
+fn local_ports(services: &[ServiceView], wide: bool) -> String {
+    if services.iter().flat_map(|service| &service.local).all(|local| local.ports.is_empty()) {
+        return String::new();
+    }
     let mut rows =
         table(&["SERVICE", "IP", "PORT", "MODE", "NODES (WEIGHT)", "LOCAL ENDPOINTS", "LOCAL FLOWS", "TABLES"]);
     for service in services {
@@ -320,7 +322,7 @@ fn local_ports(services: &[ServiceView]) -> String {
             ]);
         }
     }
-    if rows.is_empty() { String::new() } else { text(&rows) }
+    text(&rows.compact_unless(wide, "SERVICE", &["TABLES", "MODE", "LOCAL ENDPOINTS", "IP"]))
 }
 
 /// Formats a table of VIPs, followed by their address conflicts.
@@ -345,7 +347,8 @@ pub fn vips(vips: &[VipView], wide: bool) -> String {
         Some(paragraph(0, &describe_conflict(vip.address, vip.conflict.as_ref()?, vip.leader.is_some())))
     };
     let header = ["VIP", "HEALTH", "LEADER", "BGP NODES", "SERVICES", "MODE", "POOL", "TERM"];
-    let common = columns(header, 5, wide, vips.iter().map(row));
+    let optional = &["REASON", "LOCAL INTERFACES", "BGP NODES"];
+    let common = columns(header, 5, wide, vips.iter().map(row)).compact_unless(wide, "SERVICES", optional);
     let local =
         vips.iter().map(|vip| vip.local.as_ref().map(|local| [list(&local.announced_on), local.reason.clone()]));
     with_notes(

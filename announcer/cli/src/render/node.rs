@@ -3,7 +3,10 @@
 use announcer_core::state::AttachMode;
 use announcer_kube::view::local::{InterfaceStatus, LocalNode};
 
-use crate::table::{duration, list, table, text};
+use crate::{
+    style::paragraph,
+    table::{duration, list, table, text},
+};
 
 /// Formats the status of a single node.
 #[must_use]
@@ -42,7 +45,7 @@ pub fn node(status: &LocalNode) -> String {
     if let Some(is_active) = status.bfd {
         out += if is_active { "BFD: active\n" } else { "BFD: no packets received from any router\n" };
     }
-    out += &format!("VIPs announced by this node: {} of {}\n\n", status.announced_vips, status.vips);
+    out += &format!("VIPs announced by this node: {} of {}\n", status.announced_vips, status.vips);
     let mut links = table(&["INTERFACE", "MODE", "MAC", "MTU", "UP", "OTHER XDP PROGRAM", "ADDRESSES"]);
     for link in &status.interfaces {
         links.add_row([
@@ -85,7 +88,7 @@ pub fn node(status: &LocalNode) -> String {
         }
         tables.push(text(&sessions));
     }
-    out + &tables.join("\n")
+    paragraph(0, &out) + &tables.join("\n")
 }
 
 /// Formats the interface's attach mode. For example, `native-frags + tcx` means that XDP handles most frames and tc
@@ -100,7 +103,8 @@ fn attach_reasons(links: &[InterfaceStatus]) -> String {
     let mut out = String::new();
     for link in links {
         if let (Some(mode), Some(detail)) = (link.mode, &link.attach_detail) {
-            out += &format!("{} uses {} because {detail}.\n", link.name, if mode.is_xdp() { "XDP" } else { "tc" });
+            let hook = if mode.is_xdp() { "XDP" } else { "tc" };
+            out += &paragraph(0, &format!("{} uses {hook} because {detail}.", link.name));
         }
     }
     out

@@ -297,3 +297,26 @@ fn headline_counts_down_and_idle_services_separately() {
     view.services = verdicts.map(|health| ServiceView { health, ..view.services[0].clone() }).to_vec();
     assert_shows(&status(&view, false), &["1 of 4 Services is down, 2 are idle"]);
 }
+
+#[test]
+fn services_with_long_names_take_one_line_each_at_80_columns() {
+    let web = agent_view(&details()).services.remove(0);
+    let services =
+        ["envoy-network-external-b1d9befd", "envoy-network-internal-f0b82637", "dns"].map(|name| ServiceView {
+            namespace: "envoy-gateway-system".to_owned(),
+            name: name.to_owned(),
+            health: Verdict::Unreachable,
+            leaders: vec!["talos-worker-01".to_owned()],
+            ..web.clone()
+        });
+    insta::assert_snapshot!(style::plain(&service_table(&services, false).fit(Some(80))), @r"
+    SERVICE                         HEALTH       IP           READY  ANNOUNCED BY
+    envoy-g…work-external-b1d9befd  Unreachable  192.0.2.100  1/1    talos-worker-01
+    envoy-g…work-internal-f0b82637  Unreachable  192.0.2.100  1/1    talos-worker-01
+    envoy-gateway-system/dns        Unreachable  192.0.2.100  1/1    talos-worker-01
+    Use -o wide to see MODE, PORTS.
+    ");
+    for (wide, width) in [(true, Some(80)), (false, None)] {
+        assert_shows(&service_table(&services, wide).fit(width), &[&services[0].name, "80/TCP", "dsr"]);
+    }
+}

@@ -135,5 +135,6 @@ fn lines(indent: &str, commands: &[String]) -> String {
 
 /// Formats a list item with word wrapping.
 fn item(bullet: &str, text: &str) -> String {
-    format!("{bullet}{}\n", style::wrap(text, WIDTH - bullet.len()).join(&format!("\n{}", " ".repeat(bullet.len()))))
+    let width = style::width().map_or(WIDTH, |columns| columns.min(WIDTH)).saturating_sub(bullet.len());
+    format!("{bullet}{}\n", style::wrap(text, width).join(&format!("\n{}", " ".repeat(bullet.len()))))
 }
