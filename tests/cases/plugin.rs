@@ -73,7 +73,9 @@ fn operator(scope: &mut Scope) -> anyhow::Result<()> {
     let account = format!("--serviceaccount={SYSTEM}:helper");
     Terminal::new(cluster)?.run(&OPERATORS_ROLE.text()?.replace("--group my-team", &account))?;
 
-    wait_for("top shows the VIP", TIMEOUT, || Ok(plugin.json(&["top", "-i", "1"])?["vips"][0]["address"] == vip))?;
+    let top = |namespace| plugin.json(&["top", "-i", "1", "-n", namespace]);
+    wait_for("top shows the VIP", TIMEOUT, || Ok(top("default")?["vips"][0]["address"] == vip))?;
+    ensure!(top("def")?["vips"] == Value::Array(Vec::new()), "top ignores -n");
     ensure_fails(&plugin, &["top", "-i", "1", "--node", "n9"], "n9")?;
 
     wait_for("monitor shows packets of all nodes", TIMEOUT, || {

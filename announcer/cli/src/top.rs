@@ -10,10 +10,7 @@ use announcer_kube::traffic_rates::{Rate, Rates, Top, VipTraffic};
 use anyhow::ensure;
 use clap::ValueEnum;
 
-use super::{Output, show, style, table};
-
-/// Minimum terminal width for showing all columns.
-const WIDE: usize = 110;
+use super::{Output, show, style, table, view_format::Format};
 
 /// The flags of `top`.
 #[derive(Debug, clap::Args)]
@@ -21,7 +18,7 @@ const WIDE: usize = 110;
 pub struct TopOptions {
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
-    output: Output,
+    output: Format,
     /// Show only the traffic on this node
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
@@ -38,9 +35,10 @@ pub struct TopOptions {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 enum Sort {
-    /// Bytes per second, highest first
+    /// Bits per second, highest first
     #[default]
-    Bytes,
+    #[value(alias = "bytes")]
+    Bits,
     /// Packets per second, highest first
     Packets,
     /// Dropped packets per second, highest first
@@ -52,7 +50,7 @@ enum Sort {
 impl TopOptions {
     /// Whether each update replaces the previous one on the screen.
     fn is_live(&self) -> bool {
-        stdout().is_terminal() && !matches!(self.output, Output::Json | Output::Yaml) && self.count.is_none()
+        stdout().is_terminal() && self.output.output() == Output::Table && self.count.is_none()
     }
 
     /// Returns the number of updates to show.
@@ -68,12 +66,16 @@ impl TopOptions {
     pub fn show(&self, mut top: Top) -> anyhow::Result<()> {
         self.select(&mut top)?;
         if !self.is_live() {
-            return show::print(self.output, &top, |top| self.table(top, false));
+            return show::print(self.output.output(), &top, |top| self.table(top, usize::MAX, style::width()));
         }
         let [columns, rows] = terminal_size();
-        // Reserve rows for the header, the notes, and the cursor.
-        top.vips.truncate(rows.saturating_sub(5).max(1));
-        Ok(style::draw(&(screen(&style::plain(&self.table(&top, columns < WIDE)), columns) + "\n"))?)
+        Ok(style::draw(&(screen(&style::plain(&self.page(&top, columns, rows)), columns) + "\n"))?)
+    }
+
+    /// Formats as many VIPs as fit on a screen, and leaves one row for the cursor.
+    fn page(&self, top: &Top, columns: usize, rows: usize) -> String {
+        let table = |max_vips| self.table(top, max_vips, Some(columns));
+        (1..rows).rev().map(table).find(|text| text.lines().count() < rows).unwrap_or_else(|| table(1))
     }
 
     /// Applies the `--node` filter to the traffic statistics, and sorts the VIPs as `--sort` specifies.
@@ -91,7 +93,7 @@ impl TopOptions {
             [rates.forwarded, rates.delivered, rates.replied].iter().map(value).sum::<f64>()
         };
         let key = |vip: &VipTraffic| match self.sort {
-            Sort::Bytes => sum(&vip.traffic, |rate| rate.bytes),
+            Sort::Bits => sum(&vip.traffic, |rate| rate.bytes),
             Sort::Packets => sum(&vip.traffic, |rate| rate.packets),
             Sort::Dropped => vip.traffic.dropped,
             Sort::Address => 0.0,
@@ -101,48 +103,41 @@ impl TopOptions {
         Ok(())
     }
 
-    /// Formats the traffic rates as a table with one row per VIP. If `is_narrow` is set, the packet rate columns are
-    /// omitted.
-    fn table(&self, top: &Top, is_narrow: bool) -> String {
+    /// Formats the traffic rates of the first `max_vips` VIPs for a terminal of `width` columns.
+    fn table(&self, top: &Top, max_vips: usize, width: Option<usize>) -> String {
         if top.vips.is_empty() {
-            return "No VIPs: no Service managed by announcer has a load balancer IP.\n".to_owned();
+            return "No VIPs found.\n".to_owned();
         }
-        let forwarded: (_, fn(&Rates) -> Rate) = ("FORWARDED", |rates| rates.forwarded);
+        let (shown, omitted) = top.vips.split_at(max_vips.min(top.vips.len()));
+        let forwarded: (_, fn(&Rates) -> Rate) = ("FWD", |rates| rates.forwarded);
         // A forwarded packet is also delivered on another node, so cluster totals count only deliveries.
         let mut directions = Vec::from_iter(self.node.is_some().then_some(forwarded));
         directions
             .extend::<[(_, fn(&Rates) -> Rate); 2]>([("IN", |rates| rates.delivered), ("OUT", |rates| rates.replied)]);
-        let mut header = vec!["VIP".to_owned(), "LEADER".to_owned()];
-        for (name, _) in &directions {
-            header.extend((!is_narrow).then(|| format!("PACKETS {name}/S")));
-            header.push(format!("BYTES {name}/S"));
+        let optional = &["PKT/S FWD", "PKT/S OUT", "PKT/S IN", "LEADER", "VIP"];
+        let mut rows = table::table(&[]).compact_unless(self.output == Format::Wide, "SERVICES", optional);
+        rows.add_column("VIP", shown.iter().map(|row| row.vip.address.to_string()));
+        rows.add_column("LEADER", shown.iter().map(|row| table::list(&row.vip.leader)));
+        for (name, rate) in directions {
+            rows.add_column(&format!("PKT/S {name}"), shown.iter().map(|row| short(rate(&row.traffic).packets)));
+            rows.add_column(&format!("BIT/S {name}"), shown.iter().map(|row| short(rate(&row.traffic).bytes * 8.0)));
         }
-        header.extend(["DROPPED/S", "SERVICES"].map(str::to_owned));
-        let mut rows = table::table(&header.iter().map(String::as_str).collect::<Vec<_>>());
-        for VipTraffic { vip, traffic, .. } in &top.vips {
-            let mut row = vec![vip.address.to_string(), vip.leader.clone().unwrap_or_else(|| "none".to_owned())];
-            for (_, rate) in &directions {
-                let rate = rate(traffic);
-                row.extend((!is_narrow).then(|| short(rate.packets)));
-                row.push(short(rate.bytes));
-            }
-            row.extend([short(traffic.dropped), table::list(&vip.services)]);
-            rows.add_row(row);
+        rows.add_column("DROPS/S", shown.iter().map(|row| short(row.traffic.dropped)));
+        rows.add_column("SERVICES", shown.iter().map(|row| table::list(&row.vip.services)));
+        let mut notes = Vec::new();
+        if !omitted.is_empty() {
+            notes.push(format!("{} not shown; use --count 1.", table::count(omitted.len(), "more VIP", "more VIPs")));
         }
-        let mut notes = if top.missing_nodes.is_empty() {
-            String::new()
-        } else {
-            format!(
-                "Traffic on {} is not included because the agent there did not respond.\n",
-                top.missing_nodes.join(", ")
-            )
-        };
-        let passthrough = top.vips.iter().filter(|row| row.vip.mode == ForwardingMode::Passthrough);
+        if !top.missing_nodes.is_empty() {
+            let nodes = table::list(&top.missing_nodes);
+            notes.push(format!("Traffic on {nodes} is not included because the agent there did not respond."));
+        }
+        let passthrough = shown.iter().filter(|row| row.vip.mode == ForwardingMode::Passthrough);
         let passthrough: Vec<_> = passthrough.map(|row| row.vip.address).collect();
         if !passthrough.is_empty() {
-            notes += &format!("Traffic in passthrough mode is not counted: {}\n", table::list(passthrough));
+            notes.push(format!("Traffic in passthrough mode is not counted: {}", table::list(passthrough)));
         }
-        table::with_notes(&table::text(&rows), &notes)
+        table::with_notes(&rows.fit(width), &notes.iter().map(|note| style::paragraph(0, note)).collect::<String>())
     }
 }
 
@@ -201,40 +196,41 @@ mod tests {
         serde_json::from_value(top).unwrap()
     }
 
-    fn shown(arguments: &[&str], is_narrow: bool) -> Result<String, String> {
+    fn shown(arguments: &[&str], width: Option<usize>) -> Result<String, String> {
         let query = Command::parse_from([&["top"], arguments].concat()).query;
         let mut top = top();
         query.select(&mut top).map_err(|error| error.to_string())?;
-        Ok(query.table(&top, is_narrow))
+        Ok(style::plain(&query.table(&top, usize::MAX, width)))
     }
 
     #[test]
     fn top_sorts_by_traffic_and_lists_missing_nodes() {
-        insta::assert_snapshot!(shown(&[], false).unwrap(), @r"
-        VIP        LEADER  PACKETS IN/S  BYTES IN/S  PACKETS OUT/S  BYTES OUT/S  DROPPED/S  SERVICES
-        10.0.10.2  n1      1.2k          1.5M        0.5            60           0          shop/web-2
-        10.0.10.1  n1      1.2k          999         0.5            60           0          shop/web-1
+        insta::assert_snapshot!(shown(&[], None).unwrap(), @r"
+        VIP        LEADER  PKT/S IN  BIT/S IN  PKT/S OUT  BIT/S OUT  DROPS/S  SERVICES
+        10.0.10.2  n1      1.2k      12M       0.5        480        0        shop/web-2
+        10.0.10.1  n1      1.2k      8k        0.5        480        0        shop/web-1
 
         Traffic on n3 is not included because the agent there did not respond.
         ");
     }
 
     #[test]
-    fn top_for_single_node_adds_forwarded_bytes_column() {
-        insta::assert_snapshot!(shown(&["--node", "n1", "--sort", "address"], true).unwrap(), @r"
-        VIP        LEADER  BYTES FORWARDED/S  BYTES IN/S  BYTES OUT/S  DROPPED/S  SERVICES
-        10.0.10.1  n1      448                999         60           0          shop/web-1
-        10.0.10.2  n1      448                1.5M        60           0          shop/web-2
+    fn top_for_single_node_adds_forwarded_column() {
+        insta::assert_snapshot!(shown(&["--node", "n1", "--sort", "address"], Some(75)).unwrap(), @r"
+        VIP        LEADER  BIT/S FWD  BIT/S IN  BIT/S OUT  DROPS/S  SERVICES
+        10.0.10.1  n1      3.6k       8k        480        0        shop/web-1
+        10.0.10.2  n1      3.6k       12M       480        0        shop/web-2
+        Use -o wide to see PKT/S FWD, PKT/S OUT, PKT/S IN.
         ");
-        assert_eq!(shown(&["--node", "n4"], false).unwrap_err(), "no agent on node n4; nodes with an agent: n1, n2");
-        assert!(shown(&["--node", "n3"], false).is_err());
+        assert_eq!(shown(&["--node", "n4"], None).unwrap_err(), "no agent on node n4; nodes with an agent: n1, n2");
+        assert!(shown(&["--node", "n3"], None).is_err());
     }
 
     #[test]
     fn top_names_vips_whose_traffic_is_not_counted() {
         let mut top = top();
         top.vips[1].vip.mode = ForwardingMode::Passthrough;
-        let table = Command::parse_from(["top"]).query.table(&top, false);
+        let table = Command::parse_from(["top"]).query.table(&top, usize::MAX, None);
         let note = table.lines().find(|line| line.contains("passthrough"));
         assert!(note.is_some_and(|note| note.contains("10.0.10.2") && !note.contains("10.0.10.1")), "{table}");
     }
@@ -251,5 +247,16 @@ mod tests {
     #[test]
     fn long_lines_are_truncated_to_terminal_width() {
         assert_eq!(screen("abc\nde\n", 2), "\x1b[Hab\x1b[K\nde\x1b[K\x1b[J");
+    }
+
+    #[test]
+    fn thirty_shared_vips_fit_small_screen_with_count_of_omitted() {
+        let mut top = top();
+        top.vips[0].vip.services =
+            ["tcp", "udp"].map(|end| format!("home-automation/adguard-home-primary-dns-{end}")).into();
+        top.vips = vec![top.vips[0].clone(); 30];
+        let page = style::plain(&Command::parse_from(["top"]).query.page(&top, 80, 24));
+        assert!(page.lines().count() < 24 && page.lines().all(|line| line.chars().count() <= 80), "{page}");
+        assert!(page.matches("dns-udp").count() == 9 && page.contains("21 more"), "{page}");
     }
 }

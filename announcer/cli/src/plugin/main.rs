@@ -64,7 +64,6 @@ enum Command {
     /// Serve a dashboard with health, traffic and recent failovers on this machine
     Ui(ui::Args),
     /// Show traffic rates per load balancer IP across all nodes; refreshes continuously on a terminal
-    #[command(arg = all_namespaces())]
     Top(top::Args),
     /// Print load balancer packets on all nodes, and what the datapath did with each
     Monitor(monitor::Args),

@@ -12,6 +12,9 @@ use crate::agents::{AgentPod, Agents, Running};
 pub(crate) struct Args {
     #[command(flatten)]
     options: TopOptions,
+    /// Ignore -n
+    #[arg(long, short = 'A')]
+    all_namespaces: bool,
 }
 
 impl Args {
@@ -22,7 +25,11 @@ impl Args {
         let (interval, count) = (self.options.interval.to_string(), self.options.updates().to_string());
         let mut running =
             agents.stream(pod, &["top", "--output=json", "--interval", &interval, "--count", &count]).await?;
-        while let Some(top) = style::progress("Measuring traffic", next_sample(&mut running, pod)).await? {
+        let prefix = access.explicit_namespace().filter(|_| !self.all_namespaces).map(|name| format!("{name}/"));
+        while let Some(mut top) = style::progress("Measuring traffic", next_sample(&mut running, pod)).await? {
+            if let Some(prefix) = &prefix {
+                top.vips.retain(|row| row.vip.services.iter().any(|service| service.starts_with(prefix)));
+            }
             self.options.show(top)?;
         }
         running.finish().await?.success(pod)?;
