@@ -3,18 +3,22 @@
 use announcer_core::state::{ClusterState, NodeReport};
 use tokio::sync::watch;
 
-use crate::api_writers::{HeartbeatStatus, delete_heartbeat, spawn_heartbeat};
+use crate::{
+    api_writers::{HeartbeatStatus, delete_heartbeat, spawn_heartbeat},
+    bgp,
+};
 
 /// The writer of heartbeat Leases. Its task starts with the first report.
 pub(super) struct HeartbeatTask {
     api: kube::Client,
     namespace: String,
+    sessions: bgp::States,
     sender: Option<watch::Sender<HeartbeatStatus>>,
 }
 
 impl HeartbeatTask {
-    pub(super) fn new(api: kube::Client, namespace: String) -> Self {
-        Self { api, namespace, sender: None }
+    pub(super) fn new(api: kube::Client, namespace: String, sessions: bgp::States) -> Self {
+        Self { api, namespace, sessions, sender: None }
     }
 
     /// Sets the contents of this node's Lease. For `times_lost`, see [`HeartbeatStatus`].
@@ -25,7 +29,9 @@ impl HeartbeatTask {
             sender.send_if_modified(|old| std::mem::replace(old, status) != *old);
         } else {
             let (sender, receiver) = watch::channel(status);
-            spawn_heartbeat(self.api.clone(), &self.namespace, &state.node_name, receiver);
+            let sessions = self.sessions.clone();
+            let statistics = move |name: &str| sessions.statistics(name);
+            spawn_heartbeat(self.api.clone(), &self.namespace, &state.node_name, receiver, statistics);
             self.sender = Some(sender);
         }
     }

@@ -164,6 +164,8 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
     };
     info!(node = settings.node_name, adopted, version = env!("CARGO_PKG_VERSION"), "agent started");
     let allocator = Allocator::start(api.client.clone(), settings.namespace.clone(), settings.node_name.clone());
+    let speaker = Speaker::new(settings.bgp_passwords.clone(), settings.hold_time, adopted);
+    let heartbeat = HeartbeatTask::new(api.client.clone(), settings.namespace.clone(), speaker.shared_states());
     let linux = Linux {
         node_name: settings.node_name.clone(),
         run_dir: settings.paths.run_dir.clone(),
@@ -174,14 +176,14 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
         bpf_events,
         announcer,
         advertisements: advertisements.ok(),
-        speaker: Speaker::new(settings.bgp_passwords.clone(), settings.hold_time, adopted),
+        speaker,
         nat,
         peers,
         prober,
         allocation: AllocationTasks::new(allocator, dhcp),
         conflict_writer: ConflictWriter::start(api.client.clone(), &settings.namespace),
         holder_writer: HolderWriter::new(api.client.clone(), &settings.namespace),
-        heartbeat: HeartbeatTask::new(api.client.clone(), settings.namespace.clone()),
+        heartbeat,
         health_checks: HealthChecks::start(),
         proxy_monitor: ProxyMonitor::start(),
         health: Arc::clone(&observer.health),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use announcer_core::{
     names,
-    state::{NodeReport, timers::HEARTBEAT_INTERVAL},
+    state::{NodeReport, SessionStatistics, timers::HEARTBEAT_INTERVAL},
 };
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -50,19 +50,23 @@ pub async fn delete_heartbeat(client: Client, namespace: String, node: String) {
 }
 
 /// Spawns a task that renews the heartbeat Lease every [`HEARTBEAT_INTERVAL`] and whenever `status` changes. The task
-/// exits when the `status` sender is dropped.
+/// exits when the `status` sender is dropped. Each write includes the current `statistics` of the BGP sessions.
 pub fn spawn_heartbeat(
     client: Client,
     namespace: &str,
     node: &str,
     mut status: watch::Receiver<HeartbeatStatus>,
+    statistics: impl Fn(&str) -> Option<SessionStatistics> + Send + 'static,
 ) -> JoinHandle<()> {
     let api: Api<Lease> = Api::namespaced(client, namespace);
     let node = node.to_owned();
     tokio::spawn(async move {
         let mut timer = HeartbeatTimer::default();
         loop {
-            let current = status.borrow_and_update().clone();
+            let mut current = status.borrow_and_update().clone();
+            let sessions = current.report.bgp_sessions.keys();
+            current.report.bgp_statistics =
+                sessions.filter_map(|name| Some((name.clone(), statistics(name)?))).collect();
             let started = Instant::now();
             let error = write(&api, &node, &current).await.err();
             timer.log(error.as_deref());

@@ -14,21 +14,24 @@ mod open;
 mod other_speaker;
 mod session;
 mod socket;
+mod states;
 mod updates;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use announcer_core::bgp::{BgpPlan, HostLinkPlan, Routes, SessionSettings};
 use announcer_node::driver::SessionState;
+use jiff::Timestamp;
 use tokio::{sync::watch, task::JoinHandle, time::sleep};
 use tracing::{info, warn};
 
 use self::session::{SessionError, SessionInputs};
+pub(crate) use self::states::States;
 
 /// Initial reconnect delay. Short, so that the session returns soon after the peer restarts.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
@@ -40,8 +43,6 @@ const MAX_DELAY: Duration = Duration::from_secs(2);
 const LINK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A timeout that never expires in practice (more than 100 years).
 const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
-
-type States = Arc<Mutex<BTreeMap<String, SessionState>>>;
 
 struct RunningSession {
     settings: SessionSettings,
@@ -72,6 +73,11 @@ impl Speaker {
     pub(crate) fn new(passwords: PathBuf, hold_time: Duration, is_restart: bool) -> Self {
         let (sessions, states) = (BTreeMap::new(), States::default());
         Self { passwords, sessions, states, refused: BTreeMap::new(), host_link: None, hold_time, is_restart }
+    }
+
+    /// Returns a handle through which another task can read the sessions' statistics.
+    pub(crate) fn shared_states(&self) -> States {
+        self.states.clone()
     }
 
     /// Withdraws the BGP routes that are not in `plan`. Call this before the datapath stops serving their VIPs.
@@ -115,7 +121,7 @@ impl Speaker {
                 session.task.abort();
                 changed.insert(session.settings.router());
             }
-            self.states.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
+            self.states.remove(name);
             false
         });
         for (name, session) in &self.sessions {
@@ -133,7 +139,7 @@ impl Speaker {
                 let is_restart = self.is_restart || changed.contains(&wanted.settings.router());
                 let inputs = SessionInputs { passwords: self.passwords.clone(), routes, is_restart };
                 let settings = wanted.settings.clone();
-                let task = keep_session(name.clone(), settings.clone(), inputs, Arc::clone(&self.states));
+                let task = keep_session(name.clone(), settings.clone(), inputs, self.states.clone());
                 self.sessions
                     .insert(name.clone(), RunningSession { settings, routes: sender, task: tokio::spawn(task) });
             }
@@ -152,7 +158,7 @@ impl Speaker {
             // Keep the addresses from the previous agent run until this node can serve.
             None if plan.is_able || plan.host_link.is_none() => {
                 let (sender, wanted) = watch::channel(plan.host_link.clone());
-                tokio::spawn(keep_host_link(wanted, self.hold_time, Arc::clone(&self.states)));
+                tokio::spawn(keep_host_link(wanted, self.hold_time, self.states.clone()));
                 self.host_link = Some(sender);
             }
             None => {}
@@ -167,7 +173,7 @@ impl Speaker {
 
     /// Returns the state of each running session.
     pub(crate) fn states(&self) -> BTreeMap<String, SessionState> {
-        let mut states = self.states.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut states = self.states.all();
         // The task of a removed session may have written its state after the removal.
         let host_link = self.host_link.as_ref().and_then(|wanted| wanted.borrow().clone()).unwrap_or_default();
         states.retain(|name, _| self.sessions.contains_key(name) || host_link.names.contains(name));
@@ -204,7 +210,7 @@ async fn keep_host_link(mut wanted: watch::Receiver<Option<HostLinkPlan>>, lifet
         for name in plan.iter().flat_map(|plan| &plan.names) {
             let routes = plan.as_ref().filter(|_| error.is_none()).map(|plan| plan.addresses.len());
             let state = SessionState { routes, error: error.clone(), missing_family: None };
-            states.lock().unwrap_or_else(PoisonError::into_inner).insert(name.clone(), state);
+            states.set(name, state, Timestamp::now());
         }
         last_error = error;
         tokio::select! {
@@ -222,10 +228,7 @@ pub(crate) fn remove_host_link() -> anyhow::Result<bool> {
 
 /// Runs a session, reconnecting with backoff until it is removed from the configuration.
 async fn keep_session(name: String, settings: SessionSettings, mut inputs: SessionInputs, states: States) {
-    let set = |state: SessionState| {
-        let mut states = states.lock().unwrap_or_else(PoisonError::into_inner);
-        states.insert(name.clone(), state.clone()).as_ref() != Some(&state)
-    };
+    let set = |state| states.set(&name, state, Timestamp::now());
     set(SessionState::default());
     let mut delay = FIRST_DELAY;
     let mut refusal = None;
@@ -240,11 +243,7 @@ async fn keep_session(name: String, settings: SessionSettings, mut inputs: Sessi
         if inputs.routes.has_changed().is_err() {
             return;
         }
-        let had_session = states
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(&name)
-            .is_some_and(|state| state.routes.is_some());
+        let had_session = states.statistics(&name).is_some();
         // After a NOTIFICATION, some routers close new connections silently for minutes. Keep reporting the original
         // cause.
         let is_pause = matches!(error, SessionError::ClosedBeforeEstablished) && !had_session;

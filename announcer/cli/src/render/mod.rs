@@ -370,7 +370,8 @@ pub fn bgp(sessions: &[BgpSessionView], wide: bool) -> String {
             SessionState::Unknown => paint(WARNING, "Unknown"),
         };
         let (node, name) = (session.node.clone(), session.name.clone());
-        [node, name, list(&session.peer), state, list(session.peer_asn), list(session.local_asn)]
+        let (uptime, routes) = (list(session.uptime_seconds.map(duration)), list(session.routes));
+        [node, name, list(&session.peer), state, uptime, routes, list(session.peer_asn), list(session.local_asn)]
     };
     let mut errors = BTreeMap::<_, Vec<_>>::new();
     for session in sessions {
@@ -380,8 +381,9 @@ pub fn bgp(sessions: &[BgpSessionView], wide: bool) -> String {
     }
     let notes =
         errors.iter().map(|((name, error), nodes)| paragraph(0, &format!("{name} on {}: {error}", list(nodes))));
-    let header = ["NODE", "SESSION", "PEER", "STATE", "PEER ASN", "LOCAL ASN"];
-    with_notes(&text(&columns(header, 4, wide, sessions.iter().map(row))), &notes.collect::<String>())
+    let header = ["NODE", "SESSION", "PEER", "STATE", "UPTIME", "ROUTES", "PEER ASN", "LOCAL ASN"];
+    let rows = columns(header, 6, wide, sessions.iter().map(row)).compact_unless(wide, "SESSION", &["SESSION"]);
+    with_notes(&text(&rows), &notes.collect::<String>())
 }
 
 #[cfg(test)]

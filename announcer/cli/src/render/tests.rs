@@ -275,12 +275,14 @@ fn bgp_table_shows_session_states() {
             peer_asn: None,
             local_asn: None,
             state,
+            routes: (state == SessionState::Established).then_some(30),
+            uptime_seconds: (state == SessionState::Established).then_some(200_000),
             error: None,
         });
     insta::assert_snapshot!(style::plain(&bgp(&sessions, false)), @r"
-    NODE  SESSION          PEER  STATE
-    n1    lan/main/router  -     Established
-    n2    lan/main/router  -     Unknown
+    NODE  SESSION          PEER  STATE        UPTIME  ROUTES
+    n1    lan/main/router  -     Established  2d 7h   30
+    n2    lan/main/router  -     Unknown      -       -
     ");
 }
 

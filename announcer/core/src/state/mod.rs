@@ -84,7 +84,7 @@ pub use self::{
     nodes::{
         AgentAbsence, AllocatorLease, Claim, ConflictingHost, DatapathHealth, Heartbeat, HypervisorFirewall,
         LinkReport, Liveness, Node, NodeReport, NodeUpdate, Peer, Peering, Reachability, ReportedPaths,
-        ReportedSession, VipLease,
+        ReportedSession, SessionStatistics, VipLease,
     },
     objects::{DeletedVipLease, Objects},
     paths::{Path, PathResult, PathState, PeerRoute, Reach},

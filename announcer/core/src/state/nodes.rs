@@ -222,6 +222,9 @@ pub struct NodeReport {
     pub paths: Option<ReportedPaths>,
     /// The state of each configured BGP session, by name.
     pub bgp_sessions: BTreeMap<String, ReportedSession>,
+    /// The statistics of each Established session. They are added when the Lease is written, so that a route change
+    /// causes neither a write nor an update to peers.
+    pub bgp_statistics: BTreeMap<String, SessionStatistics>,
     /// The BGP sessions that cannot carry some of the node's routes, each with the affected address family.
     pub bgp_missing_families: BTreeMap<String, Family>,
     /// Whether BFD is enabled but no peer sends BFD packets.
@@ -244,6 +247,16 @@ pub struct ReportedPaths {
     pub tunnelled: BTreeSet<String>,
     /// The peers to which the node forwards packets from another interface. They must return the replies through it.
     pub detoured: BTreeSet<String>,
+}
+
+/// The statistics of an Established BGP session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SessionStatistics {
+    /// Number of prefixes advertised to the peer.
+    pub routes: usize,
+    /// When the session became Established, in Unix seconds of the node's clock.
+    pub established_at: i64,
 }
 
 /// The state of a BGP session in a node's report. It is serialized as the error message, or as null.
@@ -297,13 +310,14 @@ impl Reachability {
 impl NodeReport {
     /// Whether replacing this report with `new` can change an election, a forwarding plan or an allocation.
     ///
-    /// The problems of a ready node whose interfaces are all up cannot. They may change every few seconds, which would
-    /// otherwise cause a full reconcile on every node each time.
+    /// The problems and statistics of a ready node whose interfaces are all up cannot. They may change every few
+    /// seconds, which would otherwise cause a full reconcile on every node each time.
     pub(super) fn is_relevant_change(&self, new: &Self) -> bool {
         let without_problems = |report: &Self| Self {
             problems: Vec::new(),
             omitted_problems: 0,
             failing_handshakes: Vec::new(),
+            bgp_statistics: BTreeMap::new(),
             lone_clients: BTreeSet::new(),
             lost_endpoints: LostEndpoints::default(),
             ..report.clone()

@@ -102,7 +102,7 @@ impl<'s> Source<'s> {
                 .membership
                 .heartbeats()
                 .iter()
-                .flat_map(|(node, report)| self.sessions(node, report))
+                .flat_map(|(node, report)| self.sessions(node, report, read_at))
                 .collect(),
             pools: preview.pools.into_iter().map(PoolReport::new).collect(),
             services,
@@ -264,7 +264,7 @@ impl<'s> Source<'s> {
         }
     }
 
-    fn sessions(&self, node: &str, heartbeat: &Heartbeat) -> Vec<BgpSessionView> {
+    fn sessions(&self, node: &str, heartbeat: &Heartbeat, read_at: Timestamp) -> Vec<BgpSessionView> {
         let is_current = self.is_report_current(node);
         let session = |(name, reported): (&String, &ReportedSession)| {
             let (state, error) = match reported {
@@ -275,6 +275,10 @@ impl<'s> Source<'s> {
             let peer = self.state.objects.bgp.clusters.iter().find_map(|(object, cluster)| {
                 cluster.peers.iter().find(|peer| format!("{object}/{}", peer.name) == *name)
             });
+            // An agent receives most reports from its peers, without statistics.
+            let has_statistics = state == SessionState::Established && self.local.is_none();
+            let statistics = heartbeat.report.bgp_statistics.get(name).filter(|_| has_statistics);
+            let uptime = statistics.map(|session| read_at.as_second().saturating_sub(session.established_at));
             BgpSessionView {
                 node: node.to_owned(),
                 name: name.clone(),
@@ -282,6 +286,8 @@ impl<'s> Source<'s> {
                 peer_asn: peer.and_then(|peer| peer.asn),
                 local_asn: peer.map(|peer| peer.local_asn),
                 state,
+                routes: statistics.map(|session| session.routes),
+                uptime_seconds: uptime.map(|seconds| seconds.try_into().unwrap_or(0)),
                 error,
             }
         };

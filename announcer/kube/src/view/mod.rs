@@ -224,6 +224,10 @@ pub struct BgpSessionView {
     pub peer_asn: Option<u32>,
     pub local_asn: Option<u32>,
     pub state: SessionState,
+    /// Number of prefixes advertised to the peer. `None` unless the session is Established, and in an agent's view.
+    pub routes: Option<usize>,
+    /// How long the session has been Established. `None` whenever `routes` is.
+    pub uptime_seconds: Option<u64>,
     /// Why the session is down, and how to fix it.
     pub error: Option<String>,
 }

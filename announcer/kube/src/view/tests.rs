@@ -1,6 +1,6 @@
 use announcer_core::{
     problem::{ObjectKind, ProblemKind},
-    state::{ClusterState, Heartbeat, Node, NodeReport, ReportedSession},
+    state::{ClusterState, Heartbeat, Node, NodeReport, ReportedSession, SessionStatistics},
 };
 use jiff::SignedDuration;
 use serde_json::json;
@@ -16,7 +16,15 @@ fn cluster(ages: &[(&str, i64)]) -> ClusterState {
     let mut state = ClusterState::default();
     for (name, age) in ages {
         let bgp_sessions = [("lan/main/router".to_owned(), ReportedSession::Established)].into();
-        let report = NodeReport { ready: true, version: "1.0.0".to_owned(), bgp_sessions, ..NodeReport::default() };
+        let statistics = SessionStatistics { routes: 30, established_at: READ_AT.as_second() - 900 };
+        let bgp_statistics = [("lan/main/router".to_owned(), statistics)].into();
+        let report = NodeReport {
+            ready: true,
+            version: "1.0.0".to_owned(),
+            bgp_sessions,
+            bgp_statistics,
+            ..NodeReport::default()
+        };
         let renew_time = (READ_AT - SignedDuration::from_secs(*age)).to_string();
         state.membership.insert_heartbeat((*name).to_owned(), Heartbeat { renew_time, report, ..Heartbeat::default() });
         state.objects.nodes.insert((*name).to_owned(), Node { ready: true, ..Node::default() });
@@ -51,6 +59,9 @@ fn dead_node_is_not_ready_despite_its_last_report() {
     assert!(!view.data.stale && !view.passes_check());
     let sessions: Vec<_> = view.bgp_sessions.iter().map(|session| (session.node.as_str(), session.state)).collect();
     assert_eq!(sessions, [("n1", SessionState::Established), ("n2", SessionState::Unknown)]);
+    let statistics: Vec<_> =
+        view.bgp_sessions.iter().map(|session| session.routes.zip(session.uptime_seconds)).collect();
+    assert_eq!(statistics, [Some((30, 900)), None]);
 }
 
 #[test]
