@@ -79,17 +79,26 @@ fn operator(scope: &mut Scope) -> anyhow::Result<()> {
     ensure_fails(&plugin, &["top", "-i", "1", "--node", "n9"], "n9")?;
 
     wait_for("monitor shows packets of all nodes", TIMEOUT, || {
-        let nodes = monitored_nodes(&stdout(plugin.run(&["monitor", &vip, "--duration=1s", "-o", "json"])?)?)?;
+        let nodes = monitored_nodes(&stdout(plugin.run(&[
+            "monitor",
+            "svc/web",
+            "-n",
+            "default",
+            "--duration=1s",
+            "-o",
+            "json",
+        ])?)?)?;
         Ok(nodes.iter().collect::<BTreeSet<_>>() == cluster.agents.keys().collect())
     })?;
     let nodes = monitored_nodes(&stdout(plugin.run(&["monitor", "--count", "5", "-o", "json"])?)?)?;
     ensure!(nodes.len() == 5, "--count does not limit the total of all nodes: {nodes:?}");
     let nodes = monitored_nodes(&stdout(plugin.run(&["monitor", "--node=n2", "--count", "2", "-o", "json"])?)?)?;
     ensure!(nodes == ["n2", "n2"], "{nodes:?}");
+    ensure_fails(&plugin, &["monitor", "web", "-n", "other"], "namespace other")?;
     ensure_fails(&plugin, &["monitor", "--outcome", "lost"], "drop_no_backend")?;
 
     let file = cluster.lab.run.directory().join("web.pcapng");
-    stdout(plugin.run(&["capture", &vip, "--count", "20", "--write", &file.display().to_string()])?)?;
+    stdout(plugin.run(&["capture", "default/web", "--count", "20", "--write", &file.display().to_string()])?)?;
     let (capture, leader) = (fs::read(file)?, cluster.leader(served.vip)?);
     ensure!(capture.starts_with(&[0x0a, 0x0d, 0x0d, 0x0a]), "the capture is not a pcapng file");
     ensure!(String::from_utf8_lossy(&capture).contains(&format!(" of {leader}")), "the capture is not from {leader}");

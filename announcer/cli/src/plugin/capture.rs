@@ -3,6 +3,7 @@
 use std::{
     fs::File,
     io::{ErrorKind, IsTerminal, Write, stdout},
+    net::IpAddr,
     path::PathBuf,
     process::ExitCode,
 };
@@ -19,8 +20,8 @@ use crate::{
 pub(crate) struct Args {
     #[command(flatten)]
     filter: PacketFilter,
-    /// Node to capture on [default: the leader for ADDRESS]
-    #[arg(long, value_name = "NODE", required_unless_present = "address")]
+    /// Node to capture on [default: the leader for ADDRESS, or for the Service's first IP]
+    #[arg(long, value_name = "NODE", required_unless_present = "target")]
     node: Option<String>,
     /// Output file on this machine, or `-` for standard output (for example, `| wireshark -k -i -`)
     #[arg(long, short, value_name = "FILE", default_value = "-")]
@@ -38,8 +39,9 @@ impl Args {
             "refusing to write a binary capture to a terminal: use --write FILE, or `kubectl announcer monitor`"
         );
         let agents = Agents::connect(access).await?;
-        let pod = style::progress("Connecting to an agent", self.pod(&agents)).await?;
-        let mut arguments = [vec!["capture".to_owned()], self.filter.arguments()].concat();
+        let addresses = self.filter.addresses(access).await?;
+        let pod = style::progress("Connecting to an agent", self.pod(&agents, &addresses)).await?;
+        let mut arguments = [vec!["capture".to_owned()], self.filter.arguments(&addresses)].concat();
         arguments.extend(self.snaplen.map(|bytes| format!("--snaplen={bytes}")));
         let mut running = agents.stream(pod, &arguments.iter().map(String::as_str).collect::<Vec<_>>()).await?;
 
@@ -61,11 +63,11 @@ impl Args {
         Ok(ExitCode::SUCCESS)
     }
 
-    async fn pod<'a>(&self, agents: &'a Agents) -> anyhow::Result<&'a AgentPod> {
+    async fn pod<'a>(&self, agents: &'a Agents, addresses: &[IpAddr]) -> anyhow::Result<&'a AgentPod> {
         if let Some(node) = &self.node {
             return Ok(agents.on_node(node)?);
         }
-        let address = self.filter.address.context("specify a load balancer IP or --node")?;
+        let address = *addresses.first().context("specify a Service, a load balancer IP or --node")?;
         let vips = agents.vips(agents.any().await?).await?;
         let leader = vips.into_iter().find(|vip| vip.address == address).and_then(|vip| vip.leader);
         let leader =

@@ -14,6 +14,7 @@ mod reference;
 mod report;
 mod request;
 mod status;
+mod target;
 mod top;
 mod ui;
 mod version;

@@ -35,7 +35,7 @@ impl Args {
         };
         // In both formats, a line is a packet, so the output of different nodes can be interleaved.
         let is_structured = matches!(self.output, Output::Json | Output::Yaml);
-        let filter = self.filter.arguments();
+        let filter = self.filter.arguments(&self.filter.addresses(access).await?);
         let mut arguments = vec!["monitor", if is_structured { "--output=json" } else { "--output=table" }];
         arguments.extend(filter.iter().map(String::as_str));
 

@@ -2,12 +2,17 @@
 
 use std::net::IpAddr;
 
+use announcer_cli::cluster::ClusterAccess;
+use anyhow::ensure;
+
+use crate::{target::Target, views};
+
 /// Selects which packets to show and when to exit. The agents apply the filter.
 #[derive(Debug, clap::Args)]
 pub(crate) struct PacketFilter {
-    /// Show only packets to or from this load balancer IP or client IP
-    #[arg(value_name = "ADDRESS")]
-    pub(crate) address: Option<IpAddr>,
+    /// Show only packets to or from this IP, or the IPs of this Service (NAME, svc/NAME or NAMESPACE/NAME)
+    #[arg(value_name = "ADDRESS|SERVICE")]
+    target: Option<Target>,
     /// Show only packets of this client IP
     #[arg(long, value_name = "ADDRESS")]
     client: Option<IpAddr>,
@@ -23,9 +28,28 @@ pub(crate) struct PacketFilter {
 }
 
 impl PacketFilter {
+    /// Returns the IP addresses that the target selects. Without a target, the list is empty.
+    ///
+    /// # Errors
+    /// Fails if the target is a Service that cannot be found or has no IP.
+    pub(crate) async fn addresses(&self, access: &ClusterAccess) -> anyhow::Result<Vec<IpAddr>> {
+        match &self.target {
+            None => Ok(Vec::new()),
+            Some(Target::Address(address)) => Ok(vec![*address]),
+            Some(target) => {
+                let api = access.connect().await?;
+                let view = views::read(&api, access).await?;
+                let service = target.find(&view, Some(&access.namespace(&api)))?;
+                let name = service.object_name();
+                ensure!(!service.addresses.is_empty(), "Service {name} has no IP; `kubectl announcer pools` shows why");
+                Ok(service.addresses.clone())
+            }
+        }
+    }
+
     /// Returns the equivalent arguments for `announcer monitor` and `announcer capture`.
-    pub(crate) fn arguments(&self) -> Vec<String> {
-        let mut arguments = Vec::from_iter(self.address.map(|address| address.to_string()));
+    pub(crate) fn arguments(&self, addresses: &[IpAddr]) -> Vec<String> {
+        let mut arguments = Vec::from_iter(addresses.iter().map(ToString::to_string));
         arguments.extend(self.client.map(|client| format!("--client={client}")));
         arguments.extend(self.outcome.iter().map(|outcome| format!("--outcome={outcome}")));
         arguments.extend(self.count.map(|count| format!("--count={count}")));
@@ -46,11 +70,12 @@ mod tests {
         filter: PacketFilter,
     }
 
-    #[test]
-    fn every_flag_is_passed_to_agent() {
+    #[tokio::test]
+    async fn every_flag_is_passed_to_agent() {
         let line = "monitor --outcome drop,forwarded -c 3 fd00::1 --client 192.0.2.1 --duration 90s";
+        let filter = Command::parse_from(line.split(' ')).filter;
         assert_eq!(
-            Command::parse_from(line.split(' ')).filter.arguments().join(" "),
+            filter.arguments(&filter.addresses(&ClusterAccess::default()).await.unwrap()).join(" "),
             "fd00::1 --client=192.0.2.1 --outcome=drop --outcome=forwarded --count=3 --duration=PT1M30S"
         );
     }

@@ -27,9 +27,9 @@ use crate::{
 /// Flags of `announcer monitor` and `announcer capture` that select which packets to show and when to exit.
 #[derive(Debug, clap::Args)]
 struct PacketQuery {
-    /// Show only packets to or from this load balancer IP or client IP
+    /// Show only packets to or from these load balancer IPs or client IPs
     #[arg(value_name = "ADDRESS")]
-    address: Option<IpAddr>,
+    addresses: Vec<IpAddr>,
     /// Show only packets of this client IP
     #[arg(long, value_name = "ADDRESS")]
     client: Option<IpAddr>,
@@ -71,7 +71,9 @@ impl PacketQuery {
     ///
     /// `max_len` is the maximum number of bytes to capture per frame.
     fn run(&self, max_len: u32, mut each: impl FnMut(&Packet, &[u8], u64) -> anyhow::Result<()>) -> anyhow::Result<()> {
-        let address = self.address.or(self.client).map_or_else(|| "all".to_owned(), |address| address.to_string());
+        // The datapath can filter by only one address.
+        let address = if let [only] = self.addresses[..] { Some(only) } else { self.client };
+        let address = address.map_or_else(|| "all".to_owned(), |address| address.to_string());
         let socket = self.paths.load()?.control_socket();
         let mut stream = control::stream(&socket, &format!("{}/{max_len}/{address}", path::PACKETS))?;
         let end = self.duration.try_into().ok().and_then(|duration| Instant::now().checked_add(duration));
@@ -106,7 +108,7 @@ impl PacketQuery {
             Some(flow) => [Some(flow.client.ip()), Some(flow.vip.ip())],
             None => frame::ends(frame),
         };
-        self.address.is_none_or(|address| ends.contains(&Some(address)))
+        (self.addresses.is_empty() || ends.iter().flatten().any(|end| self.addresses.contains(end)))
             && self.client.is_none_or(|client| ends[0] == Some(client))
     }
 }
@@ -233,6 +235,7 @@ mod tests {
         };
         assert!(wants(&[], Outcome::Forwarded) && !wants(&[], Outcome::ProbeAnswered));
         assert!(wants(&["10.0.0.200"], Outcome::Forwarded) && wants(&["10.0.0.50"], Outcome::Forwarded));
+        assert!(wants(&["fd00::200", "10.0.0.200"], Outcome::Forwarded));
         assert!(!wants(&["10.0.0.201"], Outcome::Forwarded));
         assert!(!wants(&["--client", "10.0.0.200"], Outcome::Forwarded));
         assert!(wants(&["--outcome", "drop"], Outcome::DropTtl) && !wants(&["--outcome", "drop"], Outcome::Forwarded));
