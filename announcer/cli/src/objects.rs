@@ -1,17 +1,24 @@
 //! Reads Kubernetes objects from files, as `kubectl` does.
 
-use std::{io::Read, path::PathBuf};
+use std::{
+    io::Read,
+    path::{Path, PathBuf},
+};
 
 use anyhow::Context;
 use serde_json::Value;
 
-/// Reads all objects from the files in order, flattening Lists. `-` is standard input.
+/// Reads all objects from the files and directories in order, flattening Lists. `-` is standard input.
 ///
 /// # Errors
 /// Fails if a file cannot be read or is not valid YAML. The message includes the file, line and column.
-pub(super) fn read(files: &[PathBuf]) -> anyhow::Result<Vec<Value>> {
+pub(super) fn read(paths: &[PathBuf]) -> anyhow::Result<Vec<Value>> {
     let mut objects = Vec::new();
-    for file in files {
+    for file in paths {
+        if file.is_dir() {
+            objects.extend(read(&manifests_in(file).with_context(|| format!("cannot list {}", file.display()))?)?);
+            continue;
+        }
         let text = if file.as_os_str() == "-" {
             let mut text = String::new();
             std::io::stdin().lock().read_to_string(&mut text).map(|_| text)
@@ -22,6 +29,23 @@ pub(super) fn read(files: &[PathBuf]) -> anyhow::Result<Vec<Value>> {
         objects.extend(parse(&text).with_context(|| format!("cannot parse {} as Kubernetes YAML", file.display()))?);
     }
     Ok(objects)
+}
+
+/// Lists the YAML files, JSON files and subdirectories of `directory` by name. Skips hidden entries, and links to
+/// directories, which can form a cycle.
+fn manifests_in(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in directory.read_dir()? {
+        let path = entry?.path();
+        let is_hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
+        let is_manifest = path.extension().is_some_and(|end| end == "yaml" || end == "yml" || end == "json");
+        let is_wanted = if path.is_dir() { !path.is_symlink() } else { is_manifest };
+        if is_wanted && !is_hidden {
+            paths.push(path);
+        }
+    }
+    paths.sort();
+    Ok(paths)
 }
 
 fn parse(text: &str) -> anyhow::Result<Vec<Value>> {
@@ -61,5 +85,17 @@ mod tests {
         std::fs::write(&file, "kind: A\n  b: [").unwrap();
         let error = format!("{:#}", read(&[file]).unwrap_err());
         assert!(error.contains("pools.yaml") && error.contains("line"), "{error}");
+    }
+
+    #[test]
+    fn directory_yields_visible_manifests_recursively_by_name() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["c.json", "a.yaml", "b/pool.yml", "README.md", ".github/ci.yaml"] {
+            let file = dir.path().join(name);
+            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+            std::fs::write(file, format!("kind: {name}")).unwrap();
+        }
+        let kinds: Vec<Value> = read(&[dir.path().into()]).unwrap().iter().map(|one| one["kind"].clone()).collect();
+        assert_eq!(kinds, ["a.yaml", "b/pool.yml", "c.json"]);
     }
 }

@@ -28,7 +28,7 @@ pub(super) const FAILED: u8 = 2;
          would, 2 on error."
 )]
 pub(super) struct Diff {
-    /// File with the LoadBalancerIPPools to apply, or `-` for standard input; can be repeated
+    /// File or directory tree with the LoadBalancerIPPools to apply, or `-` for standard input; can be repeated
     #[arg(long, short, value_name = "FILE", required_unless_present = "delete")]
     file: Vec<PathBuf>,
     /// Name of a pool to delete; can be repeated

@@ -28,8 +28,9 @@ pub struct Migrate {
     /// Load balancer to migrate from
     #[arg(long, value_enum)]
     from: Provider,
-    /// Local file with the other load balancer's objects, or `-` for standard input; can be repeated [default: read
-    /// from the cluster]. Include the Services (`kubectl get services -A -o yaml`) to check that they keep their IPs
+    /// File or directory tree with the other load balancer's objects, or `-` for standard input; can be repeated
+    /// [default: read from the cluster]. Include the Services (`kubectl get services -A -o yaml`) to check that they
+    /// keep their IPs
     #[arg(long, short, value_name = "FILE")]
     file: Vec<PathBuf>,
     /// Write the files of each Git commit, and a README.md with the rollback, to this new or empty directory
