@@ -315,6 +315,25 @@ impl Problem {
     }
 }
 
+/// Formats the message so that it names the object once.
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        /// The verbs of messages that omit the name so that findings can be merged, as in "node is unreachable".
+        const VERBS: [&str; 5] = [" is ", " has ", " cannot ", " loses ", " lost "];
+        let Self { object, message, .. } = self;
+        let predicate = message.strip_prefix(&Object::from(object.kind).to_string());
+        // The remedy follows the first semicolon.
+        let mut fault = message.split(';').take(1).flat_map(str::split_whitespace);
+        if let Some(predicate) = predicate.filter(|text| VERBS.iter().any(|verb| text.starts_with(verb))) {
+            write!(f, "{object}{predicate}")
+        } else if object.name.is_empty() || fault.any(|word| word.trim_end_matches([',', ':']) == object.name) {
+            f.write_str(message)
+        } else {
+            write!(f, "{object}: {message}")
+        }
+    }
+}
+
 /// Deserializes a node's problems, and skips those that this version cannot read. An unreadable report would take its
 /// node out of service.
 pub(crate) fn deserialize_readable<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Problem>, D::Error> {
@@ -376,5 +395,21 @@ mod tests {
         let report = NodeReport { problems: vec![problem(ProblemKind::ClockSkew, 1)], ..NodeReport::default() };
         let bytes = postcard::to_allocvec(&report).unwrap();
         assert_eq!(postcard::from_bytes::<NodeReport>(&bytes).unwrap(), report);
+    }
+
+    #[test]
+    fn displayed_problem_names_its_object_once() {
+        for (message, expected) in [
+            ("node is unreachable", "node n1 is unreachable"),
+            ("node n1 keeps dropping packets", "node n1 keeps dropping packets"),
+            ("cannot reach n1: timeout", "cannot reach n1: timeout"),
+            ("node n10 does not fit", "node n1: node n10 does not fit"),
+            ("datapath is not ready; check n1", "node n1: datapath is not ready; check n1"),
+        ] {
+            assert_eq!(
+                Problem::new(ProblemKind::NodeDown, ObjectKind::Node.named("n1"), message).to_string(),
+                expected
+            );
+        }
     }
 }

@@ -164,8 +164,8 @@ fn findings<'f>(all: impl ExactSizeIterator<Item = &'f Finding>, wide: bool) -> 
 
 fn problem(problem: &Problem) -> String {
     let colour = if problem.severity == Severity::Error { BAD } else { WARNING };
-    let heading = format!("{} {}", paint(colour, format!("{}:", problem.severity)), paint(BOLD, &problem.object));
-    paragraph(0, &heading) + &paragraph(2, &problem.message)
+    let text = format!("{} {problem}", paint(colour, format!("{}:", problem.severity)));
+    paragraph(2, &text).trim_start().to_owned()
 }
 
 /// Creates a table with the first `narrow` columns, or with all of them if `wide` is set.

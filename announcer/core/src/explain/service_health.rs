@@ -33,12 +33,9 @@ pub(super) fn remarks(name: &ObjectName, impacts: &[Impact]) -> Vec<Check> {
 }
 
 fn describe(effect: &str, problem: &Problem) -> Message {
-    let cause = problem.message.trim_end_matches('.');
-    let text = match problem.object.kind {
-        ObjectKind::Service => format!("{effect}: {cause}."),
-        _ => format!("{effect}: {}: {cause}.", problem.object),
-    };
-    Message::of_problem(problem.kind, text)
+    // The effect already names the Service.
+    let cause = if problem.object.kind == ObjectKind::Service { problem.message.clone() } else { problem.to_string() };
+    Message::of_problem(problem.kind, format!("{effect}: {}.", cause.trim_end_matches('.')))
 }
 
 fn step_of(kind: ProblemKind) -> Step {

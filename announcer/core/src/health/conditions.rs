@@ -128,7 +128,7 @@ impl HealthConditions {
             let wanted = match (service.verdict, problem) {
                 (Verdict::Unknown, Some(problem)) if problem.kind != ProblemKind::OutsideNodeSubnets => continue,
                 (Verdict::Unreachable, Some(problem)) => reason(problem.kind).map(|reason| {
-                    let text = format!("{}: {}", problem.object, problem.message);
+                    let text = problem.to_string();
                     (reason, text.chars().filter(|c| !c.is_control()).take(MAX_MESSAGE_CHARS).collect::<String>())
                 }),
                 _ => None,

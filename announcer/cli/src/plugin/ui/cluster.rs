@@ -42,7 +42,12 @@ impl ClusterReader {
         let failovers = timeout(EVENTS_TIMEOUT, failover::list(&self.api.client));
         let (view, failovers) = tokio::join!(view::read(&self.api, &self.namespace), failovers);
         let mut body = match view {
-            Ok(view) => json!({"view": view}),
+            Ok(mut view) => {
+                for finding in &mut view.findings {
+                    finding.problem.message = finding.problem.to_string();
+                }
+                json!({"view": view})
+            }
             Err(error) => json!({"error": error.to_string()}),
         };
         body["server"] = json!(self.api.url);

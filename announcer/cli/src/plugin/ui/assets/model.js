@@ -22,8 +22,7 @@ export function readCluster(view = EMPTY, isOutdated) {
   return {
     verdict: isOutdated ? "unknown" : view.health,
     reportAge: view.data.oldestReportSeconds,
-    findings: view.findings.map(({ problem, services }) =>
-      ({ ...problem, object: `${problem.object.kind} ${problem.object.name}`.trim(), services })),
+    findings: view.findings.map(({ problem, services }) => ({ ...problem, services })),
     services: worstFirst(view.services.map((service) => ({
       ...service,
       id: `${service.namespace}/${service.name}`,

@@ -78,7 +78,7 @@ export const findings = (all, limit) => items("findings", all, limit, "", (findi
   html("li", { "data-finding": finding.kind },
     icon(finding.severity === "error" ? "unreachable" : "degraded", capitalize(finding.severity)),
     html("div", {},
-      html("strong", {}, finding.object), " ", html("code", {}, finding.kind), html("p", {}, finding.message),
+      html("strong", {}, finding.kind), html("p", {}, finding.message),
       finding.services.length > 0 && html("small", {}, `Affects ${list(finding.services, 5)}`))));
 
 export const nodes = (all, limit) => items("nodes", all, limit, "No agent has reported yet.", (node) =>
