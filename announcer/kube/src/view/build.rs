@@ -193,11 +193,12 @@ impl<'s> Source<'s> {
         for endpoint in self.resolver.endpoints(service) {
             // A node that has lost power cannot update its pods' readiness.
             let node = endpoint.node.and_then(|node| self.state.objects.nodes.get(node));
+            let is_off = endpoint.node.and_then(|node| self.presence.get(node)).is_some_and(|node| node.is_off());
             let view = merged.entry(endpoint.pod.ok_or(endpoint.ip)).or_insert_with(|| EndpointView {
                 addresses: Vec::new(),
                 pod: endpoint.pod.map(str::to_owned),
                 node: endpoint.node.map(str::to_owned),
-                ready: endpoint.is_ready() && node.is_none_or(|node| node.ready),
+                ready: endpoint.is_ready() && !is_off && node.is_none_or(|node| node.ready),
                 terminating: endpoint.is_terminating(),
             });
             if !view.addresses.contains(&endpoint.ip) {
