@@ -153,6 +153,19 @@ impl ClusterAccess {
         self.explicit_namespace().unwrap_or(api.client.default_namespace()).to_owned()
     }
 
+    /// Returns the flags that make another command select the same installation. Credentials are omitted.
+    #[must_use]
+    pub fn selection_flags(&self) -> Vec<String> {
+        let flags = [
+            ("kubeconfig", self.kubeconfig.as_ref().map(|path| path.display().to_string())),
+            ("context", self.context.clone()),
+            ("cluster", self.kubeconfig_cluster.clone()),
+            ("server", self.server.as_ref().map(ToString::to_string)),
+            ("announcer-namespace", self.announcer_namespace.clone()),
+        ];
+        flags.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", value?))).collect()
+    }
+
     /// Returns the value of `-n`, if the flag was passed.
     #[must_use]
     pub fn explicit_namespace(&self) -> Option<&str> {

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use announcer_cli::cluster::ClusterAccess;
 use announcer_kube::{client::ApiServer, failover, view, watch::errors::with_causes};
 use serde_json::{Value, json};
 use tokio::{sync::Mutex, time::timeout};
@@ -15,14 +16,14 @@ const EVENTS_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct ClusterReader {
     api: ApiServer,
-    namespace: String,
+    access: ClusterAccess,
     /// The latest result, and when it arrived.
     latest: Mutex<Option<(Instant, Value)>>,
 }
 
 impl ClusterReader {
-    pub(super) fn new(api: ApiServer, namespace: &str) -> Self {
-        Self { api, namespace: namespace.to_owned(), latest: Mutex::default() }
+    pub(super) fn new(api: ApiServer, access: ClusterAccess) -> Self {
+        Self { api, access, latest: Mutex::default() }
     }
 
     /// Returns the body of `/api/cluster`. It has either `view` or `error`: a failed read never returns older data.
@@ -40,7 +41,7 @@ impl ClusterReader {
 
     async fn read(&self) -> Value {
         let failovers = timeout(EVENTS_TIMEOUT, failover::list(&self.api.client));
-        let (view, failovers) = tokio::join!(view::read(&self.api, &self.namespace), failovers);
+        let (view, failovers) = tokio::join!(view::read(&self.api, self.access.announcer_namespace()), failovers);
         let mut body = match view {
             Ok(mut view) => {
                 for finding in &mut view.findings {
@@ -51,6 +52,7 @@ impl ClusterReader {
             Err(error) => json!({"error": error.to_string()}),
         };
         body["server"] = json!(self.api.url);
+        body["flags"] = json!(self.access.selection_flags());
         match failovers {
             Ok(Ok(failovers)) => body["failovers"] = json!(failovers),
             Ok(Err(kube::Error::Api(status))) if status.code == 403 => {

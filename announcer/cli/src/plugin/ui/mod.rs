@@ -39,7 +39,7 @@ impl Args {
         println!("Open http://{}", listener.local_addr()?);
         let namespace = access.announcer_namespace();
         let traffic = Arc::new(TrafficRecorder::default());
-        let routes = server::routes(Arc::new(ClusterReader::new(api.clone(), namespace)), Arc::clone(&traffic));
+        let routes = server::routes(Arc::new(ClusterReader::new(api.clone(), access.clone())), Arc::clone(&traffic));
         tokio::select! {
             result = axum::serve(listener, routes).into_future() => result.context("cannot serve the dashboard")?,
             () = traffic.record(&api, namespace) => {}

@@ -15,11 +15,12 @@ use super::{cluster::ClusterReader, traffic::TrafficRecorder};
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 /// The path, content type and content of each file of the page.
-const ASSETS: [(&str, &str, &str); 11] = [
+const ASSETS: [(&str, &str, &str); 12] = [
     ("/", "text/html; charset=utf-8", include_str!("assets/index.html")),
     ("/icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
     ("/style.css", "text/css; charset=utf-8", include_str!("assets/style.css")),
     ("/main.js", SCRIPT, include_str!("assets/main.js")),
+    ("/details.js", SCRIPT, include_str!("assets/details.js")),
     ("/dom.js", SCRIPT, include_str!("assets/dom.js")),
     ("/format.js", SCRIPT, include_str!("assets/format.js")),
     ("/model.js", SCRIPT, include_str!("assets/model.js")),

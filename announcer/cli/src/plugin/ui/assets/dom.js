@@ -54,6 +54,13 @@ export function icon(verdict, label) {
     svg("circle", { cx: 10, cy: 10, r: 10 }), svg("path", { d: GLYPHS[verdict] }));
 }
 
+/** Returns a message from the plugin, with the parts in backticks as code. */
+export const prose = (text) =>
+  text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? html("code", {}, part) : part));
+
+/** Returns a text whose lines break between names instead of at their hyphens. */
+export const names = (text) => text.split(" ").map((word) => [html("span", { class: "name" }, word), " "]);
+
 /** Returns a paragraph that takes the place of missing content. */
 export const note = (...children) => html("p", { class: "note" }, children);
 

@@ -22,9 +22,18 @@ export function duration(micros) {
   return micros < 999_500 ? `${Math.round(micros / 1000)} ms` : `${(micros / 1e6).toFixed(1)} s`;
 }
 
-export function ago(seconds) {
-  if (seconds < 60) return `${Math.max(0, Math.floor(seconds))} s ago`;
-  return seconds < 3600 ? `${Math.floor(seconds / 60)} min ago` : `${Math.floor(seconds / 3600)} h ago`;
+/** Formats a time span in its largest unit. */
+export function span(seconds) {
+  const [length, unit] = [[86_400, "d"], [3600, "h"], [60, "min"]].find(([length]) => seconds >= length) ?? [1, "s"];
+  return `${Math.max(0, Math.floor(seconds / length))} ${unit}`;
+}
+
+export const ago = (seconds) => `${span(seconds)} ago`;
+
+/** Removes the middle of a text that is longer than `max`. Generated names and IP addresses differ at their end. */
+export function shorten(text, max) {
+  const start = Math.floor(max / 2);
+  return text.length > max ? `${text.slice(0, start)}…${text.slice(start + 1 - max)}` : text;
 }
 
 /** Formats the size of a pool, which can be astronomical with IPv6. */

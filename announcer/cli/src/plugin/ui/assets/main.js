@@ -1,10 +1,10 @@
 // Polls the plugin, holds the page's state, and renders it.
 
+import { serviceDetails } from "./details.js";
 import { note, show } from "./dom.js";
 import { ago, capitalize } from "./format.js";
 import { readCluster } from "./model.js";
 import * as panels from "./panels.js";
-import { pathPicture } from "./path.js";
 import { matching, noServices, serviceTable } from "./services.js";
 import { Traffic } from "./traffic.js";
 
@@ -14,16 +14,21 @@ const TRAFFIC_INTERVAL_MS = 1_000;
 const MAX_AGE_MS = 15_000;
 /** Number of list items to add for "Show more". Rendering only a part keeps large clusters responsive. */
 const PAGE_SIZE = 50;
+/** How long a button confirms that its command was copied. */
+const COPIED_MS = 2_000;
 const THEMES = ["auto", "light", "dark"];
 const DISCONNECTED = "Lost the connection to the plugin. Check that kubectl announcer ui is still running";
 
 const element = (id) => document.getElementById(id);
 const traffic = new Traffic();
-const limits = { services: PAGE_SIZE, findings: 4, failovers: 5, nodes: 8, pools: 6, sessions: 6 };
+// On a phone, the other panels come after the Services.
+const limits = { services: innerWidth < 600 ? 10 : PAGE_SIZE, findings: 4, failovers: 5, nodes: 8, pools: 6, sessions: 6 };
 /** The last response that had a view, with the time of its arrival. */
 let latest = null;
 /** Why the last request returned no view. */
 let error = null;
+/** The command that has just been copied. */
+let copied = null;
 
 /** Returns the reason why the page has no current data, or null. */
 function outage() {
@@ -34,7 +39,7 @@ function outage() {
 
 function render() {
   const reason = outage();
-  const cluster = readCluster(latest?.view, reason !== null);
+  const cluster = readCluster(latest?.view, reason !== null, (addresses) => traffic.load(addresses));
   document.body.className = `${cluster.verdict}${reason ? " outdated" : ""}`;
   show("health", panels.headline(cluster, reason));
   show("shares", panels.shares(cluster));
@@ -46,16 +51,34 @@ function render() {
   show("age", `Read ${ago(age)}`, cluster.reportAge != null && ` · oldest report ${ago(cluster.reportAge + age)}`);
   element("findings-card").hidden = cluster.findings.length === 0;
   for (const list of ["findings", "nodes", "pools", "sessions"]) show(list, panels[list](cluster[list], limits[list]));
-  show("failovers", panels.failovers(latest, limits.failovers));
+  show("failovers", panels.failovers(latest, cluster.lastFailovers, limits.failovers));
 
   const services = matching(cluster.services, element("filter").value);
   const selected = services.find((service) => `#${service.id}` === location.hash) ?? services[0];
-  element("path-card").hidden = !selected;
   if (!selected) return show("services", cluster.services.length > 0 ? note("No Service matches the filter.") : noServices());
-  show("services", serviceTable(services, { limit: limits.services, selected, traffic }));
-  show("path-title", `Path to ${selected.id}`);
-  const hasTraffic = traffic.rates(selected.addresses)?.in > 0;
-  show("path", pathPicture(selected, cluster.nodes, element("path").clientWidth, hasTraffic));
+  const width = element("services").clientWidth;
+  const details = serviceDetails(selected, cluster, { width, traffic, flags: latest.flags, copied });
+  show("services", serviceTable(services, { limit: limits.services, selected, details, traffic }));
+}
+
+/** Opens the details of a row. The row keeps its place on the screen, even if details above it close. */
+function select(row) {
+  const { top } = row.getBoundingClientRect();
+  traffic.freezeRanking();
+  history.replaceState(null, "", `#${row.dataset.service}`);
+  render();
+  scrollBy(0, row.getBoundingClientRect().top - top);
+}
+
+/** Copies the command of `button`. If the browser denies access to the clipboard, selects the command instead. */
+async function copy(button) {
+  try {
+    await navigator.clipboard.writeText(button.dataset.copy);
+    copied = button.dataset.copy;
+    setTimeout(() => (copied = null), COPIED_MS);
+  } catch {
+    getSelection().selectAllChildren(button.previousSibling);
+  }
 }
 
 /** Runs `update` repeatedly. A hidden tab sends no requests, so that it puts no load on the cluster. */
@@ -92,13 +115,12 @@ element("theme").addEventListener("click", () => {
   setTheme(theme);
   withStorage((storage) => storage.setItem("theme", theme));
 });
-document.addEventListener("click", ({ target }) => {
-  const [more, row] = [target.closest("[data-more]"), target.closest("[data-service]")];
+document.addEventListener("click", async ({ target }) => {
+  const [more, row, button] = ["more", "service", "copy"].map((name) => target.closest(`[data-${name}]`));
+  if (row) return select(row);
   if (more) limits[more.dataset.more] += PAGE_SIZE;
-  if (row) history.replaceState(null, "", `#${row.dataset.service}`);
+  if (button) await copy(button);
   render();
-  // A click that ends a text selection is for copying an IP.
-  if (row && getSelection().isCollapsed) element("path-card").scrollIntoView({ block: "nearest" });
 });
 element("filter").addEventListener("input", render);
 document.addEventListener("visibilitychange", render);

@@ -1,6 +1,6 @@
 // The overview, the findings, and the lists of failovers, nodes, pools and BGP sessions.
 
-import { html, icon, moreButton, note, svg } from "./dom.js";
+import { html, icon, moreButton, names, note, prose, svg } from "./dom.js";
 import { ago, bitRate, capitalize, count, duration, list, size } from "./format.js";
 import { VERDICTS } from "./model.js";
 
@@ -28,7 +28,7 @@ export function headline(cluster, outage) {
   const summary = `${services} ${count(cluster.nodes.length, "node")} · ${findings.filter(Boolean).join(", ") || "no findings"}`;
   return html("div", { class: "headline", "data-overall": cluster.verdict },
     icon(cluster.verdict),
-    html("div", {}, html("strong", {}, capitalize(cluster.verdict)), html("p", {}, outage ?? summary)));
+    html("div", {}, html("strong", {}, capitalize(cluster.verdict)), html("p", {}, prose(outage ?? summary))));
 }
 
 function bar(parts) {
@@ -58,7 +58,7 @@ export function totals(traffic) {
   if (!rates) {
     const { reason, message } = traffic.error ?? { reason: "waiting" };
     const intro = { forbidden: "Traffic graphs need the operator role. Everything else works without it.", waiting: "Waiting for the first sample…" };
-    return html("div", { "data-traffic": reason }, title, note(intro[reason] ?? "Traffic rates are unavailable."), message && html("small", {}, capitalize(message)));
+    return html("div", { "data-traffic": reason }, title, note(intro[reason] ?? "Traffic rates are unavailable."), message && html("small", {}, prose(capitalize(message))));
   }
   const figure = (direction, label) => html("div", { class: "figure" }, html("small", { class: direction }, label), html("strong", {}, bitRate(rates[direction])));
   const missing = traffic.current.missingNodes;
@@ -78,8 +78,8 @@ export const findings = (all, limit) => items("findings", all, limit, "", (findi
   html("li", { "data-finding": finding.kind },
     icon(finding.severity === "error" ? "unreachable" : "degraded", capitalize(finding.severity)),
     html("div", {},
-      html("strong", {}, finding.kind), html("p", {}, finding.message),
-      finding.services.length > 0 && html("small", {}, `Affects ${list(finding.services, 5)}`))));
+      html("strong", {}, finding.kind), html("p", {}, prose(finding.message)),
+      finding.services.length > 0 && html("small", {}, names(`Affects ${list(finding.services, 5)}`)))));
 
 export const nodes = (all, limit) => items("nodes", all, limit, "No agent has reported yet.", (node) =>
   html("li", { "data-node": node.name, "data-health": node.verdict },
@@ -93,19 +93,18 @@ export const pools = (all, limit) => items("pools", all, limit, "No pools yet. C
       html("div", { class: "heading" }, html("strong", {}, pool.name),
         html("span", { class: "muted" }, pool.total ? `${size(pool.used)} of ${size(pool.total)} used` : `${pool.used} used`)),
       pool.total > 0 && bar([[pool.used && Math.max(pool.used / pool.total, 0.01), "accent"]]),
-      html("small", {}, pool.detail))));
+      html("small", {}, prose(pool.detail)))));
 
 export const sessions = (all, limit) => items("sessions", all, limit, "BGP is not configured.", (session) =>
   html("li", { "data-session": session.peer, "data-health": session.verdict },
     icon(session.verdict),
-    html("div", {}, html("strong", {}, `${session.node} → ${session.peer}`), html("small", {}, session.detail)),
+    html("div", {}, html("strong", {}, `${session.node} → ${session.peer}`), html("small", {}, prose(session.detail))),
     html("span", { class: "muted" }, session.label)));
 
 /** Merges the records of VIPs that moved together. An entry has the longest of their durations. */
 function merge(records) {
   const entries = [];
-  for (const record of records) {
-    const at = Date.parse(record.at);
+  for (const [at, record] of records.map((record) => [Date.parse(record.at), record]).sort(([a], [b]) => b - a)) {
     const same = entries.findLast((entry) => entry.at - at < SAME_FAILOVER_MS
       && ["from", "reason", "measuredFrom"].every((field) => entry[field] === record[field]));
     if (same) {
@@ -119,17 +118,27 @@ function merge(records) {
   return entries;
 }
 
-export function failovers({ failovers = [], failoversError }, limit) {
-  if (failoversError) return note(`Cannot read the failover history: ${failoversError}.`);
-  return items("failovers", merge(failovers), limit, "None recorded. Kubernetes keeps Events for an hour by default.", (entry) => {
-    const [time, targets] = [new Date(entry.at), list([...entry.targets], 2)];
+export const failoverReason = ({ reason }) => FAILOVER_REASONS[reason] ?? reason;
+
+/** Returns the age of a failover, with its date as a tooltip. */
+export function failoverTime({ at }) {
+  const time = new Date(at);
+  return html("time", { class: "muted", datetime: time.toISOString(), title: time.toLocaleString() },
+    ago((Date.now() - time) / 1000));
+}
+
+/** Returns the timeline of the failovers that Events or VIP Leases record. */
+export function failovers({ failovers = [], failoversError }, lastFailovers, limit) {
+  const timeline = items("failovers", merge([...failovers, ...lastFailovers]), limit, "None recorded.", (entry) => {
+    const targets = list([...entry.targets], 2);
     const start = entry.measuredFrom === "lastResponse" ? "last response" : "election";
     return html("li", { "data-failover": entry.reason, "data-from": entry.from, "data-micros": entry.durationMicros },
       html("div", {},
-        html("strong", {}, entry.from ? `${entry.from} → ${targets}` : `To ${targets}`), " ",
-        html("time", { class: "muted", datetime: time.toISOString(), title: time.toLocaleString() }, ago((Date.now() - entry.at) / 1000)),
-        html("small", {}, FAILOVER_REASONS[entry.reason] ?? entry.reason),
-        html("small", {}, list([...entry.services], 2))),
+        html("strong", {}, names(entry.from ? `${entry.from} → ${targets}` : `To ${targets}`)),
+        failoverTime(entry),
+        html("small", {}, failoverReason(entry)),
+        html("small", {}, names(list([...entry.services], 1)))),
       html("span", { class: "duration" }, html("strong", {}, duration(entry.durationMicros)), html("small", {}, `from ${start}`)));
   });
+  return [timeline, failoversError && note(prose(`Showing only each IP's last failover: ${failoversError}.`))];
 }

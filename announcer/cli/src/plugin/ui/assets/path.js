@@ -1,7 +1,7 @@
 // Draws the path of a Service's traffic: clients, the nodes that announce the IP, the backend nodes, and the pods.
 
 import { html, svg } from "./dom.js";
-import { count, list } from "./format.js";
+import { count, list, shorten } from "./format.js";
 
 const BOX_HEIGHT = 46;
 /** Below this width, the path runs from top to bottom. */
@@ -30,12 +30,16 @@ function stages(service, nodes, max) {
     .map((name) => node(name, service.leaders.includes(name) ? "Leader" : "BGP next hop", ["clients"]));
   if (entries.length === 0) entries = missing("Not announced", ["clients"]);
   const host = (endpoint) => endpoint.node ?? "No node";
-  const endpoints = service.endpoints.toSorted((a, b) => host(a).localeCompare(host(b)));
+  // Faults come first, because later boxes may be omitted.
+  const endpoints = service.endpoints.toSorted((a, b) => a.isReady - b.isReady || host(a).localeCompare(host(b)));
   let backends = [...new Set(endpoints.map(host))].map((name) => node(name, "Backend node", keys(entries)));
-  let pods = endpoints.map((endpoint) => ({
-    keys: [], parents: [host(endpoint)], title: endpoint.name, detail: endpoint.isReady ? endpoint.detail : "Not ready",
-    verdict: endpoint.isReady ? service.endpointVerdict : "degraded", isOpen: endpoint.isReady,
-  }));
+  const state = (endpoint) => {
+    if (endpoint.isReady) return { detail: endpoint.detail, verdict: service.endpointVerdict, isOpen: true };
+    return nodes.find((node) => node.name === endpoint.node)?.isOff
+      ? { detail: "Node unreachable", verdict: "unreachable" }
+      : { detail: "Not ready", verdict: "degraded" };
+  };
+  let pods = endpoints.map((pod) => ({ keys: [], parents: [host(pod)], title: pod.name, ...state(pod) }));
   if (pods.length === 0) {
     backends = missing("No backend node", keys(entries));
     pods = missing("No endpoints", keys(backends));
@@ -45,10 +49,7 @@ function stages(service, nodes, max) {
 
 function drawBox({ x, y, width, title, detail, verdict }) {
   const left = verdict && verdict !== "missing" ? 26 : 13;
-  const fit = (text, characterWidth) => {
-    const max = Math.floor((width - left - 6) / characterWidth);
-    return text.length > max ? `${text.slice(0, max - 1)}…` : text;
-  };
+  const fit = (text, characterWidth) => shorten(text, Math.floor((width - left - 6) / characterWidth));
   return svg("g", { class: `box ${verdict ?? "plain"}`, transform: `translate(${x - width / 2} ${y - BOX_HEIGHT / 2})` },
     svg("title", {}, `${title} ${detail}`),
     svg("rect", { width, height: BOX_HEIGHT, rx: 10 }),
@@ -62,7 +63,7 @@ export function pathPicture(service, nodes, width, hasTraffic) {
   const isWide = width >= MIN_HORIZONTAL_WIDTH;
   const all = stages(service, nodes, isWide ? 4 : 2);
   const height = isWide ? Math.max(...all.map((boxes) => boxes.length)) * 56 : 4 * 80 - 32;
-  const boxWidth = isWide ? Math.min(160, width / 5) : Math.min(170, width / 2 - 8);
+  const boxWidth = isWide ? Math.min(190, width / 4.7) : Math.min(170, width / 2 - 8);
   all.forEach((boxes, stage) => boxes.forEach((box, index) => {
     const offset = index - (boxes.length - 1) / 2;
     box.width = boxWidth;

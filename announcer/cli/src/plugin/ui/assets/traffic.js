@@ -15,6 +15,8 @@ export class Traffic {
   latest = 0;
   /** Why there are no current samples, as `{reason, message}`. */
   error = null;
+  /** The sample by which Services are sorted. It is set once, so that rows do not move under the pointer. */
+  ranking = null;
 
   /** Adds a response of /api/traffic. */
   add({ latest, samples, error }) {
@@ -25,6 +27,24 @@ export class Traffic {
     this.samples = isRestarted ? [] : [...this.samples, ...added].filter((sample) => now - sample.at < WINDOW_MS);
     this.latest = isRestarted ? 0 : latest;
     this.error = error;
+    this.ranking ??= this.current;
+  }
+
+  /** Keeps the current order of the Services, even if the first sample is still to come. */
+  freezeRanking() {
+    this.ranking ??= { vips: {} };
+  }
+
+  /** Returns the byte rate of `addresses` in the sample by which Services are sorted. */
+  load(addresses) {
+    const rates = this.ranking && sum(this.ranking, addresses);
+    return rates ? rates.in + rates.out : 0;
+  }
+
+  /** Returns the highest byte rate of `addresses` (all VIPs if omitted) in either direction. */
+  peak(addresses) {
+    const points = this.samples.map((sample) => sum(sample, addresses));
+    return Math.max(0, ...points.flatMap((point) => [point.in, point.out]));
   }
 
   /** The newest sample, or null if it is too old. */
@@ -38,12 +58,11 @@ export class Traffic {
     return this.current && sum(this.current, addresses);
   }
 
-  /** Draws the inbound and outbound byte rates of `addresses` (all VIPs if omitted), scaled to their peak. */
-  graph(addresses) {
+  /** Draws the inbound and outbound byte rates of `addresses` (all VIPs if omitted), from 0 to `peak`. */
+  graph(addresses, peak = this.peak(addresses)) {
     const points = this.samples.map((sample) => sum(sample, addresses));
     const end = this.current?.at ?? Date.now();
     const span = Math.max(MIN_WINDOW_MS, end - (points[0]?.at ?? end));
-    const peak = Math.max(1, ...points.flatMap((point) => [point.in, point.out]));
     const runs = [];
     points.forEach((point, index) => {
       if (index === 0 || point.at - points[index - 1].at > MAX_GAP_MS) runs.push([]);
@@ -51,7 +70,7 @@ export class Traffic {
     });
     const x = (point) => (WIDTH * (1 - (end - point.at) / span)).toFixed(1);
     const series = (direction) => runs.map((run) => {
-      const y = (point) => (HEIGHT - 1 - (HEIGHT - 6) * (point[direction] / peak)).toFixed(1);
+      const y = (point) => (HEIGHT - 1 - (HEIGHT - 6) * (point[direction] / (peak || 1))).toFixed(1);
       const line = `M${run.map((point) => `${x(point)} ${y(point)}`).join("L")}`;
       return svg("g", { class: direction },
         svg("path", { class: "area", d: `${line}V${HEIGHT}H${x(run[0])}Z` }), svg("path", { class: "line", d: line }));
