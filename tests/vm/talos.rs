@@ -1,7 +1,7 @@
-//! Tests the agent on a Talos-like node with no module loading, a read-only root and no shell. The agent runs as its
-//! manifest specifies, and therefore with the default attach mode.
+//! Tests the agent on a Talos-like node with a hardened JIT, no module loading, a read-only root and no shell. The
+//! agent runs as its manifest specifies, and therefore with the default attach mode.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, path::Path};
 
 use anyhow::ensure;
 use rustix::thread::CapabilitySet;
@@ -39,6 +39,7 @@ fn sealed(scope: &mut Scope, kernel: &str) -> anyhow::Result<()> {
     nodes.execute(NODE, &Order::Ip(lines))?;
     nodes.execute(NODE, &Order::Relay { from: PRISM.into(), to: (API_SERVER, 6443).into() })?;
     bring_volumes(&mut nodes, NODE)?;
+    nodes.write(NODE, Path::new("/proc/sys/net/core/bpf_jit_harden"), "2")?;
     nodes.execute(NODE, &Order::Seal)?;
     let frame_size_before = received_frame_size(&mut nodes, NODE)?;
     let process = nodes.execute(NODE, &Order::Contained(container.clone()))?;
