@@ -19,7 +19,7 @@ use super::{
     netkit::Mode,
     nodes::{Hardware, LED_BY, Nodes, WAIT_TIMEOUT},
     protocol::Order,
-    topologies::{TOPOLOGIES, Topology, Wiring},
+    topologies::{TOPOLOGIES, Topology, Upper, Wiring},
 };
 use crate::{
     cluster::{NATIVE_XDP, pool_address},
@@ -141,8 +141,10 @@ fn start_agents(nodes: &mut Nodes, topology: Topology) -> anyhow::Result<Vec<Str
     let mut notes = Vec::new();
     for node in [LEADER, BACKEND] {
         let (uses_xdp, reason) = topology.attachment();
-        let mode =
-            nodes.wait_attached(node, topology.uplink(), reason)?.mode.context("the datapath is not attached")?;
+        let uplink = nodes.wait_attached(node, topology.uplink(), reason)?;
+        let driver = if topology.upper == Upper::Bridge { "bridge" } else { topology.model.driver() };
+        ensure!(uplink.drivers.last().is_some_and(|last| last == driver), "{node} reports {:?}", uplink.drivers);
+        let mode = uplink.mode.context("the datapath is not attached")?;
         ensure!(mode.is_xdp() == uses_xdp, "{node} uses {mode:?}");
         notes.push(format!("{}: {}", nodes.release(nodes.cluster.node(node)?), mode.name()));
     }

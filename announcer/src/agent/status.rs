@@ -273,6 +273,7 @@ impl Inspector<'_> {
             InterfaceStatus {
                 name: link.name.clone(),
                 mac: link.mac,
+                drivers: attached.map(|attached| attached.drivers.clone()).unwrap_or_default(),
                 mtu: link.mtu,
                 up: link.up,
                 mode: link.attached.filter(|_| self.driver.platform().attachments.is_in_place(&link.name)),

@@ -137,6 +137,15 @@ pub(super) fn driver(link: &str) -> io::Result<String> {
     Ok(nul_terminated(&info.driver))
 }
 
+/// The interface's driver, followed by those of a VLAN's parent and of a bond's members.
+pub(super) fn drivers(link: &str) -> Vec<String> {
+    let vlan = std::fs::read_to_string(format!("/proc/thread-self/net/vlan/{link}")).unwrap_or_default();
+    let parent = vlan.lines().find_map(|line| line.strip_prefix("Device: ")).map(str::to_owned);
+    // A parent in another network namespace can have the VLAN's own name, so only one level of VLANs is followed.
+    let members = bond_members(parent.as_deref().unwrap_or(link));
+    [link.to_owned()].iter().chain(&parent).chain(&members).filter_map(|link| driver(link).ok()).collect()
+}
+
 /// An empty ioctl request for an interface.
 fn link_request(link: &str) -> io::Result<libc::ifreq> {
     // SAFETY: all zeros is a valid request.

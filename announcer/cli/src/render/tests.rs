@@ -132,6 +132,7 @@ fn known() -> LocalNode {
         interfaces: vec![InterfaceStatus {
             name: "eth0".to_owned(),
             mac: "02:00:00:00:00:01".parse().unwrap(),
+            drivers: Vec::new(),
             mtu: 1500,
             up: true,
             mode: Some(AttachMode::Native),

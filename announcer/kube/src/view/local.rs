@@ -126,6 +126,9 @@ pub struct BgpSessionStatus {
 pub struct InterfaceStatus {
     pub name: String,
     pub mac: Mac,
+    /// The interface's driver, then those of a VLAN's parent and a bond's members. Empty until the datapath is attached.
+    #[serde(default)]
+    pub drivers: Vec<String>,
     pub mtu: u32,
     pub up: bool,
     /// The attach mode, or `None` if the datapath is not attached.

@@ -12,7 +12,7 @@ use super::{
     tc::{self, Hook},
     vlan_offload, xdp, xdp_pin,
 };
-use crate::datapath::{Error, Pins};
+use crate::datapath::{Error, Pins, device};
 
 /// How the datapath is attached to an interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,6 +25,8 @@ pub struct Attached {
     pub reason: AttachReason,
     /// A third-party XDP program, which sees frames before announcer does.
     pub occupant: Option<XdpProgram>,
+    /// The drivers of the interface and of the devices below it.
+    pub drivers: Vec<String>,
     /// Why attaching XDP failed under these `conditions`, if it did.
     xdp_error: Option<String>,
     conditions: Conditions,
@@ -203,7 +205,8 @@ impl<'a> Plan<'a> {
         tc::attach(programs, Hook::Egress, link, &dir, setting)?;
         let mode = tc::attach(programs, Hook::Ingress, link, &dir, setting)?;
         let xdp_error = self.current.and_then(|current| current.xdp_error.clone());
-        let mut attached = Attached { mode, secondary_mode: None, reason, occupant, xdp_error, conditions };
+        let drivers = device::drivers(&link.name);
+        let mut attached = Attached { mode, secondary_mode: None, reason, occupant, drivers, xdp_error, conditions };
         if self.changes_xdp {
             before_xdp_change()?;
         }

@@ -26,6 +26,7 @@ pub(crate) fn sample_exposition() -> String {
         links: vec![InterfaceStatus {
             name: "eth0".to_owned(),
             mac: "02:00:00:00:00:01".parse().unwrap(),
+            drivers: Vec::new(),
             mtu: 1_500,
             up: true,
             mode: Some(AttachMode::Tcx),
