@@ -2,7 +2,7 @@
 //!
 //! The lab has no controller manager, so the cases write the Deployment's status and the EndpointSlices themselves.
 
-use std::{fs, net::IpAddr, time::Duration};
+use std::{fs, net::IpAddr, path::PathBuf, time::Duration};
 
 use announcer_core::state::Family;
 use anyhow::{Context, ensure};
@@ -36,11 +36,46 @@ pub(super) fn cases() -> Vec<Case> {
 
 /// Starts the test and waits until it has created its objects.
 fn start(cluster: &Cluster, plugin: &Plugin, name: &str, flags: &[&str]) -> anyhow::Result<Process> {
-    let command = plugin.command(&[&["connectivity", "test"], flags].concat())?;
+    let mut command = plugin.command(&[&["connectivity", "test"], flags].concat())?;
+    command.arg("--report").arg(report_file(cluster, name));
     let test = Process::start(cluster.lab.run, name, command)?;
     let created = || Ok(cluster.api().list(Kind::Service, Some(NAMESPACE))?.len() == SERVICES.len());
     wait_for("the test has created its Services", TIMEOUT, created).with_context(|| test.log())?;
     Ok(test)
+}
+
+fn report_file(cluster: &Cluster, name: &str) -> PathBuf {
+    cluster.lab.run.directory().join(format!("{name}.md"))
+}
+
+/// Checks that the report of the run `name` has all `facts`, and no address or name.
+fn check_report(cluster: &Cluster, name: &str, facts: &[&str]) -> anyhow::Result<()> {
+    let report = fs::read_to_string(report_file(cluster, name))?;
+    for fact in facts {
+        ensure!(report.contains(fact), "the report lacks {fact:?}:\n{report}");
+    }
+    for word in report.split(|c: char| !c.is_alphanumeric() && !".:".contains(c)) {
+        let is_address = word.matches('.').count() > 2 || word.matches(':').count() > 1;
+        let is_name = cluster.agents.contains_key(word) || word.contains("eth0") || word.contains("private");
+        ensure!(!is_address && !is_name, "the report reveals {word}:\n{report}");
+    }
+    Ok(())
+}
+
+/// Creates a CNI's DaemonSet and a node's system information, with private names around the facts to report.
+fn describe_software(cluster: &Cluster) -> anyhow::Result<()> {
+    let container = json!({"name": "private", "image": "private.example/flannel:v0.27.4-private"});
+    let labels = json!({"app": "private"});
+    let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [container]}});
+    let daemon_set = json!({
+        "apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "private"},
+        "spec": {"selector": {"matchLabels": labels}, "template": template},
+    });
+    let file = cluster.lab.run.directory().join("cni.json");
+    fs::write(&file, daemon_set.to_string())?;
+    cluster.control.kubectl_checked(&["-n", NAMESPACE, "create", "-f", &file.display().to_string()])?;
+    let info = json!({"osImage": "Talos (v1.11.2-private)", "architecture": "arm64"});
+    cluster.api().merge(Kind::Node, (None, "n1"), json!({"status": {"nodeInfo": info}}), true).map(drop)
 }
 
 fn report_pods_ready(cluster: &Cluster) -> anyhow::Result<()> {
@@ -57,7 +92,13 @@ fn is_terminating(cluster: &Cluster) -> anyhow::Result<bool> {
 /// Checks that the test has deleted its namespace, and completes the deletion as the namespace controller would.
 fn finalize(cluster: &Cluster) -> anyhow::Result<()> {
     ensure!(is_terminating(cluster)?, "the test did not delete its namespace");
-    cluster.control.kubectl_checked(&["-n", NAMESPACE, "delete", "services,deployments,endpointslices", "--all"])?;
+    cluster.control.kubectl_checked(&[
+        "-n",
+        NAMESPACE,
+        "delete",
+        "services,deployments,daemonsets,endpointslices",
+        "--all",
+    ])?;
     let file = cluster.lab.run.directory().join("namespace.json");
     fs::write(&file, json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}).to_string())?;
     let path = format!("/api/v1/namespaces/{NAMESPACE}/finalize");
@@ -83,10 +124,14 @@ fn no_endpoints(scope: &mut Scope) -> anyhow::Result<()> {
     let cluster = &Served::of(scope)?.cluster;
     let plugin = Plugin::new(cluster)?;
     let mut test = start(cluster, &plugin, "no-endpoints", &["--timeout", "2s"])?;
+    describe_software(cluster)?;
     report_pods_ready(cluster)?;
     let (status, log) = (test.wait(3 * TIMEOUT)?, test.log());
     let has_failed = |service| log.lines().any(|line| line.starts_with("FAILED") && line.contains(service));
     ensure!(status.code() == Some(1) && SERVICES.into_iter().all(has_failed), "{status}: {log}");
+    let node = concat!("| 1 | ", env!("CARGO_PKG_VERSION"), " | Talos 1.11.2 |");
+    let facts = ["Kubernetes: 1.", "Flannel 0.27.4", node, "arm64 | veth, MTU 1500, tcx", "FAILED", "NoEndpoints"];
+    check_report(cluster, "no-endpoints", &facts)?;
     finalize(cluster)
 }
 
@@ -123,5 +168,6 @@ fn move_leaders(scope: &mut Scope) -> anyhow::Result<()> {
         ensure!(before != after && is_reported, "the leader of {vip} was {before} and is {after}: {log}");
     }
     ensure!(cluster.leader(served.vip)? == unrelated, "the test moved an unrelated VIP");
+    check_report(cluster, "move-leaders", &["| local:53 | IPv4 | ok |", "| move-leader | IPv6 | ok |"])?;
     finalize(cluster)
 }

@@ -8,12 +8,8 @@ use announcer_cli::{
     render, show, style,
     view_format::Format,
 };
-use announcer_kube::{
-    client::ApiServer,
-    view::{self, local::LocalNode},
-    watch::list::ReadError,
-};
-use anyhow::{Context, anyhow, ensure};
+use announcer_kube::{client::ApiServer, view, watch::list::ReadError};
+use anyhow::anyhow;
 use tokio::time::{sleep, timeout};
 
 use crate::agents::{AgentError, Agents};
@@ -73,11 +69,7 @@ impl Args {
             return Ok(Reading { text, passes_check: view.passes_check() });
         };
         let agents = Agents::find(api, access.announcer_namespace()).await?;
-        let finished = agents.run(agents.on_node(node)?, &["status", "--node", "--output", "json"]).await?;
-        ensure!(finished.code == 0, "cannot query the agent on node {node}: {}", finished.stderr.trim());
-        let status: LocalNode = serde_json::from_str(&finished.stdout).with_context(|| {
-            format!("cannot parse the status of node {node}; compare the versions with `kubectl announcer version`")
-        })?;
+        let status = agents.local_node(agents.on_node(node)?).await?;
         Ok(Reading { text: show::format(output, &status, render::node)?, passes_check: status.passes_check() })
     }
 

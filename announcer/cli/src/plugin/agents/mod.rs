@@ -10,7 +10,7 @@ use std::{fmt::Write, time::Duration};
 use announcer_cli::cluster::ClusterAccess;
 use announcer_kube::{
     client::ApiServer,
-    view::{List, VipView},
+    view::{List, VipView, local::LocalNode},
     watch::errors::with_causes,
 };
 use anyhow::Context;
@@ -251,6 +251,15 @@ impl Agents {
     pub(crate) async fn vips(&self, pod: &AgentPod) -> anyhow::Result<Vec<VipView>> {
         let json = self.run_within(pod, &["vips", "--output=json"], REQUEST_TIMEOUT).await?.success(pod)?;
         Ok(serde_json::from_str::<List<VipView>>(&json).with_context(|| pod.incompatible())?.items)
+    }
+
+    /// Returns the status of the node on which `pod` runs.
+    ///
+    /// # Errors
+    /// Fails if the agent does not respond.
+    pub(crate) async fn local_node(&self, pod: &AgentPod) -> anyhow::Result<LocalNode> {
+        let json = self.run(pod, &["status", "--node", "--output=json"]).await?.success(pod)?;
+        serde_json::from_str(&json).with_context(|| pod.incompatible())
     }
 
     async fn run_within(&self, pod: &AgentPod, args: &[&str], limit: Duration) -> Result<Finished, AgentError> {

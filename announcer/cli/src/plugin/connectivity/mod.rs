@@ -3,8 +3,10 @@
 mod checks;
 mod move_leader;
 mod objects;
+mod report;
+mod software;
 
-use std::{io, process::ExitCode, time::Duration};
+use std::{fs, io, path::PathBuf, process::ExitCode, time::Duration};
 
 use announcer_cli::{
     cluster::{ClusterAccess, parse_duration},
@@ -24,6 +26,7 @@ use tokio::time::{Instant, sleep};
 use self::{
     checks::{Checker, Outcome},
     objects::{DEPLOYMENT, NAMESPACE},
+    report::Report,
 };
 use crate::{agents::Agents, request::request};
 
@@ -46,6 +49,10 @@ pub(crate) struct Test {
     /// Also move a test IP of each family to another node, and check it again
     #[arg(long)]
     move_leader: bool,
+    /// Also write a Markdown report to share: versions, CNI, NIC drivers, attach modes and results, without addresses
+    /// or names
+    #[arg(long, value_name = "FILE")]
+    report: Option<PathBuf>,
     /// Time after which a check that keeps failing is reported
     #[arg(long, env = "ANNOUNCER_TEST_TIMEOUT", value_name = "DURATION", default_value = "60s", value_parser = parse_duration)]
     timeout: Duration,
@@ -78,17 +85,22 @@ impl Test {
     async fn run(&self, checker: &Checker<'_>) -> anyhow::Result<ExitCode> {
         style::progress("Starting the test pods", deploy(&checker.api.client, checker.agents.image())).await?;
         let deadline = Instant::now() + self.timeout;
-        let mut outcomes = Vec::new();
+        let mut results = Vec::new();
         for (service, _) in objects::services() {
-            outcomes.extend(checker.service(service, deadline).await?);
+            results.extend(checker.service(service, deadline).await?);
         }
         if self.move_leader {
             for address in checker.addresses(objects::DUAL_STACK).await? {
-                outcomes.push(move_leader::run(checker, address, self.timeout).await?);
+                results.push(move_leader::run(checker, address, self.timeout).await?);
             }
         }
-        show::write(&checks::summary(&outcomes))?;
-        Ok(if outcomes.contains(&Outcome::Failed) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+        show::write(&checks::summary(&results))?;
+        if let Some(file) = &self.report {
+            let report = style::progress("Writing the report", Report::collect(checker, &results)).await;
+            fs::write(file, report.to_string()).with_context(|| format!("cannot write {}", file.display()))?;
+        }
+        let has_failed = results.iter().any(|result| result.outcome == Outcome::Failed);
+        Ok(if has_failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
     }
 }
 

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use announcer_core::names;
+use announcer_core::{names, state::Family};
 use anyhow::Context;
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::{
@@ -17,13 +17,11 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     RETRY_INTERVAL,
-    checks::{Checker, Outcome},
+    checks::{Checked, Checker, Outcome, Subject},
     objects::TCP_PORT,
     request,
 };
 use crate::agents::AgentPod;
-
-const SUBJECT: &str = "move-leader";
 
 /// The Lease of one VIP. Changing it affects no other VIP.
 struct VipLease {
@@ -50,11 +48,13 @@ impl VipLease {
 }
 
 /// Moves `address` to another node, checks it, and prints the result. `limit` is the timeout for each node.
-pub(super) async fn run(checker: &Checker<'_>, address: IpAddr, limit: Duration) -> anyhow::Result<Outcome> {
+pub(super) async fn run(checker: &Checker<'_>, address: IpAddr, limit: Duration) -> anyhow::Result<Checked> {
+    let subject = Subject { name: "move-leader", port: None, family: Some(Family::of(address)) };
     let api = Api::namespaced(checker.api.client.clone(), checker.announcer_namespace);
     let lease = VipLease { api, name: names::vip_lease(address) };
     let Some(former) = lease.read().await?.0 else {
-        return Outcome::Partial.print(SUBJECT, format!("{address} has no leader, so there is nothing to move."));
+        return Checked::new(subject, Outcome::Partial)
+            .print(format!("{address} has no leader, so there is nothing to move."));
     };
     for pod in checker.agents.pods().iter().filter(|pod| pod.ready && pod.node != former) {
         let deadline = Instant::now() + limit;
@@ -63,14 +63,14 @@ pub(super) async fn run(checker: &Checker<'_>, address: IpAddr, limit: Duration)
         while !has_seen(checker, pod, address, term).await && Instant::now() < deadline {
             sleep(RETRY_INTERVAL).await;
         }
-        let (outcome, text) = checker.port(SocketAddr::new(address, TCP_PORT), deadline).await;
+        let (checked, text) = checker.port(subject, SocketAddr::new(address, TCP_PORT), deadline).await;
         // A node that cannot announce the IP gives it up, possibly to the former leader.
         if let Some(leader) = lease.read().await?.0.filter(|leader| *leader != former) {
-            return outcome.print(SUBJECT, format!("{address} moved from {former} to {leader}: {text}"));
+            return checked.print(format!("{address} moved from {former} to {leader}: {text}"));
         }
     }
     let reason = "no other node can announce it, or a policy prefers this node";
-    Outcome::Failed.print(SUBJECT, format!("{address} did not move from {former}: {reason}."))
+    Checked::new(subject, Outcome::Failed).print(format!("{address} did not move from {former}: {reason}."))
 }
 
 /// Whether the agent in `pod` knows of `term`, or a later term, for `address`.
