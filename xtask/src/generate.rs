@@ -5,10 +5,11 @@ use anyhow::Result;
 use crate::progress;
 use crate::workspace::Workspace;
 
-/// Writes deploy/crds, the chart's CRDs and values schema, and the generated pages in docs/reference.
+/// Writes deploy/crds, the chart's CRDs and values schema, the generated pages in docs/reference, and compatible
+/// changes to tests/stability.
 ///
 /// # Errors
-/// Fails if the agent does not compile or a file cannot be written.
+/// Fails if the agent does not compile, a stable interface has changed incompatibly, or a file cannot be written.
 pub(crate) fn write(workspace: &Workspace) -> Result<()> {
     for (label, selection) in [
         ("writing deploy/crds", &["--test", "crds"][..]),

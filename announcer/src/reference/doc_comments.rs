@@ -2,6 +2,8 @@
 
 use super::table;
 
+const NAMES: &str = include_str!("../../core/src/names.rs");
+
 /// Returns each doc comment in `source` with the declaration that follows it, up to `terminator`.
 fn documented(source: &str, terminator: char) -> Vec<(String, String)> {
     let (mut items, mut comment, mut declaration) = (Vec::new(), String::new(), String::new());
@@ -34,8 +36,14 @@ fn without_links(comment: &str) -> String {
     rest.fold(first, |text, part| text + part).replace("[`", "`").replace("`]", "`")
 }
 
+/// Returns the values of the string constants in `names.rs`.
+pub(super) fn api_names() -> Vec<&'static str> {
+    let values = NAMES.split("const ").skip(1).filter_map(|rest| Some(rest.split_once('=')?.1.split_once(';')?.0));
+    values.flat_map(|value| value.split('"').skip(1).step_by(2)).collect()
+}
+
 pub(super) fn annotations() -> String {
-    let items = documented(include_str!("../../core/src/names.rs"), ';');
+    let items = documented(NAMES, ';');
     let constants: Vec<(&str, String, &String)> = items
         .iter()
         .filter_map(|(comment, declaration)| {

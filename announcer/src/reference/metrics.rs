@@ -3,7 +3,8 @@
 use super::{doc_comments, table};
 use crate::observe::metrics::tests::sample_exposition;
 
-pub(super) fn page() -> String {
+/// Returns the name, type, labels and description of each metric, in Markdown.
+pub(super) fn rows() -> Vec<[String; 4]> {
     let exposition = sample_exposition();
     let row = |family: &str| {
         let mut lines = family.lines();
@@ -21,10 +22,14 @@ pub(super) fn page() -> String {
     };
     let mut rows: Vec<_> = exposition.split("# HELP ").skip(1).map(row).collect();
     rows.sort();
+    rows
+}
+
+pub(super) fn page() -> String {
     format!(
         "Each agent serves these metrics at `/metrics`. See [Monitoring](../guides/monitoring.md) for scraping and alerts.\n\n\
          {}## Packet outcomes\n\nThe values of the `outcome` label. `announcer monitor` prints the same names.\n\n{}",
-        table(["Metric", "Type", "Labels", "Description"], rows),
+        table(["Metric", "Type", "Labels", "Description"], rows()),
         doc_comments::outcomes()
     )
 }

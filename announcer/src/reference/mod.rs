@@ -1,11 +1,14 @@
-//! Generates the pages in docs/reference from the code, and checks that the committed pages are current.
+//! Generates the pages in docs/reference from the code, and checks that the committed pages are current and
+//! that the stable interfaces have not changed incompatibly.
 
 mod commands;
+mod contract;
 mod crds;
 mod doc_comments;
 mod foreign_settings;
 mod metrics;
 mod pages;
+mod stability;
 
 use self::pages::{assert_current, table};
 

@@ -7,9 +7,9 @@ use clap::{Arg, Command, Parser};
 
 /// Environment variable that makes the tests write the reference pages instead of comparing them. Set by `cargo xtask
 /// generate`.
-const WRITE: &str = "ANNOUNCER_GENERATE";
+pub(super) const WRITE: &str = "ANNOUNCER_GENERATE";
 
-fn repository() -> &'static Path {
+pub(super) fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().find(|directory| directory.join("Cargo.lock").exists()).unwrap()
 }
 

@@ -1,5 +1,7 @@
 //! Generates the plugin's reference page, and checks the plugin's commands in the documentation.
 
+#[path = "../../../src/reference/contract.rs"]
+mod contract;
 #[path = "../../../src/reference/pages.rs"]
 mod pages;
 
@@ -26,6 +28,13 @@ fn plugin_reference_page_is_up_to_date() {
 fn commands_in_documentation_are_accepted_by_plugin_parser() {
     let tried = pages::assert_documented_commands_parse::<Cli>(PROGRAM);
     assert!(tried > 20, "only {tried} commands were found");
+}
+
+#[test]
+fn plugin_flags_are_compatible() {
+    let mut contract = contract::Contract::default();
+    contract.add_command(PROGRAM, &Cli::command());
+    contract.assert_compatible("plugin.txt");
 }
 
 #[test]
