@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, bail};
 
 use super::apt::Apt;
 use super::cargo_tool::{Installed, build_quickly};
+use super::io::text;
 use crate::progress;
 use crate::toolchain;
 use crate::workspace::Workspace;
@@ -45,7 +46,7 @@ pub(crate) fn ensure(workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
     {
         return Ok(false);
     }
-    let llvm = match installed_llvm(needed) {
+    let Llvm { major: llvm, prefix } = match installed_llvm(needed) {
         Some(llvm) => llvm,
         None => {
             apt.update();
@@ -59,7 +60,7 @@ pub(crate) fn ensure(workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
                 );
             };
             apt.install(&[package(version)])?;
-            installed_llvm(needed).context("LLVM not found in /usr/lib/llvm-* after installation")?
+            installed_llvm(needed).context("cannot find llvm-config in PATH after installing LLVM")?
         }
     };
     if llvm != needed {
@@ -72,7 +73,6 @@ pub(crate) fn ensure(workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
         "setup: building bpf-linker {VERSION} with LLVM {llvm} into {} (about a minute)",
         workspace.tools().display()
     );
-    let prefix = llvm_prefix(llvm);
     let mut command = workspace.cargo();
     command
         .args(["install", "bpf-linker", "--version", VERSION, "--locked", "--force", "--no-default-features"])
@@ -89,10 +89,6 @@ fn package(version: u32) -> String {
     format!("llvm-{version}-dev")
 }
 
-fn llvm_prefix(version: u32) -> PathBuf {
-    PathBuf::from(format!("/usr/lib/llvm-{version}"))
-}
-
 /// Returns the supported LLVM versions that can read bitcode from LLVM `needed`, oldest first.
 fn compatible_versions(needed: u32) -> Result<std::ops::RangeInclusive<u32>> {
     if needed > *LLVM.end() {
@@ -105,8 +101,29 @@ fn compatible_versions(needed: u32) -> Result<std::ops::RangeInclusive<u32>> {
     Ok(needed.max(*LLVM.start())..=*LLVM.end())
 }
 
-fn installed_llvm(needed: u32) -> Option<u32> {
-    compatible_versions(needed).ok()?.find(|version| llvm_prefix(*version).join("include/llvm-c/Core.h").exists())
+/// An installation of LLVM that includes the development files.
+#[derive(Debug)]
+struct Llvm {
+    major: u32,
+    prefix: PathBuf,
+}
+
+impl Llvm {
+    fn of(llvm_config: PathBuf) -> Option<Self> {
+        let output = text(Command::new(llvm_config).args(["--version", "--prefix", "--includedir"])).ok()?;
+        let [version, prefix, headers] = output.lines().collect::<Vec<_>>()[..] else { return None };
+        let major = version.split('.').next()?.parse().ok()?;
+        Path::new(headers).join("llvm-c/Core.h").exists().then(|| Self { major, prefix: prefix.into() })
+    }
+}
+
+/// Finds a compatible LLVM in `LLVM_PREFIX`, or through `llvm-config-N` or `llvm-config` in PATH.
+fn installed_llvm(needed: u32) -> Option<Llvm> {
+    let versions = compatible_versions(needed).ok()?;
+    let explicit = env::var_os("LLVM_PREFIX").map(|prefix| Path::new(&prefix).join("bin/llvm-config"));
+    let versioned = versions.clone().map(|version| format!("llvm-config-{version}").into());
+    let candidates = explicit.into_iter().chain(versioned).chain(["llvm-config".into()]);
+    candidates.filter_map(Llvm::of).find(|llvm| versions.contains(&llvm.major))
 }
 
 /// Returns the compiler that `cargo build` uses.
