@@ -61,6 +61,9 @@ enum Command {
         /// Comma-separated platforms to build for (default: the host's platform)
         #[arg(long, value_delimiter = ',')]
         platform: Vec<image::Platform>,
+        /// Where to compile [default: native if its tools are installed, otherwise docker or podman]
+        #[arg(long)]
+        builder: Option<image::Builder>,
     },
     /// Build the release artifacts: image, manifests, chart, kubectl plugin, SBOM and checksums
     Release(release::Options),
@@ -115,7 +118,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Build { release, platform: None } => build::agent(&workspace, Profile::from_flag(release)),
         Command::Build { platform: Some(platform), .. } => image::print_binary(&workspace, platform),
         Command::Deploy(options) => deploy::run(&workspace, &options),
-        Command::Image { platform } => image::run(&workspace, &platform),
+        Command::Image { platform, builder } => image::run(&workspace, builder, &platform),
         Command::Release(options) => release::run(&workspace, &options),
         Command::Advisories => lint::advisories(&workspace),
         Command::KubeApiserver => kube::print_paths(&workspace),

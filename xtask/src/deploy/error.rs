@@ -12,7 +12,6 @@ const GUIDE: &str = "docs/getting-started/install.md";
 pub(super) enum Error {
     NoTerminal,
     Declined,
-    UnsupportedHost,
     MissingTool(&'static str),
     MissingArchive(PathBuf),
     NoContext { cause: String },
@@ -32,9 +31,6 @@ impl fmt::Display for Error {
                 write!(f, "cannot prompt for confirmation: standard input is not a terminal; pass --yes to proceed")
             }
             Self::Declined => write!(f, "cancelled; nothing was changed"),
-            Self::UnsupportedHost => {
-                write!(f, "building the image requires Linux; on other systems, use the Dockerfile (see {GUIDE})")
-            }
             Self::MissingTool(tool) => write!(f, "{tool} is not in PATH; install it and try again (see {GUIDE})"),
             Self::MissingArchive(path) => {
                 write!(f, "image archive {} does not exist; build it with `cargo xtask image`", path.display())
@@ -68,8 +64,8 @@ impl fmt::Display for Error {
             ),
             Self::Push { image, cause } => write!(
                 f,
-                "cannot push {image}: {cause}\nIf the registry denied access, log in with `skopeo login` or `docker \
-                 login`. If it uses plain HTTP, pass --insecure-registry. The cluster was not changed."
+                "cannot push {image}: {cause}\nIf the registry denied access, log in with `skopeo login`. If it uses \
+                 plain HTTP, pass --insecure-registry. The cluster was not changed."
             ),
             Self::Apply { context, cause } => write!(
                 f,

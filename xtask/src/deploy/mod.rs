@@ -14,12 +14,12 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 
-use crate::image::{self, Platform};
+use crate::image::{self, Builder, Platform};
 use crate::release;
 use crate::workspace::{Profile, Workspace};
 use cluster::Cluster;
 use error::Error;
-use plan::{Action, Component, Plan};
+use plan::{Action, Component, Plan, Source};
 use registry::Image;
 
 /// The namespace that deploy/base installs into.
@@ -45,6 +45,9 @@ pub(crate) struct Options {
     /// Comma-separated platforms to build for [default: those of the cluster's nodes]
     #[arg(long, value_delimiter = ',', conflicts_with = "archive")]
     platform: Vec<Platform>,
+    /// Where to compile [default: native if its tools are installed, otherwise docker or podman]
+    #[arg(long, conflicts_with = "archive")]
+    builder: Option<Builder>,
     /// Comma-separated kustomize components, or no value for none [default: detected from the cluster]
     #[arg(long, value_delimiter = ',', num_args = 0..)]
     components: Option<Vec<Component>>,
@@ -72,14 +75,18 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let cluster = plan::needs_cluster(options).then(|| Cluster::open(options.context.as_deref())).transpose()?;
     let facts = cluster.as_ref().map(Cluster::inspect).transpose()?;
     let plan = Plan::new(options, facts.as_ref())?;
-    eprintln!("{plan}");
+    let source = match &options.archive {
+        Some(archive) => Source::Archive(archive.clone()),
+        None => Source::Build(Builder::select(options.builder, &plan.platforms)?),
+    };
+    eprintln!("{plan}{source}\n");
     if !options.yes {
         confirm()?;
     }
 
-    let archive = match &options.archive {
-        Some(archive) => archive.clone(),
-        None => image::build_archive(workspace, &plan.platforms)?,
+    let archive = match source {
+        Source::Archive(archive) => archive,
+        Source::Build(builder) => image::build_archive(workspace, builder, &plan.platforms)?,
     };
     let directory = workspace.binary(Profile::Release, "deploy");
     fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
@@ -99,12 +106,10 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Checks that this machine can build and push the image and render the manifests.
+/// Checks that this machine can push the image and render the manifests.
 fn check_host(options: &Options) -> Result<(), Error> {
-    match &options.archive {
-        Some(archive) if !archive.is_file() => return Err(Error::MissingArchive(archive.clone())),
-        None if !cfg!(target_os = "linux") => return Err(Error::UnsupportedHost),
-        _ => {}
+    if let Some(archive) = options.archive.as_ref().filter(|archive| !archive.is_file()) {
+        return Err(Error::MissingArchive(archive.clone()));
     }
     let missing = ["kubectl", "skopeo"].into_iter().find(|tool| crate::setup::find_program(tool).is_none());
     missing.map_or(Ok(()), |tool| Err(Error::MissingTool(tool)))

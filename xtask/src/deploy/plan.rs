@@ -1,13 +1,14 @@
 //! Decides what to build and install, from the options and the state of the cluster. Performs no I/O.
 
 use std::fmt;
+use std::path::PathBuf;
 
 use clap::ValueEnum;
 use serde_json::{Value, json};
 
 use super::error::Error;
 use super::{NAMESPACE, Options};
-use crate::image::Platform;
+use crate::image::{Builder, Platform};
 
 /// A kustomize component in deploy/components.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -57,6 +58,22 @@ pub(super) enum Action {
     Install,
     Upgrade,
     Print,
+}
+
+/// The origin of the image to push.
+#[derive(Debug)]
+pub(super) enum Source {
+    Archive(PathBuf),
+    Build(Builder),
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Archive(archive) => write!(f, "Archive:      {}", archive.display()),
+            Self::Build(builder) => write!(f, "Builder:      {}", name(builder)),
+        }
+    }
 }
 
 /// The deployment that the user is prompted to confirm.
@@ -149,9 +166,8 @@ impl fmt::Display for Plan<'_> {
             writeln!(f, "Context:      {context} ({server})")?;
             writeln!(f, "Linux nodes:  {}", nodes.len())?;
         }
-        match &self.options.archive {
-            Some(archive) => writeln!(f, "Archive:      {}", archive.display())?,
-            None => writeln!(f, "Build for:    {}", names(&self.platforms))?,
+        if !self.platforms.is_empty() {
+            writeln!(f, "Build for:    {}", names(&self.platforms))?;
         }
         writeln!(f, "Push to:      {}", self.options.image)?;
         writeln!(f, "Pull secret:  {}", self.options.pull_secret.as_deref().unwrap_or("none"))?;

@@ -1,6 +1,7 @@
-//! `cargo xtask image`: builds the agent's container image as an OCI archive, without a container engine.
+//! `cargo xtask image`: builds the agent's container image as an OCI archive.
 
 pub(crate) mod archive;
+mod builder;
 pub(crate) mod check;
 
 use std::fs;
@@ -11,9 +12,9 @@ use anyhow::{Context as _, Result};
 use clap::ValueEnum;
 
 use crate::build;
-use crate::setup::{self, Need};
 use crate::workspace::{Profile, Workspace};
 use archive::{Metadata, Program};
+pub(crate) use builder::Builder;
 
 /// A container image platform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -72,9 +73,10 @@ impl Platform {
 ///
 /// # Errors
 /// Fails if the build fails or the archive cannot be written.
-pub(crate) fn run(workspace: &Workspace, platforms: &[Platform]) -> Result<()> {
+pub(crate) fn run(workspace: &Workspace, builder: Option<Builder>, platforms: &[Platform]) -> Result<()> {
     let platforms = if platforms.is_empty() { native_platforms() } else { platforms.to_vec() };
-    println!("{}", build_archive(workspace, &platforms)?.display());
+    let builder = Builder::select(builder, &platforms)?;
+    println!("{}", build_archive(workspace, builder, &platforms)?.display());
     Ok(())
 }
 
@@ -82,10 +84,8 @@ pub(crate) fn run(workspace: &Workspace, platforms: &[Platform]) -> Result<()> {
 ///
 /// # Errors
 /// Fails if the build fails or the archive cannot be written.
-pub(crate) fn build_archive(workspace: &Workspace, platforms: &[Platform]) -> Result<PathBuf> {
-    install_toolchains(workspace, platforms)?;
-    let build =
-        |platform: &Platform| program("announcer", &[], *platform, &build::image_program(workspace, *platform)?);
+pub(crate) fn build_archive(workspace: &Workspace, builder: Builder, platforms: &[Platform]) -> Result<PathBuf> {
+    let build = |platform: &Platform| program("announcer", &[], *platform, &builder.compile(workspace, *platform)?);
     let programs = platforms.iter().map(build).collect::<Result<Vec<_>>>()?;
     write(workspace, Profile::Release, "announcer", &programs)
 }
@@ -95,17 +95,8 @@ pub(crate) fn build_archive(workspace: &Workspace, platforms: &[Platform]) -> Re
 /// # Errors
 /// Fails if a build tool cannot be installed or the build fails.
 pub(crate) fn print_binary(workspace: &Workspace, platform: Platform) -> Result<()> {
-    install_toolchains(workspace, &[platform])?;
-    println!("{}", build::image_program(workspace, platform)?.display());
+    println!("{}", Builder::Native.compile(workspace, platform)?.display());
     Ok(())
-}
-
-fn install_toolchains(workspace: &Workspace, platforms: &[Platform]) -> Result<()> {
-    setup::run(workspace, &[Need::Build])?;
-    platforms
-        .iter()
-        .filter(|platform| !platform.is_native())
-        .try_for_each(|platform| setup::cross(workspace, *platform))
 }
 
 /// Builds the container images for the `kubelets` test suite: one with the agent, and a helper image that all other

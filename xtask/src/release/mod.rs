@@ -18,7 +18,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::image::{
-    self, Platform,
+    self, Builder, Platform,
     archive::{Tar, compressed, digest_in, sha256},
 };
 use crate::setup::{self, Need};
@@ -67,7 +67,8 @@ impl Options {
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let files = workspace.binary(Profile::Release, "files");
     let platforms = if options.platform.is_empty() { &Platform::ALL[..] } else { &options.platform };
-    let archive = (!options.without_image).then(|| image::build_archive(workspace, platforms)).transpose()?;
+    let archive =
+        (!options.without_image).then(|| image::build_archive(workspace, Builder::Native, platforms)).transpose()?;
     write_files(workspace, options, archive.as_deref(), &files, Profile::Release)?;
     println!("{}", files.display());
     Ok(())

@@ -12,6 +12,8 @@ use crate::progress;
 /// Directories of system administration tools, which may not be in PATH.
 const ADMIN_DIRS: [&str; 3] = ["/usr/local/sbin", "/usr/sbin", "/sbin"];
 
+const APT_GET: &str = "/usr/bin/apt-get";
+
 /// A required executable and the packages that provide it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Tool {
@@ -51,6 +53,11 @@ impl Apt {
         Self { updated: false }
     }
 
+    /// Returns whether this process can install packages.
+    pub(crate) fn is_usable() -> bool {
+        Path::new(APT_GET).exists() && is_root()
+    }
+
     /// Returns whether the local package lists contain `package`.
     pub(crate) fn knows(&self, package: &str) -> bool {
         let shown = Command::new("apt-cache").args(["show", "--no-all-versions", package]).output();
@@ -66,7 +73,7 @@ impl Apt {
             return Ok(false);
         }
         let list = packages.join(" ");
-        if !Path::new("/usr/bin/apt-get").exists() {
+        if !Path::new(APT_GET).exists() {
             bail!(
                 "missing dependencies; install your distribution's equivalents of these Debian packages and try \
                  again: {list}"

@@ -16,13 +16,7 @@ use crate::workspace::Workspace;
 /// Fails if a package cannot be installed.
 pub(crate) fn ensure(workspace: &Workspace, platform: Platform) -> Result<()> {
     let _lock = workspace.lock()?;
-    if find_program(&platform.linker()).is_none() {
-        let packages = match platform {
-            Platform::Amd64 => ["gcc-x86-64-linux-gnu", "libc6-dev-amd64-cross"],
-            Platform::Arm64 => ["gcc-aarch64-linux-gnu", "libc6-dev-arm64-cross"],
-        };
-        Apt::new().install(&packages.map(String::from))?;
-    }
+    Apt::new().install(&missing_packages(platform))?;
     if !has_library(workspace, platform)? {
         let target = platform.target();
         let mut command = Command::new("rustup");
@@ -32,6 +26,18 @@ pub(crate) fn ensure(workspace: &Workspace, platform: Platform) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns the packages to install before this host can link for `platform`.
+pub(super) fn missing_packages(platform: Platform) -> Vec<String> {
+    if platform.is_native() || find_program(&platform.linker()).is_some() {
+        return Vec::new();
+    }
+    let packages = match platform {
+        Platform::Amd64 => ["gcc-x86-64-linux-gnu", "libc6-dev-amd64-cross"],
+        Platform::Arm64 => ["gcc-aarch64-linux-gnu", "libc6-dev-arm64-cross"],
+    };
+    packages.map(String::from).into()
 }
 
 /// Installs the QEMU user-mode emulator for `platform` if it is missing.

@@ -22,6 +22,7 @@ pub(crate) use cargo_tool::{CARGO_DENY, MDBOOK, MDBOOK_MERMAID};
 pub(crate) use cross::{emulator, ensure as cross, has_library};
 pub(crate) use go::Go;
 
+use crate::image::Platform;
 use crate::workspace::Workspace;
 use crate::{kube, progress};
 
@@ -105,12 +106,7 @@ pub(crate) fn run(workspace: &Workspace, needs: &[Need]) -> Result<()> {
         tools(Need::Vm, VM_TOOLS),
         tools(Need::Fuzz, FUZZ_TOOLS),
     ];
-    let mut packages: Vec<String> = wanted
-        .into_iter()
-        .flatten()
-        .filter(|tool| !tool.is_installed())
-        .flat_map(|tool| tool.packages.split(' ').map(String::from))
-        .collect();
+    let mut packages = missing_packages(&wanted.concat());
     if needs.contains(&Need::Build) {
         packages.extend(bpf_linker::missing_package(&apt)?);
     }
@@ -165,6 +161,25 @@ pub(crate) fn run(workspace: &Workspace, needs: &[Need]) -> Result<()> {
         eprintln!("setup: finished in {}", progress::elapsed(started.elapsed()));
     }
     Ok(())
+}
+
+/// Returns the Debian packages that this host lacks to build the agent for `platforms`.
+///
+/// # Errors
+/// Fails if the Rust compiler's LLVM version is unknown or unsupported.
+pub(crate) fn missing_build_packages(platforms: &[Platform]) -> Result<Vec<String>> {
+    let mut packages = missing_packages(BUILD_TOOLS);
+    packages.extend(bpf_linker::missing_package(&Apt::new())?);
+    packages.extend(platforms.iter().copied().flat_map(cross::missing_packages));
+    Ok(packages)
+}
+
+fn missing_packages(tools: &[Tool]) -> Vec<String> {
+    tools
+        .iter()
+        .filter(|tool| !tool.is_installed())
+        .flat_map(|tool| tool.packages.split(' ').map(String::from))
+        .collect()
 }
 
 /// Checks that the process runs as root.
