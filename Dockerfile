@@ -1,7 +1,4 @@
-# Builds the same static agent as `cargo xtask image`, on any operating system:
-#
-#   docker buildx build --platform linux/amd64,linux/arm64 --tag REGISTRY/announcer:0.3.0 --push .
-#
+# Builds the agent's image on any operating system. `cargo xtask deploy` uses this file if the host lacks build tools.
 # The compiler runs natively and cross-compiles, so no emulation is needed.
 
 # A Debian 12 image with rustup and the toolchain in rust-toolchain.toml.
@@ -12,8 +9,12 @@ ARG TARGETARCH
 WORKDIR /src
 COPY . .
 # xtask installs what the base image lacks: LLVM, bpf-linker, rust-src and the cross linker.
-RUN --mount=type=cache,target=/src/target,sharing=locked \
-    binary="$(cargo xtask build --platform "linux/${TARGETARCH}")" \
+# COPY preserves modification times, so without `touch`, cargo could reuse a cached build of different sources.
+# The lock protects both caches. Podman 4.3 releases it only if it is on the last mount.
+RUN --mount=type=cache,id=announcer-crates,target=/usr/local/cargo/registry \
+    --mount=type=cache,id=announcer-target,target=/src/target,sharing=locked \
+    find . -path ./target -prune -o -type f -exec touch {} + \
+    && binary="$(cargo xtask build --platform "linux/${TARGETARCH}")" \
     && install -D -m 0755 "$binary" /out/announcer
 
 # Keep this stage consistent with xtask/src/image/archive.rs.
