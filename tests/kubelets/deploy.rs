@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 
 use super::{
     kubernetes::Kubernetes,
@@ -51,7 +51,10 @@ pub(super) fn installs(scope: &mut Scope) -> anyhow::Result<()> {
         output.contains(&format!("--context {}", context.trim())),
         "the output does not name the kubeconfig context: {output}"
     );
-    ensure!(output.contains("LoadBalancerIPPool"), "the output does not show the next step: {output}");
+    let pool = output.split("\n\n").find(|paragraph| paragraph.contains("kind: LoadBalancerIPPool"));
+    terminal.run(pool.with_context(|| format!("the output has no pool template: {output}"))?)?;
+    let start = kubernetes.kubectl(&["get", "anpool/lan", "--output=jsonpath={.spec.blocks[0].start}"])?;
+    ensure!(start.starts_with(release::NETWORKS.1), "the pool starts at {start}, outside the nodes' subnet");
     let daemonset = || kubernetes.get(&["--namespace", SYSTEM, "daemonset/announcer"]);
     let installed = daemonset()?;
     ensure!(installed["status"]["numberReady"] == 3, "the rollout is incomplete: {}", installed["status"]);

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// The subnet prefix used in the documentation's examples, and the prefix that replaces it in the test network.
-const NETWORKS: (&str, &str) = ("10.0.10.", "10.25.150.");
+pub(super) const NETWORKS: (&str, &str) = ("10.0.10.", "10.25.150.");
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn files() -> anyhow::Result<PathBuf> {

@@ -16,7 +16,7 @@ const CILIUM_POOLS: &str = "ciliumloadbalancerippools.cilium.io";
 /// contexts during the build cannot redirect the installation to another cluster.
 #[derive(Debug)]
 pub(super) struct Cluster {
-    context: String,
+    pub(super) context: String,
     server: String,
 }
 
@@ -37,22 +37,13 @@ impl Cluster {
     /// # Errors
     /// Fails if the API server is unreachable or denies a request.
     pub(super) fn inspect(&self) -> Result<Facts, Error> {
-        let failed = |cause| Error::Query { context: self.context.clone(), cause };
-        let get = |arguments: &[&str]| {
-            let mut command = self.kubectl();
-            command.args(["get", "--request-timeout=30s"]).args(arguments);
-            command
-        };
-        let items = |arguments: &[&str]| {
-            json(&mut get(arguments)).map(|list| list["items"].as_array().cloned().unwrap_or_default()).map_err(failed)
-        };
-        let nodes = items(&["nodes", "--selector=kubernetes.io/os=linux"])?.iter().map(node).collect();
-        let cilium = items(&["configmaps", "--all-namespaces", "--field-selector=metadata.name=cilium-config"])?;
-        let has_pool_crd = !items(&["crds", &format!("--field-selector=metadata.name={CILIUM_POOLS}")])?.is_empty();
-        let cilium_pools = if has_pool_crd { items(&[CILIUM_POOLS])? } else { Vec::new() };
-        let is_installed = !items(&["daemonsets", "--field-selector=metadata.name=announcer"])?.is_empty();
+        let nodes = self.list(&["nodes", "--selector=kubernetes.io/os=linux"])?.iter().map(node).collect();
+        let cilium = self.list(&["configmaps", "--all-namespaces", "--field-selector=metadata.name=cilium-config"])?;
+        let has_pool_crd = !self.list(&["crds", &format!("--field-selector=metadata.name={CILIUM_POOLS}")])?.is_empty();
+        let cilium_pools = if has_pool_crd { self.list(&[CILIUM_POOLS])? } else { Vec::new() };
+        let is_installed = !self.list(&["daemonsets", "--field-selector=metadata.name=announcer"])?.is_empty();
         // The table output lists Secrets without transferring their data.
-        let secrets = output(&mut get(&["secrets", "--no-headers"])).map_err(failed)?;
+        let secrets = self.get(&["secrets", "--no-headers"], output)?;
         Ok(Facts {
             context: self.context.clone(),
             server: self.server.clone(),
@@ -88,6 +79,32 @@ impl Cluster {
             pods: output(self.kubectl().args(["get", "pods", "--output=wide", "--request-timeout=30s"]))
                 .unwrap_or_else(|cause| cause),
         })
+    }
+
+    /// Returns whether a LoadBalancerIPPool exists.
+    ///
+    /// # Errors
+    /// Fails if the API server is unreachable or denies the request.
+    pub(super) fn has_pool(&self) -> Result<bool, Error> {
+        Ok(!self.list(&["loadbalancerippools.announcer.dev"])?.is_empty())
+    }
+
+    /// Returns the agents' reports, from their heartbeat Leases.
+    ///
+    /// # Errors
+    /// Fails if the API server is unreachable or denies the request.
+    pub(super) fn node_reports(&self) -> Result<Vec<Value>, Error> {
+        let report = |lease: &Value| lease["metadata"]["annotations"]["announcer.dev/node"].as_str()?.parse().ok();
+        Ok(self.list(&["leases"])?.iter().filter_map(report).collect())
+    }
+
+    fn list(&self, arguments: &[&str]) -> Result<Vec<Value>, Error> {
+        Ok(self.get(arguments, json)?["items"].as_array().cloned().unwrap_or_default())
+    }
+
+    fn get<T>(&self, arguments: &[&str], read: fn(&mut Command) -> Result<T, String>) -> Result<T, Error> {
+        read(self.kubectl().args(["get", "--request-timeout=30s"]).args(arguments))
+            .map_err(|cause| Error::Query { context: self.context.clone(), cause })
     }
 
     fn kubectl(&self) -> Command {

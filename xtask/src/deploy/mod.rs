@@ -6,6 +6,7 @@
 mod cluster;
 mod error;
 mod plan;
+mod pool;
 mod registry;
 
 use std::fs;
@@ -20,10 +21,12 @@ use crate::workspace::{Profile, Workspace};
 use cluster::Cluster;
 use error::Error;
 use plan::{Action, Component, Plan, Source};
+use pool::Template;
 use registry::Image;
 
 /// The namespace that deploy/base installs into.
 const NAMESPACE: &str = "announcer-system";
+const FIRST_SERVICE: &str = "docs/getting-started/first-service.md";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -99,10 +102,34 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             fs::write(&file, manifests).with_context(|| format!("cannot write {}", file.display()))?;
             cluster.apply(&file)?;
             cluster.wait_for_rollout(options.timeout)?;
+            print_next_steps(&cluster)?;
         }
-        None => io::stdout().write_all(manifests.as_bytes()).context("cannot write the manifests")?,
+        None => {
+            io::stdout().write_all(manifests.as_bytes()).context("cannot write the manifests")?;
+            eprintln!(
+                "\nNext, commit the manifests to your GitOps repository and add an IP pool (see {FIRST_SERVICE})."
+            );
+        }
     }
-    eprintln!("\n{}", plan.next_step());
+    Ok(())
+}
+
+fn print_next_steps(cluster: &Cluster) -> Result<(), Error> {
+    let kubectl = format!("kubectl --context {}", cluster.context);
+    eprintln!(
+        "\nannouncer is running. Check it with:\n\n{kubectl} -n {NAMESPACE} exec ds/announcer -- announcer status\n"
+    );
+    if cluster.has_pool()? {
+        return Ok(());
+    }
+    match Template::new(&cluster.node_reports()?) {
+        Some(template) => eprintln!(
+            "Next, create a pool. Change the range if it is in use or overlaps your DHCP range:\n\n\
+             {kubectl} apply -f - <<EOF\n{template}\nEOF\n"
+        ),
+        None => eprintln!("Next, create a LoadBalancerIPPool with unused IPs."),
+    }
+    eprintln!("Then create a Service of type LoadBalancer (see {FIRST_SERVICE}).");
     Ok(())
 }
 

@@ -137,27 +137,6 @@ impl<'a> Plan<'a> {
             "patches": pull_secret.collect::<Vec<_>>(),
         })
     }
-
-    /// Returns the instructions to print after a successful run.
-    pub(super) fn next_step(&self) -> String {
-        const FIRST_SERVICE: &str = "docs/getting-started/first-service.md";
-        let Some(Facts { context, .. }) = self.facts.filter(|_| self.action != Action::Print) else {
-            return format!(
-                "Next, commit the manifests to your GitOps repository and add an IP pool (see {FIRST_SERVICE})."
-            );
-        };
-        let status = format!(
-            "announcer is running. Check it with:\n  kubectl --context {context} -n {NAMESPACE} exec ds/announcer -- \
-             announcer status"
-        );
-        if self.action == Action::Upgrade {
-            return status;
-        }
-        format!(
-            "{status}\nNext, create a LoadBalancerIPPool and a Service with `loadBalancerClass: announcer.dev/l2` \
-             (see {FIRST_SERVICE})."
-        )
-    }
 }
 
 impl fmt::Display for Plan<'_> {
