@@ -68,6 +68,7 @@ pub fn all() -> Vec<Case> {
         case("custom_image_installs_and_uninstalls_with_documented_commands", release::own_image).group("release"),
         case("xtask_deploy_pushes_image_and_installs_after_confirmation", deploy::installs).group("release"),
         case("release_chart_installs_from_oci_registry", release::chart).group("release chart"),
+        case("each_fork_build_publishes_chart_that_upgrades_image", publish::fork_builds).group("fork"),
         case("release_signatures_verify_and_detect_tampering", publish::signatures).group("release signatures"),
         case("release_workflow_passes_actionlint_and_builds_without_write_access", publish::workflows)
             .group("release signatures"),

@@ -1,5 +1,5 @@
-//! Tests the release workflow as far as is possible without GitHub. A local key replaces keyless signing, and a registry
-//! on loopback replaces ghcr.io.
+//! Tests the workflows that publish, as far as is possible without GitHub. A local key replaces keyless signing, and a
+//! registry on loopback replaces ghcr.io.
 
 use std::{process::Command, time::Duration};
 
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{
     machine::{image, program, reference},
-    release::{files, registry},
+    release::{ensure_image, files, registry},
 };
 use crate::{
     cluster::Cluster,
@@ -19,10 +19,15 @@ use crate::{
 };
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+const RELEASE_WORKFLOW: &str = include_str!("../../.github/workflows/release.yaml");
+const BUILD_WORKFLOW: &str = include_str!("../../.github/workflows/build.yaml");
 /// Shell code that adapts the tools to a registry without TLS, and to signing without Sigstore's services.
 const OFFLINE: &str = r#"
 export COSIGN_PASSWORD=
-helm() { command helm "$@" --plain-http; }
+helm() {
+    if [ "$1" != package ]; then set -- "$@" --plain-http; fi
+    command helm "$@"
+}
 skopeo() {
     if [ "$1" = copy ]; then set -- "$@" --dest-tls-verify=false --src-tls-verify=false; fi
     command skopeo --insecure-policy "$@"
@@ -34,29 +39,36 @@ cosign() {
 signer=(--key ~/cosign.pub --insecure-ignore-tlog)
 "#;
 
-fn workflow() -> anyhow::Result<Value> {
-    Ok(serde_saphyr::from_str(include_str!("../../.github/workflows/release.yaml"))?)
+/// Returns the script of a workflow's step with the ID `push`.
+fn push_step(workflow: &str) -> anyhow::Result<String> {
+    let workflow: Value = serde_saphyr::from_str(workflow)?;
+    let mut steps = workflow["jobs"]["publish"]["steps"].as_array().into_iter().flatten();
+    let step = steps.find(|step| step["id"] == "push").and_then(|step| step["run"].as_str());
+    step.map(str::to_owned).context("the workflow has no step with the ID `push`")
 }
 
-/// Runs the workflow's step that pushes and signs, in the directory `files`. The LAN host must run a registry.
-///
-/// Returns the terminal, and the image's digest.
-pub(super) fn published(cluster: &Cluster) -> anyhow::Result<(Terminal, String)> {
-    program("cosign")?;
+/// Waits for the LAN host's registry, and returns a terminal whose tools can use it.
+fn offline_terminal(cluster: &Cluster) -> anyhow::Result<Terminal> {
     let mut terminal = Terminal::new(cluster)?;
     terminal.prelude = OFFLINE.to_owned();
     wait_for("the registry responds", Duration::from_secs(20), || {
         terminal.run(": < /dev/tcp/127.0.0.1/5000").map(|_| true)
     })?;
-    let workflow = workflow()?;
-    let mut steps = workflow["jobs"]["publish"]["steps"].as_array().into_iter().flatten();
-    let step = steps.find(|step| step["id"] == "push").and_then(|step| step["run"].as_str());
+    Ok(terminal)
+}
+
+/// Runs the release workflow's step that pushes and signs, in the directory `files`. The LAN host must run a registry.
+///
+/// Returns the terminal, and the image's digest.
+pub(super) fn published(cluster: &Cluster) -> anyhow::Result<(Terminal, String)> {
+    program("cosign")?;
+    let terminal = offline_terminal(cluster)?;
     terminal.run(&format!(
         "cosign generate-key-pair\nmkdir files\ncd files\nln -s '{}'/* '{}' .\n\
          REGISTRY=<your registry> GITHUB_REF_NAME=v{VERSION} GITHUB_OUTPUT=~/outputs\n{}",
         files()?.display(),
         image("announcer")?.display(),
-        step.context("the release workflow has no step with the ID `push`")?
+        push_step(RELEASE_WORKFLOW)?
     ))?;
     let digest = terminal.run("sed -n 's/^image=//p' outputs")?.trim().to_owned();
     Ok((terminal, digest))
@@ -104,11 +116,31 @@ pub(super) fn signatures(scope: &mut Scope) -> anyhow::Result<()> {
     fails("modified checksums", "sed --in-place 1d files/sha256sums.txt", "verify-blob")
 }
 
+/// Publishes two different images with the workflow `build`, and runs the commands of each run's summary.
+pub(super) fn fork_builds(scope: &mut Scope) -> anyhow::Result<()> {
+    program("helm")?;
+    let cluster = Cluster::bare(scope.run, Shape { nodes: 1, clients: 1 })?;
+    let _registry = registry(scope.run, "lan", &cluster.lab.lan)?;
+    let terminal = offline_terminal(&cluster)?;
+    for (run, name) in [(1, "announcer"), (2, "announcer-guest")] {
+        terminal.run(&format!(
+            "mkdir -p image\nln -sf '{}' image/announcer-image.tar\n\
+             REGISTRY=<your registry> GITHUB_RUN_NUMBER={run} GITHUB_RUN_ATTEMPT=1 GITHUB_STEP_SUMMARY=summary{run}\n\
+             {}\n. ./summary{run}",
+            image(name)?.display(),
+            push_step(BUILD_WORKFLOW)?
+        ))?;
+        let digest = terminal.run("cat digest")?;
+        ensure_image(&cluster, &format!("announcer:{VERSION}-build.{run}.1@{digest}"))?;
+    }
+    Ok(())
+}
+
 pub(super) fn workflows(_: &mut Scope) -> anyhow::Result<()> {
     let output = Command::new(program("actionlint")?).current_dir(env!("CARGO_MANIFEST_DIR")).output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
 
-    let workflow = workflow()?;
+    let workflow: Value = serde_saphyr::from_str(RELEASE_WORKFLOW)?;
     ensure!(workflow["permissions"] == json!({"contents": "read"}), "the default permissions are not read-only");
     let jobs = workflow["jobs"].as_object().context("the release workflow has no jobs")?;
     for (name, job) in jobs.iter().filter(|(name, _)| *name != "publish") {

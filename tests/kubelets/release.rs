@@ -139,7 +139,7 @@ pub(super) fn own_image(scope: &mut Scope) -> anyhow::Result<()> {
     ensure_removed(kubernetes)
 }
 
-fn ensure_image(cluster: &Cluster, expected: &str) -> anyhow::Result<()> {
+pub(super) fn ensure_image(cluster: &Cluster, expected: &str) -> anyhow::Result<()> {
     let get = ["--namespace", SYSTEM, "get", "ds/announcer", "--output=jsonpath={..image}"];
     let image = cluster.control.kubectl_checked(&get)?;
     ensure!(image == format!("localhost:5000/{expected}"), "unexpected agent image {image}");
