@@ -1,5 +1,5 @@
-# Runs the long forms of the fault tests with fresh seeds, and all long cases, every night. A failed seed prints the
-# command that replays it.
+# Runs the long forms of the fault tests with fresh seeds, all long cases, and the suites with third-party software,
+# every night. A failed seed prints the command that replays it.
 name: faults
 
 on:
@@ -27,6 +27,8 @@ jobs:
           - { name: networks, suite: networks, long: true }
           - { name: pairwise, suite: networks, seeds: 1 }
           - { name: vm, suite: vm, long: true }
+          - { name: ecosystem, suite: ecosystem, long: true }
+          - { name: kubelets, suite: kubelets, long: true }
     container:
       # xtask installs its dependencies from Debian 12. The tests create network namespaces and load BPF programs.
       image: rust:1.95.0-bookworm
