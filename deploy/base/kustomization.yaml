@@ -12,7 +12,7 @@ resources:
   - ../crds
   - namespace.yaml
   - ../chart/manifests
-# Set the image in your overlay: images: [{name: announcer, newName: …}]
+# Set the image in your overlay: images: [{name: announcer, newName: …, digest: …}]
 images:
   - name: announcer
     newTag: "0.3.0"

@@ -129,11 +129,13 @@ fn first_output(terminal: &Terminal, address: &str) -> anyhow::Result<()> {
 pub(super) fn own_image(scope: &mut Scope) -> anyhow::Result<()> {
     let kubernetes = Kubernetes::bare(scope)?;
     let _registries = pushed(kubernetes)?;
-    let terminal = Terminal::new(&kubernetes.cluster)?;
+    let mut terminal = Terminal::new(&kubernetes.cluster)?;
+    let inspect = "skopeo inspect --format '{{.Digest}}' oci-archive:target/release/announcer-image.tar";
+    terminal.digest = terminal.run(inspect)?.trim().to_owned();
     terminal.write("kustomization.yaml", &OWN_OVERLAY.text()?)?;
     let printed = terminal.run(&INSTALL_OVERLAY.text()?)?;
     ensure!(printed.contains("n1"), "the status lists no node: {printed}");
-    ensure_image(&kubernetes.cluster, &reference("announcer"))?;
+    ensure_image(&kubernetes.cluster, &format!("{}@{}", reference("announcer"), terminal.digest))?;
     terminal.write("announcer-cleanup/kustomization.yaml", &CLEANUP_OVERLAY.text()?)?;
     terminal.run(&REMOVE_OVERLAY.text()?)?;
     ensure_removed(kubernetes)

@@ -93,7 +93,6 @@ taken! {
 pub(crate) const NOT_RUN: &[(Place, &str)] = &[
     (Place(INSTALL, "docker buildx build"), "needs Docker and the public Rust image"),
     (Place(INSTALL, "podman build"), "needs Podman and the public Rust image"),
-    (Place(INSTALL, "git tag"), "needs GitHub"),
     (Place(VERIFY, "--certificate-identity"), "needs GitHub and Sigstore; the test uses a local key"),
     (Place(VERIFY, "gh attestation"), "needs GitHub"),
     (Place(README, "cargo xtask deploy"), "the same command is tested from the installation guide"),

@@ -30,6 +30,8 @@ pub(crate) struct Terminal {
     checkout: String,
     /// The kubeconfig for the commands. Defaults to the administrator's.
     pub(crate) kubeconfig: PathBuf,
+    /// The image digest that replaces the `<your digest>` placeholder.
+    pub(crate) digest: String,
     /// Shell code that runs before the commands, to set variables and define stubs.
     pub(crate) prelude: String,
 }
@@ -45,7 +47,8 @@ impl Terminal {
         let up = "../".repeat(directory.canonicalize()?.components().count());
         let checkout = format!("{up}{}", repository().canonicalize()?.strip_prefix("/")?.display());
         let (machine, kubeconfig) = (cluster.lab.lan.clone(), cluster.control.kubeconfig.clone());
-        Ok(Self { machine, directory, checkout, kubeconfig, prelude: String::new() })
+        let digest = format!("sha256:{}", "0".repeat(64));
+        Ok(Self { machine, directory, checkout, kubeconfig, digest, prelude: String::new() })
     }
 
     /// Returns a copy of this terminal that runs on another machine.
@@ -54,7 +57,9 @@ impl Terminal {
     }
 
     fn filled_in(&self, text: &str) -> String {
-        text.replace("<this repository>", &self.checkout).replace("<your registry>", REGISTRY)
+        text.replace("<this repository>", &self.checkout)
+            .replace("<your registry>", REGISTRY)
+            .replace("<your digest>", &self.digest)
     }
 
     /// Writes a file to the working directory, after replacing the documentation placeholders in `text`.

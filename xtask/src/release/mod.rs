@@ -55,7 +55,8 @@ impl Options {
 
     /// Returns the chart's README with its placeholders replaced.
     fn chart_page(&self) -> String {
-        let page = include_str!("../../../docs/guides/helm.md");
+        // The released chart already pins the image.
+        let page = include_str!("../../../docs/guides/helm.md").replace("  digest: <your digest>\n", "");
         page.replace("<your registry>/charts", &self.charts()).replace("<your registry>/announcer", &self.image)
     }
 }
