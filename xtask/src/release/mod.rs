@@ -248,15 +248,18 @@ fn manual(program: &Path) -> Result<Vec<u8>> {
     compressed(&tar.finish()?)
 }
 
-/// Returns the release notes, which are the installation instructions for this release.
+/// Returns the release notes, with the changes and the installation instructions.
 fn notes(options: &Options, tag: &str) -> Result<String> {
     let (Options { image, url, .. }, charts, page) = (options, options.charts(), options.chart_page());
+    let changes = changes(include_str!("../../../CHANGELOG.md"), VERSION)
+        .with_context(|| format!("cannot write the release notes: CHANGELOG.md has no heading \"## {VERSION}\""))?;
     let section = |title: &str| {
         let found = page.split("\n## ").find(|section| section.starts_with(title));
         found.with_context(|| format!("cannot write the release notes: docs/guides/helm.md has no section {title:?}"))
     };
     Ok(format!(
-        "    release={url}\n    \
+        "{changes}\n\n## Install\n\n    \
+         release={url}\n    \
          kubectl apply --server-side -f $release/install.yaml    # on Talos Linux: install-talos.yaml\n    \
          kubectl -n announcer-system rollout status ds/announcer\n    \
          kubectl krew install --manifest-url $release/kubectl-announcer.krew.yaml\n\n\
@@ -272,6 +275,12 @@ fn notes(options: &Options, tag: &str) -> Result<String> {
     ))
 }
 
+/// Returns the changelog's section for `version`, without its heading.
+fn changes<'a>(changelog: &'a str, version: &str) -> Option<&'a str> {
+    let section = changelog.split("\n## ").find(|section| section.split_whitespace().next() == Some(version))?;
+    Some(section.split_once('\n')?.1.trim())
+}
+
 /// Returns the checksums of all files, in the format of `sha256sum --check`.
 fn sums(files: &Path) -> Result<String> {
     let line = |path: PathBuf| {
@@ -284,6 +293,13 @@ fn sums(files: &Path) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn release_notes_list_only_changes_of_their_version() {
+        let changelog = "# Changelog\n\n## 1.0.10\n\nNew\n\n## 1.0.1 (May)\n\n### Fixes\n\nOne\n\n## 1.0.0\n\nOld\n";
+        assert_eq!(changes(changelog, "1.0.1"), Some("### Fixes\n\nOne"));
+        assert_eq!(changes(changelog, "1.1.0"), None);
+    }
 
     #[test]
     fn release_files_use_given_image_and_url() {
