@@ -27,7 +27,8 @@ jobs:
     container:
       # xtask installs its dependencies from Debian 12. The tests create network namespaces and load BPF programs.
       image: rust:1.95.0-bookworm
-      options: --privileged --init
+      # A container's own cgroup contains processes, so it cannot delegate the memory controller.
+      options: --privileged --init --cgroupns=host
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
