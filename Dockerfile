@@ -4,7 +4,8 @@
 # A Debian 12 image with rustup and the toolchain in rust-toolchain.toml.
 ARG BASE_IMAGE=docker.io/library/rust:1.95.0-bookworm
 
-FROM --platform=$BUILDPLATFORM ${BASE_IMAGE} AS build
+# Podman 4.3 leaves BUILDPLATFORM empty here, and would then use the target platform.
+FROM --platform=${BUILDPLATFORM:-local} ${BASE_IMAGE} AS build
 ARG TARGETARCH
 WORKDIR /src
 COPY . .
