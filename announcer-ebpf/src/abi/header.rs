@@ -101,7 +101,7 @@ pub const POLICY_OUTDATED: u64 = 1 << 5;
 /// Policy flag: some node is reached through another interface than its packets arrive on; see
 /// [`super::NodeEntry::detour`].
 pub const POLICY_DETOURS: u64 = 1 << 6;
-/// Policy flag: a request that exceeds the MTU of a UDP tunnel would be translated on the way without that tunnel. Its
+/// Policy flag: a request that exceeds the MTU of a UDP tunnel would be dropped or translated without that tunnel. Its
 /// sender therefore gets an ICMP error instead.
 pub const POLICY_TUNNEL_ALL_REQUESTS: u64 = 1 << 7;
 /// Policy flag: a UDP reply that exceeds the MTU of the tunnel to the leader has no direct path to the client. The pod

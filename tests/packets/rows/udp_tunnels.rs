@@ -4,7 +4,7 @@ use announcer_ebpf::abi::{
     FlowEntry, NODE_BY_UDP, NODE_HAS_PATH, NODE_UP, NODE_V6_BY_UDP, NodeEntry,
     Outcome::{
         DeliveredKnown, DeliveredNew, DeliveredUnknown, DropSearchIncomplete, HandoverForwarded, LeftToTc, NotOurs,
-        RejectedTooBig, ReplyToLeader, Tunnelled,
+        RejectedFragmentable, RejectedTooBig, ReplyToLeader, Tunnelled,
     },
     POLICY_BY_UDP, Runtime, VipCounters, VipEntry,
 };
@@ -70,6 +70,9 @@ pub(super) fn rows(lan: &'static Lan) -> Vec<Row> {
     let room = MTU - 32;
     let headers = if data.is_v6() { 60 } else { 40 };
     let too_big = data.clone().payload(vec![1; usize::from(room) - headers + 1]);
+    let fragment =
+        Packet::udp(lan.from(), lan.to()).payload(vec![7; if data.is_v6() { 1_440 } else { 1_472 }]).fragment(0, true);
+    let of_fragment = if data.is_v6() { RejectedTooBig } else { RejectedFragmentable };
     let out = |inner: &Packet, protocol| tunnel((OWN, NODE_MACS[1]), (0, 1), inner, protocol);
     let come = |inner: &Packet, protocol| tunnel((NODE_MACS[1], OWN), (1, 0), inner, protocol);
     let forwarded = |packet: &Packet| packet.clone().forwarded(OWN, NODE_MACS[1]);
@@ -95,7 +98,8 @@ pub(super) fn rows(lan: &'static Lan) -> Vec<Row> {
             rig.services(served_by(1, one(1)))?;
             walled(rig)
         })
-        .ingress(too_big.clone(), refused(RejectedTooBig, mtu_error(lan, &too_big, room))),
+        .ingress(too_big.clone(), refused(RejectedTooBig, mtu_error(lan, &too_big, room)))
+        .ingress(fragment.clone(), refused(of_fragment, mtu_error(lan, &fragment, room))),
         Row::new("UDP tunnel packet from same L2 segment is delivered", serving)
             .ingress(come(&syn, protocol(&syn)), delivered(DeliveredNew, lan.at_pod(by_leader(&syn), 0))),
         Row::new("packet redirected by another node through UDP tunnel is delivered to pod", serving)

@@ -61,8 +61,10 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
         let len = packet.frame_len - ethernet::LEN as u32;
         if remote && len > tunnel_mtu(link, node) && !hook.is_gro_packet() {
             let is_fragmentable = !v6 && !ipv4::has_dont_fragment(ip);
-            // A hypervisor firewall lets a datagram through without the tunnel.
+            // A hypervisor firewall lets a datagram through without the tunnel. It reassembles fragments, and would
+            // miss a last one that is small enough for the tunnel.
             let may_bypass = by_udp
+                && packet.fragment == ip::UNFRAGMENTED
                 && len <= u32::from((*link).mtu)
                 && (*tables).header.runtime.policy & POLICY_TUNNEL_ALL_REQUESTS == 0;
             if !may_bypass || !is_fragmentable && may_send_error(packet) {

@@ -84,8 +84,8 @@ pub struct Forwarding {
     /// Whether packets to nodes on the same L2 segment are tunneled, with replies sent back through the leader.
     /// Otherwise, frames are forwarded unencapsulated.
     pub uses_tunnels: bool,
-    /// Whether packets between the nodes are translated unless they are tunneled. See [`tunnels::is_translated`].
-    pub is_translated_in_transit: bool,
+    /// See [`tunnels::are_needed_for_datagrams`].
+    pub tunnels_all_requests: bool,
     /// See [`NodeReport::is_outdated`](crate::state::NodeReport::is_outdated).
     pub is_outdated: bool,
     /// Service settings that were rejected and are not programmed into the datapath.
@@ -282,7 +282,7 @@ impl Planner {
             reply_by_leader: options.reply_by_leader,
             tunnel_port: options.tunnel_port,
             uses_tunnels: options.uses_tunnels,
-            is_translated_in_transit: tunnels::is_translated(state),
+            tunnels_all_requests: tunnels::are_needed_for_datagrams(state),
             ..Forwarding::default()
         };
         let reserved = reserved_addresses(state);

@@ -42,6 +42,14 @@ pub fn is_translated(state: &ClusterState) -> bool {
         || state.membership.heartbeats().values().any(|heartbeat| heartbeat.report.has_seen_translation)
 }
 
+/// Whether a forwarded UDP datagram may be dropped or translated outside a tunnel. A firewall that filters EtherTypes
+/// counts, because the test ends before it has tried a client's source IP.
+#[must_use]
+pub fn are_needed_for_datagrams(state: &ClusterState) -> bool {
+    let mut reported = state.membership.heartbeats().values().map(|heartbeat| heartbeat.report.hypervisor_firewall);
+    is_translated(state) || reported.any(|found| found.refuses() && found != HypervisorFirewall::Connections)
+}
+
 /// Returns this node's hypervisor firewall probe result. Until the first probe completes, returns the result from the
 /// previous agent run.
 #[must_use]
@@ -115,6 +123,14 @@ mod tests {
         state.membership.datapaths_mut().insert("n1".to_owned(), dead);
         assert!(!are_needed(&state, NOW));
         assert_eq!(refused(&cluster([Sources, Connections, Open]), NOW), Sources);
+    }
+
+    #[test]
+    fn datagrams_bypass_tunnels_only_if_firewall_passes_client_sources() {
+        use HypervisorFirewall::{Connections, EtherTypes, Open, Sources};
+        for (found, expected) in [(Open, false), (Connections, false), (EtherTypes, true), (Sources, true)] {
+            assert_eq!(are_needed_for_datagrams(&cluster([Open, Connections, found])), expected, "{found:?}");
+        }
     }
 
     #[test]

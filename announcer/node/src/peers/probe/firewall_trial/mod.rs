@@ -7,8 +7,8 @@
 //! 1. A probe over UDP: the node is up and tunnels would reach it. (If only a raw frame is answered, they would not.)
 //! 2. A probe in a raw frame with announcer's EtherType.
 //! 3. A SYN to a Service: the firewall allows that port.
-//! 4. The ACK that a client would send after a SYN-ACK that came through another node.
-//! 5. A SYN with another host's source address.
+//! 4. A SYN with another host's source address.
+//! 5. The ACK that a client would send after a SYN-ACK that came through another node.
 //!
 //! Packet loss must not look like a filter. From step 2 on, except for the SYN, each retransmission is therefore sent
 //! together with a *control*: a probe over UDP. A step fails only if many controls are answered and its own packets
@@ -64,8 +64,8 @@ enum TrialStage {
     InFrameAlone,
     InFrame,
     Syn,
-    Ack,
     SpoofedSyn,
+    Ack,
 }
 
 impl TrialStage {
@@ -83,7 +83,7 @@ struct Trial {
     peer: PeerAddress,
     /// The source address and port of the synthetic client packets. The IP address is this node's own.
     client: SocketAddr,
-    /// The spoofed source address for the last step of the firewall test.
+    /// The spoofed source address for [`TrialStage::SpoofedSyn`], if that step is due.
     other: Option<IpAddr>,
     service: Option<SocketAddr>,
     step: TrialStage,
@@ -174,12 +174,12 @@ impl LinkTrials {
             }
             TrialStage::InFrameAlone => return self.finish(Some(TrialStage::InUdp), now),
             TrialStage::InFrame => Some(TrialStage::Syn),
-            TrialStage::Syn => Some(TrialStage::Ack),
-            TrialStage::Ack => trial.other.map(|_| TrialStage::SpoofedSyn),
+            TrialStage::Syn => Some(if trial.other.is_some() { TrialStage::SpoofedSyn } else { TrialStage::Ack }),
             TrialStage::SpoofedSyn => {
                 self.sources_at = Moment(now.0 + SLOW_TRIAL_INTERVAL);
-                None
+                Some(TrialStage::Ack)
             }
+            TrialStage::Ack => None,
         };
         (trial.nonces, trial.controls, trial.answered_controls) = (Vec::new(), Vec::new(), 0);
         match next {

@@ -109,14 +109,15 @@ fn hypervisor_firewall_is_detected_in_seconds_and_its_removal_within_one_minute(
         (Firewall { frames: false, ..OPEN }, HypervisorFirewall::EtherTypes),
         (Firewall { connections: false, ..OPEN }, HypervisorFirewall::Connections),
         (Firewall { sources: false, ..OPEN }, HypervisorFirewall::Sources),
-        (Firewall { connections: false, sources: false, ..OPEN }, HypervisorFirewall::Connections),
+        (Firewall { connections: false, sources: false, ..OPEN }, HypervisorFirewall::Sources),
     ] {
         let mut simulation = Simulation::new();
         assert_eq!(simulation.on(3, firewall), expected);
         if expected.refuses() {
             assert_eq!(simulation.on(20, OPEN), expected, "the result is held down in case the filtering returns");
             assert_eq!(simulation.on(25, OPEN), HypervisorFirewall::Open);
-            assert_eq!(simulation.on(12, firewall), expected);
+            assert!(simulation.on(12, firewall).refuses());
+            assert_eq!(simulation.on(10, firewall), expected, "sources are tested only every 10 s");
         }
     }
 }
