@@ -120,6 +120,7 @@ pub const FORWARDING_ANNOTATION: &str = "announcer.dev/forwarding";
 
 /// Service annotation. The value `disabled` silences the findings and Events about failing TCP handshakes and
 /// oversized datagrams, for example if a network policy drops most clients on purpose. The metrics are not affected.
+/// It also makes a Service Idle that has lost its endpoints with a node.
 pub const TRAFFIC_CHECK_ANNOTATION: &str = "announcer.dev/traffic-check";
 
 /// Sets `ipMode` in the Service's status: `VIP` (default) or `Proxy`. With `VIP`, kube-proxy or Cilium handles

@@ -1,5 +1,6 @@
 //! Distinguishes a Service that was scaled to zero from one that lost its endpoints with a node.
 
+use super::settings::is_silenced;
 use crate::{
     names,
     problem::ProblemKind,
@@ -24,6 +25,9 @@ impl Absence {
         if service.is_cilium_proxy() || state.objects.endpoint_addresses(name).next().is_some() {
             return None;
         }
+        if is_silenced(state, name) {
+            return Some(Self::Idle);
+        }
         let reported = || state.allocator_report()?.lost_endpoints.node_of(name);
         let node = match state.lost_endpoints.node_of(name).or_else(reported) {
             Some(node) => format!("node {node}"),
@@ -32,8 +36,10 @@ impl Absence {
         };
         Some(Self::Lost(format!(
             "Service lost its last endpoints when {node} failed or was drained; restore or uncordon the node, or see \
-             why no pod replaces them with `kubectl -n {} describe pods`",
-            name.namespace
+             why no pod replaces them with `kubectl -n {} describe pods`; if it is scaled to zero, annotate it with \
+             {}=disabled",
+            name.namespace,
+            names::TRAFFIC_CHECK_ANNOTATION
         )))
     }
 }

@@ -45,6 +45,13 @@ pub(super) fn mistyped_annotations(service: &Service) -> impl Iterator<Item = St
     described.chain((omitted > 0).then(|| format!("{omitted} more annotations are unknown and have no effect")))
 }
 
+/// Whether the Service's annotation silences the findings whose cause may be deliberate.
+pub(super) fn is_silenced(state: &ClusterState, name: &ObjectName) -> bool {
+    let value =
+        state.objects.services.get(name).and_then(|service| service.annotations.get(names::TRAFFIC_CHECK_ANNOTATION));
+    value.is_some_and(|value| value.trim().eq_ignore_ascii_case("disabled"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -55,11 +62,4 @@ mod tests {
         let messages: Vec<_> = mistyped_annotations(&Service { annotations, ..Service::default() }).collect();
         assert!(messages.len() == MAX_MISTYPED + 1 && messages[MAX_MISTYPED].starts_with("17 more"), "{messages:?}");
     }
-}
-
-/// Whether the Service's annotation silences the findings that its clients can cause.
-pub(super) fn is_silenced(state: &ClusterState, name: &ObjectName) -> bool {
-    let value =
-        state.objects.services.get(name).and_then(|service| service.annotations.get(names::TRAFFIC_CHECK_ANNOTATION));
-    value.is_some_and(|value| value.trim().eq_ignore_ascii_case("disabled"))
 }

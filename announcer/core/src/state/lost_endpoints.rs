@@ -13,15 +13,29 @@ impl LostEndpoints {
     /// Maximum number of losses in a node's report.
     const MAX_REPORTED: usize = 32;
 
-    /// Returns the losses that fit in a node's report.
+    /// Returns the losses that fit in a node's report. Only the allocator reports those with nodes that still exist, so
+    /// that a drain does not change every report.
     #[must_use]
-    pub fn for_report(&self) -> Self {
-        let all = self.0.iter().flat_map(|(node, services)| services.iter().map(move |service| (node, service)));
+    pub fn for_report(&self, objects: &Objects, is_allocator: bool) -> Self {
+        let nodes = self.0.iter().filter(|(node, _)| is_allocator || objects.is_node_deleted(node));
+        let all = nodes.flat_map(|(node, services)| services.iter().map(move |service| (node, service)));
         let mut reported = Self::default();
         for (node, service) in all.take(Self::MAX_REPORTED) {
             reported.0.entry(node.clone()).or_default().insert(service.clone());
         }
         reported
+    }
+
+    /// Adopts the losses in the nodes' reports that still apply, which may predate this process.
+    pub(super) fn restore(&mut self, objects: &Objects, membership: &Membership, now: Moment) {
+        for (node, services) in
+            membership.heartbeats().values().flat_map(|heartbeat| &heartbeat.report.lost_endpoints.0)
+        {
+            let empty = services.iter().filter(|service| objects.endpoint_addresses(service).next().is_none());
+            self.0.entry(node.clone()).or_default().extend(empty.cloned());
+        }
+        self.prune_services(objects);
+        self.prune_nodes(objects, membership, now);
     }
 
     /// Returns a node with which `service` lost its last endpoints.
@@ -52,7 +66,7 @@ impl LostEndpoints {
         }
     }
 
-    /// Forgets the nodes that can run pods again, or were deleted.
+    /// Forgets the nodes that can run pods again.
     pub(super) fn prune_nodes(&mut self, objects: &Objects, membership: &Membership, now: Moment) {
         self.0.retain(|node, services| !services.is_empty() && is_out_of_service(objects, membership, node, now));
     }
@@ -65,9 +79,9 @@ impl LostEndpoints {
     }
 }
 
-/// Whether `node` is NotReady, cordoned or unreachable. A deleted node is not: it never returns, so nothing would end
-/// the loss of a Service that has since been scaled to zero.
+/// Whether `node` is deleted, NotReady, cordoned or unreachable.
 pub(crate) fn is_out_of_service(objects: &Objects, membership: &Membership, node: &str, now: Moment) -> bool {
-    let is_unreachable = membership.contains(node) && !membership.is_alive(node, now);
-    objects.nodes.get(node).is_some_and(|object| !object.ready || object.unschedulable || is_unreachable)
+    objects.is_node_deleted(node)
+        || objects.nodes.get(node).is_some_and(|object| !object.ready || object.unschedulable)
+        || (membership.contains(node) && !membership.is_alive(node, now))
 }

@@ -207,7 +207,7 @@ pub struct NodeReport {
     pub failing_handshakes: Vec<FailingHandshakes>,
     /// The node's lone failing clients, and its responses to those of other nodes. Only health reads them.
     pub lone_clients: BTreeSet<LoneClient>,
-    /// The losses that the node has observed, if it is the allocator. Only health reads them.
+    /// The losses of endpoints that the node knows of, for the plugin and restarted agents. Only health reads them.
     pub lost_endpoints: LostEndpoints,
     /// The result of the node's test for a hypervisor firewall that drops traffic between nodes.
     pub hypervisor_firewall: HypervisorFirewall,

@@ -383,13 +383,12 @@ impl<P: Platform> Driver<P> {
         let (all_problems, sessions) = (self.problems(), self.platform.bgp_sessions());
         let (problems, omitted_problems) = problems::for_report(&all_problems);
         self.problem_log.update(all_problems);
-        let lost_endpoints = self.election().is_allocator.then(|| self.state().lost_endpoints.for_report());
         let report = NodeReport {
             problems,
             omitted_problems,
             failing_handshakes: self.handshakes.for_report(),
             lone_clients: self.handshakes.lone_clients.clone(),
-            lost_endpoints: lost_endpoints.unwrap_or_default(),
+            lost_endpoints: self.state().lost_endpoints.for_report(&self.state().objects, self.election().is_allocator),
             cilium_objects: self.controller.settings().reads_cilium_objects,
             supports_ipv6_decap: self.controller.settings().supports_ipv6_decap,
             bgp_sessions: sessions.for_report(self.state()),

@@ -1,7 +1,7 @@
 //! Tests of Services that have no endpoints at all.
 
 use super::*;
-use crate::state::{SliceEndpoints, StateEvent, WatchUpdate};
+use crate::state::{Kind, SliceEndpoints, StateEvent, WatchUpdate};
 
 fn set_endpoints(state: &mut ClusterState, nodes: &[&str]) {
     let slice = SliceEndpoints::of(name(0), nodes.iter().copied().map(endpoint).collect());
@@ -65,19 +65,25 @@ fn condition_shows_loss_to_plugin_and_restarted_agent() {
 }
 
 #[test]
-fn deleting_node_ends_loss() {
-    let (mut state, mut now) = (drained(), NOW);
-    state.objects.listed_kinds.insert(crate::state::Kind::Nodes);
-    run(&mut HealthConditions::default(), &mut state, &mut now, 60);
+fn loss_with_deleted_node_survives_restart_until_acknowledged() {
+    let mut state = drained();
     state.set_node_name("n3".to_owned());
-    state.apply(StateEvent::Nodes(WatchUpdate::Delete("n2".to_owned())), now);
-    assert!(is_idle(&state, &name(0), now));
+    state.objects.listed_kinds.extend(Kind::REQUIRED);
+    state.apply(StateEvent::Nodes(WatchUpdate::Delete("n2".to_owned())), NOW);
+    report(&mut state, "n3").lost_endpoints =
+        std::mem::take(&mut state.lost_endpoints).for_report(&state.objects, false);
+    state.objects.listed_kinds.remove(&Kind::Links);
+    assert!(state.apply(StateEvent::Links(Default::default()), NOW).completed);
+    assert!(!is_idle(&state, &name(0), NOW));
+    first_service(&mut state).annotations.insert(names::TRAFFIC_CHECK_ANNOTATION.to_owned(), "disabled".to_owned());
+    assert!(is_idle(&state, &name(0), NOW));
 }
 
 #[test]
 fn report_of_allocator_shows_loss_before_condition_does() {
     let mut state = drained();
     state.objects.allocator_lease = Some(AllocatorLease { holder: Some("n1".into()), ..AllocatorLease::default() });
-    report(&mut state, "n1").lost_endpoints = std::mem::take(&mut state.lost_endpoints).for_report();
+    report(&mut state, "n1").lost_endpoints =
+        std::mem::take(&mut state.lost_endpoints).for_report(&state.objects, true);
     expect(&state, NOW, Verdict::Unreachable, &[(EndpointsLost, 1)]);
 }

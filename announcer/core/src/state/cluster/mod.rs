@@ -405,6 +405,9 @@ impl ClusterState {
         }
         change.vip_leases |= is_from_api && self.claims.expire_recent_failovers(now);
         change.completed = !was_complete && self.is_complete();
+        if change.completed {
+            self.lost_endpoints.restore(&self.objects, &self.membership, now);
+        }
         // An outage can change the health of thousands of Services, and no election or forwarding plan depends on it.
         if (ChangeSet { services: change.services && !is_health_update, ..change }).beyond_endpoints() {
             self.revisions.bump_cluster();
