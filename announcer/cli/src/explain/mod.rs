@@ -87,6 +87,12 @@ pub fn query(text: &str, namespace: &str, client: Option<IpAddr>) -> anyhow::Res
         let query = query(host, namespace, client)?;
         return Ok(Query { port: query.port.or(of_scheme.map(|(_, port)| port)), ..query });
     }
+    // `explain` prints ports as `53/UDP`, and checks all protocols of a port.
+    let is_protocol = |suffix: &str| ["tcp", "udp", "sctp"].iter().any(|name| suffix.eq_ignore_ascii_case(name));
+    let text = text
+        .rsplit_once('/')
+        .filter(|(rest, suffix)| rest.contains(':') && is_protocol(suffix))
+        .map_or(text, |(rest, _)| rest);
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Ok(Query { target: Target::Address(address.ip()), port: Some(address.port()), client });
     }
@@ -132,6 +138,7 @@ mod tests {
         assert_eq!(target("[fd00::1]:443"), (address("fd00::1"), Some(443)));
         assert_eq!(target("shop/web:80"), (service("shop", "web"), Some(80)));
         assert_eq!(target("svc/web:80"), (service("default", "web"), Some(80)));
+        assert_eq!(target("web:53/UDP"), (service("default", "web"), Some(53)));
         assert_eq!(target("web"), (service("default", "web"), None));
         assert_eq!(target("https://10.0.10.200/login?next=a:b"), (address("10.0.10.200"), Some(443)));
         assert_eq!(target("http://[fd00::1]:8080"), (address("fd00::1"), Some(8080)));
