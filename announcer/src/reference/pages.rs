@@ -97,7 +97,7 @@ fn commands_of<'t>(program: &str, text: &'t str) -> Vec<Vec<&'t str>> {
 
 /// Asserts that `P` accepts each command of `program` in the documentation. Returns the number of commands.
 pub(super) fn assert_documented_commands_parse<P: Parser>(program: &str) -> usize {
-    let directories = ["docs", "docs/getting-started", "docs/concepts", "docs/guides"];
+    let directories = ["docs", "docs/getting-started", "docs/internals", "docs/guides"];
     let entries = directories.iter().flat_map(|directory| fs::read_dir(repository().join(directory)).unwrap());
     let pages = entries.map(|entry| entry.unwrap().path()).filter(|path| path.extension() == Some("md".as_ref()));
     let (mut tried, mut rejected) = (0, Vec::new());

@@ -1,4 +1,4 @@
-//! The oracles: checks of the invariants that must hold in every simulation run. `docs/concepts/failover.md` states the
+//! The oracles: checks of the invariants that must hold in every simulation run. `docs/internals/failover.md` states the
 //! same time limits and exceptions for users.
 //!
 //! Whether an invariant applies is decided from the injected faults and the simulated cluster, never from an agent's
