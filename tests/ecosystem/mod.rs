@@ -13,6 +13,7 @@ mod metallb;
 mod name_server;
 mod pages;
 mod prometheus;
+mod recipes;
 mod visitor;
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
@@ -57,6 +58,7 @@ pub fn all() -> Vec<Case> {
     cases.extend(dashboard::cases());
     cases.extend(pages::cases());
     cases.extend(prometheus::cases());
+    cases.extend(recipes::cases());
     cases
 }
 

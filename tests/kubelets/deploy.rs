@@ -13,7 +13,7 @@ use crate::{
     cluster::SYSTEM,
     pages::{
         Terminal,
-        blocks::{CLEAN_NODES, XTASK_DEPLOY, XTASK_DEPLOY_PRINT, XTASK_DEPLOY_PULL_SECRET},
+        blocks::{CLEAN_NODES, QUICK_UNINSTALL, XTASK_DEPLOY, XTASK_DEPLOY_PRINT, XTASK_DEPLOY_PULL_SECRET},
     },
     runner::Scope,
     wait::wait_for,
@@ -73,5 +73,9 @@ pub(super) fn installs(scope: &mut Scope) -> anyhow::Result<()> {
     kubernetes.kubectl(&["--namespace", SYSTEM, "delete", "daemonset/announcer", "serviceaccount/announcer"])?;
     terminal.run(&format!("{} --pull-secret registry-credentials", CLEAN_NODES.text()?.trim_end()))?;
     terminal.run("kubectl delete --ignore-not-found -k deploy/base")?;
+    release::ensure_removed(kubernetes)?;
+
+    terminal.run(&deploy)?;
+    terminal.run(&QUICK_UNINSTALL.text()?)?;
     release::ensure_removed(kubernetes)
 }

@@ -129,7 +129,7 @@ impl Kubernetes {
         let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("deploy").join(name);
         // kustomize rejects absolute paths.
         let up = "../".repeat(directory.canonicalize()?.components().count() - 1);
-        // The smallest memory limit documented in docs/guides/operations.md.
+        // The smallest memory limit documented in docs/reference/limits.md.
         let limit = json!([{
             "op": "add",
             "path": "/spec/template/spec/containers/0/resources/limits",

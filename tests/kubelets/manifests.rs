@@ -159,7 +159,7 @@ pub(super) fn plugin(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Uninstalls announcer as described in docs/guides/operations.md and checks that nothing is left behind.
+/// Uninstalls announcer as described in docs/guides/uninstall.md and checks that nothing is left behind.
 pub(super) fn removed(scope: &mut Scope) -> anyhow::Result<()> {
     let kubernetes = Kubernetes::of(scope)?;
     let (vip, cleanup) = (kubernetes.vip()?, kubernetes.overlay("cleanup")?);

@@ -6,6 +6,9 @@ const README: &str = "README.md";
 const INSTALL: &str = "docs/getting-started/install.md";
 const FIRST_SERVICE: &str = "docs/getting-started/first-service.md";
 const DEMO: &str = "docs/getting-started/demo.md";
+const KIND: &str = "docs/getting-started/kind.md";
+const TALOS_FLUX: &str = "docs/getting-started/talos-cilium-flux.md";
+const HEALTH: &str = "docs/concepts/health.md";
 const KUBE_API: &str = "docs/guides/api-server.md";
 const BGP: &str = "docs/guides/bgp.md";
 const CHART: &str = "docs/guides/helm.md";
@@ -19,8 +22,14 @@ const MIGRATE_METALLB: &str = "docs/guides/migrate-metallb.md";
 const MONITORING: &str = "docs/guides/monitoring.md";
 const OPERATIONS: &str = "docs/guides/operations.md";
 const PROXMOX: &str = "docs/guides/proxmox.md";
+const ROUTING_DAEMON: &str = "docs/guides/routing-daemon.md";
 const TALOS: &str = "docs/guides/talos.md";
+const UNINSTALL: &str = "docs/guides/uninstall.md";
 const VERIFY: &str = "docs/guides/verify.md";
+const HOME_ASSISTANT: &str = "docs/recipes/home-assistant.md";
+const PI_HOLE: &str = "docs/recipes/pi-hole.md";
+const SHARED_IP: &str = "docs/recipes/shared-ip.md";
+const TRAEFIK: &str = "docs/recipes/traefik.md";
 const TROUBLESHOOTING: &str = "docs/troubleshooting.md";
 
 /// Declares a constant for each documentation code block that a test runs.
@@ -52,18 +61,18 @@ taken! {
     INSTALL_OVERLAY: INSTALL "kubectl apply --server-side -k .",
     VIEWERS_ROLE: OPERATIONS "create clusterrolebinding announcer-viewers",
     OPERATORS_ROLE: OPERATIONS "create clusterrolebinding announcer-operators",
-    REMOVE_OPERATORS_ROLE: OPERATIONS "clusterrole/announcer-operator",
+    REMOVE_OPERATORS_ROLE: UNINSTALL "clusterrole/announcer-operator",
     ARGO_HEALTH: GITOPS "health.lua",
     SCRAPE_CONFIG: MONITORING "scrape_configs",
     OPEN_DASHBOARD: DASHBOARD "kubectl announcer ui",
     CHANGE_KEY: OPERATIONS "set_key",
-    CLEAN_NODES: OPERATIONS "kubectl announcer cleanup",
-    CLEANUP_OVERLAY: OPERATIONS "<this repository>/deploy/cleanup",
-    REMOVE_OVERLAY: OPERATIONS "kubectl apply -k announcer-cleanup",
-    REMOVE_RELEASE: OPERATIONS "$release/cleanup.yaml",
+    CLEAN_NODES: UNINSTALL "kubectl announcer cleanup",
+    CLEANUP_OVERLAY: UNINSTALL "<this repository>/deploy/cleanup",
+    REMOVE_OVERLAY: UNINSTALL "kubectl apply -k announcer-cleanup",
+    REMOVE_RELEASE: UNINSTALL "$release/cleanup.yaml",
     BGP_PASSWORD: BGP "create secret",
-    NODE_BIRD: BGP "protocol bgp upstream",
-    NODE_FRR: BGP "route-map services",
+    NODE_BIRD: ROUTING_DAEMON "protocol bgp upstream",
+    NODE_FRR: ROUTING_DAEMON "route-map services",
     ROUTER_FRR: BGP "bgp listen range",
     ROUTER_BIRD: BGP "protocol bgp nodes",
     CHART_NAMESPACE: CHART "labels:\n",
@@ -87,6 +96,12 @@ taken! {
     ON_A_NODE: TROUBLESHOOTING "nsenter",
     WATCH_PACKETS: TROUBLESHOOTING "announcer monitor",
     REPORT: TROUBLESHOOTING "announcer report",
+    QUICK_UNINSTALL: README "kubectl announcer cleanup",
+    PI_HOLE_OBJECTS: PI_HOLE "kind: Service",
+    TRAEFIK_VALUES: TRAEFIK "topologySpreadConstraints",
+    MULTUS_NETWORK: HOME_ASSISTANT "NetworkAttachmentDefinition",
+    HOME_ASSISTANT_OBJECTS: HOME_ASSISTANT "kind: Service",
+    SHARED_IP_OBJECTS: SHARED_IP "kind: Service",
 }
 
 /// The documentation code blocks that no test runs, each with the reason.
@@ -103,10 +118,23 @@ pub(crate) const NOT_RUN: &[(Place, &str)] = &[
     (Place(PROXMOX, "/qemu/101/"), "needs Proxmox VE"),
     (Place(PROXMOX, "openstack port set"), "needs OpenStack"),
     (Place(BGP, "/routing/bgp/"), "needs MikroTik's RouterOS"),
-    (Place(BGP, "BGPInstanceConfig"), "needs talosctl"),
+    (Place(ROUTING_DAEMON, "BGPInstanceConfig"), "needs talosctl"),
     (Place(TALOS, "inlineManifests"), "needs talosctl"),
     (Place(TALOS, "LinkAliasConfig"), "needs talosctl"),
     (Place(TALOS, "NetworkRuleConfig"), "needs talosctl"),
+    (Place(TALOS_FLUX, "cni: {name: none}"), "needs talosctl"),
+    (Place(TALOS_FLUX, "KubeProxyConfig"), "needs talosctl"),
+    (Place(TALOS_FLUX, "talosctl bootstrap"), "needs Talos"),
+    (Place(TALOS_FLUX, "helm install cilium"), "needs Talos and Cilium's images"),
+    (Place(TALOS_FLUX, "flux bootstrap"), "needs GitHub"),
+    (Place(TALOS_FLUX, "cargo xtask deploy"), "the same command is tested from the installation guide"),
+    (Place(KIND, "kind create"), "needs Docker"),
+    (Place(KIND, "kind load"), "needs Docker"),
+    (Place(KIND, "docker run"), "needs Docker"),
+    (Place(TRAEFIK, "helm install"), "needs Traefik's chart repository"),
+    (Place(README, "FAILED"), "is output that was recorded in the demo's cluster"),
+    (Place(TROUBLESHOOTING, "FAILED"), "is output that was recorded in the demo's cluster"),
+    (Place(HEALTH, "announcer status"), "is output that was recorded in the demo's cluster"),
 ];
 
 /// The resource kinds in the documentation that tests cannot validate against an API server, each with the reason.

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::{
     Block, Terminal,
-    blocks::{ARGO_HEALTH, NOT_RUN, SCRAPE_CONFIG},
+    blocks::{ARGO_HEALTH, MULTUS_NETWORK, NOT_RUN, SCRAPE_CONFIG, TRAEFIK_VALUES},
 };
 
 /// Substrings that identify manifests that need third-party CRDs. Each is an API group, except for one path of a
@@ -32,7 +32,8 @@ pub(crate) enum Manifest {
 /// Returns every Kubernetes, kustomize or Helm document in the docs, with the path of its Markdown file. Fails on
 /// unrecognized YAML.
 pub(crate) fn all() -> anyhow::Result<Vec<(String, Manifest)>> {
-    let excluded = || NOT_RUN.iter().map(|(place, _)| place).chain(&[ARGO_HEALTH, SCRAPE_CONFIG]);
+    let excluded =
+        || NOT_RUN.iter().map(|(place, _)| place).chain(&[ARGO_HEALTH, MULTUS_NETWORK, SCRAPE_CONFIG, TRAEFIK_VALUES]);
     let mut all = Vec::new();
     for block in super::all()?.iter().filter(|block| block.is_yaml && !excluded().any(|place| place.is(block))) {
         all.extend(of(block)?.into_iter().map(|manifest| (block.page.clone(), manifest)));

@@ -85,7 +85,7 @@ enum Command {
         #[command(subcommand)]
         what: lab::Vm,
     },
-    /// Run a benchmark; docs/comparison.md explains the results
+    /// Run a benchmark; docs/internals/benchmarks.md explains the results
     Bench {
         /// Benchmark to run
         #[arg(value_enum, default_value_t = lab::Bench::Datapath)]

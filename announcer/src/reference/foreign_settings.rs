@@ -9,7 +9,7 @@ What announcer does with each Service annotation and label of Cilium, MetalLB an
 
 - **Honoured:** the setting keeps its effect. See [Annotations](annotations.md) for the values.
 - **Passthrough:** only the node's proxy can apply the setting, so the Service uses
-  [passthrough mode](../internals/forwarding-modes.md). If the Service requests `announcer.dev/forwarding: dsr`, the
+  [passthrough mode](../concepts/forwarding-modes.md). If the Service requests `announcer.dev/forwarding: dsr`, the
   setting is reported instead.
 - **Reported:** the setting has no effect. The Service gets the condition `announcer.dev/SettingsIgnored` and a warning
   Event.

@@ -97,11 +97,12 @@ fn commands_of<'t>(program: &str, text: &'t str) -> Vec<Vec<&'t str>> {
 
 /// Asserts that `P` accepts each command of `program` in the documentation. Returns the number of commands.
 pub(super) fn assert_documented_commands_parse<P: Parser>(program: &str) -> usize {
-    let directories = ["docs", "docs/getting-started", "docs/internals", "docs/guides"];
+    let directories =
+        ["docs", "docs/getting-started", "docs/concepts", "docs/guides", "docs/recipes", "docs/internals"];
     let entries = directories.iter().flat_map(|directory| fs::read_dir(repository().join(directory)).unwrap());
     let pages = entries.map(|entry| entry.unwrap().path()).filter(|path| path.extension() == Some("md".as_ref()));
     let (mut tried, mut rejected) = (0, Vec::new());
-    for page in pages.chain([repository().join("README.md")]) {
+    for page in pages.chain(["README.md", "docs/reference/explain.md"].map(|page| repository().join(page))) {
         let text = fs::read_to_string(&page).unwrap();
         for command in commands_of(program, &text).into_iter().filter(|command| !command.contains(&"…")) {
             // A bare subcommand is a mention, so its required arguments may be missing.

@@ -87,7 +87,7 @@ pub(super) fn cases() -> Vec<Case> {
     cases
 }
 
-/// Returns a configuration from docs/guides/bgp.md, adapted to the lab's addresses and AS numbers.
+/// Returns a configuration from the BGP guides, adapted to the lab's addresses and AS numbers.
 fn from_page(place: Place) -> anyhow::Result<String> {
     let text = place.text()?.replace("192.168.1.0/24", "10.25.150.0/24").replace("192.168.1.1", &ROUTER.to_string());
     Ok(text.replace("64512", &ROUTER_AS.to_string()).replace("64513", &NODES_AS.to_string()))

@@ -5,7 +5,7 @@ use anyhow::{Context as _, Result, ensure};
 use super::text_files;
 use crate::workspace::Workspace;
 
-const PAGE: &str = "docs/threat-model.md";
+const PAGE: &str = "docs/internals/threat-model.md";
 
 /// Looks for each named test in the Rust sources, as a function or as the name of a case.
 ///

@@ -133,6 +133,7 @@ pub(crate) fn run(workspace: &Workspace, needs: &[Need]) -> Result<()> {
         changed |= unpacked::WIRESHARK.ensure(workspace, &mut apt)?;
         changed |= unpacked::CHROMIUM.ensure(workspace, &mut apt)?;
         changed |= unpacked::FIREWALLD.ensure(workspace, &mut apt)?;
+        changed |= unpacked::CONTAINERD.ensure(workspace, &mut apt)?;
         changed |= unpacked::LUA.ensure(workspace, &mut apt)?;
         changed |= kube::definitions::ensure(workspace, &mut apt)?;
         changed |= kube::ensure_ecosystem(workspace, &mut apt)?;

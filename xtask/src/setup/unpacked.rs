@@ -108,7 +108,7 @@ pub(crate) const LOAD: Unpacked = Unpacked {
     about: "iperf3, wrk and nginx",
 };
 
-/// The container runtime for the kubelets.
+/// The container runtime for the kubelets, and the CNI plugins, which the Multus recipe also needs.
 pub(crate) const CONTAINERD: Unpacked = Unpacked {
     name: "containerd",
     packages: &["containerd", "containernetworking-plugins"],

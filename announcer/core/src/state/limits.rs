@@ -1,7 +1,7 @@
 //! How much of the resources that all Services share one Service, one namespace and the cluster may use.
 //!
 //! The limits are the same on every node, so a node that joins cannot change which Services are admitted.
-//! `docs/limits.md` lists them for users.
+//! `docs/reference/limits.md` lists them for users.
 
 use std::fmt;
 

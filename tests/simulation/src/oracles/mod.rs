@@ -1,5 +1,5 @@
-//! The oracles: checks of the invariants that must hold in every simulation run. `docs/internals/failover.md` states the
-//! same time limits and exceptions for users.
+//! The oracles: checks of the invariants that must hold in every simulation run. `docs/internals/failover.md` states
+//! the same time limits and exceptions for users.
 //!
 //! Whether an invariant applies is decided from the injected faults and the simulated cluster, never from an agent's
 //! own view.
