@@ -2,6 +2,7 @@
 
 mod actions;
 mod language;
+mod length;
 pub(crate) mod links;
 mod named_tests;
 mod paths;
@@ -32,8 +33,9 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
 
 /// Runs every check, even if an earlier one fails.
 pub(crate) fn checks(workspace: &Workspace) -> Tally {
-    let checks: [fn(&Workspace) -> Result<()>; 10] = [
+    let checks: [fn(&Workspace) -> Result<()>; 11] = [
         language::check,
+        length::check,
         links::check,
         actions::check,
         named_tests::check,
