@@ -31,9 +31,11 @@ pub(crate) fn build(workspace: &Workspace) -> Result<()> {
     }
     // mdbook-mermaid writes its scripts next to book.toml and edits that file, so it gets a copy.
     let (config, site) = (workspace.root().join("target/book-config"), workspace.root().join("target/book"));
-    fs::create_dir_all(&config).with_context(|| format!("cannot create {}", config.display()))?;
-    fs::copy(workspace.root().join("docs/book.toml"), config.join("book.toml"))
-        .context("cannot copy docs/book.toml")?;
+    fs::create_dir_all(config.join("theme")).with_context(|| format!("cannot create {}", config.display()))?;
+    for (from, to) in [("book.toml", "book.toml"), ("site.css", "site.css"), ("images/logo.svg", "theme/favicon.svg")] {
+        fs::copy(workspace.root().join("docs").join(from), config.join(to))
+            .with_context(|| format!("cannot copy docs/{from}"))?;
+    }
     progress::step("installing the diagram scripts", command("mdbook-mermaid").arg("install").arg(&config))?;
     let mut mdbook = command("mdbook");
     mdbook.arg("build").arg(&config).arg("--dest-dir").arg(&site);
