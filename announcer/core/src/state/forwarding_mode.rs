@@ -87,12 +87,13 @@ impl ForwardingSettings {
     pub(crate) fn passthrough_remedy(self, service: Option<&ObjectName>) -> String {
         let allow = if self.is_enforced { "disable --enforce-forwarding and " } else { "" };
         let annotation = format!("{}=passthrough", names::FORWARDING_ANNOTATION);
-        match service {
+        let action = match service {
             Some(ObjectName { namespace, name }) => {
-                format!("{allow}run `kubectl -n {namespace} annotate --overwrite service {name} {annotation}`")
+                format!("run `kubectl -n {namespace} annotate --overwrite service {name} {annotation}`")
             }
-            None => format!("{allow}annotate the Service with {annotation}"),
-        }
+            None => format!("annotate the Service with {annotation}"),
+        };
+        format!("{allow}{action} (needs kube-proxy or Cilium; may hide the client's source IP)")
     }
 
     /// Returns why all ports of `service` are in passthrough mode, or `None` if the Service is in `dsr` mode.
