@@ -91,7 +91,7 @@ pub(super) fn add_findings(state: &ClusterState, now: Moment, findings: &mut Fin
                 && waiting.iter().any(|service| may_use(*service, (name.as_str(), pool), family))
             {
                 let message = format!(
-                    "all {total} {family} addresses of the pool are in use; add a range to the pool's spec.blocks"
+                    "the pool has no free {family} address ({total} in use); add a range to the pool's spec.blocks"
                 );
                 add(ProblemKind::PoolExhausted, &message);
             }
