@@ -227,7 +227,9 @@ impl<'a> Chain<'a> {
         let addresses = self.addresses(service);
         let impacts = diagnose(self.state, (name, service), &addresses, self.query.port, now);
         let failure = service_health::failure(name, &impacts);
-        if !addresses.is_empty() && failure.as_ref().is_none_or(|failure| failure.step != Step::Address) {
+        let is_refused = impacts.iter().any(|impact| impact.problem.kind == ProblemKind::AddressRefused);
+        if !addresses.is_empty() && !is_refused && failure.as_ref().is_none_or(|failure| failure.step != Step::Address)
+        {
             self.passed(Step::Address, format!("{name} has {}.", join(&addresses)));
         }
         if let Some(failure) = failure {
