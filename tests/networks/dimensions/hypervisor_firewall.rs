@@ -122,6 +122,8 @@ impl Hypervisor {
         host.ip(&["link set vm master br0 up".to_owned(), "link set lan master br0 up".to_owned()])?;
         host.sysctl("bridge/bridge-nf-call-iptables", "1")?;
         host.sysctl("bridge/bridge-nf-call-ip6tables", "1")?;
+        // Otherwise, conntrack misses requests with a priority tag, and their replies are invalid in both modes.
+        host.sysctl("bridge/bridge-nf-filter-vlan-tagged", "1")?;
         Ok(Self(host))
     }
 
