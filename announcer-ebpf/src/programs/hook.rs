@@ -179,7 +179,7 @@ global_functions! {
     /// Handles a non-initial IP fragment; see [`fragments::later_fragment`].
     fn later_fragment(packet: *mut PacketContext) =
         fragments::later_fragment as announcer_xdp_later_fragment, announcer_tc_later_fragment;
-    /// Decides what to do with a packet that has no local flow entry; see [`flow_miss::packet`].
+    /// Prepares the search for a packet that has no local flow entry; see [`flow_miss::packet`].
     fn flow_miss(packet: *mut PacketContext, service: *const ServiceEntry) =
         flow_miss::packet as announcer_xdp_flow_miss, announcer_tc_flow_miss;
     /// Delivers the packet to the selected local pod; see [`rewrite::deliver`].

@@ -8,7 +8,7 @@ use announcer_ebpf::{
     conntrack::Segment,
     hash::hash_flow,
     packet::{Frame, MAX_PART, ethernet, icmp, ip, ipv4, ipv6, transport},
-    steering::{OwnerSummary, Packet, PacketKind, Route},
+    steering::{Bindings, OwnerSummary, Packet, PacketKind, Route},
 };
 
 use super::{
@@ -90,6 +90,10 @@ pub(crate) struct PacketContext {
     /// The client port that the pod (`endpoint`) saw for the client's previous connection to the VIP. It is set only if
     /// the new connection reuses that connection's source port, and is otherwise 0.
     pub(super) reopened_port: u16,
+    /// The result of [`Self::steered`] at the flow miss. It is set only for [`next::SEARCH`].
+    pub(super) missed: Packet,
+    /// The client's bindings to local pods. They are set only for [`next::SEARCH`].
+    pub(super) bindings: Bindings,
     /// Scratch space for selecting the node that gets the packet. It is stored here because it does not fit on the BPF
     /// stack.
     pub(super) owners: OwnerSummary,
@@ -114,8 +118,10 @@ pub(super) mod next {
     pub(in crate::programs) const SELECT_NODE: u32 = 65;
     /// Slow path step on the backend node: look up the flow in the flow table.
     pub(in crate::programs) const FIND_FLOW: u32 = 66;
-    /// Slow path step on the backend node: decide what to do with a packet that has no flow entry.
+    /// Slow path step on the backend node: look up the bindings of a packet that has no flow entry.
     pub(in crate::programs) const FLOW_MISS: u32 = 67;
+    /// Slow path step on the backend node: continue or end the search for the packet's flow.
+    pub(in crate::programs) const SEARCH: u32 = 79;
     /// Slow path step on the backend node: select a pod for a new flow.
     pub(in crate::programs) const SELECT_ENDPOINT: u32 = 68;
     /// Slow path step on the backend node: find a client port that the selected pod does not already use with this
@@ -171,6 +177,8 @@ impl PacketContext {
             tcp_sequence: 0,
             taken_port: 0,
             reopened_port: 0,
+            missed: Packet { kind: PacketKind::Syn, hash: 0, route: Route::DIRECT, sender: NO_NODE },
+            bindings: Bindings::default(),
             owners: OwnerSummary::default(),
         }
     }

@@ -15,7 +15,7 @@ use crate::programs::{
     packet_context::{FROM_PEER, PacketContext, next, row_hash},
 };
 
-/// Decides what to do with a packet whose flow is not in this node's flow table.
+/// Gathers the inputs of [`announcer_search`] for a packet whose flow is not in this node's flow table.
 #[inline(always)]
 pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
     let Some(tables) = tables() else { return Outcome::Expired as u32 };
@@ -37,7 +37,7 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *con
         return next::SELECT_NODE;
     }
     packet.hash = row_hash(tables.cast(), service, &packet.flow);
-    let bindings = Bindings {
+    packet.bindings = Bindings {
         is_tentative: packet.tentative != 0,
         // A SYN that is retrying with another port has already been accepted here.
         affinity: match packet.taken_port {
@@ -45,9 +45,25 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *con
             _ => Affinity::Firm,
         },
     };
-    let (steered, now) = (packet.steered(), packet.now);
-    // SAFETY: callers pass a valid map value, and null was ruled out above.
-    match steering::on_flow_miss(&SteeringMaps::new(tables, packet), unsafe { &*service }, &steered, bindings, now) {
+    packet.missed = packet.steered();
+    next::SEARCH
+}
+
+/// Accepts, forwards, rejects or drops a packet after a flow miss.
+///
+/// This is a BPF global function that reads its inputs from the context. If it computed them, the verifier would check
+/// the decision again for each combination of their values.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(super) extern "C" fn announcer_search(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
+    let Some(tables) = tables() else { return Outcome::Expired as u32 };
+    if packet.is_null() || service.is_null() {
+        return Outcome::DropMalformed as u32;
+    }
+    // SAFETY: callers pass valid map values, and null was ruled out above.
+    let (packet, service) = unsafe { (&mut *packet, &*service) };
+    let PacketContext { missed, bindings, now, .. } = *packet;
+    match steering::on_flow_miss(&SteeringMaps::new(tables, packet), service, &missed, bindings, now) {
         MissAction::Accept { is_provisional } => {
             packet.provisional = is_provisional.into();
             if bindings.is_tentative {
@@ -55,7 +71,7 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *con
             }
             // If the flow of a segment was only evicted from the table, the pod knows the connection and it continues.
             // Otherwise, the pod resets it.
-            let is_unknown = steered.kind == PacketKind::Segment;
+            let is_unknown = missed.kind == PacketKind::Segment;
             packet.outcome = if is_unknown { Outcome::DeliveredUnknown } else { Outcome::DeliveredNew } as u16;
             next::SELECT_ENDPOINT
         }

@@ -174,6 +174,9 @@ fn service_packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const 
             }
             next = hook.flow_miss(packet, service);
         }
+        if next == next::SEARCH {
+            next = flow_miss::announcer_search(packet, service);
+        }
         if next != next::SELECT_NODE && next != next::FIND_FLOW {
             break;
         }
