@@ -9,14 +9,14 @@ use aya::{EbpfLoader, programs::Program};
 
 use crate::runner::Scope;
 
-pub const NAME: &str = "all BPF programs use at most 30% of verifier instruction limit";
+pub const NAME: &str = "all BPF programs use at most a quarter of verifier instruction limit";
 
 /// Environment variable with the path of a BPF object to use instead of the embedded one. It avoids a full rebuild
 /// during development.
 pub const OBJECT: &str = "ANNOUNCER_OBJECT";
 
 /// Maximum number of instructions that the verifier may process for one program.
-const BOUND: u32 = 300_000;
+const BOUND: u32 = 250_000;
 
 /// Loads every program in the BPF object, and checks that the number of instructions that the verifier processes for
 /// each stays within the limit.
