@@ -1,7 +1,9 @@
 //! Tests the commands and manifests in the user documentation.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Context, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{
     cluster::Cluster,
@@ -32,13 +34,23 @@ fn terminal(scope: &mut Scope) -> anyhow::Result<Terminal> {
 fn accepted(scope: &mut Scope) -> anyhow::Result<()> {
     let terminal = terminal(scope)?;
     let (mut applied, mut sources) = (0, 0);
+    let mut objects_by_page = BTreeMap::<String, Vec<Value>>::new();
     for (page, manifest) in manifests::all()? {
         let which = || format!("{page}: {manifest:?}");
         sources += check_sources(&manifest).with_context(which)?;
         if !manifest.needs_third_party_crds() && !matches!(manifest, Manifest::Values(_)) {
-            manifest.dry_run(&terminal).with_context(which)?;
+            if let Manifest::Object(object) = &manifest {
+                objects_by_page.entry(page.clone()).or_default().push(object.clone());
+            } else {
+                manifest.dry_run(&terminal).with_context(which)?;
+            }
             applied += 1;
         }
+    }
+    for (page, items) in objects_by_page {
+        Manifest::Object(json!({"apiVersion": "v1", "kind": "List", "items": items}))
+            .dry_run(&terminal)
+            .context(page)?;
     }
     ensure!(applied >= 20 && sources >= 10, "checked only {applied} manifests and {sources} source references");
     Ok(())
