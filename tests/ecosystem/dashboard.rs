@@ -3,7 +3,7 @@
 use std::{net::Ipv4Addr, path::Path, time::Duration};
 
 use anyhow::{Context, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::browser::Browser;
 use crate::{
@@ -91,6 +91,11 @@ fn serve_home_cluster(cluster: &Cluster) -> anyhow::Result<Vec<Ipv4Addr>> {
     services.map(address).collect()
 }
 
+fn failover_records(cluster: &Cluster, vips: &[Ipv4Addr]) -> anyhow::Result<Value> {
+    let record = |lease: Value| lease["metadata"]["annotations"]["announcer.dev/failover"].clone();
+    vips.iter().map(|vip| Ok(cluster.lease(*vip)?.map(record))).collect()
+}
+
 fn ensure_fits_terminal(plugin: &Plugin) -> anyhow::Result<()> {
     for command in ["services", "vips", "top"] {
         let text = String::from_utf8(plugin.command(&[command])?.env("COLUMNS", "80").output()?.stdout)?;
@@ -124,7 +129,10 @@ fn healthy(scope: &mut Scope) -> anyhow::Result<()> {
     }
     let failed = cluster.leader(vips[0])?;
     cluster.power_off(&failed, Carrier::Kept)?;
-    wait_for("the VIP fails over", Duration::from_secs(30), || Ok(cluster.leader(vips[0])? != failed))?;
+    wait_for("all VIPs fail over", Duration::from_secs(30), || {
+        vips.iter().try_fold(true, |have_moved, vip| Ok(have_moved && cluster.leader(*vip)? != failed))
+    })?;
+    let recorded = failover_records(&cluster, &vips)?;
     cluster.power_on(&failed)?;
     cluster.wait_agents()?;
     // Deleting the Events has the same effect as their expiry.
@@ -135,6 +143,8 @@ fn healthy(scope: &mut Scope) -> anyhow::Result<()> {
     ensure_fits_terminal(&plugin)?;
     let (_ui, mut browser) = open(scope, &cluster, &plugin)?;
     browser.wait("[data-overall=healthy]", "")?;
+    let kept = failover_records(&cluster, &vips)?;
+    ensure!(kept == recorded, "rebalancing after the reboot replaced {recorded} with {kept}");
     let row = ".selected [data-service='media/jellyfin'][data-health=healthy]";
     browser.wait(row, &vips[0].to_string())?;
     browser.wait(&format!("{row} .leader"), &cluster.leader(vips[0])?)?;

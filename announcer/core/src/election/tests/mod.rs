@@ -494,3 +494,12 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn recovered_node_rebalances_only_once_leader_reaches_it() {
+    let mut state = state(2, &[Some(0); 6], at(NOW));
+    let moves = |state: &ClusterState| successors(state, 2).values().flatten().count();
+    assert!(moves(&state) > 0);
+    state.membership.heartbeats_mut().get_mut(&node(0)).unwrap().report.reachability.suspects.insert(node(1));
+    assert_eq!(moves(&state), 0);
+}
