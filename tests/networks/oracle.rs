@@ -140,7 +140,10 @@ impl TwinTest<'_> {
         let addresses: Vec<_> = pairs.iter().flat_map(|pair| [pair.service, pair.twin]).collect();
         let mut deadlines = vec![Instant::now() + REPORT_TIMEOUT; pairs.len()];
         loop {
-            let trials = traffic.try_all(client, &addresses)?;
+            // A path MTU that earlier traffic has discovered would hide a fault.
+            client.text("ip -4 route flush cache")?;
+            client.text("ip -6 route flush cache")?;
+            let trials = traffic.try_all(client, &addresses);
             let (mut working, mut is_settled) = (Vec::new(), true);
             for ((pair, [service, twin]), deadline) in pairs.iter().zip(trials.as_chunks::<2>().0).zip(&mut deadlines) {
                 let result = format!("{traffic:?} to {}: {service}; to its twin: {twin}", pair.name);
@@ -257,7 +260,7 @@ fn keep_sending(
     let turns = working.iter().flat_map(|(traffic, pairs)| pairs.iter().map(move |pair| (traffic, pair))).cycle();
     for (traffic, pair) in turns.take_while(|_| finished.recv_timeout(TRIAL_INTERVAL) == Err(RecvTimeoutError::Timeout))
     {
-        if let [service, twin] = traffic.try_all(client, &[pair.service, pair.twin])?.as_slice() {
+        if let [service, twin] = traffic.try_all(client, &[pair.service, pair.twin]).as_slice() {
             let name = pair.name;
             ensure!(
                 service.works() || !twin.works(),

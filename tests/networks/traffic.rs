@@ -57,11 +57,8 @@ impl Traffic {
     ];
 
     /// Runs concurrent flows to each address.
-    pub(super) fn try_all(self, client: &Namespace, addresses: &[IpAddr]) -> anyhow::Result<Vec<Trial>> {
-        // A path MTU that earlier traffic has discovered would hide a fault.
-        client.text("ip -4 route flush cache")?;
-        client.text("ip -6 route flush cache")?;
-        Ok(client.run(|| concurrently(addresses, |to| Trial::of(concurrently(0..FLOWS, |_| self.flow(*to))))))
+    pub(super) fn try_all(self, client: &Namespace, addresses: &[IpAddr]) -> Vec<Trial> {
+        client.run(|| concurrently(addresses, |to| Trial::of(concurrently(0..FLOWS, |_| self.flow(*to)))))
     }
 
     fn flow(self, to: IpAddr) -> anyhow::Result<()> {
