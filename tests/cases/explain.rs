@@ -256,7 +256,7 @@ fn faults(scope: &mut Scope) -> anyhow::Result<()> {
         cluster.api().apply(&slice)?;
         expect(cluster, observer, &[&at_80], BROKEN, &format!("pods/ConnectionRefused {on} WrongTargetPort"))?;
         if on == third {
-            expect(cluster, observer, &[&format!("{vip}:53")], BROKEN, "connection/ConnectionRefused 53")?;
+            expect(cluster, observer, &[&format!("{vip}:53")], BROKEN, "pods/ConnectionRefused 53")?;
         }
     }
     // A node cannot reach its own pods over the LAN, so another node opens the connections.
@@ -293,6 +293,11 @@ fn faults(scope: &mut Scope) -> anyhow::Result<()> {
     let at_443 = format!("{vip}:443");
     expect(cluster, observer, &[&at_443], INCONCLUSIVE, "connection/UntestableProtocol")?;
     let took = traces_synthetic_packets(cluster, leader, &at_443)?;
+    // The port lacks `protocol: UDP`.
+    http3["spec"]["ports"] = [usual["spec"]["ports"][0].clone()].into();
+    cluster.api().apply(&http3)?;
+    let from = client_address(9).to_string();
+    expect(cluster, observer, &[&at_80, "--from", &from], INCONCLUSIVE, "client/NoClientTraffic protocol:")?;
     cluster.api().apply(&usual)?;
 
     // A host firewall blocks the pods.

@@ -9,10 +9,14 @@ use std::{
 };
 
 use announcer_core::{
-    explain::{backends::MAX_PODS_PER_NODE, connections::ConnectResult},
-    state::Mac,
+    explain::{
+        backends::MAX_PODS_PER_NODE,
+        connections::{ConnectResult, LATE_REPLY},
+    },
+    state::{Mac, Protocol},
 };
 use serde::{Deserialize, Serialize};
+use socket2::{Domain, Socket, Type};
 
 use crate::l2::client_probe::{self, Interface, Request};
 
@@ -31,8 +35,9 @@ pub enum Probe {
     Answers { interface: String, address: IpAddr, size: usize },
     /// Open test connections to a VIP through the MAC address `leader`.
     Connect { interface: String, source: IpAddr, to: (IpAddr, u16, Request), leader: Mac, source_ports: BTreeSet<u16> },
-    /// Open a TCP connection to each of these local pods.
-    Pods(Vec<SocketAddr>),
+    /// Open a TCP connection, or send an empty UDP datagram, to each of these local pods. `source` is the node's IP on
+    /// the LAN, so that a reply needs the pod's route to that network.
+    Pods { pods: Vec<SocketAddr>, protocol: Protocol, source: Option<IpAddr> },
 }
 
 /// The result of a [`Probe`].
@@ -63,9 +68,10 @@ impl Probe {
                 client_probe::connect((&named(&interface)?, source), to, leader, &source_ports)
                     .map(ProbeResult::Replies)
             }
-            Self::Pods(pods) => Ok(ProbeResult::Pods(thread::scope(|scope| {
+            Self::Pods { pods, protocol, source } => Ok(ProbeResult::Pods(thread::scope(|scope| {
                 let pods = pods.into_iter().take(MAX_PODS_PER_NODE);
-                let threads: Vec<_> = pods.map(|pod| scope.spawn(move || Some((pod, connect(pod)?)))).collect();
+                let threads: Vec<_> =
+                    pods.map(|pod| scope.spawn(move || Some((pod, connect(pod, protocol, source)?)))).collect();
                 threads.into_iter().filter_map(|thread| thread.join().ok()?).collect()
             }))),
         }
@@ -77,16 +83,37 @@ fn named(name: &str) -> io::Result<Interface> {
     found.ok_or_else(|| io::Error::other(format!("interface {name} does not exist")))
 }
 
-fn connect(pod: SocketAddr) -> Option<ConnectResult> {
+fn connect(pod: SocketAddr, protocol: Protocol, source: Option<IpAddr>) -> Option<ConnectResult> {
     if has_no_route(pod.ip()) {
         return Some(ConnectResult::NoRoute);
     }
-    match TcpStream::connect_timeout(&pod, CONNECT_TIMEOUT).map_err(|error| error.kind()) {
-        Ok(stream) if is_ignored(&stream) => Some(ConnectResult::Ignored),
-        Ok(_) => Some(ConnectResult::Accepted),
+    let attempt = || -> io::Result<ConnectResult> {
+        let kind = if protocol == Protocol::Tcp { Type::STREAM } else { Type::DGRAM };
+        let socket = Socket::new(Domain::for_address(pod), kind, None)?;
+        if let Some(source) = source {
+            socket.bind(&SocketAddr::new(source, 0).into())?;
+        }
+        socket.connect_timeout(&pod.into(), CONNECT_TIMEOUT)?;
+        if protocol != Protocol::Tcp {
+            return send_datagram(&socket.into());
+        }
+        Ok(if is_ignored(&socket.into()) { ConnectResult::Ignored } else { ConnectResult::Accepted })
+    };
+    match attempt().map_err(|error| error.kind()) {
+        Ok(result) => Some(result),
         Err(ErrorKind::ConnectionRefused) => Some(ConnectResult::Refused),
         Err(ErrorKind::TimedOut | ErrorKind::HostUnreachable) => Some(ConnectResult::TimedOut),
         Err(_) => None,
+    }
+}
+
+/// Sends an empty datagram, which counts as accepted unless the pod's kernel returns an ICMP error (RFC 1122 section
+/// 4.1.3.1).
+fn send_datagram(socket: &UdpSocket) -> io::Result<ConnectResult> {
+    socket.set_read_timeout(Some(LATE_REPLY))?;
+    match socket.send(&[]).and_then(|_| socket.recv(&mut [0])) {
+        Err(error) if error.kind() != ErrorKind::WouldBlock => Err(error),
+        _ => Ok(ConnectResult::Accepted),
     }
 }
 
@@ -112,4 +139,19 @@ pub(super) fn has_no_route(address: IpAddr) -> bool {
             | ErrorKind::HostUnreachable
             | ErrorKind::NetworkUnreachable)
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn datagram_is_refused_only_by_closed_port() {
+        let server = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let open = server.local_addr().unwrap();
+        let closed = SocketAddr::from(([127, 0, 0, 2], open.port()));
+        let results = [open, closed].map(|pod| connect(pod, Protocol::Udp, Some(Ipv4Addr::new(127, 0, 0, 3).into())));
+        assert_eq!(results, [Some(ConnectResult::Accepted), Some(ConnectResult::Refused)]);
+        assert_eq!(server.recv_from(&mut []).unwrap().1.ip(), Ipv4Addr::new(127, 0, 0, 3));
+    }
 }

@@ -28,14 +28,14 @@ pub struct NodeProbe {
 /// The observations of the leader and the backend nodes, by node name.
 pub type NodeProbes = BTreeMap<String, NodeProbe>;
 
-/// Returns the leader and the backend nodes that run announcer, each with the TCP endpoints to connect to.
+/// Returns the leader and the backend nodes that run announcer, each with the endpoints to probe.
 #[must_use]
 pub fn to_probe(state: &ClusterState, path: &Path) -> BTreeMap<String, Vec<SocketAddr>> {
     let mut nodes = BTreeMap::from([(path.leader.clone(), Vec::new())]);
     for (endpoint, address) in path.endpoints(state) {
         let Some(node) = endpoint.agent_node else { continue };
         let pods = nodes.entry(node.to_owned()).or_default();
-        if path.port.protocol == Protocol::Tcp && pods.len() < MAX_PODS_PER_NODE {
+        if matches!(path.port.protocol, Protocol::Tcp | Protocol::Udp) && pods.len() < MAX_PODS_PER_NODE {
             pods.extend(address);
         }
     }
@@ -121,7 +121,8 @@ pub fn pods(path: &Path, probes: &NodeProbes) -> Option<Check> {
     }
     let nodes: BTreeSet<&String> = all().map(|(node, ..)| node).collect();
     let text = cause!(LocalPodsConnected, "The pods on {} accept connections from their own node.", join(&nodes));
-    (!nodes.is_empty()).then(|| Check::passed(Step::Pods, text))
+    // A datagram that was not refused may have been dropped.
+    (path.port.protocol == Protocol::Tcp && !nodes.is_empty()).then(|| Check::passed(Step::Pods, text))
 }
 
 /// Describes a refused connection. `who` is the pod, as far as it is known.

@@ -78,10 +78,16 @@ pub fn of_client(state: &ClusterState, path: &Path, client: IpAddr, all: &Observ
         return Check::passed(Step::Client, text);
     }
     let link = link_of(state, leader, *vip).filter(|_| !path.is_routed);
+    let [first, second] = lost_requests(state, path, client);
+    let ranked = if path.has_unexposed_udp {
+        [Hypothesis::OtherFlow, first, second]
+    } else {
+        [first, second, Hypothesis::OtherFlow]
+    };
     let text = symptom!(
         NoClientTraffic,
         Place { path, node: leader, client: Some(client), pod: None },
-        lost_requests(state, path, client).into_iter().chain([Hypothesis::OtherFlow]),
+        ranked,
         "No node has seen a TCP connection from {client} to {to} in the last {age} s. If the client has not tried, \
          connect from it and repeat this command.{}",
         join(link.map(|link| format!(" {leader} announces the IP with MAC address {}.", link.mac)))

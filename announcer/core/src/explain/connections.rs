@@ -183,17 +183,23 @@ pub fn judge(
                      {node}, which runs pods of {service}."
                 ),
                 Some(progress) => {
-                    let direct = probes.get(node).into_iter().flat_map(|probe| probe.pods.iter().flatten());
-                    let mut silent = direct.filter(|(_, result)| *result == ConnectResult::TimedOut);
-                    match silent.find(|(pod, _)| *target == Target::Pod(*pod)) {
-                        Some((pod, _)) if progress == Progress::Delivered => backends::unresponsive(place(node), *pod),
-                        _ => stalled(
-                            state,
-                            place(node),
-                            observed,
-                            progress,
-                            answered().any(|(_, other)| node_of(state, path, other) != node),
-                        ),
+                    let mut direct = probes.get(node).into_iter().flat_map(|probe| probe.pods.iter().flatten());
+                    match direct.find(|(pod, _)| *target == Target::Pod(*pod)) {
+                        Some((pod, ConnectResult::TimedOut)) if progress == Progress::Delivered => {
+                            backends::unresponsive(place(node), *pod)
+                        }
+                        direct => {
+                            // A pod that answers its own node has a route to the nodes' network.
+                            let has_route = direct.is_some() && path.port.protocol == Protocol::Tcp;
+                            let works_elsewhere = answered().any(|(_, other)| node_of(state, path, other) != node);
+                            stalled(
+                                state,
+                                place(node),
+                                observed,
+                                progress,
+                                works_elsewhere || has_route && !path.has_policy(),
+                            )
+                        }
                     }
                 }
             },

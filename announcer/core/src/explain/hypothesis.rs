@@ -273,6 +273,10 @@ impl Hypothesis {
                 "A firewall on {client}, or in front of it, drops the replies.",
                 "Its connections fail whichever node serves them, and other clients work."
             ),
+            Self::OtherFlow if path.has_unexposed_udp => pair!(
+                "The client uses UDP. The pods seem to listen for it, but the Service has no port with `protocol: UDP`.",
+                "`kubectl announcer monitor {vip}` shows rejected datagrams."
+            ),
             Self::OtherFlow => pair!(
                 "The client uses UDP or another port, which the Service may lack, or a router translates its IP.",
                 "`kubectl announcer monitor {vip}` shows another protocol, port or source while the client connects."

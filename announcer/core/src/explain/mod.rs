@@ -116,6 +116,8 @@ pub struct Path {
     pub serving_nodes: BTreeSet<String>,
     /// Whether the pods have accepted the nodes' test connections.
     pub accepts_nodes: bool,
+    /// Whether the Service has no UDP port, although the pods do not refuse datagrams to this port's target.
+    pub has_unexposed_udp: bool,
 }
 
 impl Path {
@@ -266,6 +268,7 @@ impl<'a> Chain<'a> {
                 network_policies: Vec::new(),
                 serving_nodes: BTreeSet::new(),
                 accepts_nodes: false,
+                has_unexposed_udp: false,
                 pods: Arc::clone(&pods),
             };
             paths.extend(ports.iter().map(path));

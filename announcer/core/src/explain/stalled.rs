@@ -11,14 +11,14 @@ use crate::{
     state::{ClusterState, Progress, Protocol, Service},
 };
 
-/// Describes a connection that stalled in state `progress` on the node of `place`. `works_elsewhere` means that
-/// another node serves the same client, which points to a cause on this node.
+/// Describes a connection that stalled in state `progress` on the node of `place`. `suspects_node` means that
+/// evidence points to a cause on this node, as when another node serves the same client.
 pub(super) fn stalled(
     state: &ClusterState,
     place: Place<'_>,
     observed: &Observation,
     progress: Progress,
-    works_elsewhere: bool,
+    suspects_node: bool,
 ) -> Message {
     let Place { path, node, .. } = place;
     let Path { vip, service, .. } = path;
@@ -70,7 +70,7 @@ pub(super) fn stalled(
             (Hypothesis::NetworkPolicy, Hypothesis::PodRoute, Hypothesis::ForwardingBlocked);
         // A wrong route would affect the client's whole subnet.
         let is_filtered = path.accepts_nodes && place.client.is_some_and(|client| is_on_link(state, path, client));
-        let ranked = match (path.port.protocol, works_elsewhere, path.has_policy() || is_filtered) {
+        let ranked = match (path.port.protocol, suspects_node, path.has_policy() || is_filtered) {
             (Protocol::Tcp, true, _) => [on_node, in_pod, policy],
             (Protocol::Tcp, false, true) => [policy, in_pod, on_node],
             (Protocol::Tcp, false, false) => [in_pod, on_node, policy],
@@ -96,7 +96,7 @@ pub(super) fn stalled(
     let ranked = [
         (Hypothesis::RouterBypassed, real_client.is_some_and(is_bypassed)),
         (Hypothesis::StatefulFirewall, is_tunnelled),
-        (Hypothesis::ClientFirewall, real_client.is_some() && !works_elsewhere),
+        (Hypothesis::ClientFirewall, real_client.is_some() && !suspects_node),
         (Hypothesis::SourceFilter, true),
         (Hypothesis::ReplyRoute, true),
     ];

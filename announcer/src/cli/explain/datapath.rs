@@ -87,7 +87,7 @@ impl Agents {
     /// Sends `probe` from `node`.
     pub(super) fn probe(&self, node: &str, probe: Probe) -> Result<ProbeResult, String> {
         // Only this probe cannot fail on an agent that responds.
-        let is_infallible = matches!(probe, Probe::Pods(_));
+        let is_infallible = matches!(probe, Probe::Pods { .. });
         match self.request(node, &DiagnosticRequest::Probe(probe)) {
             Ok(DiagnosticResponse::Probed(result)) => Ok(result),
             Ok(_) => Err(OTHER_VERSION.to_owned()),

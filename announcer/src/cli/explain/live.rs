@@ -4,7 +4,7 @@
 
 use std::{
     collections::BTreeSet,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     panic::resume_unwind,
     thread::{self, ScopedJoinHandle},
 };
@@ -74,9 +74,11 @@ impl LiveChecks<'_> {
             path.accepts_nodes = findings.all.last().is_some_and(|check| check.reason == Some(Reason::Connected));
             let check = match Attempt::find(&self.attempts, &path) {
                 Some(attempt) => Some(local_machine::judge(self.state, &path, attempt, observed)),
-                None => {
-                    self.client_of(&path).map(|client| client_traffic::of_client(self.state, &path, client, observed))
-                }
+                None => self.client_of(&path).map(|client| {
+                    let is_unseen = observed.values().all(|node| node.connections.is_empty());
+                    path.has_unexposed_udp = is_unseen && self.has_unexposed_udp(&path);
+                    client_traffic::of_client(self.state, &path, client, observed)
+                }),
             };
             reached.extend(check.iter().filter(|check| check.verdict == CheckResult::Passed).map(|_| path.vip));
             of_clients.push(check);
@@ -112,7 +114,7 @@ impl LiveChecks<'_> {
         let Self { state, agents, .. } = *self;
         let candidates = vantage::vantages(state, path, agents.local_node(), self.now);
         // An empty probe shows quickly whether a node can run probes at all.
-        let responds = |one: &&Vantage| agents.probe(&one.node, Probe::Pods(Vec::new())).is_ok();
+        let responds = |one: &&Vantage| self.probe_pods(path, &one.node, Vec::new(), Protocol::Tcp).is_ok();
         let mut responding = candidates.iter().take(MAX_VANTAGES).filter(responds);
         let first = responding.next();
         // A second node reaches the pods of the first.
@@ -175,10 +177,7 @@ impl LiveChecks<'_> {
     fn probe_nodes(&self, path: &Path, from: Option<&Vantage>) -> NodeProbes {
         let answers = |node: &str, is_padded| self.answers(path, &from?.node, node, is_padded);
         let probe = |node: &str, pods, is_resolved: bool| {
-            let pods = self.agents.probe(node, Probe::Pods(pods)).and_then(|result| match result {
-                ProbeResult::Pods(pods) => Ok(pods),
-                _ => Err(datapath::OTHER_VERSION.to_owned()),
-            });
+            let pods = self.probe_pods(path, node, pods, path.port.protocol);
             let small = is_resolved.then(|| answers(node, false)).flatten();
             let answers_full_size = small.filter(|small| *small).and_then(|_| answers(node, true));
             NodeProbe { pods, answers: small, answers_full_size }
@@ -190,6 +189,31 @@ impl LiveChecks<'_> {
                 .collect();
             threads.into_iter().map(joined).collect()
         })
+    }
+
+    fn probe_pods(
+        &self,
+        path: &Path,
+        node: &str,
+        pods: Vec<SocketAddr>,
+        protocol: Protocol,
+    ) -> Result<Vec<(SocketAddr, ConnectResult)>, String> {
+        let source = vantage::link_of(self.state, node, path.vip).and_then(|link| vantage::address_of(link, path.vip));
+        match self.agents.probe(node, Probe::Pods { pods, protocol, source })? {
+            ProbeResult::Pods(pods) => Ok(pods),
+            _ => Err(datapath::OTHER_VERSION.to_owned()),
+        }
+    }
+
+    /// Determines [`Path::has_unexposed_udp`] from the pods on one node.
+    fn has_unexposed_udp(&self, path: &Path) -> bool {
+        let mut ports = self.state.objects.services.get(&path.service).into_iter().flat_map(|service| &service.ports);
+        let backend = backends::to_probe(self.state, path).into_iter().find(|(_, pods)| !pods.is_empty());
+        ports.all(|port| port.protocol != Protocol::Udp)
+            && backend.is_some_and(|(node, pods)| {
+                let results = self.probe_pods(path, &node, pods, Protocol::Udp).unwrap_or_default();
+                results.iter().any(|(_, result)| *result == ConnectResult::Accepted)
+            })
     }
 
     /// Returns whether `node` answers ARP or NDP requests for its own address from the node `from`, or `None` if they
