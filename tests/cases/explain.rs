@@ -254,7 +254,7 @@ fn faults(scope: &mut Scope) -> anyhow::Result<()> {
             port["port"] = 9.into();
         }
         cluster.api().apply(&slice)?;
-        expect(cluster, observer, &[&at_80], BROKEN, &format!("pods/ConnectionRefused {on} WrongTargetPort"))?;
+        expect(cluster, observer, &[&at_80], BROKEN, &format!("pods/ConnectionRefused {on} NotListening"))?;
         if on == third {
             expect(cluster, observer, &[&format!("{vip}:53")], BROKEN, "pods/ConnectionRefused 53")?;
         }

@@ -131,7 +131,7 @@ pub(super) fn refused(place: Place<'_>, who: &str) -> super::Message {
     symptom!(
         ConnectionRefused,
         place,
-        [Hypothesis::WrongTargetPort, Hypothesis::ListensOnLoopback, Hypothesis::RejectRule],
+        [Hypothesis::NotListening, Hypothesis::RejectRule],
         "{who} on {node} refuses connections for port {} of {}.",
         path.port.port,
         path.service

@@ -20,8 +20,7 @@ pub enum Hypothesis {
     AgentBehind,
     RecentChange,
     NodeDown,
-    WrongTargetPort,
-    ListensOnLoopback,
+    NotListening,
     RejectRule,
     PodGone,
     ApplicationHung,
@@ -149,13 +148,9 @@ impl Hypothesis {
                 "{node} has declared the nodes that run the pods dead.",
                 "`kubectl announcer status` lists those nodes as down."
             ),
-            Self::WrongTargetPort => pair!(
-                "The Service's `targetPort` is not the port on which the application listens.",
-                "`{in_pod} ss -ltun` does not list the port."
-            ),
-            Self::ListensOnLoopback => pair!(
-                "The application listens only on localhost.",
-                "`{in_pod} ss -ltun` lists the port with 127.0.0.1 or ::1."
+            Self::NotListening => pair!(
+                "Nothing listens on that IP and port: `targetPort` is wrong, or the application is bound to localhost.",
+                "`{in_pod} ss -ltun` does not list the port, or lists it with 127.0.0.1 or ::1."
             ),
             Self::RejectRule => pair!(
                 "A firewall rule in the pod or on {node} rejects the connection.",

@@ -48,7 +48,7 @@ fn direct_connection_to_pod_yields_cause_or_candidates() {
     let path = run_explain(&working(), &query()).paths.remove(0);
     for (result, verdict, expected) in [
         (ConnectResult::Accepted, CheckResult::Passed, "LocalPodsConnected n2"),
-        (ConnectResult::Refused, CheckResult::Failed, "ConnectionRefused WrongTargetPort ListensOnLoopback"),
+        (ConnectResult::Refused, CheckResult::Failed, "ConnectionRefused NotListening"),
         (ConnectResult::NoRoute, CheckResult::Failed, "NoRouteToPod Cause 10.244.2.5"),
         (ConnectResult::Ignored, CheckResult::Unknown, "ApplicationUnresponsive 10.244.2.5 ApplicationHung"),
         (ConnectResult::TimedOut, CheckResult::Unknown, "PodUnresponsive Suspected PodFirewall"),
