@@ -96,6 +96,11 @@ fn clients(scope: &mut Scope) -> anyhow::Result<()> {
     expect(cluster, observer, &["default/web:80"], BROKEN, &blocked)?;
     rule.remove()?;
 
+    // The client's switch port drops full-size frames.
+    let rule = Dropping::new(&cluster.lab.lan, "bridge", "oifname c1 meta length > 1400")?;
+    expect_for(1, INCONCLUSIVE, &format!("ClientLargeFramesLost {client}"))?;
+    rule.remove()?;
+
     // A client with a stale ARP entry that points to a former leader.
     let neighbour = |what: &str| cluster.lab.clients[1].ip(&[format!("neigh {what} {vip} dev eth0")]);
     neighbour("replace lladdr 02:19:96:00:00:99 nud permanent")?;

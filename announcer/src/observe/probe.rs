@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, ErrorKind, Read},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpStream, UdpSocket},
+    net::{IpAddr, Shutdown, SocketAddr, TcpStream, UdpSocket},
     thread,
     time::Duration,
 };
@@ -26,6 +26,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Time that an application has to react to a connection.
 const REACTION_TIMEOUT: Duration = Duration::from_millis(1_500);
 
+/// The UDP port that IANA reserves for traceroute, on which no host listens.
+const TRACEROUTE_PORT: u16 = 33_434;
+/// Maximum number of transmissions of [`Probe::ClosedPort`].
+const MAX_DATAGRAMS: usize = 3;
+
 /// A probe. Each takes less time than the timeout for requests between agents.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Probe {
@@ -33,6 +38,8 @@ pub enum Probe {
     WhoHas { interface: String, address: IpAddr, host: Option<Mac> },
     /// Wait for the first ARP or NDP reply for `address`. The requests are padded to a payload of `size` bytes.
     Answers { interface: String, address: IpAddr, size: usize },
+    /// Send UDP packets of at least `size` bytes to a closed port, and wait for an ICMP error, as traceroute does.
+    ClosedPort { address: IpAddr, size: u32 },
     /// Open test connections to a VIP through the MAC address `leader`.
     Connect { interface: String, source: IpAddr, to: (IpAddr, u16, Request), leader: Mac, source_ports: BTreeSet<u16> },
     /// Open a TCP connection, or send an empty UDP datagram, to each of these local pods. `source` is the node's IP on
@@ -45,6 +52,8 @@ pub enum Probe {
 pub enum ProbeResult {
     /// The MAC addresses that replied.
     Macs(BTreeSet<Mac>),
+    /// Whether the host or a router has answered.
+    Answered(bool),
     /// The result for each source port that received a reply.
     Replies(BTreeMap<u16, ConnectResult>),
     /// The result for each pod. A pod is omitted if a local error prevented the attempt.
@@ -63,6 +72,12 @@ impl Probe {
             }
             Self::Answers { interface, address, size } => {
                 client_probe::first_answer(&named(&interface)?, address, size).map(ProbeResult::Macs)
+            }
+            Self::ClosedPort { address, size } => {
+                let socket = udp_socket((address, TRACEROUTE_PORT).into())?;
+                let payload =
+                    vec![0; size.min(u16::MAX.into()).saturating_sub(if address.is_ipv4() { 28 } else { 48 }) as usize];
+                Ok(ProbeResult::Answered((0..MAX_DATAGRAMS).any(|_| send_datagram(&socket, &payload).is_err())))
             }
             Self::Connect { interface, source, to, leader, source_ports } => {
                 client_probe::connect((&named(&interface)?, source), to, leader, &source_ports)
@@ -95,7 +110,7 @@ fn connect(pod: SocketAddr, protocol: Protocol, source: Option<IpAddr>) -> Optio
         }
         socket.connect_timeout(&pod.into(), CONNECT_TIMEOUT)?;
         if protocol != Protocol::Tcp {
-            return send_datagram(&socket.into());
+            return send_datagram(&socket.into(), &[]);
         }
         Ok(if is_ignored(&socket.into()) { ConnectResult::Ignored } else { ConnectResult::Accepted })
     };
@@ -107,11 +122,10 @@ fn connect(pod: SocketAddr, protocol: Protocol, source: Option<IpAddr>) -> Optio
     }
 }
 
-/// Sends an empty datagram, which counts as accepted unless the pod's kernel returns an ICMP error (RFC 1122 section
-/// 4.1.3.1).
-fn send_datagram(socket: &UdpSocket) -> io::Result<ConnectResult> {
+/// Sends a datagram, which counts as accepted unless it causes an ICMP error (RFC 1122 section 4.1.3.1).
+fn send_datagram(socket: &UdpSocket, payload: &[u8]) -> io::Result<ConnectResult> {
     socket.set_read_timeout(Some(LATE_REPLY))?;
-    match socket.send(&[]).and_then(|_| socket.recv(&mut [0])) {
+    match socket.send(payload).and_then(|_| socket.recv(&mut [0])) {
         Err(error) if error.kind() != ErrorKind::WouldBlock => Err(error),
         _ => Ok(ConnectResult::Accepted),
     }
@@ -126,14 +140,18 @@ fn is_ignored(mut stream: &TcpStream) -> bool {
     closed.and_then(|()| stream.read(&mut [0])).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
 }
 
+/// Returns a UDP socket that is connected to `to`.
+fn udp_socket(to: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = Socket::new(Domain::for_address(to), Type::DGRAM, None)?;
+    socket.connect(&to.into()).map(|()| socket.into())
+}
+
 /// Whether the kernel has no route to `address`, or a blackhole (`EINVAL`), prohibit (`EACCES`) or unreachable route.
 ///
 /// Connecting a UDP socket looks up the route and sends nothing.
 pub(super) fn has_no_route(address: IpAddr) -> bool {
-    let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let Ok(socket) = UdpSocket::bind((any, 0)) else { return false };
     matches!(
-        socket.connect((address, 9)).map_err(|error| error.kind()),
+        udp_socket((address, TRACEROUTE_PORT).into()).map_err(|error| error.kind()),
         Err(ErrorKind::InvalidInput
             | ErrorKind::PermissionDenied
             | ErrorKind::HostUnreachable
@@ -143,6 +161,8 @@ pub(super) fn has_no_route(address: IpAddr) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use super::*;
 
     #[test]

@@ -53,8 +53,8 @@ fn last_line(Conclusion { findings, .. }: &Conclusion) -> String {
         "The nodes reach the Service, but no client was tested. Connect from one, then run this command with --from \
          and its IP."
     } else {
-        "All checks that ran have passed. They do not cover other clients or the application's responses. If a client \
-         still fails, connect from it, then run this command with --from and its IP."
+        "All checks that ran have passed. They cover one client's past handshakes, but not other clients or the \
+         application's responses. If that client fails now, repeat this command in 15 s."
     };
     line.to_owned()
 }

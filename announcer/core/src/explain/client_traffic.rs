@@ -12,7 +12,10 @@ use super::{
     vantage::{is_on_link, link_of},
 };
 use crate::{
-    health::handshakes::{Connection, Sample},
+    health::{
+        handshakes::{Connection, Sample},
+        mtu::ETHERNET_MTU,
+    },
     state::{ClusterState, Progress},
 };
 
@@ -72,8 +75,8 @@ pub fn of_client(state: &ClusterState, path: &Path, client: IpAddr, all: &Observ
     if !nodes.is_empty() {
         let text = cause!(
             ClientConnected,
-            "{client} has connections through {to} to pods of {service} on {nodes}, last active {age} s ago. No later \
-             attempt has reached the nodes."
+            "{client} has connections through {to} to pods of {service} on {nodes}, last active {age} s ago. If it has \
+             failed since, its packets do not reach the nodes: check the routers and firewalls on its path."
         );
         return Check::passed(Step::Client, text);
     }
@@ -93,4 +96,25 @@ pub fn of_client(state: &ClusterState, path: &Path, client: IpAddr, all: &Observ
         join(link.map(|link| format!(" {leader} announces the IP with MAC address {}.", link.mac)))
     );
     Check::new(Step::Client, CheckResult::Unknown, text)
+}
+
+/// Reports a client that receives small frames, but not full-size ones. Its handshakes complete.
+///
+/// `answers(interface, size)` returns whether the client answers the leader's probes of `size` bytes, or `None` if
+/// they cannot be sent. `interface` is `None` for a client behind a router.
+pub fn frame_size(
+    state: &ClusterState,
+    path: &Path,
+    client: IpAddr,
+    answers: impl Fn(Option<&str>, u32) -> Option<bool>,
+) -> Option<Check> {
+    let link = link_of(state, &path.leader, path.vip)?;
+    let interface = is_on_link(state, path, client).then_some(link.name.as_str());
+    let size = link.mtu.min(ETHERNET_MTU);
+    let text = cause!(
+        ClientLargeFramesLost,
+        "{client} answers small probes, but not those of {size} bytes. Unless the client's own MTU is \
+         smaller, its path has an MTU black hole, which drops large responses."
+    );
+    (!answers(interface, size)? && answers(interface, 0)?).then(|| Check::new(Step::Mtu, CheckResult::Unknown, text))
 }

@@ -158,6 +158,8 @@ pub enum Reason {
     NoUsableBackend,
     /// A node receives small frames, but not full-size ones.
     LargeFramesLost,
+    /// The client receives small frames, but not full-size ones.
+    ClientLargeFramesLost,
     /// ARP or NDP resolves the IP to the leader.
     Resolved,
     /// The leader receives only unicast ARP requests or Neighbor Solicitations.

@@ -90,6 +90,17 @@ impl LiveChecks<'_> {
         // A client need not use every port.
         let of_clients = of_clients.into_iter().flatten();
         findings.add(of_clients.filter(|one| reached.is_empty() || one.reason != Some(Reason::NoClientTraffic)));
+        let mut connected = paths.iter().filter(|path| reached.contains(&path.vip));
+        if let Some((path, client)) = connected.find_map(|path| Some((path, self.client_of(path)?))) {
+            let answers = |interface: Option<&str>, size| match interface {
+                Some(interface) => self.host_answers(&path.leader, interface, client, size),
+                None => match self.agents.probe(&path.leader, Probe::ClosedPort { address: client, size }) {
+                    Ok(ProbeResult::Answered(is_answered)) => Some(is_answered),
+                    _ => None,
+                },
+            };
+            findings.add(client_traffic::frame_size(self.state, path, client, answers));
+        }
         let untested = paths.iter().filter(|path| path.is_routed && !reached.contains(&path.vip));
         findings.add(untested.map(|path| connections::only_routed(path.vip)));
     }
@@ -222,8 +233,13 @@ impl LiveChecks<'_> {
         let address = vantage::neighbour_address(self.state, from, node, path.vip)?;
         let (own, theirs) =
             (vantage::link_of(self.state, from, path.vip)?, vantage::link_of(self.state, node, path.vip)?);
-        let size = if is_padded { own.mtu.min(theirs.mtu) as usize } else { 0 };
-        match self.agents.probe(from, Probe::Answers { interface: own.name.clone(), address, size }) {
+        let size = if is_padded { own.mtu.min(theirs.mtu) } else { 0 };
+        self.host_answers(from, &own.name, address, size)
+    }
+
+    fn host_answers(&self, from: &str, interface: &str, address: IpAddr, size: u32) -> Option<bool> {
+        match self.agents.probe(from, Probe::Answers { interface: interface.to_owned(), address, size: size as usize })
+        {
             Ok(ProbeResult::Macs(macs)) => Some(!macs.is_empty()),
             _ => None,
         }
