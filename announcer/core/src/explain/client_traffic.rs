@@ -22,22 +22,22 @@ use crate::{
 /// Maximum measurement error of a connection's idle time ([`Connection::idle`]).
 const AGE_MARGIN: Duration = Duration::from_secs(8);
 
-/// Maximum idle time of a connection that shows that its client works. An older one may predate the fault.
-const MAX_SUCCESS_AGE: Duration = Duration::from_secs(15);
+/// Maximum idle time of a connection that counts. An older one may predate the fault, or its repair.
+const MAX_AGE: Duration = Duration::from_secs(15);
 
 /// Returns the state in which the client's most recent failed connection stalled. Returns `None` if no connection
-/// failed or a later one succeeded.
+/// failed recently, or a later one succeeded.
 fn failed(observed: &Observation) -> Option<Progress> {
     let is_confirmed = |connection: &&Connection| connection.progress == Progress::Completed;
     let worked = observed.connections.values().filter(is_confirmed).map(|connection| connection.idle).min();
     let others = observed.connections.values().filter(|connection| !is_confirmed(connection));
-    let newest = others.min_by_key(|connection| connection.idle)?;
+    let newest = others.min_by_key(|connection| connection.idle).filter(|connection| connection.idle <= MAX_AGE)?;
     worked.is_none_or(|worked| newest.idle <= worked + AGE_MARGIN).then_some(newest.progress)
 }
 
 /// Returns the nodes on which a client has recently completed a connection, and has not failed since.
 pub fn serving_nodes(all: &ObservationsByNode) -> impl Iterator<Item = &String> {
-    let is_recent = |connection: &Connection| connection.idle <= MAX_SUCCESS_AGE;
+    let is_recent = |connection: &Connection| connection.idle <= MAX_AGE;
     let serving = all.iter().filter(move |(_, one)| failed(one).is_none() && one.connections.values().any(is_recent));
     serving.map(|(node, _)| node)
 }
