@@ -91,8 +91,9 @@ pub fn of_client(state: &ClusterState, path: &Path, client: IpAddr, all: &Observ
         NoClientTraffic,
         Place { path, node: leader, client: Some(client), pod: None },
         ranked,
-        "No node has seen a TCP connection from {client} to {to} in the last {age} s. If the client has not tried, \
+        "No node has seen a TCP connection from {client} to {to} in the last {} s. If the client has not tried, \
          connect from it and repeat this command.{}",
+        Sample::WINDOW.as_secs(),
         join(link.map(|link| format!(" {leader} announces the IP with MAC address {}.", link.mac)))
     );
     Check::new(Step::Client, CheckResult::Unknown, text)

@@ -192,7 +192,7 @@ fn explain_derives_failure_reason_from_client_connection_states() {
     assert_eq!(judged("192.0.2.77", &recovered).verdict, CheckResult::Passed, "a later connection succeeded");
     for (finding, verdict, expected) in [
         (judged("192.0.2.77", &[]), CheckResult::Unknown, "NoClientTraffic ARP 192.0.2.200 192.0.2.77"),
-        (judged("192.0.2.77", &[("n1", passed, 40)]), CheckResult::Unknown, "NoClientTraffic 40 ClientPath"),
+        (judged("192.0.2.77", &[("n1", passed, 40)]), CheckResult::Unknown, "NoClientTraffic ClientPath"),
         (judged("203.0.113.7", &[]), CheckResult::Unknown, "NoClientTraffic router 203.0.113.7 192.0.2.200"),
         (
             judged("192.0.2.77", &[("n1", passed, 1), ("n2", passed, 3), ("n2", lost, 1)]),
