@@ -8,7 +8,6 @@ use std::{
 };
 
 use announcer::datapath::Pins;
-use announcer_core::names;
 use anyhow::{Context, ensure};
 use serde_json::json;
 
@@ -40,7 +39,7 @@ pub(super) fn cases() -> Vec<Case> {
             .long()
             .limit(180),
         Case::new(Suite::Lab, "second_segment_is_selected_while_its_subnet_contains_vip", by_subnet).long().limit(240),
-        Case::new(Suite::Lab, "second_segment_named_by_policy_is_selected_and_missing_path_reported", by_policy)
+        Case::new(Suite::Lab, "second_segment_named_by_policy_is_selected_and_detour_reaches_pod", by_policy)
             .long()
             .limit(180),
     ]
@@ -215,15 +214,7 @@ fn by_policy(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.restart_agents(&[])?;
     let pods = cluster.add_pods(&[1, 2, 3])?;
     let vips = serve(&cluster)?;
-    wait_pods(&cluster, vips, &["p1-1", "p2-1"], WAIT_TIMEOUT)?;
+    wait_pods(&cluster, vips, &["p1-1", "p2-1", "p3-1"], WAIT_TIMEOUT)?;
     cluster.set_pods("web", &pods[2..])?;
-    wait_for("the Service's condition names n3 and passthrough mode", WAIT_TIMEOUT, || {
-        let status = cluster.service_status("web")?;
-        let names_remedy = |condition: &serde_json::Value| {
-            let message = condition["message"].as_str().unwrap_or_default();
-            condition["status"] == "False" && message.contains("n3") && message.contains(names::FORWARDING_ANNOTATION)
-        };
-        ensure!(status["conditions"].as_array().is_some_and(|all| all.iter().any(names_remedy)), "{status}");
-        Ok(true)
-    })
+    wait_pods(&cluster, vips, &["p3-1"], WAIT_TIMEOUT)
 }
