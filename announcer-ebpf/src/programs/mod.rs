@@ -32,6 +32,7 @@ mod egress;
 mod hook;
 mod ingress;
 mod lookup;
+mod next_hop;
 mod packet_context;
 mod packet_pointer;
 mod responders;

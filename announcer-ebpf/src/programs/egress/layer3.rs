@@ -10,7 +10,7 @@ use announcer_ebpf::{
 };
 use aya_ebpf::{
     bindings::{__sk_buff, TC_ACT_UNSPEC},
-    helpers::{bpf_redirect_neigh, bpf_skb_change_head},
+    helpers::bpf_skb_change_head,
 };
 
 use super::{fragment_key, linear, reply_key};
@@ -20,6 +20,8 @@ use crate::{
         backend::flow_table::find_reply,
         counters::now,
         lookup::{link_of_flow, link_slot, maybe_endpoint, tables},
+        next_hop,
+        packet_pointer::PacketPointer,
     },
 };
 
@@ -27,35 +29,36 @@ use crate::{
 #[inline(always)]
 pub(crate) fn reply(skb: *mut __sk_buff) -> i32 {
     let Some(tables) = tables() else { return TC_ACT_UNSPEC };
-    let link = link_of_requests(skb, tables).unwrap_or(0);
+    let Some(packet) = linear(skb, ipv4::MIN_LEN) else { return TC_ACT_UNSPEC };
+    // SAFETY: the kernel passes a valid context.
+    let (v6, len) = unsafe { ((*skb).protocol == u32::from(ethernet::IPV6), (*skb).len) };
+    let header = if v6 { ipv6::header_of(packet, len) } else { ipv4::header_of(packet, len) };
+    let Some(header) = header else { return TC_ACT_UNSPEC };
+    let link = link_of_requests(tables, packet, &header, v6).unwrap_or(0);
     if link == 0 {
         return TC_ACT_UNSPEC;
     }
     // SAFETY: the pointer refers to a valid map value, and the kernel passes a valid context. The redirect needs room
     // for an Ethernet header, which the kernel then writes.
     unsafe {
-        let index = (*link_of_flow(tables.cast(), link)).ifindex;
-        if index == 0 || bpf_skb_change_head(skb, ethernet::LEN as u32, 0) != 0 {
+        let link = &*link_of_flow(tables.cast(), link);
+        if link.ifindex == 0 || bpf_skb_change_head(skb, ethernet::LEN as u32, 0) != 0 {
             return TC_ACT_UNSPEC;
         }
-        bpf_redirect_neigh(index, core::ptr::null_mut(), 0, 0) as i32
+        next_hop::to_client(skb, link, header.source, header.destination, 0)
     }
 }
 
 /// Returns [`FlowEntry::link`](announcer_ebpf::abi::FlowEntry::link) if the packet is a reply that must be translated.
 #[inline(always)]
-fn link_of_requests(skb: *mut __sk_buff, tables: *const Tables) -> Option<u16> {
-    let packet = linear(skb, ipv4::MIN_LEN)?;
-    // SAFETY: the kernel passes a valid context.
-    let (v6, len) = unsafe { ((*skb).protocol == u32::from(ethernet::IPV6), (*skb).len) };
-    let header = if v6 { ipv6::header_of(packet, len) } else { ipv4::header_of(packet, len) }?;
+fn link_of_requests(tables: *const Tables, packet: PacketPointer, header: &ip::Header, v6: bool) -> Option<u16> {
     if !maybe_endpoint(tables.cast(), hash_addr(header.source)) {
         return None;
     }
     let now = now()?;
     if header.fragment == ip::LATER_FRAGMENT {
         // SAFETY: the pointer refers to a valid map value.
-        let first = unsafe { &*FRAGMENTS.get_ptr(fragment_key(&header, v6))? };
+        let first = unsafe { &*FRAGMENTS.get_ptr(fragment_key(header, v6))? };
         // The entry of a reply that returns through the leader names no interface.
         let link = if first.search == 0 { link_slot() as u16 + 1 } else { first.search.into() };
         return (elapsed(now, first.seen) <= ticks_of_ms(FRAGMENT_TIMEOUT_MS)).then_some(link);
@@ -65,12 +68,9 @@ fn link_of_requests(skb: *mut __sk_buff, tables: *const Tables) -> Option<u16> {
     let (key, segment) = unsafe {
         if header.protocol == ip::TCP && l4.has(transport::TCP_LEN) {
             let numbers = u64::from_be(l4.load(transport::SEQUENCE));
-            (
-                reply_key(&header, l4),
-                Segment::tcp(l4.load(transport::TCP_FLAGS), (numbers >> 32) as u32, numbers as u32),
-            )
+            (reply_key(header, l4), Segment::tcp(l4.load(transport::TCP_FLAGS), (numbers >> 32) as u32, numbers as u32))
         } else if header.protocol == ip::UDP && l4.has(transport::UDP_LEN) {
-            (reply_key(&header, l4), Segment { is_tcp: false, flags: 0, sequence: 0, ack: 0 })
+            (reply_key(header, l4), Segment { is_tcp: false, flags: 0, sequence: 0, ack: 0 })
         } else {
             return None;
         }

@@ -17,8 +17,8 @@ use announcer_ebpf::{
     packet::{Frame, ethernet, ip, ipv4, ipv6, transport},
 };
 use aya_ebpf::{
-    bindings::{__sk_buff, TC_ACT_OK, TC_ACT_REDIRECT, TC_ACT_SHOT, TC_ACT_UNSPEC, bpf_redir_neigh},
-    helpers::{bpf_check_mtu, bpf_redirect_neigh, bpf_skb_pull_data},
+    bindings::{__sk_buff, TC_ACT_OK, TC_ACT_REDIRECT, TC_ACT_SHOT, TC_ACT_UNSPEC},
+    helpers::{bpf_check_mtu, bpf_skb_pull_data},
     programs::TcContext,
 };
 
@@ -33,6 +33,7 @@ use super::{
     hook::{Hook, Tc},
     ingress,
     lookup::{link_of_flow, maybe_endpoint, tables, tables_header},
+    next_hop,
     packet_pointer::PacketPointer,
 };
 use crate::maps::{FRAGMENTS, TAIL_CALLS};
@@ -328,8 +329,6 @@ pub(crate) unsafe fn reply_key(header: &ip::Header, l4: PacketPointer) -> ReplyK
 /// if the reply was redirected, instead of following the node's routing table.
 #[inline(never)]
 fn return_by_link(skb: *mut __sk_buff, link: u32, v6: u32) -> u32 {
-    const AF_INET: u32 = 2;
-    const AF_INET6: u32 = 10;
     const BY_ROUTE: u32 = Outcome::ReplyTranslated as u32;
     let Some(tables_header) = tables_header() else { return BY_ROUTE };
     if link == 0 {
@@ -346,23 +345,9 @@ fn return_by_link(skb: *mut __sk_buff, link: u32, v6: u32) -> u32 {
         return Outcome::ReplyByOtherLink as u32;
     }
     let mut mtu = 0_u32;
-    // SAFETY: all zeros is a valid `bpf_redir_neigh`; the helpers read and write only what is passed.
-    unsafe {
-        if bpf_check_mtu(skb.cast(), index, &raw mut mtu, 0, 0) != 0 {
-            return BY_ROUTE;
-        }
-        let mut next_hop: bpf_redir_neigh = core::mem::zeroed();
-        // An IPv4 packet may go to a router that has only an IPv6 address.
-        if gateway.is_v4() {
-            next_hop.nh_family = AF_INET;
-            next_hop.__bindgen_anon_1.ipv4_nh = gateway.as_v4();
-        } else {
-            next_hop.nh_family = AF_INET6;
-            next_hop.__bindgen_anon_1.ipv6_nh = core::mem::transmute::<[u64; 2], [u32; 4]>([gateway.high, gateway.low]);
-        }
-        let action = bpf_redirect_neigh(index, &raw mut next_hop, size_of::<bpf_redir_neigh>() as i32, 0);
-        if action == i64::from(TC_ACT_REDIRECT) { BY_ROUTE | REDIRECTED } else { BY_ROUTE }
-    }
+    // SAFETY: the helper writes only what is passed.
+    let fits = unsafe { bpf_check_mtu(skb.cast(), index, &raw mut mtu, 0, 0) } == 0;
+    if fits && next_hop::via(index, gateway) == TC_ACT_REDIRECT { BY_ROUTE | REDIRECTED } else { BY_ROUTE }
 }
 
 /// Changes the source address of a non-initial fragment of a pod's reply to the VIP.

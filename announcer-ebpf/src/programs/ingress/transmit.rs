@@ -3,14 +3,16 @@
 use announcer_ebpf::abi::{MAX_LINKS, Outcome, POLICY_DETOURS, Tables};
 use aya_ebpf::{
     bindings::{__sk_buff, TC_ACT_SHOT},
-    helpers::{bpf_redirect, bpf_redirect_neigh},
+    helpers::bpf_redirect,
 };
 
 use crate::{
     maps::PACKET_CONTEXT,
     programs::{
         capture::TO_NODE,
+        hook::Tc,
         lookup::{find_vip, link, link_of_flow, link_slot, node, node_on, tables},
+        next_hop,
         packet_context::PacketContext,
     },
 };
@@ -24,40 +26,52 @@ pub(super) const OUTCOMES: u64 = TO_NODE | 1 << Outcome::ReplyRelayed as u64;
 #[inline(never)]
 pub(super) extern "C" fn announcer_transmit(skb: *mut __sk_buff, outcome: u32) -> i32 {
     let (Some(tables), Some(packet)) = (tables(), PACKET_CONTEXT.get(0)) else { return TC_ACT_SHOT };
-    let is_reply = outcome == Outcome::ReplyRelayed as u32;
-    // SAFETY: the pointers refer to valid map values, the kernel passes a valid context, and the helpers only record the
+    if outcome == Outcome::ReplyRelayed as u32 {
+        return relay(skb, tables, packet);
+    }
+    // SAFETY: the pointers refer to valid map values, the kernel passes a valid context, and the helper only records the
     // redirect target.
     unsafe {
-        let link = if is_reply { link_of_requests(tables, packet) } else { (*node(tables, packet.to_node)).detour };
+        let link = (*node(tables, packet.to_node)).detour;
         // The verifier rejects one load instruction for both pointers, into which LLVM would merge plain reads.
         let own_index = (&raw const (*skb).ifindex).read_volatile();
         let index = if link == 0 { own_index } else { (*link_of_flow(tables.cast(), link)).ifindex };
-        // The kernel resolves the client's MAC, and queues the reply meanwhile.
-        (if is_reply { bpf_redirect_neigh(index, core::ptr::null_mut(), 0, 0) } else { bpf_redirect(index, 0) }) as i32
+        bpf_redirect(index, 0) as i32
     }
 }
 
-/// Returns the slot, plus 1, of the interface from which the requests of a relayed reply take a detour through this
-/// one. Returns 0 if they arrive on this interface.
+/// Sends another node's reply to the client, and returns the tc action.
 #[inline(always)]
-fn link_of_requests(tables: *const Tables, packet: &PacketContext) -> u16 {
+fn relay(skb: *mut __sk_buff, tables: *const Tables, packet: &PacketContext) -> i32 {
+    let Some(client) = super::destination(Tc(skb)) else { return TC_ACT_SHOT };
+    let slot = link_of_requests(tables, packet).unwrap_or(link_slot());
+    // SAFETY: the pointers refer to valid map values.
+    let (requests, own) = unsafe { (&*link_of_flow(tables.cast(), slot as u16 + 1), &*link(tables.cast())) };
+    // With any other fallback, a spoofed tunnel packet could bypass the node's firewall into a third network.
+    next_hop::to_client(skb, requests, packet.flow.vip, client, own.ifindex)
+}
+
+/// Returns the slot of the interface from which the requests of a relayed reply take a detour through this
+/// one. Returns `None` if they arrive on this interface.
+#[inline(always)]
+fn link_of_requests(tables: *const Tables, packet: &PacketContext) -> Option<u32> {
     // SAFETY: the pointer refers to a valid map value.
     if unsafe { (*tables).header.runtime.policy } & POLICY_DETOURS == 0 {
-        return 0;
+        return None;
     }
-    let Some((_, vip)) = find_vip(packet.flow.vip) else { return 0 };
+    let (_, vip) = find_vip(packet.flow.vip)?;
     // SAFETY: the pointers refer to valid map values.
     let (announced, own) = unsafe { ((*vip).leader_links, &*link(tables.cast())) };
     // With BGP, requests can arrive on any interface, and any gateway leads back to the client.
     if announced == 0 && !(own.gateway_v4.is_unspecified() && own.gateway_v6.is_unspecified()) {
-        return 0;
+        return None;
     }
     for slot in 0..MAX_LINKS {
         let has_requests = announced == 0 || announced >> slot & 1 != 0;
         // SAFETY: the pointer refers to a valid map value.
         if has_requests && u32::from(unsafe { (*node_on(tables, slot, packet.sender)).detour }) == link_slot() + 1 {
-            return slot as u16 + 1;
+            return Some(slot);
         }
     }
-    0
+    None
 }
