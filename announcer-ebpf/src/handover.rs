@@ -35,6 +35,8 @@ pub mod wire {
     /// Encapsulation overhead of a UDP tunnel in bytes: IPv4 and UDP headers, [`TUNNEL_MARK`], the inner protocol
     /// number, and two zero bytes.
     pub const UDP_TUNNEL_LEN: usize = 32;
+    /// Length of the same headers with IPv6, in bytes. Only liveness messages use them.
+    pub const UDP_TUNNEL_V6_LEN: usize = 52;
     /// The TTL with which nodes send IPv4 tunnel packets. A lower TTL means that the sender is not a node on this L2
     /// segment (GTSM, RFC 5082).
     ///

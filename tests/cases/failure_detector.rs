@@ -60,7 +60,7 @@ impl Watch {
         let link = link(lab.node(1))?;
         let link_local = lab.node(1).namespace.text("ip -6 -o addr show dev eth0 scope link")?;
         let link_local = link_local.split_whitespace().nth(3).and_then(|net| net.split('/').next()?.parse().ok());
-        let port = OwnPort { index: link.index, mac: link.mac, ipv4: link.ipv4(), link_local };
+        let port = OwnPort { index: link.index, mac: link.mac, ipv4: link.ipv4(), ipv6: None, link_local };
         ensure!(port.link_local.is_some(), "node 1 has no link-local address");
         let address = |n| if v6 { IpAddr::from(lan_v6(node_address(n))) } else { node_address(n).into() };
         let place = |n| {

@@ -56,7 +56,7 @@ impl DualStack {
     pub(super) fn of(scope: &mut Scope) -> anyhow::Result<&mut Self> {
         scope.shared(|scope| {
             let mut cluster = Cluster::new(scope.run, Shape::default())?;
-            cluster.control.api.apply(&objects::pool("lan-v6", json!([{"cidr": POOL_V6}])))?;
+            add_pool(&cluster)?;
             cluster.add_pods(&[1, 2, 3])?;
             let (v4, v6) = serve(&cluster, "web")?;
             Ok(Self { cluster, v4, v6 })
@@ -67,14 +67,25 @@ impl DualStack {
 /// Creates a dual-stack Service backed by all pods and returns its VIPs.
 pub(super) fn serve(cluster: &Cluster, name: &str) -> anyhow::Result<(Ipv4Addr, Ipv6Addr)> {
     cluster.api().apply(&objects::dual_stack_service(name, Family::V4))?;
-    let pods: Vec<_> = cluster.pods.iter().map(|pod| (pod, State::Ready)).collect();
-    for family in [Family::V4, Family::V6] {
-        cluster.api().apply(&objects::slice_of(name, &pods, family))?;
-    }
+    set_pods(cluster, name, &Vec::from_iter(0..cluster.pods.len()))?;
     match addresses(cluster, name)?[..] {
         [IpAddr::V4(v4), IpAddr::V6(v6)] => Ok((v4, v6)),
         ref other => bail!("Service {name} has {other:?}"),
     }
+}
+
+/// Sets the endpoints of a dual-stack Service. `pods` are indices into [`Cluster::pods`].
+pub(super) fn set_pods(cluster: &Cluster, name: &str, pods: &[usize]) -> anyhow::Result<()> {
+    let pods: Vec<_> = pods.iter().map(|at| (&cluster.pods[*at], State::Ready)).collect();
+    for family in [Family::V4, Family::V6] {
+        cluster.api().apply(&objects::slice_of(name, &pods, family))?;
+    }
+    Ok(())
+}
+
+/// Creates an IPv6 pool in the LAN's subnet.
+pub(super) fn add_pool(cluster: &Cluster) -> anyhow::Result<()> {
+    cluster.api().apply(&objects::pool("lan-v6", json!([{"cidr": POOL_V6}]))).map(drop)
 }
 
 /// Waits until the Service has two load balancer IPs and returns them.

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     time::{Duration, Instant},
 };
 
@@ -10,12 +10,13 @@ use anyhow::{Context, ensure};
 
 use super::{
     explain::{BROKEN, Dropping, WORKS, expect},
+    ipv6,
     shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, outcome},
 };
 use crate::{
     cluster::{Carrier, Cluster},
     lab::{
-        Shape, client_address,
+        PREFIX, Shape, client_address, lan_v6,
         traffic::{Prober, download, fetch, udp_request, upload},
     },
     runner::{Case, Scope, Suite},
@@ -33,9 +34,12 @@ pub(super) fn cases() -> Vec<Case> {
     ]
     .into_iter()
     .map(|case| case.group("segments").limit(180))
-    .chain([Case::new(Suite::Lab, "node_failure_on_other_subnet_is_detected_before_lease_expiry", dead_node)
-        .long()
-        .limit(120)])
+    .chain([
+        Case::new(Suite::Lab, "node_failure_on_other_subnet_is_detected_before_lease_expiry", dead_node)
+            .long()
+            .limit(120),
+        Case::new(Suite::Lab, "ipv6_tunnel_is_probed_for_path_mtu_and_node_failure", ipv6_tunnel).long().limit(180),
+    ])
     .collect()
 }
 
@@ -65,9 +69,9 @@ impl Routed {
     /// Checks that TCP and UDP requests succeed, as well as bulk transfers with full-size packets in both directions.
     fn carries(&self) -> anyhow::Result<()> {
         let client = self.cluster.lab.client();
-        wait_for("the pod answers", WAIT_TIMEOUT, || {
-            Ok(fetch(client, self.to, FETCH_TIMEOUT)?.client.ip() == client_address(1))
-        })?;
+        let source: IpAddr =
+            if self.to.is_ipv4() { client_address(1).into() } else { lan_v6(client_address(1)).into() };
+        wait_for("the pod answers", WAIT_TIMEOUT, || Ok(fetch(client, self.to, FETCH_TIMEOUT)?.client.ip() == source))?;
         udp_request(client, (self.to.ip(), 53).into(), b"who", REPLY_TIMEOUT)?;
         // The client's packets exceed the tunnel MTU until it receives an ICMP error.
         let up = upload(client, self.to, BYTES).context("uploading")?;
@@ -121,7 +125,47 @@ fn half_seen(scope: &mut Scope) -> anyhow::Result<()> {
 }
 
 fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {
-    let mut routed = Routed::new(scope, &[2, 3])?;
+    avoids_dead_node(Routed::new(scope, &[2, 3])?)
+}
+
+/// The interfaces of n2 and n3 have no IPv4 address, and the route to n3 has a smaller MTU.
+fn ipv6_tunnel(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = Cluster::without_agents(scope.run, Shape::default())?;
+    cluster.route_node(2)?;
+    cluster.route_node(3)?;
+    for node in &cluster.lab.nodes[1..] {
+        // The lab's API server has only an IPv4 address.
+        let (address, gateway) = (node.address, format!("10.25.{}.1", node.address.octets()[2]));
+        node.namespace.ip(&[
+            format!("addr del {address}/{PREFIX} dev eth0"),
+            format!("addr add {address}/32 dev lo"),
+            format!("route replace default via {gateway} dev eth0 onlink"),
+        ])?;
+    }
+    cluster.lab.lan.ip(&[format!("route add {} dev leg-n3 mtu lock 1400", lan_v6(cluster.lab.node(3).address))])?;
+    cluster.start()?;
+    let pods = cluster.add_pods(&[2, 3])?;
+    ipv6::add_pool(&cluster)?;
+    let (_, vip) = ipv6::serve(&cluster, "web")?;
+    wait_for("n1 has measured the path MTU to n3", WAIT_TIMEOUT, || {
+        let status = cluster.agents["n1"].node_status()?;
+        let mut paths = status["paths"].as_array().into_iter().flatten();
+        ensure!(paths.any(|path| path["node"] == "n3" && path["mtu"] == 1_400), "{}", status["paths"]);
+        Ok(true)
+    })?;
+    let routed = Routed { cluster, to: (vip, 80).into() };
+    ipv6::set_pods(&routed.cluster, "web", &pods[1..])?;
+    wait_for("only the pod on n3 answers", WAIT_TIMEOUT, || {
+        let is_on_n3 =
+            |_| fetch(routed.cluster.lab.client(), routed.to, FETCH_TIMEOUT).is_ok_and(|got| got.pod == "p3-1");
+        Ok((0..20).all(is_on_n3))
+    })?;
+    routed.carries()?;
+    ipv6::set_pods(&routed.cluster, "web", &pods)?;
+    avoids_dead_node(routed)
+}
+
+fn avoids_dead_node(mut routed: Routed) -> anyhow::Result<()> {
     let client = routed.cluster.lab.client().clone();
     wait_for("both pods answer", WAIT_TIMEOUT, || {
         let pods = (0..10)

@@ -42,6 +42,16 @@ pub const fn is_liveness_message(first_byte: u8) -> bool {
     first_byte & 0x8F < 5 && first_byte & 0x70 == 0
 }
 
+/// Returns the value of [`LivenessMessage::term`] in a message that is routed to `addr`: an IPv4 address in network byte
+/// order, or a non-zero digest of an IPv6 address.
+#[inline(always)]
+#[must_use]
+pub const fn routed_term(addr: Addr) -> u64 {
+    // Spreads the subnet ID over all bits, so that a small interface ID cannot cancel it out.
+    const GOLDEN_RATIO: u64 = 0x9E37_79B9_7F4A_7C15;
+    if addr.is_v4() { addr.as_v4() as u64 } else { (u64::from_be(addr.high).wrapping_mul(GOLDEN_RATIO) ^ addr.low) | 1 }
+}
+
 /// The content of a liveness message. On the wire, it consists of words in host byte order (all targets are
 /// little-endian), followed by the authentication tag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,8 +69,7 @@ pub struct LivenessMessage {
     /// In a yield request or its reply, the election term of the sender's claim to the VIP.
     ///
     /// Probes, probe replies and [`STATE`] messages use this field differently. If the message passes through a router,
-    /// the field holds the IPv4 address of the node that the request is sent to, in network byte order. Otherwise, it
-    /// is 0.
+    /// the field holds the [`routed_term`] of the address that the request is sent to. Otherwise, it is 0.
     pub term: u64,
 }
 
@@ -163,6 +172,14 @@ mod tests {
         assert!(is_liveness_message(bytes[0]));
         for first in [0x05, 0x0F, 0x75, 0x80, 0x84, 0xF4, 0x45, 0x60] {
             assert!(!is_liveness_message(first), "{first:#x}");
+        }
+    }
+
+    #[test]
+    fn routed_term_distinguishes_hosts_of_neighbouring_subnets() {
+        let addr = |n: u16| Addr::from(core::net::IpAddr::from([0xfd00, 0, 0, n >> 5, 0, 0, 0, n & 31]));
+        for n in 0..1_024 {
+            assert!((0..n).all(|other| routed_term(addr(other)) != routed_term(addr(n))), "{:?}", addr(n));
         }
     }
 

@@ -14,7 +14,7 @@ use announcer_ebpf::{
     handover::wire,
     packet::{
         ethernet,
-        liveness::{ALIVE, LivenessMessage, NOT_UP, PROBE, STATE, YIELD_REQUEST, YIELDED},
+        liveness::{ALIVE, LivenessMessage, NOT_UP, PROBE, STATE, YIELD_REQUEST, YIELDED, routed_term},
     },
 };
 use announcer_node::map_sync::Store;
@@ -25,7 +25,7 @@ use crate::packets::{
     frames::{Mac, Packet},
     rig::Rig,
     row::{Row, delivered, dropped, dropped_uncounted, judged, pass},
-    scene::{LINK, Lan, NODE_MACS, OWN, STRANGER_MAC, V4, VIP_INDEX},
+    scene::{LINK, Lan, NODE_MACS, OWN, STRANGER_MAC, V4, V6, VIP_INDEX},
 };
 
 const KEYS: [[u64; 2]; 3] = [[0x1111, 0x2222], [0x3333, 0x4444], [0x5555, 0x6666]];
@@ -104,7 +104,7 @@ fn right<const KEY: usize, const KIND: u8, const TERM: u64>(answer: &[u8]) -> Re
 
 /// Builds a liveness message for a peer behind a router. Its authentication tag does not cover MAC addresses.
 fn routed(key: usize, kind: u8, silence: u32, about: IpAddr) -> Vec<u8> {
-    let term = Addr::from(about).as_v4().into();
+    let term = routed_term(about.into());
     let message = LivenessMessage { kind, silence, nonce: NONCE, vip: Addr::default(), term };
     let no_mac = ethernet::Mac::new([0; 6]);
     frame([0; 6], [0; 6], &message, message.tag(KEYS[key], no_mac, no_mac))[14..].to_vec()
@@ -165,6 +165,33 @@ fn path_probes(lan: &'static Lan) -> [Row; 2] {
             .ingress(in_tunnel(V4.nodes[1]), judged(ProbeAnswered, |answer| right_through_router(&answer[..102])))
             .ingress(in_tunnel(V4.stranger), pass(NotOurs)),
     ]
+}
+
+/// Builds an IPv6 datagram with a liveness message. Each end is a MAC address and a node number.
+fn over_ipv6(from: (Mac, usize), to: (Mac, usize), message: &[u8]) -> Packet {
+    let end = |(mac, node): (Mac, usize)| (mac, V6.nodes[node], udp_tunnels::TUNNEL_PORT);
+    Packet::udp(end(from), end(to)).payload([&MARK[..], &[0, 0], message].concat())
+}
+
+/// Returns the row for the probes between routed nodes without IPv4 addresses.
+fn ipv6_probes() -> Row {
+    let is_reply = |answer: &[u8]| {
+        let silence = u32::from_le_bytes(answer[70..74].try_into()?);
+        let expected = over_ipv6((OWN, 0), (STRANGER_MAC, 1), &routed(0, ALIVE, silence, V6.nodes[0])).bytes();
+        ensure!(answer.starts_with(&expected), "expected {expected:x?}, got {answer:x?}");
+        Ok(())
+    };
+    let message =
+        |key, kind, node: usize| over_ipv6((STRANGER_MAC, 1), (OWN, 0), &routed(key, kind, 0, V6.nodes[node]));
+    let probe = message(0, PROBE, 0).bytes();
+    let in_tunnel = |source| Packet::other((STRANGER_MAC, source), (OWN, V6.nodes[0]), 41).payload(&probe[14..]);
+    Row::new("routed IPv6 probe is answered only if signed for this node and not translated", serving)
+        .ingress(message(0, PROBE, 0), judged(ProbeAnswered, is_reply))
+        .ingress(message(0, PROBE, 2), pass(NotOurs))
+        .ingress(message(2, PROBE, 0), pass(NotOurs))
+        .ingress(message(0, ALIVE, 1), pass(PeerAnswer))
+        .ingress(in_tunnel(V6.nodes[1]), judged(ProbeAnswered, is_reply))
+        .ingress(in_tunnel(V6.stranger), pass(NotOurs))
 }
 
 fn serving(rig: &mut Rig) -> Result<()> {
@@ -287,6 +314,8 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
                 .ingress(by_client, judged(ProbeAnswered, right_from_segment))
                 .ingress(in_segment(lan, lan.client, [0, 0]), unmarked),
         );
+    } else {
+        rows.push(ipv6_probes());
     }
     rows
 }

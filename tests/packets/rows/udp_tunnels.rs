@@ -27,7 +27,7 @@ use super::{
     tunnels::mtu_error,
 };
 
-const TUNNEL_PORT: u16 = 7_962;
+pub(super) const TUNNEL_PORT: u16 = 7_962;
 const MARK: u8 = 0xA4;
 
 pub(super) fn open(rig: &mut Rig) -> Result<()> {

@@ -41,12 +41,12 @@ use crate::{
 /// A return value indicating that the packet must take the slow path.
 pub(crate) const SLOW_PATH: i32 = i32::MIN;
 
-/// Returns whether an IPv4 UDP packet is addressed to the tunnel port.
+/// Returns whether a UDP packet, whose IP header is `l4_offset` bytes long, is addressed to the tunnel port.
 #[inline(always)]
-fn is_to_tunnel_port(tables_header: *const TablesHeader, frame: PacketPointer) -> bool {
-    const PORT: usize = ethernet::LEN + ipv4::MIN_LEN + transport::DESTINATION_PORT;
+fn is_to_tunnel_port(tables_header: *const TablesHeader, frame: PacketPointer, l4_offset: usize) -> bool {
+    let port = ethernet::LEN + l4_offset + transport::DESTINATION_PORT;
     // SAFETY: a map value; the header is there.
-    frame.has(PORT + 2) && unsafe { (*tables_header).runtime.tunnel_port == u64::from(frame.load::<u16>(PORT)) }
+    frame.has(port + 2) && unsafe { (*tables_header).runtime.tunnel_port == u64::from(frame.load::<u16>(port)) }
 }
 
 /// Processes an IP packet on the fast path and returns the XDP or tc action, or [`SLOW_PATH`]. `frame` must be long
@@ -71,7 +71,7 @@ pub(crate) fn packet<H: Hook, const V6: bool>(hook: H, frame: PacketPointer) -> 
         // A neighbour solicitation for a VIP is sent to a multicast address, not to the VIP.
         if wire::is_tunnel_protocol(protocol)
             || (V6 && protocol == ip::ICMPV6)
-            || (!V6 && protocol == ip::UDP && is_to_tunnel_port(tables_header, frame))
+            || (protocol == ip::UDP && is_to_tunnel_port(tables_header, frame, l4_offset))
             || (protocol == ip::UDP && is_to_bfd_port(tables_header, frame, ethernet::LEN + l4_offset))
         {
             return SLOW_PATH;

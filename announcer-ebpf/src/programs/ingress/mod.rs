@@ -242,7 +242,7 @@ pub(crate) fn classify<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
         if bfd::is_control_packet(hook, tables_header) {
             return next::BFD;
         }
-        if liveness::take_out_of_tunnel(hook) {
+        if liveness::recognize(hook, packet) {
             return next::LIVENESS;
         }
         tunnel::decapsulate(hook, packet)

@@ -66,9 +66,6 @@ pub(crate) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> u32 {
             if mark != wire::TUNNEL_MARK || port == 0 || port != (*tables_header).runtime.tunnel_port {
                 return NOT_OURS;
             }
-            if protocol == wire::PROTOCOL_LIVENESS {
-                return next::LIVENESS;
-            }
             if outer.load::<u8>(ipv4::TTL) != wire::TUNNEL_TTL {
                 return NOT_OURS;
             }

@@ -3,13 +3,14 @@
 
 use announcer_ebpf::{
     abi::{Addr, Event, EventKind, MAX_LINKS, NO_NODE, Outcome, TablesHeader},
+    checksum,
     handover::wire,
     liveness::{apply_state, note_not_up, turn_into_reply},
     packet::{
         Frame, ethernet,
         ethernet::Mac,
         ip, ipv4, ipv6,
-        liveness::{LEN, LivenessMessage, PROBE, STATE, YIELD_REQUEST, YIELDED},
+        liveness::{LEN, LivenessMessage, PROBE, STATE, YIELD_REQUEST, YIELDED, routed_term},
         transport,
     },
 };
@@ -19,11 +20,11 @@ use crate::{
     programs::{
         counters::now,
         hook::Hook,
-        ingress::{forward, handover_receive::find_peer},
+        ingress::{destination, forward, handover_receive::find_peer},
         lookup::{
             find_source, find_vip, is_own_address, link, link_slot, node, node_on, own_mac, tables, tables_header,
         },
-        packet_context::next,
+        packet_context::{PacketContext, next},
         packet_pointer::PacketPointer,
     },
 };
@@ -36,10 +37,14 @@ fn find_message(frame: PacketPointer) -> Option<(PacketPointer, bool)> {
         return None;
     }
     // SAFETY: the frame length was checked to cover the header.
-    let (outer, by_udp) =
-        unsafe { (frame.part(ethernet::LEN), frame.load::<u16>(ethernet::ETHER_TYPE) == ethernet::IPV4) };
-    let part = outer.part_at(if by_udp { wire::UDP_TUNNEL_LEN } else { 0 });
-    part.has(LEN).then_some((part, by_udp))
+    let (outer, ether_type) = unsafe { (frame.part(ethernet::LEN), frame.load::<u16>(ethernet::ETHER_TYPE)) };
+    let headers = match ether_type {
+        ethernet::IPV4 => wire::UDP_TUNNEL_LEN,
+        ethernet::IPV6 => wire::UDP_TUNNEL_V6_LEN,
+        _ => 0,
+    };
+    let part = outer.part_at(headers);
+    part.has(LEN).then_some((part, headers != 0))
 }
 
 /// Authenticates and answers a liveness message. Returns the outcome, or [`next::NODE_STATE`].
@@ -54,8 +59,6 @@ pub(crate) fn answer<H: Hook>(hook: H) -> u32 {
         return Outcome::NotOurs as u32;
     }
     let Some((part, by_udp)) = find_message(frame) else { return Outcome::NotOurs as u32 };
-    // SAFETY: the frame contains a message, which is longer than an IPv4 header.
-    let outer = unsafe { frame.part(ethernet::LEN) };
     let own = own_mac(link(tables_header));
     // SAFETY: the length was checked above.
     let (from, (mut message, tag)) = unsafe { (ethernet::source(frame), LivenessMessage::read(part)) };
@@ -63,11 +66,8 @@ pub(crate) fn answer<H: Hook>(hook: H) -> u32 {
         return Outcome::PeerAnswer as u32;
     }
     // A routed probe is bound to one address, so that it cannot be replayed to another node.
-    let is_misdirected = message.is_routed() && {
-        // SAFETY: the frame length was checked to cover the header.
-        let to: u32 = unsafe { outer.load(ipv4::DESTINATION) };
-        !by_udp || u64::from(to) != message.term || !is_own_address(tables_header, Addr::v4(to))
-    };
+    let is_addressed = |to| routed_term(to) == message.term && is_own_address(tables_header, to);
+    let is_misdirected = message.is_routed() && !(by_udp && destination(hook).is_some_and(is_addressed));
     let key = if is_misdirected { None } else { signing_key(tables_header, &message, tag, from, own) };
     let Some(key) = key else {
         // A datagram to this port may be unrelated or merely in transit, so pass it up. The agent's socket discards
@@ -76,15 +76,6 @@ pub(crate) fn answer<H: Hook>(hook: H) -> u32 {
     };
     if message.kind == STATE {
         return next::NODE_STATE;
-    }
-    if by_udp {
-        // Both ports are the same, and the header's checksum does not change.
-        // SAFETY: the frame length was checked to cover the header.
-        unsafe {
-            let (source, destination): (u32, u32) = (outer.load(ipv4::SOURCE), outer.load(ipv4::DESTINATION));
-            outer.store(ipv4::SOURCE, destination);
-            outer.store(ipv4::DESTINATION, source);
-        }
     }
     let Some(now) = now() else { return Outcome::Expired as u32 };
     // SAFETY: the pointer refers to a valid map value, and only the datapath writes this field.
@@ -101,7 +92,36 @@ pub(crate) fn answer<H: Hook>(hook: H) -> u32 {
         message.write(part, message.tag(key, own, from));
         ethernet::set_addresses(frame, from, own);
     }
+    reverse_udp(hook.frame());
     outcome as u32
+}
+
+/// Addresses a reply over UDP to the sender of the request. Both ports are the same.
+#[inline(always)]
+fn reverse_udp(frame: PacketPointer) {
+    const V6_LEN: usize = wire::UDP_TUNNEL_V6_LEN + LEN;
+    if !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
+        return;
+    }
+    // SAFETY: each packet's length is checked before it is accessed.
+    unsafe {
+        let (ip, ether_type) = (frame.part(ethernet::LEN), frame.load::<u16>(ethernet::ETHER_TYPE));
+        if ether_type == ethernet::IPV4 {
+            ip.store(ipv4::SOURCE, ip.load::<u64>(ipv4::SOURCE).rotate_left(32));
+        } else if ether_type == ethernet::IPV6 && frame.has(ethernet::LEN + V6_LEN) {
+            let source = ipv6::addr(ip, ipv6::SOURCE);
+            ipv6::set_addr(ip, ipv6::SOURCE, ipv6::addr(ip, ipv6::DESTINATION));
+            ipv6::set_addr(ip, ipv6::DESTINATION, source);
+            // Unlike IPv4, IPv6 requires a UDP checksum (RFC 8200 section 8.1).
+            ip.store(ipv6::LEN + transport::UDP_CHECKSUM, 0_u16);
+            let mut sum = u64::from(((V6_LEN - ipv6::LEN) as u16 + u16::from(ip::UDP)).to_be());
+            for at in (ipv6::SOURCE..V6_LEN).step_by(4) {
+                sum += u64::from(ip.load::<u32>(at));
+            }
+            let check = checksum::complete(sum);
+            ip.store(ipv6::LEN + transport::UDP_CHECKSUM, if check == 0 { u16::MAX } else { check });
+        }
+    }
 }
 
 /// Applies a peer's report of another node's health (a [`STATE`] message) to that node's entries for all interfaces.
@@ -182,42 +202,89 @@ fn rewrite_segment(frame: PacketPointer, tcp: usize, source: usize) -> bool {
     true
 }
 
-/// Removes the outer header from a UDP probe in an IP-in-IP packet, so that [`answer`] can handle it. Returns whether the
-/// packet was such a probe.
+/// Returns whether a packet is a liveness message over UDP. If the message is inside a tunnel packet, removes the outer
+/// header, so that [`answer`] can handle it. `packet` must hold the destination address.
 ///
 /// Both headers must have the same addresses. A probe whose source was translated on the way is therefore not answered,
 /// just as a forwarded packet would not be accepted.
 #[inline(always)]
-pub(crate) fn take_out_of_tunnel<H: Hook>(hook: H) -> bool {
-    const PROBE_LEN: usize = wire::UDP_TUNNEL_LEN + LEN;
+pub(crate) fn recognize<H: Hook>(hook: H, packet: &PacketContext) -> bool {
     let (frame, Some(tables_header)) = (hook.frame(), tables_header()) else { return false };
-    if !frame.has(ethernet::LEN + ipv4::MIN_LEN + PROBE_LEN) {
+    if !frame.has(ethernet::LEN) {
         return false;
     }
-    // SAFETY: the frame length was checked to cover the probe; the rest are map values.
+    // SAFETY: the length was checked above.
+    if unsafe { frame.load::<u16>(ethernet::ETHER_TYPE) } == ethernet::IPV6 {
+        recognize_in_family::<true>(frame, tables_header, &packet.flow.vip)
+    } else {
+        recognize_in_family::<false>(frame, tables_header, &packet.flow.vip)
+    }
+}
+
+#[inline(always)]
+fn recognize_in_family<const V6: bool>(frame: PacketPointer, tables_header: *const TablesHeader, to: &Addr) -> bool {
+    let (source, ip_len, len) = if V6 {
+        (ipv6::SOURCE, ipv6::LEN, wire::UDP_TUNNEL_V6_LEN + LEN)
+    } else {
+        (ipv4::SOURCE, ipv4::MIN_LEN, wire::UDP_TUNNEL_LEN + LEN)
+    };
+    if !frame.has(ethernet::LEN + len) {
+        return false;
+    }
+    // SAFETY: each packet's length is checked before it is accessed; the rest are map values.
     unsafe {
         let outer = frame.part(ethernet::LEN);
-        let inner = outer.part(ipv4::MIN_LEN);
-        let udp = inner.part(ipv4::MIN_LEN);
-        if !wire::is_tunnel_protocol(outer.load(ipv4::PROTOCOL))
-            || frame.load::<u16>(ethernet::ETHER_TYPE) != ethernet::IPV4
-            || outer.load::<u64>(ipv4::SOURCE) != inner.load::<u64>(ipv4::SOURCE)
-            || outer.load::<u32>(ipv4::DESTINATION) != (*link(tables_header)).v4.as_v4()
-            || outer.load::<u8>(0) != 0x45
-            || outer.load::<u16>(ipv4::FLAGS) & ipv4::FRAGMENT_BITS != 0
-            || inner.load::<u8>(0) != 0x45
-            || inner.load::<u8>(ipv4::PROTOCOL) != ip::UDP
-            || u64::from(udp.load::<u16>(transport::DESTINATION_PORT)) != (*tables_header).runtime.tunnel_port
-            || udp.load::<u16>(transport::UDP_LEN) != u16::from_ne_bytes([wire::TUNNEL_MARK, wire::PROTOCOL_LIVENESS])
+        if !plain_protocol::<V6>(outer).is_some_and(wire::is_tunnel_protocol) {
+            return is_in_udp::<V6>(outer, tables_header);
+        }
+        let (inner, own) = (outer.part(ip_len), &*link(tables_header));
+        if !frame.has(ethernet::LEN + ip_len + len)
+            || *to != if V6 { own.v6 } else { own.v4 }
+            || !is_in_udp::<V6>(inner, tables_header)
         {
             return false;
         }
+        for at in (source..ip_len).step_by(8) {
+            if outer.load::<u64>(at) != inner.load::<u64>(at) {
+                return false;
+            }
+        }
         // What is left at the end is padding.
-        for at in (0..PROBE_LEN).step_by(8) {
-            outer.store(at, inner.load::<u64>(at));
+        for at in (0..len).step_by(4) {
+            outer.store(at, inner.load::<u32>(at));
         }
     }
     true
+}
+
+/// Returns the protocol that follows an IP header, or `None` for an IPv4 fragment or header with options.
+///
+/// # Safety
+/// The frame slice must contain the IP header.
+#[inline(always)]
+unsafe fn plain_protocol<const V6: bool>(ip: PacketPointer) -> Option<u8> {
+    // SAFETY: guaranteed by the caller.
+    unsafe {
+        let is_plain = V6 || ip.load::<u8>(0) == 0x45 && ip.load::<u16>(ipv4::FLAGS) & ipv4::FRAGMENT_BITS == 0;
+        is_plain.then_some(ip.load(if V6 { ipv6::NEXT_HEADER } else { ipv4::PROTOCOL }))
+    }
+}
+
+/// Returns whether an IP packet has the UDP headers of a liveness message.
+///
+/// # Safety
+/// The frame slice must be long enough for those headers.
+#[inline(always)]
+unsafe fn is_in_udp<const V6: bool>(ip: PacketPointer, tables_header: *const TablesHeader) -> bool {
+    // SAFETY: guaranteed by the caller; the rest is a map value.
+    unsafe {
+        let udp = ip.part(if V6 { ipv6::LEN } else { ipv4::MIN_LEN });
+        let port = (*tables_header).runtime.tunnel_port;
+        plain_protocol::<V6>(ip) == Some(ip::UDP)
+            && port != 0
+            && u64::from(udp.load::<u16>(transport::DESTINATION_PORT)) == port
+            && udp.load::<u16>(transport::UDP_LEN) == u16::from_ne_bytes([wire::TUNNEL_MARK, wire::PROTOCOL_LIVENESS])
+    }
 }
 
 /// Returns the peer key that authenticates a message, or `None` if neither key matches its tag.

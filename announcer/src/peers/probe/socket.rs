@@ -19,7 +19,7 @@ use tracing::debug;
 
 use crate::l2::packet_socket;
 
-/// Maximum number of bytes read per frame. Enough for a Neighbor Advertisement with its option.
+/// Maximum number of bytes read per frame. Enough for a liveness message over IPv6.
 const MAX_FRAME: usize = 128;
 /// Maximum number of frames read from one socket before moving to the next.
 const BATCH: usize = 1_024;
@@ -144,19 +144,17 @@ fn filter(kind: FrameKind) -> (u16, Vec<SockFilter>) {
     let equal =
         |value: u32, skip: u8| SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16, 0, skip, value);
     let pass = |bytes: u32| SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, bytes);
+    let is_alive = || SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16, 1, 0, ALIVE.into());
+    let reply_at =
+        |at: u32| vec![load(libc::BPF_B, at), is_alive(), equal(YIELDED.into(), 1), pass(PASSED_BYTES), pass(0)];
+    let by_udp = |payload: u32| {
+        let mark = u16::from_be_bytes([wire::TUNNEL_MARK, wire::PROTOCOL_LIVENESS]).into();
+        [load(libc::BPF_H, payload), equal(mark, 4)].into_iter().chain(reply_at(payload + 4)).collect()
+    };
     match kind {
-        FrameKind::Datapath => {
-            let is_alive = SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16, 1, 0, ALIVE.into());
-            let filter = vec![load(libc::BPF_B, 14), is_alive, equal(YIELDED.into(), 1), pass(PASSED_BYTES), pass(0)];
-            (frames::ETHER_TYPE, filter)
-        }
-        FrameKind::DatapathByUdp => {
-            let begin = u16::from_be_bytes([wire::TUNNEL_MARK, wire::PROTOCOL_LIVENESS]).into();
-            let is_ours = [load(libc::BPF_H, 42), equal(begin, 4), load(libc::BPF_B, 46)];
-            let is_alive = SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16, 1, 0, ALIVE.into());
-            let is_response = [is_alive, equal(YIELDED.into(), 1), pass(PASSED_BYTES), pass(0)];
-            (libc::ETH_P_IP as u16, is_ours.into_iter().chain(is_response).collect())
-        }
+        FrameKind::Datapath => (frames::ETHER_TYPE, reply_at(14)),
+        FrameKind::DatapathByUdp => (libc::ETH_P_IP as u16, by_udp(42)),
+        FrameKind::DatapathByUdpV6 => (libc::ETH_P_IPV6 as u16, by_udp(62)),
         FrameKind::Arp => {
             let reply = 2;
             (libc::ETH_P_ARP as u16, vec![load(libc::BPF_H, 20), equal(reply, 1), pass(PASSED_BYTES), pass(0)])

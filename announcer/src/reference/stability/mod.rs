@@ -107,15 +107,21 @@ fn peer_protocol_is_compatible() {
     let message = LivenessMessage { kind: 3, silence: 4, nonce: 5, vip: Addr { high: 6, low: 7 }, term: 8 };
     let frame = frames::write(Mac([1; 6]), Mac([2; 6]), &message, keys.probe_keys()[0]);
     let tunnelled = frames::in_udp(&frame, [192, 0, 2, 1].into(), [192, 0, 2, 2].into(), 9);
+    let routed = frames::in_udp(&frame, [1_u16; 8].into(), [2_u16; 8].into(), 9);
     let signed = datagram::sign(b"body", &keys);
-    for (subject, bytes) in [("liveness frame", frame), ("liveness frame in UDP", tunnelled), ("signature", signed)] {
+    for (subject, bytes) in [
+        ("liveness frame", frame),
+        ("liveness frame in UDP", tunnelled),
+        ("liveness frame in UDP over IPv6", routed),
+        ("signature", signed),
+    ] {
         contract.guarantee(subject, format!("{bytes:02x?}").replace(", ", ""));
     }
     guarantee_values! { contract:
         SHARDS, abi::TICK_SHIFT, abi::Ticks::BITS, datagram::MAX_DATAGRAM,
         liveness::STATE, liveness::PROBE, liveness::ALIVE, liveness::YIELD_REQUEST, liveness::YIELDED, liveness::NOT_UP,
         wire::ETHER_TYPE_NEW_FLOW, wire::PROTOCOL_HANDOVER, wire::PROTOCOL_NEW_FLOW, wire::PROBE_IN_SEGMENT,
-        wire::SOURCE_TRANSLATED, wire::source_digest(0x0102_0304, 5),
+        wire::SOURCE_TRANSLATED, wire::source_digest(0x0102_0304, 5), liveness::routed_term(message.vip),
         wire::encode_first_byte(0x6B, true, 3), wire::encode_coalesced(254, 0xB0),
     }
     contract.assert_compatible("peer-protocol.txt");

@@ -166,6 +166,7 @@ fn seeds() -> Vec<Vec<u8>> {
         frame(ethernet::IPV6, &v6(ip::TCP, &tcp)),
         frame(ethernet::IPV6, &v6(0, &[&options_and_fragment[..], &udp].concat())),
         frame(ethernet::IPV6, &advertisement(POD_V6, POD_V6)),
+        frames::in_udp(&probe, [2_u16; 8].into(), [1_u16; 8].into(), 7_962),
         frames::in_udp(&probe, [192, 0, 2, 2].into(), [192, 0, 2, 1].into(), 7_962),
         probe,
     ]

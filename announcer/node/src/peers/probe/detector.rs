@@ -45,7 +45,7 @@ pub struct FailureDetector {
     peers: BTreeMap<NodeName, ProbedPeer>,
     /// Node names, keyed by local interface and peer MAC address.
     nodes_by_mac: BTreeMap<String, BTreeMap<Mac, NodeName>>,
-    /// The names of peers that are reached through a router, keyed by their encoded IPv4 address
+    /// The names of peers that are reached through a router, keyed by their encoded IP address
     /// ([`PeerAddress::term`](super::targets::PeerAddress::term)).
     routed_nodes: BTreeMap<u64, NodeName>,
     path_checks: BTreeMap<NodeName, PathCheck>,
@@ -399,6 +399,12 @@ impl FailureDetector {
     /// Returns the sockets that this detector needs, by interface and frame kind.
     pub fn wanted_sockets(&self) -> BTreeMap<(String, FrameKind), OwnPort> {
         let is_recent = |at: Option<Moment>| at.is_some_and(|at| self.now.since(at) < KERNEL_LISTEN);
+        let has_ipv6_tunnel = |port: &OwnPort| {
+            let mut paths = self.targets.paths.values().flat_map(BTreeMap::keys);
+            paths.any(|Path { link, reach }| {
+                reach.remote && reach.address.is_ipv6() && self.targets.links.get(link) == Some(port)
+            })
+        };
         let kinds = |name: &String, segment: &Segment| {
             let mut paths = self.targets.paths.values().flat_map(BTreeMap::keys);
             let is_tried = self.firewall_trials.run_on(name)
@@ -407,6 +413,7 @@ impl FailureDetector {
             [
                 (FrameKind::Datapath, !segment.is_routed),
                 (FrameKind::DatapathByUdp, segment.is_routed || self.targets.uses_tunnels || is_tried),
+                (FrameKind::DatapathByUdpV6, has_ipv6_tunnel(&segment.port)),
                 (FrameKind::Arp, is_recent(segment.arp_sent_at)),
                 (FrameKind::Ndp, is_recent(segment.ndp_sent_at)),
             ]

@@ -1,6 +1,6 @@
 //! Encodes and parses [`liveness`] frames in userspace, including the Ethernet header.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 
 use announcer_core::state::Mac;
 use announcer_ebpf::checksum;
@@ -8,7 +8,7 @@ use announcer_ebpf::{
     abi::Addr,
     handover::wire,
     packet::{
-        ethernet, ip, ipv4,
+        ethernet, ip, ipv4, ipv6,
         liveness::{self, LivenessMessage},
         transport,
     },
@@ -25,8 +25,10 @@ pub(super) const IPV6: [u8; 2] = [0x86, 0xdd];
 pub enum FrameKind {
     /// Liveness messages and their replies, in raw Ethernet frames.
     Datapath,
-    /// Liveness messages and their replies, encapsulated in UDP.
+    /// Liveness messages and their replies, encapsulated in UDP over IPv4.
     DatapathByUdp,
+    /// Liveness messages and their replies, encapsulated in UDP over IPv6.
+    DatapathByUdpV6,
     /// ARP probes of a peer's kernel, and their replies. `Ndp` is the IPv6 equivalent.
     Arp,
     Ndp,
@@ -40,7 +42,7 @@ pub struct Frame {
     pub message: LivenessMessage,
     /// Whether this is the reply to a [`ClientSegment`] that arrived with another source than it was sent with.
     pub was_translated: bool,
-    /// Whether this is a reply over UDP that has passed no router.
+    /// Whether this is a reply over IPv4 that has passed no router.
     pub was_bridged: bool,
     tag: u64,
 }
@@ -64,21 +66,24 @@ pub fn write(from: Mac, to: Mac, message: &LivenessMessage, key: [u64; 2]) -> Ve
 /// Encapsulates the message of a liveness frame in UDP. `port` is both the source and the destination port.
 ///
 /// The format is that of the tunnels that are used behind hypervisor firewalls; see [`wire::UDP_TUNNEL_LEN`].
-pub fn in_udp(frame: &[u8], from: Ipv4Addr, to: Ipv4Addr, port: u16) -> Vec<u8> {
-    let (macs, message) = frame.split_at(ethernet::ETHER_TYPE);
-    let message = &message[2..];
-    let len = wire::UDP_TUNNEL_LEN - 20 + message.len();
-    let ip = ipv4_header(from, to, ip::UDP, len);
-    let [udp_length, port] = [len as u16, port].map(u16::to_be_bytes);
-    let udp = [&port[..], &port, &udp_length, &[0, 0], &[wire::TUNNEL_MARK, wire::PROTOCOL_LIVENESS, 0, 0]].concat();
-    [macs, &IPV4, &ip, &udp, message].concat()
+pub fn in_udp(frame: &[u8], from: IpAddr, to: IpAddr, port: u16) -> Vec<u8> {
+    let payload = [&[wire::TUNNEL_MARK, wire::PROTOCOL_LIVENESS, 0, 0], &frame[ethernet::LEN..]].concat();
+    let [len, port] = [(transport::UDP_LEN + payload.len()) as u16, port].map(u16::to_be_bytes);
+    let mut udp = [&port[..], &port, &len, &[0, 0], &payload].concat();
+    if to.is_ipv6() {
+        let sum = transport_checksum(&octets(from), &octets(to), ip::UDP, &udp);
+        udp[transport::UDP_CHECKSUM..][..2].copy_from_slice(&if sum == 0 { u16::MAX } else { sum }.to_ne_bytes());
+    }
+    ip_frame(frame, from, to, ip::UDP, &udp)
 }
 
-/// Encapsulates the IPv4 packet of a frame in IP-in-IP (RFC 2003), and pads the outer packet to at least `len` bytes.
-pub fn in_ip(frame: &[u8], from: Ipv4Addr, to: Ipv4Addr, protocol: u8, len: u16) -> Vec<u8> {
-    let (header, inner) = frame.split_at(ethernet::LEN);
-    let padding = vec![0; usize::from(len).saturating_sub(20 + inner.len())];
-    [header, &ipv4_header(from, to, protocol, inner.len() + padding.len()), inner, &padding].concat()
+/// Encapsulates the IP packet of a frame in IP-in-IP (RFC 2003, RFC 2473), and pads the outer packet to at least `len`
+/// bytes.
+pub fn in_ip(frame: &[u8], from: IpAddr, to: IpAddr, protocol: u8, len: u16) -> Vec<u8> {
+    let mut inner = frame[ethernet::LEN..].to_vec();
+    let outer_len = if to.is_ipv4() { ipv4::MIN_LEN } else { ipv6::LEN };
+    inner.resize(usize::from(len).saturating_sub(outer_len).max(inner.len()), 0);
+    ip_frame(frame, from, to, protocol, &inner)
 }
 
 /// A synthetic TCP SYN or ACK from a client to a Service, with a liveness message as its payload (see
@@ -93,8 +98,7 @@ pub struct ClientSegment {
 
 impl ClientSegment {
     pub fn around(&self, frame: &[u8]) -> Vec<u8> {
-        let (macs, message) = frame.split_at(ethernet::ETHER_TYPE);
-        let message = &message[2..];
+        let message = &frame[ethernet::LEN..];
         let (client, service) = (self.client, self.service);
         let (sequence, acknowledged) =
             if self.flags == transport::SYN { (0, 0) } else { (1 + message.len() as u32, 1_u32) };
@@ -112,35 +116,38 @@ impl ClientSegment {
             message,
         ]
         .concat();
-        let [from, to] = [client, service].map(|end| match end.ip() {
-            IpAddr::V4(ip) => ip.octets().to_vec(),
-            IpAddr::V6(ip) => ip.octets().to_vec(),
-        });
-        let sum = transport_checksum(&from, &to, ip::TCP, &tcp);
+        let sum = transport_checksum(&octets(client.ip()), &octets(service.ip()), ip::TCP, &tcp);
         tcp[transport::TCP_CHECKSUM..][..2].copy_from_slice(&sum.to_ne_bytes());
-        if let (IpAddr::V4(from), IpAddr::V4(to)) = (client.ip(), service.ip()) {
-            return [macs, &IPV4, &ipv4_header(from, to, ip::TCP, tcp.len()), &tcp].concat();
-        }
-        let len = (tcp.len() as u16).to_be_bytes();
-        [macs, &IPV6, &[0x60, 0, 0, 0], &len, &[ip::TCP, ip::DEFAULT_TTL], &from, &to, &tcp].concat()
+        ip_frame(frame, client.ip(), service.ip(), ip::TCP, &tcp)
     }
 }
 
-/// Computes the checksum of a TCP segment or ICMPv6 message whose checksum field is zero, in network byte order.
+/// Computes the checksum of a TCP, UDP or ICMPv6 message whose checksum field is zero, in network byte order.
 ///
 /// The pseudo headers of IPv4 (RFC 9293 section 3.1) and IPv6 (RFC 8200 section 8.1) differ only in order and padding.
 pub(super) fn transport_checksum(from: &[u8], to: &[u8], protocol: u8, message: &[u8]) -> u16 {
     checksum::of(&[from, to, &[0, protocol], &(message.len() as u16).to_be_bytes(), message].concat())
 }
 
-fn ipv4_header(from: Ipv4Addr, to: Ipv4Addr, protocol: u8, content: usize) -> Vec<u8> {
-    let length = (20 + content as u16).to_be_bytes();
-    let mut ip =
-        [&[0x45, 0][..], &length, &[0, 0, 0x40, 0, ip::DEFAULT_TTL, protocol, 0, 0], &from.octets(), &to.octets()]
-            .concat();
+fn octets(ip: IpAddr) -> Vec<u8> {
+    match ip {
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    }
+}
+
+/// Builds a frame with the MAC addresses of `frame` and an IP packet. Both addresses must be of the same family.
+fn ip_frame(frame: &[u8], from: IpAddr, to: IpAddr, protocol: u8, payload: &[u8]) -> Vec<u8> {
+    let (macs, addresses) = (&frame[..ethernet::ETHER_TYPE], [octets(from), octets(to)].concat());
+    if to.is_ipv6() {
+        let len = (payload.len() as u16).to_be_bytes();
+        return [macs, &IPV6, &[0x60, 0, 0, 0], &len, &[protocol, ip::DEFAULT_TTL], &addresses, payload].concat();
+    }
+    let len = ((ipv4::MIN_LEN + payload.len()) as u16).to_be_bytes();
+    let mut ip = [&[0x45, 0][..], &len, &[0, 0, 0x40, 0, ip::DEFAULT_TTL, protocol, 0, 0], &addresses].concat();
     let sum = checksum::of(&ip);
     ip[10..12].copy_from_slice(&sum.to_ne_bytes());
-    ip
+    [macs, &IPV4, &ip, payload].concat()
 }
 
 /// Parses a liveness frame. Returns `None` for any other frame.
@@ -148,10 +155,15 @@ pub fn read(frame: &[u8]) -> Option<Frame> {
     let (header, content) = frame.split_at_checked(ethernet::LEN)?;
     let was_translated = header[ethernet::ETHER_TYPE..] == IPV4 && content.get(30) == Some(&wire::SOURCE_TRANSLATED);
     let was_bridged = header[ethernet::ETHER_TYPE..] == IPV4 && content.get(ipv4::TTL) == Some(&ip::DEFAULT_TTL);
+    let behind_udp = |ip_len: usize| {
+        content
+            .get(ip_len + transport::UDP_LEN..)?
+            .strip_prefix(&[wire::TUNNEL_MARK, wire::PROTOCOL_LIVENESS])?
+            .get(2..)
+    };
     let content = match header[ethernet::ETHER_TYPE..].try_into() {
-        Ok(IPV4) if content.get(28..30)? == [wire::TUNNEL_MARK, wire::PROTOCOL_LIVENESS] => {
-            content.get(wire::UDP_TUNNEL_LEN..)?
-        }
+        Ok(IPV4) => behind_udp(ipv4::MIN_LEN)?,
+        Ok(IPV6) => behind_udp(ipv6::LEN)?,
         Ok(ether_type) if ether_type == ETHER_TYPE.to_be_bytes() => content,
         _ => return None,
     };

@@ -87,7 +87,13 @@ mod tests {
     const PEER: Mac = Mac([2, 0, 0, 0, 0, 2]);
 
     fn port() -> OwnPort {
-        OwnPort { index: 2, mac: OWN, ipv4: Some([192, 0, 2, 1].into()), link_local: "fe80::1".parse().ok() }
+        OwnPort {
+            index: 2,
+            mac: OWN,
+            ipv4: Some([192, 0, 2, 1].into()),
+            ipv6: None,
+            link_local: "fe80::1".parse().ok(),
+        }
     }
 
     #[test]

@@ -19,7 +19,7 @@
 //! detached or the LAN filters its frames. The verdict then has the flag `may_be_filtered`, and the peer's heartbeat
 //! Lease decides. The flag is also set if the kernel cannot be probed.
 //!
-//! A peer on another segment is probed over UDP if both nodes have IPv4 addresses. Its kernel is not probed, and only
+//! A peer on another segment is probed over UDP if both nodes share an IP family. Its kernel is not probed, and only
 //! other routed peers are witnesses. If its round-trip time exceeds the probe timeout, its Lease decides.
 //!
 //! The detector also informs other datapaths. Probes to a peer that is not alive carry the flag `NOT_UP`, and a

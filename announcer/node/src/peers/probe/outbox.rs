@@ -1,7 +1,5 @@
 //! The failure detector's queue of outgoing frames.
 
-use std::net::IpAddr;
-
 use announcer_ebpf::{
     abi::Addr,
     packet::liveness::{LivenessMessage, PROBE},
@@ -26,7 +24,7 @@ pub struct Outgoing {
 pub(super) enum Transport {
     /// In a raw frame with announcer's EtherType.
     Frame,
-    /// Over UDP if both ends have an IPv4 address, otherwise in a raw frame.
+    /// Over UDP if the peer is routed or both ends have an IPv4 address, otherwise in a raw frame.
     Udp,
     /// Over UDP inside an IP-in-IP packet with this protocol number, which is padded to `len` bytes.
     IpInIp { protocol: u8, len: u16 },
@@ -97,13 +95,15 @@ impl Outbox {
         self.next_nonce = nonce.wrapping_add(1);
         let message = LivenessMessage { nonce, ..message };
         let frame = frames::write(from.mac, to.mac, &message, self.key);
-        match (transport, from.ipv4, to.ip) {
-            (Transport::Udp, Some(from), IpAddr::V4(ip)) => {
-                self.push(link, FrameKind::DatapathByUdp, frames::in_udp(&frame, from, ip, self.tunnel_port));
+        let source = from.source_for(to.ip).filter(|ip| ip.is_ipv4() || to.is_routed);
+        let by_udp = if to.ip.is_ipv4() { FrameKind::DatapathByUdp } else { FrameKind::DatapathByUdpV6 };
+        match (transport, source) {
+            (Transport::Udp, Some(from)) => {
+                self.push(link, by_udp, frames::in_udp(&frame, from, to.ip, self.tunnel_port))
             }
-            (Transport::IpInIp { protocol, len }, Some(from), IpAddr::V4(ip)) => {
-                let frame = frames::in_udp(&frame, from, ip, self.tunnel_port);
-                self.push(link, FrameKind::DatapathByUdp, frames::in_ip(&frame, from, ip, protocol, len));
+            (Transport::IpInIp { protocol, len }, Some(from)) => {
+                let frame = frames::in_udp(&frame, from, to.ip, self.tunnel_port);
+                self.push(link, by_udp, frames::in_ip(&frame, from, to.ip, protocol, len));
             }
             // The reply arrives over UDP.
             (Transport::Segment(segment), ..) => self.push(link, FrameKind::DatapathByUdp, segment.around(&frame)),

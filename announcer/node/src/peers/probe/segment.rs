@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn interface_is_considered_working_only_while_replies_keep_arriving() {
         let at = |ms| Moment(Duration::from_millis(ms));
-        let port = OwnPort { index: 2, mac: Mac([2, 0, 0, 0, 0, 1]), ipv4: None, link_local: None };
+        let port = OwnPort { index: 2, mac: Mac([2, 0, 0, 0, 0, 1]), ipv4: None, ipv6: None, link_local: None };
         let mut segment = Segment::new(port, Timing::default());
         assert!(!segment.worked_at(at(0)) && !segment.is_working(at(0)));
         [100, 150, 210].into_iter().for_each(|ms| segment.on_answer(at(ms)));

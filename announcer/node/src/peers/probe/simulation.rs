@@ -102,7 +102,7 @@ pub(super) fn peer_address(n: u16) -> PeerAddress {
 
 /// Returns the probe targets of node `n` in a cluster of `nodes` nodes.
 pub(super) fn targets(n: u16, nodes: u16) -> ProbeTargets {
-    let port = OwnPort { index: 2, mac: mac_of(n), ipv4: Some(address(n)), link_local: None };
+    let port = OwnPort { index: 2, mac: mac_of(n), ipv4: Some(address(n)), ipv6: None, link_local: None };
     let others = (0..nodes).filter(|other| *other != n);
     ProbeTargets {
         // Disables hypervisor firewall detection, which is tested separately.

@@ -1,7 +1,7 @@
 //! Derives the failure detector's probe targets from the cluster state and forwarding plan.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     net::{IpAddr, SocketAddr},
 };
 
@@ -29,13 +29,8 @@ impl ProbeTargets {
         stalled_handshake: Option<(SocketAddr, SocketAddr)>,
     ) -> Self {
         let links = state.host.links.values().filter(|link| link.up && link.attached.is_some());
-        let mut links: BTreeMap<String, OwnPort> = links
-            .map(|link| {
-                let (ipv4, link_local) = (link.ipv4(), link.link_local());
-                (link.name.clone(), OwnPort { index: link.index, mac: link.mac, ipv4, link_local })
-            })
-            .collect();
-        let nodes = peer_addresses(forwarding, &state.host.additional_links, &mut links);
+        let mut links: BTreeMap<String, OwnPort> = links.map(|link| (link.name.clone(), link.into())).collect();
+        let nodes = peer_addresses(state, forwarding, &mut links);
         let gateways = state.host.next_hops.iter().map(|(link, hops)| (link.clone(), hops.keys().copied().collect()));
         // Cilium would intercept the firewall detection packets.
         let services = if cilium_first { Vec::new() } else { services_to_try(forwarding.services.keys()) };
@@ -72,7 +67,12 @@ fn services_to_try<'f>(frontends: impl Iterator<Item = &'f Frontend>) -> Vec<Soc
     by_port.into_values().take(MAX_FIREWALL_TEST_SERVICES).collect()
 }
 
-/// Returns [`ProbeTargets::paths`]. A tunnel can be probed only over IPv4, and if the peer's datapath supports that.
+/// Whether the datapath of `node` answers probes in a tunnel and over IPv6. That of version 0.2 does not.
+fn answers_path_probes(state: &ClusterState, node: &str) -> bool {
+    state.membership.report_of(node).is_some_and(|report| report.paths.is_some())
+}
+
+/// Returns [`ProbeTargets::paths`]. A tunnel can be probed only if the peer's datapath supports that.
 fn paths_to_verify(
     state: &ClusterState,
     forwarding: &Forwarding,
@@ -80,11 +80,11 @@ fn paths_to_verify(
 ) -> BTreeMap<NodeName, BTreeMap<Path, u16>> {
     let mut nodes = BTreeMap::new();
     for (name, node) in forwarding.nodes.iter().filter(|(_, node)| node.needs_path_probes()) {
-        let answers_in_tunnel = state.membership.report_of(name).is_some_and(|report| report.paths.is_some());
+        let answers_in_tunnel = answers_path_probes(state, name);
         let with_mtu = |path: &Path| {
-            let has_ipv4 = links.get(&path.link)?.ipv4.is_some() && path.reach.address.is_ipv4();
+            let has_source = links.get(&path.link)?.source_for(path.reach.address).is_some();
             let mtu = u16::try_from(forwarding.links.get(&path.link)?.mtu).unwrap_or(u16::MAX);
-            (!path.reach.remote || answers_in_tunnel && has_ipv4).then(|| (path.clone(), mtu))
+            (!path.reach.remote || answers_in_tunnel && has_source).then(|| (path.clone(), mtu))
         };
         nodes.insert(name.clone(), node.candidates.keys().filter_map(with_mtu).collect());
     }
@@ -106,17 +106,17 @@ enum PathKind {
 /// A node is probed on all of its paths up to the first [kind](PathKind) that has delivered a probe. Replies on later
 /// kinds would hide a failure of that path, which carries the node's traffic.
 ///
-/// Nodes on other L2 segments are probed over IPv4. This function adds separate interface entries for them to `links`;
+/// Nodes on other L2 segments are probed over UDP. This function adds separate interface entries for them to `links`;
 /// see [`ProbeTargets::links`].
 fn peer_addresses(
+    state: &ClusterState,
     forwarding: &Forwarding,
-    additional: &BTreeSet<String>,
     links: &mut BTreeMap<String, OwnPort>,
 ) -> BTreeMap<NodeName, BTreeMap<String, PeerAddress>> {
     let kind = |link: &str, reach: &Reach| match reach {
         Reach { remote: true, .. } => PathKind::Routed,
         _ if reach.is_by_name() => PathKind::ByName,
-        _ if additional.contains(link) => PathKind::AdditionalInterface,
+        _ if state.host.additional_links.contains(link) => PathKind::AdditionalInterface,
         _ => PathKind::DefaultInterface,
     };
     let mut routed_links = BTreeMap::new();
@@ -131,9 +131,10 @@ fn peer_addresses(
             if node.result(link).state == PathState::Failed && !reach.remote && kind(link, reach) < last {
                 continue;
             }
+            let may_answer = reach.address.is_ipv4() || answers_path_probes(state, name);
             if !reach.remote {
                 addresses.insert(link.clone(), reach.into());
-            } else if own.ipv4.is_some() && reach.address.is_ipv4() {
+            } else if may_answer && own.source_for(reach.address).is_some() {
                 let link = format!("{link} by router");
                 addresses.insert(link.clone(), reach.into());
                 routed_links.insert(link, own);
@@ -159,7 +160,8 @@ mod tests {
     /// Returns the interfaces on which a node is probed. Each path is a local interface, the node's address, whether
     /// the path is routed, and its state. `eth1` is an additional interface.
     fn probed(paths: &[(&str, &str, bool, PathState)]) -> Vec<String> {
-        let port = OwnPort { index: 2, mac: Mac::default(), ipv4: Some([192, 0, 2, 1].into()), link_local: None };
+        let port =
+            OwnPort { index: 2, mac: Mac::default(), ipv4: Some([192, 0, 2, 1].into()), ipv6: None, link_local: None };
         let (mut links, mut node) = (BTreeMap::new(), ForwardingNode::default());
         for (link, address, remote, state) in paths {
             links.insert((*link).to_owned(), port);
@@ -172,10 +174,9 @@ mod tests {
         }
         let mut forwarding = Forwarding::default();
         forwarding.nodes.insert("n2".into(), node);
-        peer_addresses(&forwarding, &["eth1".to_owned()].into(), &mut links)
-            .into_values()
-            .flat_map(BTreeMap::into_keys)
-            .collect()
+        let mut state = ClusterState::new("n1");
+        state.host.additional_links.insert("eth1".to_owned());
+        peer_addresses(&state, &forwarding, &mut links).into_values().flat_map(BTreeMap::into_keys).collect()
     }
 
     #[test]

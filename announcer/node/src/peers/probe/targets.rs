@@ -7,9 +7,10 @@ use std::{
 };
 
 use announcer_core::{
-    forwarding::{Forwarding, ForwardingNode},
-    state::{ClusterState, Mac, NodeName, NodeState, Path, Reach},
+    forwarding::{Forwarding, ForwardingNode, OwnLink},
+    state::{ClusterState, Link, Mac, NodeName, NodeState, Path, Reach},
 };
+use announcer_ebpf::packet::liveness::routed_term;
 
 use super::frames::ClientSegment;
 use crate::peers::addresses::is_reachable;
@@ -104,7 +105,23 @@ pub struct OwnPort {
     pub index: u32,
     pub mac: Mac,
     pub ipv4: Option<Ipv4Addr>,
+    /// The source address of IPv6 tunnels.
+    pub ipv6: Option<IpAddr>,
     pub link_local: Option<Ipv6Addr>,
+}
+
+impl From<&Link> for OwnPort {
+    fn from(link: &Link) -> Self {
+        let ipv6 = OwnLink::from(link).v6;
+        Self { index: link.index, mac: link.mac, ipv4: link.ipv4(), ipv6, link_local: link.link_local() }
+    }
+}
+
+impl OwnPort {
+    /// Returns the source address of packets to `peer`, or `None` if the interface has none in that family.
+    pub(super) fn source_for(&self, peer: IpAddr) -> Option<IpAddr> {
+        if peer.is_ipv4() { self.ipv4.map(IpAddr::V4) } else { self.ipv6 }
+    }
 }
 
 /// A peer's addresses, as seen from one local interface.
@@ -115,7 +132,7 @@ pub struct PeerAddress {
     /// An address of the node itself, for which its kernel answers ARP or Neighbor Solicitations. `::` if its
     /// interface has none.
     pub ip: IpAddr,
-    /// Whether the peer is on another L2 segment. A routed peer must have an IPv4 address.
+    /// Whether the peer is on another L2 segment.
     pub is_routed: bool,
 }
 
@@ -128,13 +145,7 @@ impl From<&Reach> for PeerAddress {
 impl PeerAddress {
     /// Returns the value of [`LivenessMessage::term`](announcer_ebpf::packet::liveness::LivenessMessage::term) in
     /// probes to this peer.
-    ///
-    /// In a probe, the field does not hold an election term. It holds the peer's IPv4 address if the peer is reached
-    /// through a router, and 0 otherwise.
     pub(super) fn term(&self) -> u64 {
-        match self.ip {
-            IpAddr::V4(ip) if self.is_routed => u32::from_ne_bytes(ip.octets()).into(),
-            _ => 0,
-        }
+        if self.is_routed { routed_term(self.ip.into()) } else { 0 }
     }
 }

@@ -22,7 +22,7 @@ pub(super) fn is_full_mesh(targets: &ProbeTargets) -> bool {
 /// Returns the peers that this node probes at the short interval: its successors on a hash ring, and the previous
 /// leaders of its VIPs. In a small cluster, returns all peers.
 ///
-/// Each interface has its own ring, ordered by hashed MAC address, or by hashed IPv4 address for routed nodes.
+/// Each interface has its own ring, ordered by hashed MAC address, or by hashed IP address for routed nodes.
 pub(super) fn closely_watched(targets: &ProbeTargets) -> BTreeSet<NodeName> {
     if is_full_mesh(targets) {
         return targets.nodes.keys().cloned().collect();
@@ -32,7 +32,7 @@ pub(super) fn closely_watched(targets: &ProbeTargets) -> BTreeSet<NodeName> {
     for (link, port) in &targets.links {
         let addresses = || targets.nodes.iter().filter_map(|(node, addresses)| Some((node, addresses.get(link)?)));
         let is_routed = addresses().any(|(_, address)| address.is_routed);
-        let own = if is_routed { position_of_ip(port.ipv4.map(IpAddr::V4)) } else { position(port.mac) };
+        let own = if is_routed { position_of_ip(port.ipv4.map(IpAddr::V4).or(port.ipv6)) } else { position(port.mac) };
         let others = addresses().map(|(node, address)| {
             (if is_routed { position_of_ip(Some(address.ip)) } else { position(address.mac) }, node)
         });
@@ -45,8 +45,11 @@ pub(super) fn closely_watched(targets: &ProbeTargets) -> BTreeSet<NodeName> {
 }
 
 fn position_of_ip(ip: Option<IpAddr>) -> u64 {
-    let Some(IpAddr::V4(ip)) = ip else { return 0 };
-    siphash([0; 2], [u64::from(ip.to_bits())])
+    match ip {
+        Some(IpAddr::V4(ip)) => siphash([0; 2], [u64::from(ip.to_bits())]),
+        Some(IpAddr::V6(ip)) => siphash([0; 2], [(ip.to_bits() >> 64) as u64, ip.to_bits() as u64]),
+        None => 0,
+    }
 }
 
 fn position(Mac([a, b, c, d, e, f]): Mac) -> u64 {
@@ -66,7 +69,7 @@ mod tests {
 
     /// Returns the probe targets of node `n` in a cluster of `nodes` nodes.
     fn targets(n: u8, nodes: u8) -> ProbeTargets {
-        let port = OwnPort { index: 2, mac: mac(n), ipv4: None, link_local: None };
+        let port = OwnPort { index: 2, mac: mac(n), ipv4: None, ipv6: None, link_local: None };
         let addresses = |n| {
             BTreeMap::from([(
                 "eth0".to_owned(),
