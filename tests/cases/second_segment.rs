@@ -19,8 +19,8 @@ use crate::{
         objects::{self, NAMESPACE},
     },
     lab::{
-        Namespace, Shape, lan_v6,
-        traffic::{Held, fetch, udp_request},
+        Namespace, RoadWarrior, Shape, lan_v6,
+        traffic::{Held, download, fetch, udp_request},
     },
     runner::{Case, Scope, Suite},
     wait::wait_for,
@@ -42,6 +42,9 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "second_segment_named_by_policy_is_selected_and_detour_reaches_pod", by_policy)
             .long()
             .limit(180),
+        Case::new(Suite::Lab, "reply_that_node_routes_into_vpn_returns_through_interface_of_request", into_vpn)
+            .long()
+            .limit(120),
     ]
 }
 
@@ -215,6 +218,40 @@ fn by_policy(scope: &mut Scope) -> anyhow::Result<()> {
     let pods = cluster.add_pods(&[1, 2, 3])?;
     let vips = serve(&cluster)?;
     wait_pods(&cluster, vips, &["p1-1", "p2-1", "p3-1"], WAIT_TIMEOUT)?;
-    cluster.set_pods("web", &pods[2..])?;
+    ipv6::set_pods(&cluster, "web", &pods[2..])?;
     wait_pods(&cluster, vips, &["p3-1"], WAIT_TIMEOUT)
+}
+
+/// The client reaches the VIPs through the router, but the nodes route its subnet into a VPN, as with a Tailscale subnet
+/// route.
+fn into_vpn(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = cluster_with_segment(scope)?;
+    cluster.api().delete(Kind::Pool, None, "second")?;
+    cluster.lab.client().ip(&[
+        "link set eth0 down".to_owned(),
+        format!("route replace default via {}", address(ROUTER)),
+        format!("route replace default via {}", lan_v6(address(ROUTER))),
+    ])?;
+    let mut vpns = Vec::new();
+    for node in &cluster.lab.nodes {
+        vpns.push(RoadWarrior::connect(scope.run, &format!("road-{}", node.name), &node.namespace)?);
+        let subnets = [format!("{}/24", address(0)), format!("{}/64", lan_v6(address(0)))];
+        node.namespace.ip(&subnets.map(|subnet| format!("route add {subnet} dev wg0")))?;
+    }
+    cluster.start()?;
+    ipv6::add_pool(&cluster)?;
+    cluster.add_pods(&[1, 2, 3])?;
+    let vips = serve(&cluster)?;
+    wait_pods(&cluster, vips, &["p1-1", "p2-1", "p3-1"], WAIT_TIMEOUT)?;
+    // The kernel checks only single packets against the MTU, not coalesced ones.
+    for offload in ["on", "off"] {
+        for pod in &cluster.pods {
+            pod.namespace.text(&format!("ethtool -K eth0 tx {offload}"))?;
+        }
+        for vip in vips {
+            let transfer = download(cluster.lab.client(), SocketAddr::new(vip, 80), 1_000_000)?;
+            ensure!(transfer.sent == transfer.received, "{vip} with offload {offload}: {transfer:?}");
+        }
+    }
+    Ok(())
 }
