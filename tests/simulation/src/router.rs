@@ -21,6 +21,9 @@ const ARP_LIFETIME: Duration = Duration::from_secs(38);
 const ARP_RETRY: Duration = Duration::from_secs(1);
 /// The BFD detection time: three intervals of 50 ms.
 const BFD_TIMEOUT: Duration = Duration::from_millis(150);
+/// Frame loss in percent from which a BFD session counts as down, because at least half of all detection times pass
+/// without a packet. With less loss, the model keeps the session up, so the node must withdraw its routes itself.
+const BFD_FATAL_LOSS: usize = 80;
 /// Time to establish a BGP session once the router and the node's BGP speaker can reach each other.
 const CONNECT_TIME: Duration = Duration::from_secs(1);
 /// The BGP hold time.
@@ -117,7 +120,7 @@ impl World {
         for (id, node) in self.nodes.iter().enumerate() {
             let session = self.router.sessions.entry(id).or_default();
             let is_reachable = self.faults.reach_each_other(ROUTER, id) && !self.faults.has(Fault::RouterDown);
-            if is_reachable && node.is_forwarding(now) {
+            if is_reachable && node.is_forwarding(now) && self.faults.loss_percent(id) < BFD_FATAL_LOSS {
                 session.answered_at = now;
             }
             let is_bfd_down = now - session.answered_at > BFD_TIMEOUT;
