@@ -112,7 +112,7 @@ pub(crate) fn demo_program(workspace: &Workspace, profile: Profile) -> Result<Pa
 fn link_statically(workspace: &Workspace, package: &str, program: &str, profile: Profile) -> Result<PathBuf> {
     let mut command = workspace.cargo();
     command.args(["rustc", "--locked", "--package", package, "--bin", program]);
-    command.args((profile == Profile::Release).then_some("--release"));
+    command.args(profile.arguments());
     // Without symbols, the VM unpacks the binary faster.
     command.args(["--", "-Ctarget-feature=+crt-static", "-Cstrip=symbols"]);
     progress::step(&format!("building {program}"), &mut command)?;
@@ -126,7 +126,7 @@ fn link_statically(workspace: &Workspace, package: &str, program: &str, profile:
 pub(crate) fn image_program(workspace: &Workspace, platform: Platform) -> Result<PathBuf> {
     let (target, profile) = (platform.target(), Profile::Release);
     let mut command = workspace.cargo();
-    command.args(["rustc", "--locked", "--release", "--package", "announcer", "--bin", "announcer"]);
+    command.args(["rustc", "--locked", "--package", "announcer", "--bin", "announcer"]).args(profile.arguments());
     if !platform.is_native() {
         cross_compile(&mut command, workspace, platform)?;
     }
@@ -191,14 +191,13 @@ pub(crate) fn unit(command: &mut Command) -> Result<Tally> {
 
 fn cargo_build(workspace: &Workspace, profile: Profile, packages: &[&str]) -> Result<()> {
     let mut command = workspace.cargo();
-    command.args(["build", "--locked"]);
+    command.args(["build", "--locked"]).args(profile.arguments());
     for package in packages {
         command.args(["--package", package]);
     }
     let label = match profile {
         Profile::Debug => format!("building {}", packages.join(", ")),
         Profile::Release => {
-            command.arg("--release");
             format!("building {} (release)", packages.join(", "))
         }
     };

@@ -26,6 +26,14 @@ impl Profile {
         if release { Self::Release } else { Self::Debug }
     }
 
+    /// Returns the cargo arguments that select the profile.
+    pub(crate) fn arguments(self) -> &'static [&'static str] {
+        match self {
+            Self::Debug => &[],
+            Self::Release => &["--release", "--config", ".cargo/release.toml"],
+        }
+    }
+
     fn dir(self) -> &'static str {
         match self {
             Self::Debug => "debug",
