@@ -1,8 +1,9 @@
 //! Builds the eBPF object and embeds it in the binary. Without the BPF toolchain the object is empty: the build
-//! succeeds, but `announcer agent` refuses to start.
+//! succeeds, but `announcer agent` refuses to start. Also selects the linker options that depend on the host.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::{env, fs};
 
 use object::build::elf::{Builder, SectionData};
@@ -32,6 +33,20 @@ fn main() {
     if fs::read(&object).ok().as_ref() != Some(&bytes) {
         fs::write(&object, bytes).expect("OUT_DIR is writable");
     }
+    if supports_packed_relocations() {
+        println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
+    }
+}
+
+/// Whether the C library is known to apply packed relocations (`DT_RELR`), which save 1.8 MB. A binary that is linked
+/// statically with a glibc before 2.36 would crash at startup.
+fn supports_packed_relocations() -> bool {
+    let minor_version = || {
+        let output = Command::new("getconf").arg("GNU_LIBC_VERSION").output().ok()?;
+        String::from_utf8(output.stdout).ok()?.trim().strip_prefix("glibc 2.")?.parse::<u32>().ok()
+    };
+    let is_amd64 = |name| env::var(name).is_ok_and(|triple| triple == "x86_64-unknown-linux-gnu");
+    is_amd64("HOST") && is_amd64("TARGET") && minor_version() >= Some(36)
 }
 
 fn build(workspace: &Path) -> Vec<u8> {
