@@ -37,7 +37,7 @@ pub mod wire {
     pub const UDP_TUNNEL_LEN: usize = 32;
     /// Length of the same headers with IPv6, in bytes. Only liveness messages use them.
     pub const UDP_TUNNEL_V6_LEN: usize = 52;
-    /// The TTL with which nodes send IPv4 tunnel packets. A lower TTL means that the sender is not a node on this L2
+    /// The TTL with which nodes send tunnel packets. A lower TTL means that the sender is not a node on this L2
     /// segment (GTSM, RFC 5082).
     ///
     /// The TTL check keeps pods from sending tunnel packets. A pod's datagram has its node's MAC address and often its

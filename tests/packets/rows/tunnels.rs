@@ -65,8 +65,7 @@ fn protocol(inner: &Packet) -> u8 {
 /// Encapsulates a packet for the tunnel between two nodes.
 fn tunnel(lan: &Lan, macs: (Mac, Mac), nodes: (usize, usize), inner: &Packet, protocol: u8) -> Packet {
     let ends = ((macs.0, lan.nodes[nodes.0]), (macs.1, lan.nodes[nodes.1]));
-    let ttl = if lan.vip.is_ipv4() { 255 } else { 64 };
-    Packet::other(ends.0, ends.1, protocol).own().ttl(ttl).payload(&inner.bytes()[14..])
+    Packet::other(ends.0, ends.1, protocol).own().ttl(255).payload(&inner.bytes()[14..])
 }
 
 /// Expects the datapath to encapsulate `packet` and transmit it as `frame`. The VIP's byte counter must grow by the

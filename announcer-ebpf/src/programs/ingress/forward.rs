@@ -220,6 +220,7 @@ pub(crate) fn encapsulate<H: Hook>(
             }
             frame.store(ethernet::ETHER_TYPE, ethernet::IPV6);
             ipv6::write(ip, from, to, protocol, len);
+            ip.store(ipv6::HOP_LIMIT, wire::TUNNEL_TTL);
         } else {
             frame.store(ethernet::ETHER_TYPE, ethernet::IPV4);
             ipv4::write(ip, from.as_v4(), to.as_v4(), (wire::TUNNEL_TTL, protocol), len);

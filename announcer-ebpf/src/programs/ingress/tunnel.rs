@@ -107,7 +107,7 @@ pub(crate) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> u32 {
             // A routed packet with the address of a node on the same segment comes from a pod or is spoofed. The
             // exception is a reply that returns through a leader that has moved to the sender's segment.
             let may_return = is_reply && (*tables_header).runtime.policy & POLICY_REPLY_BY_LEADER != 0;
-            let is_routed = || outer_v6 || outer.load::<u8>(ipv4::TTL) != wire::TUNNEL_TTL;
+            let is_routed = || outer.load::<u8>(if outer_v6 { ipv6::HOP_LIMIT } else { ipv4::TTL }) != wire::TUNNEL_TTL;
             if !may_return && peer.kind == SourceKind::Neighbour as u16 && is_routed() {
                 return NOT_OURS;
             }

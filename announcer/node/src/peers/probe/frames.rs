@@ -42,7 +42,7 @@ pub struct Frame {
     pub message: LivenessMessage,
     /// Whether this is the reply to a [`ClientSegment`] that arrived with another source than it was sent with.
     pub was_translated: bool,
-    /// Whether this is a reply over IPv4 that has passed no router.
+    /// Whether this is a reply over UDP that has passed no router.
     pub was_bridged: bool,
     tag: u64,
 }
@@ -154,19 +154,19 @@ fn ip_frame(frame: &[u8], from: IpAddr, to: IpAddr, protocol: u8, payload: &[u8]
 pub fn read(frame: &[u8]) -> Option<Frame> {
     let (header, content) = frame.split_at_checked(ethernet::LEN)?;
     let was_translated = header[ethernet::ETHER_TYPE..] == IPV4 && content.get(30) == Some(&wire::SOURCE_TRANSLATED);
-    let was_bridged = header[ethernet::ETHER_TYPE..] == IPV4 && content.get(ipv4::TTL) == Some(&ip::DEFAULT_TTL);
     let behind_udp = |ip_len: usize| {
         content
             .get(ip_len + transport::UDP_LEN..)?
             .strip_prefix(&[wire::TUNNEL_MARK, wire::PROTOCOL_LIVENESS])?
             .get(2..)
     };
-    let content = match header[ethernet::ETHER_TYPE..].try_into() {
-        Ok(IPV4) => behind_udp(ipv4::MIN_LEN)?,
-        Ok(IPV6) => behind_udp(ipv6::LEN)?,
-        Ok(ether_type) if ether_type == ETHER_TYPE.to_be_bytes() => content,
+    let (content, ttl) = match header[ethernet::ETHER_TYPE..].try_into() {
+        Ok(IPV4) => (behind_udp(ipv4::MIN_LEN)?, content.get(ipv4::TTL)),
+        Ok(IPV6) => (behind_udp(ipv6::LEN)?, content.get(ipv6::HOP_LIMIT)),
+        Ok(ether_type) if ether_type == ETHER_TYPE.to_be_bytes() => (content, None),
         _ => return None,
     };
+    let was_bridged = ttl == Some(&ip::DEFAULT_TTL);
     let content = content.get(..liveness::LEN)?;
     let (words, _) = content.as_chunks::<8>();
     let word = |at: usize| words.get(at).copied().map_or(0, u64::from_le_bytes);
