@@ -4,9 +4,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    sync::Arc,
 };
 
-use super::{DatapathOptions, Forwarding, Frontend, Planner, addresses::reserved_addresses, cached_backends};
+use super::{Backend, DatapathOptions, Forwarding, Frontend, Planner, addresses::reserved_addresses, cached_backends};
 use crate::{
     election::Election,
     state::{ClusterState, Link, ObjectName, Protocol},
@@ -55,6 +56,31 @@ impl PlanInputs {
 /// Returns the key range that covers all frontends of `vip`.
 fn frontends_of(vip: IpAddr) -> std::ops::RangeInclusive<Frontend> {
     Frontend { vip, protocol: Protocol::Tcp, port: 0 }..=Frontend { vip, protocol: Protocol::Sctp, port: u16::MAX }
+}
+
+/// Updates [`Forwarding::unsynced_frontends`] for the Suspect `nodes`.
+///
+/// If only endpoints have changed since the last call for this plan, `since` may be the highest Service revision of
+/// that call. Other Services are then skipped.
+pub fn mark_unsynced(plan: &mut Forwarding, state: &ClusterState, nodes: &BTreeSet<String>, since: Option<u64>) {
+    if nodes.is_empty() {
+        return plan.unsynced_frontends.clear();
+    }
+    let mut mark = |(frontend, backend): (&Frontend, &Arc<Backend>)| {
+        let mut endpoints = state.objects.endpoint_addresses(&backend.service);
+        if endpoints.any(|(_, node)| node.is_some_and(|node| nodes.contains(node)))
+            || state.objects.services.get(&backend.service).is_some_and(|service| service.is_cilium_proxy())
+        {
+            plan.unsynced_frontends.insert(*frontend);
+        } else {
+            plan.unsynced_frontends.remove(frontend);
+        }
+    };
+    let Some(since) = since else { return plan.services.iter().for_each(mark) };
+    let changed = state.revisions.services_changed_since(since).collect();
+    for (vip, _) in state.served_vip_leases_of(&changed) {
+        plan.services.range(frontends_of(vip)).for_each(&mut mark);
+    }
 }
 
 impl Planner {

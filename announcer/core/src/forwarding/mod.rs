@@ -28,6 +28,7 @@ use std::{
 use announcer_ebpf::abi::{MAX_SOURCES, SourceKind, Ticks, ticks_of_ms};
 use ipnet::IpNet;
 
+pub use self::incremental::mark_unsynced;
 pub use self::nodes::{ForwardingNode, entry_links};
 use self::{
     addresses::{PodRanges, may_serve_at, reserved_addresses},
@@ -68,8 +69,8 @@ pub struct Forwarding {
     /// The Maglev tables that other nodes have published for each frontend. If a frontend has no entry, this node uses
     /// only its own table history.
     pub peer_tables: BTreeMap<Frontend, PeerTableView>,
-    /// The Services that have an endpoint on a Suspect node whose Maglev tables this node has not received.
-    pub unsynced_services: BTreeSet<ObjectName>,
+    /// The frontends whose Service has an endpoint, ready or not, on a Suspect node whose Maglev tables may be missing.
+    pub unsynced_frontends: BTreeSet<Frontend>,
     /// Whether packets that match no Service are dropped silently, instead of being rejected with a TCP RST or an ICMP
     /// error.
     pub silent: bool,

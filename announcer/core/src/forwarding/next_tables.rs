@@ -55,11 +55,13 @@ impl Forwarding {
         ticks: Ticks,
     ) -> BTreeMap<Frontend, NextTables> {
         let is_only_node = self.nodes.len() < 2;
+        let mut unsynced = self.unsynced_frontends.iter().peekable();
         let next = |(frontend, backend): (&Frontend, &Arc<Backend>)| {
             let current = current(frontend, backend);
             let peers = self.peer_tables.get(frontend).filter(|_| !is_only_node);
             let mut displaced_flows = self.displaced_flows(current, peers);
-            if self.unsynced_services.contains(&backend.service) {
+            while unsynced.next_if(|other| *other < frontend).is_some() {}
+            if unsynced.peek() == Some(&frontend) {
                 displaced_flows |= DISPLACED_ON_UNSYNCED;
             }
             let written = current.filter(|current| current.is_written && current.displaced_flows == displaced_flows);

@@ -141,6 +141,25 @@ proptest! {
             prop_assert!(!is_only_endpoints || plan.vips == before.vips && modes(&plan) == modes(&before));
         }
     }
+
+    #[test]
+    fn incremental_update_marks_exactly_frontends_with_endpoint_on_unsynced_node(
+        batches in prop::collection::vec(prop::collection::vec(any_change(), 1..4), 1..20),
+    ) {
+        let (mut state, mut election) = cluster_with_bfd();
+        let (mut planner, mut plan) = (Planner::default(), Forwarding::default());
+        for batch in batches {
+            let revision = state.revisions.last();
+            batch.into_iter().for_each(|change| change.apply(&mut state, &mut election));
+            state.admit();
+            let is_only_endpoints = planner.update(&mut plan, &state, &election, true, DatapathOptions::default());
+            mark_unsynced(&mut plan, &state, &["n2".to_owned()].into(), is_only_endpoints.then_some(revision));
+            for (frontend, backend) in &plan.services {
+                let is_on_n2 = state.objects.endpoint_addresses(&backend.service).any(|(_, node)| node.is_some_and(|node| node == "n2"));
+                prop_assert_eq!(plan.unsynced_frontends.contains(frontend), is_on_n2);
+            }
+        }
+    }
 }
 
 #[test]

@@ -304,7 +304,7 @@ impl Controller {
         self.forwarding.generation = Some(self.generation);
         self.forwarding.peer_tables = self.peer_tables.by_frontend(&self.state, self.settings.hold_time, now);
         set_conflict_check(&mut self.forwarding, self.conflicts.withheld(), true);
-        self.forwarding.unsynced_services = self.node_states.unsynced_services(&self.state);
+        self.node_states.mark_unsynced(&mut self.forwarding, &self.state, is_only_endpoints);
         // The cache can postpone this time without a new election, and `election` then still has the old one.
         if let Some(at) = self.elected.next_check {
             self.debounce.after_cooldown(at);

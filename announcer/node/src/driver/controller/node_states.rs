@@ -10,7 +10,10 @@ use std::{
     time::Duration,
 };
 
-use announcer_core::state::{ClusterState, Moment, NodeState, ObjectName};
+use announcer_core::{
+    forwarding::{self, Forwarding},
+    state::{ClusterState, Moment, NodeState},
+};
 use announcer_ebpf::abi::TABLES_SETTLE_MS;
 
 use super::{Effects, PeerTables};
@@ -27,6 +30,8 @@ pub(super) struct NodeStates {
     /// The Suspect nodes whose agents had no connection to this agent at the time that the node stopped responding.
     /// Those nodes may use Maglev tables that this node has not received.
     unsynced: BTreeSet<String>,
+    /// The highest Service revision for which the plan reflects `unsynced`, or `None` if that set has changed since.
+    marked_revision: Option<u64>,
 }
 
 impl NodeStates {
@@ -56,19 +61,11 @@ impl NodeStates {
             || self.known.iter().any(may_be_ahead) && !self.known.values().any(|known| known.is_responding())
     }
 
-    /// Returns the Services that have an endpoint, ready or not, on a Suspect node whose tables may be missing.
-    pub(super) fn unsynced_services(&self, state: &ClusterState) -> BTreeSet<ObjectName> {
-        if self.unsynced.is_empty() {
-            return BTreeSet::new();
-        }
-        let is_affected = |name: &&ObjectName| {
-            state.objects.services.get(name).is_some_and(|service| service.is_cilium_proxy())
-                || state
-                    .objects
-                    .endpoint_addresses(name)
-                    .any(|(_, node)| node.is_some_and(|node| self.unsynced.contains(node)))
-        };
-        state.objects.services.keys().filter(is_affected).cloned().collect()
+    /// Updates [`Forwarding::unsynced_frontends`]. `is_only_endpoints` is whether `plan` has had no other changes since the
+    /// last call.
+    pub(super) fn mark_unsynced(&mut self, plan: &mut Forwarding, state: &ClusterState, is_only_endpoints: bool) {
+        let since = self.marked_revision.replace(state.revisions.last()).filter(|_| is_only_endpoints);
+        forwarding::mark_unsynced(plan, state, &self.unsynced, since);
     }
 
     /// Records the state of each node, and reports those that have changed. Returns whether any node has stopped or
@@ -94,7 +91,10 @@ impl NodeStates {
                 || before.get(*node) != Some(&NodeState::Suspect) && !state.membership.is_connected(node)
         };
         let suspects = self.known.iter().filter(|(_, state)| **state == NodeState::Suspect);
-        self.unsynced = suspects.map(|(node, _)| node).filter(stays_unsynced).cloned().collect();
+        let unsynced = suspects.map(|(node, _)| node).filter(stays_unsynced).cloned().collect();
+        if self.unsynced != unsynced {
+            (self.unsynced, self.marked_revision) = (unsynced, None);
+        }
         has_reach_changed
     }
 }
