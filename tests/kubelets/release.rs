@@ -135,7 +135,7 @@ pub(super) fn own_image(scope: &mut Scope) -> anyhow::Result<()> {
     terminal.write("kustomization.yaml", &OWN_OVERLAY.text()?)?;
     let printed = terminal.run(&INSTALL_OVERLAY.text()?)?;
     ensure!(printed.contains("n1"), "the status lists no node: {printed}");
-    ensure_image(&kubernetes.cluster, &format!("{}@{}", reference("announcer"), terminal.digest))?;
+    ensure_image(&kubernetes.cluster, &format!("announcer@{}", terminal.digest))?;
     terminal.write("announcer-cleanup/kustomization.yaml", &CLEANUP_OVERLAY.text()?)?;
     terminal.run(&REMOVE_OVERLAY.text()?)?;
     ensure_removed(kubernetes)
