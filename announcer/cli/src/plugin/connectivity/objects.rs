@@ -48,12 +48,14 @@ pub(super) fn deployment(image: &str) -> Value {
 /// Returns the name and manifest of a Service of each kind.
 pub(super) fn services() -> [(&'static str, Value); 4] {
     [
-        ("cluster", "externalTrafficPolicy", "Cluster"),
-        ("local", "externalTrafficPolicy", "Local"),
-        ("affinity", "sessionAffinity", "ClientIP"),
-        (DUAL_STACK, "ipFamilyPolicy", "PreferDualStack"),
+        ("cluster", "Cluster", "None", "SingleStack"),
+        ("local", "Local", "None", "SingleStack"),
+        // With affinity, a node that has pods may reach only its own. `Local` keeps the leader off the node without
+        // pods, so that this node can probe.
+        ("affinity", "Local", "ClientIP", "SingleStack"),
+        (DUAL_STACK, "Cluster", "None", "PreferDualStack"),
     ]
-    .map(|(name, field, value)| {
+    .map(|(name, traffic_policy, affinity, families)| {
         let spec = json!({
             "type": "LoadBalancer",
             "loadBalancerClass": announcer_core::names::CLASS,
@@ -63,7 +65,9 @@ pub(super) fn services() -> [(&'static str, Value); 4] {
                 {"name": "tcp", "protocol": "TCP", "port": TCP_PORT, "targetPort": 8080},
                 {"name": "udp", "protocol": "UDP", "port": UDP_PORT, "targetPort": 5353},
             ],
-            field: value,
+            "externalTrafficPolicy": traffic_policy,
+            "sessionAffinity": affinity,
+            "ipFamilyPolicy": families,
         });
         (name, json!({"metadata": {"name": name}, "spec": spec}))
     })
