@@ -175,7 +175,7 @@ fn on_a_node(agent: u32) -> anyhow::Result<()> {
     wait_for("the agent reports the API server outage", TIMEOUT, || {
         let output = Command::new("sh").args(["-c", &line]).output()?;
         let printed = String::from_utf8_lossy(&output.stdout);
-        ensure!(printed.contains("3 nodes") && printed.contains("API server"), "{output:?}");
+        ensure!(printed.contains("Unknown") && printed.contains("API server"), "{output:?}");
         Ok(true)
     })
 }
