@@ -1,9 +1,6 @@
 //! Validates the manifests in `deploy/` against the API server.
 
-use std::{
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::{path::Path, time::Duration};
 
 use announcer_core::names;
 use anyhow::{Context as _, ensure};
@@ -25,7 +22,7 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "all_kustomizations_apply_without_warnings", accepted).group("control-plane"),
         Case::new(Suite::Lab, "reapplying_manifests_changes_nothing", applied_again).group("control-plane"),
-        Case::new(Suite::Lab, "admission_policy_lets_only_ip_allocator_write_service_status", stolen_token)
+        Case::new(Suite::Lab, "admission_policy_restricts_status_writes_and_survives_reinstallation", stolen_token)
             .group("control-plane"),
         Case::new(Suite::Lab, "admission_policy_lets_agents_create_only_peer_key_secret", secrets)
             .group("control-plane"),
@@ -117,27 +114,30 @@ fn stolen_token(scope: &mut Scope) -> anyhow::Result<()> {
     let allocate = |node: &str, agent: &Api| {
         let name = json!({"namespace": SYSTEM, "name": names::ALLOCATOR_LEASE});
         cluster.api().apply(&json!({"kind": "Lease", "metadata": name, "spec": {"holderIdentity": node}}))?;
-        let begun = Instant::now();
-        wait_for("the allocator may write", Duration::from_secs(10), || Ok(give(agent).is_ok()))?;
-        anyhow::Ok(begun.elapsed())
+        give(agent)
     };
 
     // The API server identifies the failed validation only by its message, so take the messages from the policy.
     let policy = include_str!("../../deploy/chart/manifests/admission-policy.yaml");
     let messages: Vec<&str> = policy.lines().filter_map(|line| line.trim().strip_prefix("message: ")).collect();
-    let [lease_deleted, not_allocator, metadata_changed, _] = messages[..] else {
-        anyhow::bail!("expected four validations: {messages:?}")
+    let [no_node, metadata_changed, _] = messages[..] else {
+        anyhow::bail!("expected three validations: {messages:?}")
+    };
+    let unbound = Api::new(&cluster.lab.lan, &cluster.control.kubeconfig_of((SYSTEM, "announcer"), "unbound")?)?;
+    let wait_enforced = |is_enforced: bool| {
+        wait_for("the API server has loaded the policies", Duration::from_secs(10), || {
+            Ok(give(&unbound).is_err() == is_enforced)
+        })
     };
     allocate("n1", &n1)?;
-    wait_for("the policy is in force", Duration::from_secs(10), || Ok(give(&other).is_err()))?;
-    refused(give(&other), not_allocator)?;
-    let took = allocate("other", &other)?;
-    refused(give(&n1), not_allocator)?;
-    let unbound = Api::new(&cluster.lab.lan, &cluster.control.kubeconfig_of((SYSTEM, "announcer"), "unbound")?)?;
-    refused(give(&unbound), not_allocator)?;
+    wait_enforced(true)?;
+    cluster.control.kubectl_checked(&["delete", "validatingadmissionpolicybinding/announcer"])?;
+    wait_enforced(false)?;
+    cluster.control.apply_manifests()?;
+    wait_enforced(true)?;
+    allocate("other", &other)?;
+    refused(give(&unbound), no_node)?;
 
-    let lease = other.delete(Kind::Lease, Some(SYSTEM), names::ALLOCATOR_LEASE);
-    refused(lease.map(|()| Value::Null), lease_deleted)?;
     let owner = json!({"apiVersion": "v1", "kind": "Node", "name": "gone", "uid": "1"});
     for metadata in [
         json!({"annotations": {"theirs": null}}),
@@ -152,7 +152,6 @@ fn stolen_token(scope: &mut Scope) -> anyhow::Result<()> {
     let marks = json!({"annotations": {"metallb.io/ip-allocated-from-pool": null}, "finalizers": null});
     let left = write(&other, json!({"metadata": marks}))?;
     ensure!(left["metadata"]["annotations"] == json!({"theirs": "1"}), "{left}");
-    scope.note(format!("a new allocator may write after {} ms", took.as_millis()));
     Ok(())
 }
 

@@ -14,8 +14,7 @@ pub enum WriteError {
     Stale { action: String },
     #[error("cannot {action}: {message}; apply the manifests in deploy/ to create or update the RBAC roles")]
     Forbidden { action: String, message: String },
-    /// A `ValidatingAdmissionPolicy` denied the write. This is expected for a short time after another node becomes the
-    /// IP allocator, when announcer's own admission policy denies writes.
+    /// A `ValidatingAdmissionPolicy` denied the write.
     #[error("cannot {action}: {message}; retrying")]
     Denied { action: String, message: String },
     #[error(

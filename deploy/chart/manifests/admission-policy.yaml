@@ -1,16 +1,14 @@
-# All agents share one ServiceAccount, which can write the status of every Service. This policy restricts that to the
-# node that holds the Lease `allocator`.
+# All agents share one ServiceAccount, which can write the status of every Service. This policy restricts that to tokens
+# of pods, and protects the Service's metadata.
+#
+# Do not add a built-in `paramKind`. Once the binding has been deleted, the API server stops updating such parameters until
+# it restarts (kubernetes/kubernetes#130887), so a reinstallation would be checked against stale objects.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
   name: announcer
 spec:
-  # The API server cannot evaluate this policy until it has listed the Leases. `Fail` would reject every controller's
-  # status writes until then.
-  failurePolicy: Ignore
-  paramKind:
-    apiVersion: coordination.k8s.io/v1
-    kind: Lease
+  failurePolicy: Fail
   matchConstraints:
     resourceRules:
       - apiGroups: [""]
@@ -18,16 +16,9 @@ spec:
         resources: [services/status]
         operations: [UPDATE]
         scope: Namespaced
-      # Without the Lease, the policy would have no parameter to check against.
-      - apiGroups: [coordination.k8s.io]
-        apiVersions: [v1]
-        resources: [leases]
-        resourceNames: [allocator]
-        operations: [DELETE]
-        scope: Namespaced
   matchConditions:
     - name: is-agent
-      expression: request.userInfo.username == 'system:serviceaccount:' + params.metadata.namespace + ':announcer'
+      expression: request.userInfo.username.matches('^system:serviceaccount:[^:]+:announcer$')
   variables:
     # A token that is not bound to a pod has no node name, and cannot write any status.
     - name: nodes
@@ -45,10 +36,8 @@ spec:
     - name: newFinalizers
       expression: variables.new.metadata.?finalizers.orValue([])
   validations:
-    - expression: request.operation == 'UPDATE'
-      message: an agent may not delete the allocator's Lease
-    - expression: variables.nodes.exists(node, node == params.spec.?holderIdentity.orValue(''))
-      message: only the node that holds Lease allocator may write the status of Services
+    - expression: size(variables.nodes) > 0
+      message: only an agent whose token names its node may write the status of Services
     # A status write can also change metadata. The allocator may only set its own annotation and remove those of a
     # previous allocator.
     - expression: >-
@@ -70,12 +59,6 @@ metadata:
   name: announcer
 spec:
   policyName: announcer
-  paramRef:
-    name: allocator
-    namespace: announcer-system
-    # The first agent creates the Lease. Until then, `Deny` would reject all writes, including those of other
-    # controllers.
-    parameterNotFoundAction: Allow
   validationActions: [Deny]
 ---
 # RBAC cannot restrict `create` to a name or a type. Without this policy, an agent could create a mounted Secret of type

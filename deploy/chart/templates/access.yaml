@@ -16,7 +16,6 @@
 
 {{- if eq $object.kind "ValidatingAdmissionPolicyBinding" }}
 {{- $_ := set $object.spec "policyName" (include "announcer.rename" (list $ $object.spec.policyName)) }}
-{{- with $object.spec.paramRef }}{{ $_ := set . "namespace" $.Release.Namespace }}{{ end }}
 {{- with $object.spec.matchResources }}
 {{- $_ := set .namespaceSelector.matchLabels "kubernetes.io/metadata.name" $.Release.Namespace }}
 {{- end }}
