@@ -38,7 +38,7 @@ const FALLBACK_NAMESPACE: &str = "kube-system";
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// The agents' image, with its tag or digest
-    #[arg(long)]
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     image: String,
     /// Secret with the credentials to pull the image, in announcer's namespace or, if that has been deleted, in
     /// kube-system; can be repeated
