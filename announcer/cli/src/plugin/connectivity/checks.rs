@@ -72,12 +72,15 @@ impl Checked {
 
     /// Prints the check's line, which ends in `text`.
     pub(super) fn print(self, text: impl Display) -> anyhow::Result<Self> {
+        const TEXT_COLUMN: usize = 23;
         let style = match self.outcome {
             Outcome::Passed => style::GOOD,
             Outcome::Partial => style::WARNING,
             Outcome::Failed => style::BAD,
         };
         let (word, subject) = (self.outcome.word(), self.subject);
+        let text = style::paragraph(TEXT_COLUMN, &text.to_string());
+        let text = text.trim();
         show::write(&format!("{}{} {subject:<14} {text}", style::paint(style, word), " ".repeat(7 - word.len())))?;
         Ok(self)
     }
