@@ -15,7 +15,7 @@ mod search;
 
 pub use self::{
     owners::{OwnerSummary, Role, for_each_owner},
-    search::{Affinity, Bindings, MissAction, is_tentative, on_flow_miss, on_unknown_service},
+    search::{Affinity, Bindings, MissAction, find_owners, is_tentative, on_flow_miss, on_unknown_service, search_owners},
 };
 use crate::abi::{
     NO_NODE, NODE_SELF, NodeEntry, Outcome, PacketRoute, Reachability, Runtime, SERVICE_NO_ENDPOINTS, ServiceEntry,

@@ -25,6 +25,8 @@
 //!
 //! A provisional binding becomes firm when a search reaches it without skipping a Suspect owner.
 
+use core::ops::ControlFlow;
+
 use super::{Maps, OwnerSummary, Packet, PacketKind, Route};
 use crate::abi::{
     AGENT_TIMEOUT, AffinityEntry, DISPLACED_ON_SUSPECT, DISPLACED_ON_UNSYNCED, FlowEntry, NO_NODE, Outcome,
@@ -132,16 +134,30 @@ pub fn on_flow_miss(
     bindings: Bindings,
     now: Ticks,
 ) -> MissAction {
+    match find_owners(maps, service, packet, bindings, now) {
+        ControlFlow::Break(action) => action,
+        ControlFlow::Continue(owners) => search_owners(maps, service, packet, bindings, owners, now),
+    }
+}
+
+/// The first step of [`on_flow_miss`]: summarizes the flow's owners, unless the action does not depend on them.
+#[inline(always)]
+pub fn find_owners(
+    maps: &impl Maps,
+    service: &ServiceEntry,
+    packet: &Packet,
+    bindings: Bindings,
+    now: Ticks,
+) -> ControlFlow<MissAction, OwnerSummary> {
     let Packet { kind, route, sender, hash } = *packet;
     let has_endpoints = service.local_endpoints.rows != 0;
-    let may_be_new = kind == PacketKind::Syn || kind == PacketKind::Datagram;
-    let is_plain_syn = kind == PacketKind::Syn && service.affinity_timeout == 0;
-    let has_firm_affinity = bindings.affinity == Affinity::Firm;
     if route == Route::LAST_RESORT {
-        return MissAction::Drop(Outcome::DropSearchIncomplete);
+        return ControlFlow::Break(MissAction::Drop(Outcome::DropSearchIncomplete));
     }
-    if (is_plain_syn && has_endpoints) || (kind == PacketKind::Syn && has_firm_affinity) {
-        return MissAction::Accept { is_provisional: false };
+    if (is_plain_syn(service, kind) && has_endpoints)
+        || (kind == PacketKind::Syn && bindings.affinity == Affinity::Firm)
+    {
+        return ControlFlow::Break(MissAction::Accept { is_provisional: false });
     }
     if is_outdated(maps.runtime(), now)
         && !bindings.is_tentative
@@ -149,15 +165,30 @@ pub fn on_flow_miss(
         && sender != NO_NODE
         && let Some(route) = on_unknown_service(route)
     {
-        return MissAction::Forward { node: sender, route };
+        return ControlFlow::Break(MissAction::Forward { node: sender, route });
     }
     let own_node = maps.runtime().own_node as u16;
     let position = match route.kind {
         PacketRoute::HandedOver => maps.node(if route.has(Route::RETURNED) { sender } else { own_node }).rank,
         _ => 0,
     };
-    let mut owners =
-        maps.summarize(service, hash, OwnerSummary::new(position, sender, has_endpoints, !service.key.addr.is_v4()));
+    let empty = OwnerSummary::new(position, sender, has_endpoints, !service.key.addr.is_v4());
+    ControlFlow::Continue(maps.summarize(service, hash, empty))
+}
+
+/// The second step of [`on_flow_miss`]: continues or ends the search among the flow's `owners`.
+#[inline(always)]
+pub fn search_owners(
+    maps: &impl Maps,
+    service: &ServiceEntry,
+    packet: &Packet,
+    bindings: Bindings,
+    mut owners: OwnerSummary,
+    now: Ticks,
+) -> MissAction {
+    let Packet { kind, route, sender, .. } = *packet;
+    let may_be_new = kind == PacketKind::Syn || kind == PacketKind::Datagram;
+    let has_firm_affinity = bindings.affinity == Affinity::Firm;
     // A flow that began before the client's affinity may be on another primary. Only the newest primary can afford to
     // search for it, because the search ends there.
     if has_firm_affinity && may_be_new && !(owners.is_newest_primary && owners.next_primary.node != NO_NODE) {
@@ -180,7 +211,7 @@ pub fn on_flow_miss(
     }
     let must_accept = route.kind == PacketRoute::HandedOverNew;
     let mut is_incomplete = is_unsettled;
-    if !must_accept && !is_plain_syn {
+    if !must_accept && !is_plain_syn(service, kind) {
         let may_be_displaced = service.displaced_flows != 0 || was_disturbed || has_provisional_binding;
         is_incomplete |= route.has(Route::INCOMPLETE)
             || if may_be_new { owners.has_suspect_primary || may_be_displaced } else { owners.has_suspect };
@@ -200,10 +231,10 @@ pub fn on_flow_miss(
     if kind == PacketKind::Segment && is_incomplete {
         return if must_accept { MissAction::Drop(Outcome::DropSearchIncomplete) } else { last_resort(&owners) };
     }
-    let acceptor = owners.newest;
+    let (acceptor, own_node) = (owners.newest, maps.runtime().own_node as u16);
     // A new flow can start on any endpoint, so it prefers a local one to a node that does not answer.
     let is_accepted_here = must_accept || acceptor.node == own_node || (may_be_new && !acceptor.state.answers());
-    if bindings.is_tentative || (has_endpoints && is_accepted_here) {
+    if bindings.is_tentative || (service.local_endpoints.rows != 0 && is_accepted_here) {
         MissAction::Accept { is_provisional }
     } else if must_accept {
         // The sender's tables list an endpoint here, so this node's view does not justify a rejection.
@@ -217,6 +248,12 @@ pub fn on_flow_miss(
     } else {
         MissAction::Drop(Outcome::DropNoBackend)
     }
+}
+
+/// Returns whether the packet opens a connection that no session affinity can bind to another node.
+#[inline(always)]
+fn is_plain_syn(service: &ServiceEntry, kind: PacketKind) -> bool {
+    kind == PacketKind::Syn && service.affinity_timeout == 0
 }
 
 /// Handles a forwarded packet for a Service that this node does not know. Returns the route with which to send the

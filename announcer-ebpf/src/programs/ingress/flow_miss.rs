@@ -1,6 +1,8 @@
 //! Flow miss handling: the backend node has no flow entry for a packet, as for the first packet of a connection. This
 //! module gathers the inputs of [`steering::on_flow_miss`] and carries out its decision.
 
+use core::ops::ControlFlow;
+
 use announcer_ebpf::{
     abi::{Outcome, ServiceEntry, SourceKind},
     packet::{Frame, ethernet},
@@ -63,15 +65,39 @@ pub(super) extern "C" fn announcer_search(packet: *mut PacketContext, service: *
     // SAFETY: callers pass valid map values, and null was ruled out above.
     let (packet, service) = unsafe { (&mut *packet, &*service) };
     let PacketContext { missed, bindings, now, .. } = *packet;
-    match steering::on_flow_miss(&SteeringMaps::new(tables, packet), service, &missed, bindings, now) {
+    match steering::find_owners(&SteeringMaps::new(tables, packet), service, &missed, bindings, now) {
+        ControlFlow::Break(action) => apply(packet, action),
+        ControlFlow::Continue(_) => announcer_search_owners(packet, service),
+    }
+}
+
+/// The second step of [`announcer_search`], whose first step has left the summary of the owners in the context. It is a
+/// separate BPF global function, so that the verifier does not check it for each path through the first step.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn announcer_search_owners(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
+    let Some(tables) = tables() else { return Outcome::Expired as u32 };
+    // SAFETY: the caller passes valid map values.
+    let (Some(packet), Some(service)) = (unsafe { (packet.as_mut(), service.as_ref()) }) else {
+        return Outcome::DropMalformed as u32;
+    };
+    let PacketContext { missed, bindings, owners, now, .. } = *packet;
+    let action = steering::search_owners(&SteeringMaps::new(tables, packet), service, &missed, bindings, owners, now);
+    apply(packet, action)
+}
+
+/// Records `action` in the context, and returns the next step or the outcome.
+#[inline(always)]
+fn apply(packet: &mut PacketContext, action: MissAction) -> u32 {
+    match action {
         MissAction::Accept { is_provisional } => {
             packet.provisional = is_provisional.into();
-            if bindings.is_tentative {
+            if packet.bindings.is_tentative {
                 return next::FIND_FLOW;
             }
             // If the flow of a segment was only evicted from the table, the pod knows the connection and it continues.
             // Otherwise, the pod resets it.
-            let is_unknown = missed.kind == PacketKind::Segment;
+            let is_unknown = packet.missed.kind == PacketKind::Segment;
             packet.outcome = if is_unknown { Outcome::DeliveredUnknown } else { Outcome::DeliveredNew } as u16;
             next::SELECT_ENDPOINT
         }
