@@ -5,10 +5,11 @@
 
 use crate::programs::PacketContext;
 use announcer_ebpf::abi::{
-    self, Addr, AffinityEntry, CapturedPacket, DEFAULT_FLOWS, EVENTS_BYTES, FlowEntry, FlowKey, FlowTableKey,
-    FragmentEntry, FragmentKey, HALF_OPEN_FLOWS, HalfOpenFlow, KnownReply, MAX_AFFINITIES, MAX_FRAGMENTS, MAX_OUTCOMES,
-    MAX_PEERS, MAX_RANGES, MAX_SERVICES, MAX_SLOTS, MAX_SOURCES, MAX_VIPS, MainTables, PeerEntry, PeerKey, RangeKey,
-    SLOTS_PER_WORD, ServiceEntry, SourceEntry, VipCounters,
+    self, Addr, AffinityEntry, CapturedPacket, DEFAULT_FLOWS, EVENTS_BYTES, EgressPod, FlowEntry, FlowKey,
+    FlowTableKey, FragmentEntry, FragmentKey, HALF_OPEN_FLOWS, HalfOpenFlow, KnownReply, MAX_AFFINITIES,
+    MAX_DIRECT_SENDERS, MAX_EGRESS_PODS, MAX_FRAGMENTS, MAX_NODE_PORTS, MAX_OUTCOMES, MAX_PEERS, MAX_RANGES,
+    MAX_SERVICES, MAX_SLOTS, MAX_SOURCES, MAX_VIPS, MainTables, PeerEntry, PeerKey, RangeKey, SLOTS_PER_WORD,
+    ServiceEntry, SourceEntry, Ticks, VipCounters,
 };
 use aya_ebpf::Global;
 use aya_ebpf::bindings::{BPF_F_MMAPABLE, BPF_F_NO_PREALLOC};
@@ -70,6 +71,15 @@ pub(crate) static PEERS: HashMap<PeerKey, PeerEntry> = HashMap::with_max_entries
 pub(crate) static SOURCES: LpmTrie<Addr, SourceEntry> = LpmTrie::with_max_entries(MAX_SOURCES, BPF_F_NO_PREALLOC);
 #[map]
 pub(crate) static RANGES: LpmTrie<RangeKey, u32> = LpmTrie::with_max_entries(MAX_RANGES, BPF_F_NO_PREALLOC);
+#[map]
+pub(crate) static EGRESS_PODS: HashMap<Addr, EgressPod> = HashMap::with_max_entries(MAX_EGRESS_PODS, BPF_F_NO_PREALLOC);
+
+#[map]
+pub(crate) static NODE_PORTS: HashMap<u32, u32> = HashMap::with_max_entries(MAX_NODE_PORTS, BPF_F_NO_PREALLOC);
+
+#[map]
+pub(crate) static DIRECT_SENDERS: LruHashMap<FlowTableKey, Ticks> = LruHashMap::with_max_entries(MAX_DIRECT_SENDERS, 0);
+
 #[map]
 pub(crate) static FLOWS: HashMap<FlowTableKey, FlowEntry> = HashMap::with_max_entries(DEFAULT_FLOWS, BPF_F_NO_PREALLOC);
 #[map]

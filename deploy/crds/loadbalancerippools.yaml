@@ -55,6 +55,12 @@ spec:
           spec:
             description: A pool of IP addresses for Services of type LoadBalancer.
             properties:
+              allowEgress:
+                default: false
+                description: |-
+                  Whether Services with the annotation `announcer.dev/egress` may use the pool's addresses as the source of their
+                  pods' outgoing connections. If firewalls trust these addresses, restrict the pool with `serviceSelector`.
+                type: boolean
               allowFirstLastIPs:
                 default: "Yes"
                 description: |-

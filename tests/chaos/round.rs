@@ -49,8 +49,9 @@ pub(super) fn play(run: RunId, flags: AgentFlags, schedule: &Schedule, is_soak: 
         !schedule.bgp && !schedule.keyless && !schedule.nat_networks,
         "chaos tests need `l2` without `keyless` or `nat-networks` in the schedule's first line"
     );
-    let is_supported = schedule.services.iter().all(|spec| !spec.is_ipv6 && !spec.is_shared);
-    ensure!(is_supported, "chaos tests do not support the Service options `ipv6` and `shared`");
+    let is_supported =
+        schedule.services.iter().all(|spec| !(spec.is_ipv6 || spec.is_shared || spec.has_ranges || spec.has_egress));
+    ensure!(is_supported, "chaos tests do not support the Service options `ipv6`, `shared`, `ranges` and `egress`");
     schedule.steps.iter().try_for_each(|step| Injector::check(step.fault))?;
     let (cluster, gate, vips) = create_cluster(run, flags, schedule)?;
     let setup_writes = gate.writes();

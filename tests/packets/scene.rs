@@ -12,7 +12,7 @@ use announcer_ebpf::abi::{
     ServiceKey, SourceEntry, SourceKind, TICK_SHIFT, TableRef, Ticks, VipEntry, addr_bit, hash_addr, mac_bit, map,
     ticks_of_ms,
 };
-use announcer_node::map_sync::Store;
+use announcer_node::map_sync::{EgressMaps, Store};
 use anyhow::{Context, Result};
 use aya::Pod;
 use aya::maps::{Array, HashMap, MapData};
@@ -231,9 +231,11 @@ impl Rig {
         while !self.maps.retain_flows(&mut |_, _, _| false)? {}
         remove_all(self.map::<HashMap<_, FlowKey, AffinityEntry>>(map::AFFINITY)?)?;
         remove_all(self.map::<HashMap<_, FragmentKey, FragmentEntry>>(map::FRAGMENTS)?)?;
+        remove_all(self.map::<HashMap<_, FlowTableKey, Ticks>>(map::DIRECT_SENDERS)?)?;
+        self.maps.set_egress(&EgressMaps::default())?;
         self.reset_reject_limit()?;
         self.maps.forget_direct_clients();
-        for index in 0..=PODS.len() as u32 {
+        for index in 0..=3 * PODS.len() as u32 {
             self.maps.set_endpoint(index, &EndpointEntry::default())?;
         }
         *self.filter = BloomFilter::default();

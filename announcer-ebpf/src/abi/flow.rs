@@ -8,8 +8,8 @@ pub const MAX_AFFINITIES: u32 = 65_536;
 /// Number of entries in the `SHARED_PORTS` map, which tracks the clients that use one source port for several flows.
 pub const SHARED_PORTS: u32 = 4_096;
 
-/// The 5-tuple of a client request, in network byte order. With the client port set to 0, it is also the key of the
-/// `AFFINITY` map.
+/// The 5-tuple of a client request, in network byte order. It is also the key of the `AFFINITY` map; see
+/// [`FlowKey::affinity_key`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct FlowKey {
@@ -21,6 +21,17 @@ pub struct FlowKey {
     pub protocol: u8,
     #[doc(hidden)]
     pub _pad: [u8; 3],
+}
+
+impl FlowKey {
+    /// Returns the session affinity key: the flow without the client port. If `is_shared`
+    /// ([`super::SERVICE_SHARED_AFFINITY`]), the port and the protocol are 0 too.
+    #[inline(always)]
+    #[must_use]
+    pub const fn affinity_key(&self, is_shared: bool) -> Self {
+        let (port, protocol) = if is_shared { (0, 0) } else { (self.port, self.protocol) };
+        Self { client_port: 0, port, protocol, ..*self }
+    }
 }
 
 /// The 5-tuple of a pod's reply before translation, in network byte order.
@@ -85,8 +96,10 @@ impl FlowTableKey {
     }
 }
 
+/// Returns [`FlowTableKey::other_end`] for an address and a port in network byte order.
 #[inline(always)]
-const fn hash_end(addr: Addr, port: u16) -> u32 {
+#[must_use]
+pub const fn hash_end(addr: Addr, port: u16) -> u32 {
     hash_addr(addr) ^ (port as u32).wrapping_mul(0x85EB_CA6B)
 }
 

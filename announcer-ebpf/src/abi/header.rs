@@ -107,6 +107,8 @@ pub const POLICY_TUNNEL_ALL_REQUESTS: u64 = 1 << 7;
 /// Policy flag: a UDP reply that exceeds the MTU of the tunnel to the leader has no direct path to the client. The pod
 /// therefore gets an ICMP error instead.
 pub const POLICY_TUNNEL_ALL_REPLIES: u64 = 1 << 8;
+/// Policy flag: the `EGRESS_PODS` map has entries. Other nodes skip the lookup.
+pub const POLICY_EGRESS: u64 = 1 << 9;
 
 /// An interface that the datapath is attached to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

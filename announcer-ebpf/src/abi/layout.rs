@@ -7,9 +7,9 @@
 use core::mem::offset_of;
 
 use super::{
-    Addr, AffinityEntry, BUCKETS, CaptureFilter, EarlierTable, EndpointEntry, FlowEntry, FlowKey, FlowTableKey,
-    FragmentEntry, FragmentKey, HalfOpenFlow, HalfOpenPlaces, LinkEntry, MAX_NODES, NodeEntry, PeerEntry, PeerKey,
-    RangeKey, Runtime, ServiceEntry, ServiceKey, SourceEntry, TableRef, Tables, TablesHeader, VipEntry,
+    Addr, AffinityEntry, BUCKETS, CaptureFilter, EarlierTable, EgressPod, EndpointEntry, FlowEntry, FlowKey,
+    FlowTableKey, FragmentEntry, FragmentKey, HalfOpenFlow, HalfOpenPlaces, LinkEntry, MAX_NODES, NodeEntry, PeerEntry,
+    PeerKey, RangeKey, Runtime, ServiceEntry, ServiceKey, SourceEntry, TableRef, Tables, TablesHeader, VipEntry,
 };
 
 /// The format version of the BPF map keys and values, which defines what their fields mean. An agent reads only maps
@@ -96,7 +96,7 @@ records! {
     LinkEntry { mac, mtu, ifindex, flags, v4, v6, gateway_v4, gateway_v6 }
     ServiceEntry {
         key: ServiceKey, newest: TableRef, vip, flags, earlier_len, local_endpoints: TableRef, table_added,
-        affinity_timeout, source_ranges, node_port, displaced_flows, earlier: EarlierTable,
+        affinity_timeout, source_ranges, node_port, displaced_flows, earlier: EarlierTable, pod_nodes, port_ranges,
     }
     ServiceKey { addr, port, protocol, _pad }
     TableRef { base, rows }
@@ -104,6 +104,7 @@ records! {
     VipEntry { addr, leader_links, flags, term }
     NodeEntry { mac, flags, rank, #[cfg(feature = "next-layout")] _spare, addr, detour, mtu, _pad }
     EndpointEntry { addr, port, flags, generation }
+    EgressPod { vip, budget, endpoint, vip_index, leader, link }
     PeerKey { mac, link }
     PeerEntry { node, _pad }
     SourceEntry { kind, node }

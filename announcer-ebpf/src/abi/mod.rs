@@ -12,6 +12,7 @@ mod addr;
 mod bloom_filter;
 mod capture;
 mod direct_request;
+mod egress;
 mod endpoint;
 mod event;
 mod flow;
@@ -32,6 +33,7 @@ mod vip;
 pub use addr::*;
 pub use capture::*;
 pub use direct_request::*;
+pub use egress::*;
 pub use endpoint::*;
 pub use event::*;
 pub use flow::*;
@@ -49,8 +51,8 @@ pub use vip::*;
 pub use self::layout::*;
 pub use self::{bloom_filter::*, hash_index::*, header::*};
 
-/// Layout version of the pinned BPF objects. It is part of the pin directory's name (`<bpffs>/v11`).
-pub const LAYOUT_VERSION: u32 = 11 + NEXT as u32;
+/// Layout version of the pinned BPF objects. It is part of the pin directory's name (`<bpffs>/v12`).
+pub const LAYOUT_VERSION: u32 = 12 + NEXT as u32;
 
 /// True in the build used by the upgrade tests, in which some BPF map structs have an extra word.
 const NEXT: bool = cfg!(feature = "next-layout");
@@ -75,6 +77,15 @@ pub mod map {
     pub const SOURCES: &str = "SOURCES";
     /// `LpmTrie<RangeKey, u32>`: the client ranges of Services with `loadBalancerSourceRanges`. The value is unused.
     pub const RANGES: &str = "RANGES";
+    /// `HashMap<Addr, EgressPod>`: the local pods whose outgoing flows have a VIP as their source.
+    pub const EGRESS_PODS: &str = "EGRESS_PODS";
+    /// `HashMap<u32, u32>`: for each UDP node port of those pods, in network byte order, [`super::hash_end`] of the pods'
+    /// VIP and target port.
+    pub const NODE_PORTS: &str = "NODE_PORTS";
+    /// `LruHashMap<FlowTableKey, Ticks>`: the time of the last datagram of each client that has addressed such a pod by
+    /// its IP or a node port. The key is [`super::FlowTableKey::of_request`] of the outgoing flow that a reply would
+    /// otherwise open.
+    pub const DIRECT_SENDERS: &str = "DIRECT_SENDERS";
     /// The flow table. `HashMap<FlowTableKey, FlowEntry>`, not preallocated: flows whose client has sent a second
     /// packet. Entries are never evicted; the agent removes expired ones.
     pub const FLOWS: &str = "FLOWS";

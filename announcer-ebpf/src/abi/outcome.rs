@@ -141,6 +141,11 @@ outcomes! {
     /// Rejected with ICMP "fragmentation needed": an IPv4 request without the Don't Fragment flag exceeds the MTU of the
     /// tunnel to the backend node. The datapath does not fragment, so the sender must.
     RejectedFragmentable = "rejected_fragmentable",
+    /// Dropped at egress: the packet would open an outgoing flow, but another flow already uses that port of the VIP with
+    /// the same remote IP and port.
+    DropEgressPortTaken = "drop_egress_port_taken",
+    /// Dropped at egress: the packet would open an outgoing flow, but the pod has used up its share of the flow table.
+    DropEgressFlowLimit = "drop_egress_flow_limit",
 }
 
 /// What a program does with a packet.
@@ -207,6 +212,8 @@ impl Outcome {
             | Self::DropUnknownService
             | Self::DropSearchIncomplete
             | Self::DropPortsTaken
+            | Self::DropEgressPortTaken
+            | Self::DropEgressFlowLimit
             | Self::DropReplyMalformed => Verdict::Drop,
         }
     }

@@ -6,6 +6,12 @@ use crate::hash::row;
 pub const MAX_SERVICES: u32 = 65_536;
 /// Maximum number of previous Maglev tables that are kept for a Service.
 pub const MAX_EARLIER_TABLES: usize = 16;
+/// The port of a *wildcard* Service entry, which applies to the ports of its VIP that have no entry of their own.
+pub const ANY_PORT: u16 = 0;
+/// Maximum number of port ranges in a wildcard Service entry.
+pub const MAX_PORT_RANGES: usize = 12;
+/// Maximum number of nodes in [`ServiceEntry::pod_nodes`].
+pub const MAX_POD_NODES: usize = 8;
 /// Number of fallback lists that are stored after each Maglev table with more than one node. A fallback node receives a
 /// flow if the node that the table selects is unavailable.
 pub const FALLBACK_ROWS: u32 = 32;
@@ -31,6 +37,12 @@ pub const SERVICE_NO_ENDPOINTS: u16 = 1 << 3;
 /// Service flag: this node's endpoint is a node-local proxy, whose address is the VIP itself. A packet stays on this
 /// node if the proxy has a socket for its connection.
 pub const SERVICE_LOCAL_PROXY: u16 = 1 << 4;
+/// Service flag: the entry's port is [`ANY_PORT`]. The flag keeps packets to port 0 out of the fast path.
+pub const SERVICE_WILDCARD: u16 = 1 << 5;
+/// Service flag of a wildcard entry: the pods open flows from the VIP, so any port may have a flow.
+pub const SERVICE_EGRESS: u16 = 1 << 6;
+/// Service flag: one session affinity entry for each client covers all ports and protocols of the VIP.
+pub const SERVICE_SHARED_AFFINITY: u16 = 1 << 7;
 
 /// Flag: at least one node has displaced flows. These are UDP flows or session affinities that the Maglev table assigns
 /// to a different node.
@@ -169,9 +181,23 @@ pub struct ServiceEntry {
     /// disables the fast path.
     pub displaced_flows: u16,
     pub earlier: [EarlierTable; MAX_EARLIER_TABLES],
+    /// The nodes that may have a flow or a session affinity regardless of the Maglev tables, because their pod opened
+    /// the flow, or the client first used another port. Each is a node index plus 1, and 0 ends the list.
+    pub pod_nodes: [u16; MAX_POD_NODES],
+    /// The first and last port of each range in which a wildcard entry accepts new flows, in host byte order. Unused
+    /// ranges are zero.
+    pub port_ranges: [[u16; 2]; MAX_PORT_RANGES],
 }
 
 impl ServiceEntry {
+    /// Whether `port`, in network byte order, is in one of the entry's port ranges.
+    #[inline(always)]
+    #[must_use]
+    pub fn has_in_range(&self, port: u16) -> bool {
+        let port = u16::from_be(port);
+        port != 0 && self.port_ranges.iter().any(|[first, last]| *first <= port && port <= *last)
+    }
+
     /// Returns the ID of the Service's prefix group in `RANGES`.
     #[inline(always)]
     #[must_use]
@@ -197,4 +223,4 @@ impl ServiceEntry {
     }
 }
 
-plain!(ServiceKey = 24, TableRef = 8, EarlierTable = 12, ServiceEntry = 256);
+plain!(ServiceKey = 24, TableRef = 8, EarlierTable = 12, ServiceEntry = 320);

@@ -4,6 +4,8 @@
 //! A flow starts with [`open`] in the half-open table, and [`establish`] moves it to the flow table. A packet from the
 //! client is a *request*: [`match_request`], then [`on_request`]. A packet from the pod is a *reply*: [`match_reply`],
 //! then [`on_reply`]. A packet from the client to the pod IP is a *direct request*: [`on_direct_request`].
+//! A flow that the pod opens starts with [`open_outgoing`] in the flow table: as `Answered` for TCP, and `Delivered` for
+//! UDP. The remote host is its client.
 //!
 //! The client's address can be spoofed, and the pod's cannot. A request therefore counts as proof only if it has a
 //! sequence number that a blind attacker would have to guess.
@@ -22,7 +24,7 @@
 //! | `PodFin` | FIN from the client | `Closed` | 1 h |
 //! | `ClientReset` | any other packet | as before the RST | 1 h; 10 s if the flow table is crowded |
 //! | `ValidatedReset` | any other packet | as before the RST | 1 min |
-//! | `Closed`, `PodReset` | request after 10 s; direct SYN | another flow | 10 s |
+//! | `Closed`, `PodReset` | request after 10 s; SYN-ACK from the client; direct SYN | another flow | 10 s |
 //! | `PodReset` | request that completes the handshake | as before the RST | |
 //! | any TCP phase | RST from the client | `ValidatedReset` if in the window, otherwise `ClientReset` | |
 //! | | RST from the pod | `PodReset` | |
@@ -45,6 +47,7 @@
 mod direct_request;
 #[cfg(test)]
 mod model;
+mod outgoing;
 mod reply;
 mod request;
 mod state;
@@ -57,6 +60,7 @@ use self::state::flag::{
 };
 pub use self::{
     direct_request::on_direct_request,
+    outgoing::{continues_flow, open_outgoing},
     reply::{
         ReplyMatch, follow_ack, is_steady_for_reply, match_reply, note_port_taken, on_icmp_error, on_reply,
         reply_needs_update,

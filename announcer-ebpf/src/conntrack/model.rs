@@ -1,8 +1,8 @@
 //! An exhaustive model check of the connection tracking state machine.
 //!
 //! It visits every state that one flow can reach through any sequence of packets from a client, a pod, a client that
-//! connects to the pod IP, and an off-path attacker, and checks every transition. Packets are handled one at a time, so
-//! races between CPUs are not covered.
+//! connects to the pod IP, and an off-path attacker, and checks every transition. The client or the pod opens the flow.
+//! Packets are handled one at a time, so races between CPUs are not covered.
 
 use std::{collections::HashSet, sync::LazyLock};
 
@@ -30,6 +30,8 @@ struct Flow {
     entry: FlowEntry,
     table: Table,
     is_tcp: bool,
+    /// Whether the pod has opened the flow.
+    is_outgoing: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -93,11 +95,14 @@ impl Flow {
     }
 
     fn is_established(&self) -> bool {
+        if self.is_outgoing && self.is_tcp {
+            return self.entry.state.is_confirmed();
+        }
         self.table == Table::Flows || self.entry.state.awaits_insert()
     }
 
     fn key(&self) -> impl std::hash::Hash + Eq + use<> {
-        (self.entry.state, self.entry.answer, self.entry.seen, self.table, self.is_tcp)
+        (self.entry.state, self.entry.answer, self.entry.seen, self.table, self.is_tcp, self.is_outgoing)
     }
 }
 
@@ -112,6 +117,7 @@ fn requests(is_tcp: bool) -> Vec<Segment> {
     let next = CLIENT.wrapping_add(1);
     let client = [
         Segment::tcp(SYN, CLIENT, 0),
+        Segment::tcp(SYN | ACK, CLIENT, POD + 1),
         Segment::tcp(ACK, next, POD + 1),
         Segment::tcp(FIN | ACK, next, POD + 1),
         Segment::tcp(RST | ACK, next, POD + 1),
@@ -135,7 +141,13 @@ fn replies(flow: &Flow) -> Vec<Segment> {
         Segment::tcp(SYN | ACK, DIRECT_POD, DIRECT_CLIENT + 1),
         Segment::tcp(ACK, DIRECT_POD + 1, DIRECT_CLIENT + 1),
     ];
-    if !flow.entry.state.is_confirmed() {
+    if flow.is_outgoing {
+        // A pod that has sent a SYN accepts no connection with the same ports, and resets a spoofed ACK.
+        replies.retain(|reply| !reply.has_any(SYN) && reply.sequence == POD + 1);
+        if !flow.entry.state.is_confirmed() {
+            replies = vec![Segment::tcp(SYN, POD, 0), Segment::tcp(RST, GUESS, 0)];
+        }
+    } else if !flow.entry.state.is_confirmed() {
         // Without a complete handshake, the pod also answers the attacker's SYN and ACK (RFC 9293 3.10.7).
         replies.extend([Segment::tcp(SYN | ACK, POD, GUESS + 1), Segment::tcp(RST, GUESS, 0)]);
     }
@@ -156,14 +168,21 @@ fn events(flow: &Flow) -> Vec<Event> {
     events
 }
 
+/// Returns the flow that the pod opens with `first`.
+fn outgoing(first: Segment) -> Flow {
+    Flow { entry: open_outgoing(first, NOW).unwrap(), table: Table::Flows, is_tcp: first.is_tcp, is_outgoing: true }
+}
+
 /// Every transition from every reachable state.
 static STEPS: LazyLock<Vec<Step>> = LazyLock::new(|| {
     let mut pending = Vec::new();
     for (is_tcp, is_special) in [(true, false), (true, true), (false, false), (false, true)] {
         let new = NewFlow { has_affinity: is_special, may_be_direct: is_special && is_tcp, is_provisional: is_special };
-        let opened = |segment| Flow { entry: open(segment, new, NOW), table: Table::HalfOpen, is_tcp };
+        let opened =
+            |segment| Flow { entry: open(segment, new, NOW), table: Table::HalfOpen, is_tcp, is_outgoing: false };
         pending.extend(requests(is_tcp).into_iter().map(opened));
     }
+    pending.extend([Segment::tcp(SYN, POD, 0), Segment::DATAGRAM].map(outgoing));
     let (mut visited, mut steps) = (HashSet::new(), Vec::new());
     while let Some(before) = pending.pop() {
         if visited.insert(before.key()) {
@@ -217,6 +236,29 @@ fn off_path_attacker_cannot_complete_tcp_handshake() {
         let Event::Request { segment, .. } = step.event else { return None };
         let is_covered = is_blind(segment) && !step.before.entry.state.is_confirmed();
         is_covered.then_some(!step.after?.entry.state.is_confirmed())
+    });
+}
+
+/// Spoofed segments and retransmitted SYNs may precede the real SYN-ACK. If the pod has reset one of those segments, its
+/// next SYN replaces the entry.
+#[test]
+fn syn_ack_of_remote_host_establishes_outgoing_connection() {
+    check(|&Step { before, event, after }| {
+        let Event::Request { segment, .. } = event else { return None };
+        let is_answer = segment == Segment::tcp(SYN | ACK, CLIENT, POD + 1);
+        let is_waiting = before.is_outgoing && !before.entry.state.is_confirmed() && !before.entry.state.is_closed();
+        let is_open = |after: Flow| matches!(after.entry.state.phase(), Phase::Established | Phase::ClientFin);
+        (is_answer && is_waiting).then(|| after.is_some_and(is_open))
+    });
+}
+
+#[test]
+fn only_retransmitted_syn_or_datagram_continues_outgoing_flow() {
+    let (first, datagram) = (outgoing(Segment::tcp(SYN, POD, 0)).entry, outgoing(Segment::DATAGRAM).entry);
+    let next = outgoing(Segment::tcp(SYN, POD + 100, 0)).entry;
+    assert!(continues_flow(&first, &first) && open_outgoing(Segment::tcp(SYN | ACK, POD, 1), NOW).is_none());
+    check(|&Step { before: Flow { entry, is_tcp, .. }, .. }| {
+        Some(if is_tcp { !continues_flow(&entry, &next) } else { continues_flow(&entry, &datagram) })
     });
 }
 
@@ -277,7 +319,7 @@ fn pod_reply_takes_fast_path_only_if_flow_state_would_not_change() {
 
 #[test]
 fn slow_path_skips_flow_update_only_if_state_would_not_change() {
-    check(|step @ &Step { before: Flow { entry, table, is_tcp }, .. }| {
+    check(|step @ &Step { before: Flow { entry, table, is_tcp, .. }, .. }| {
         let needs_update = match step.event {
             Event::Request { segment, .. } => request_needs_update(&entry, table, segment, NOW),
             Event::Reply { segment, .. } if is_tcp || table == Table::Flows => reply_needs_update(&entry, segment, NOW),

@@ -53,7 +53,12 @@ pub fn match_request(
             return RequestMatch::OtherFlow;
         }
     }
-    if is_over(entry, now) { RequestMatch::OtherFlow } else { RequestMatch::SameFlow }
+    // A SYN-ACK answers a pod on another node, which has reused the port for an outgoing connection.
+    if is_over(entry, now) || (state.is_closed() && segment.has_any(SYN)) {
+        RequestMatch::OtherFlow
+    } else {
+        RequestMatch::SameFlow
+    }
 }
 
 /// Returns whether a client's TCP segment on a half-open flow fails to acknowledge the pod's reply.
@@ -86,7 +91,7 @@ pub fn request_needs_update(entry: &FlowEntry, table: Table, segment: Segment, n
         || segment.has_any(FIN | RST)
         || is_idle_for(entry, SEEN_INTERVAL_MS, now)
         || state.has_any(if segment.is_tcp { CLIENT_RESET } else { CONTESTED | DIRECT })
-        // Only a race between CPUs can put an unconfirmed connection into the flow table.
+        // An outgoing connection is in the flow table before it is confirmed.
         || state.among(ANSWERED | CONFIRMED) == ANSWERED
         || segment.is_syn() && state != FlowState::default()
 }

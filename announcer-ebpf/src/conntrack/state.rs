@@ -202,7 +202,8 @@ impl FlowState {
 
     /// Returns whether the pod has sent RST, or both sides have sent FIN.
     #[inline(always)]
-    pub(super) const fn is_closed(self) -> bool {
+    #[must_use]
+    pub const fn is_closed(self) -> bool {
         self.has_any(POD_RESET) || self.among(CLIENT_FIN | POD_FIN) == CLIENT_FIN | POD_FIN
     }
 

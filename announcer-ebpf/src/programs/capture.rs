@@ -94,7 +94,7 @@ pub(super) fn submit<H: Hook>(hook: H, outcome: u32) -> u32 {
         ((*packet).pod, (*packet).pod_port) = (Addr::default(), 0);
         if DELIVERED & bit != 0 {
             let endpoint = endpoint(tables, (*context).endpoint);
-            ((*packet).pod, (*packet).pod_port) = ((*endpoint).addr, (*endpoint).port);
+            ((*packet).pod, (*packet).pod_port) = ((*endpoint).addr, (*endpoint).target_port((*packet).flow.port));
         }
         (*packet).hook = if H::TC { CaptureHook::TC_INGRESS } else { CaptureHook::XDP };
     }

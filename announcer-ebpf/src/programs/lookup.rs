@@ -3,8 +3,8 @@
 use announcer_ebpf::abi::{
     Addr, BUCKET_ENTRIES, BUCKETS, Bucket, EndpointEntry, KeyHash, LINK_PARTIAL_CHECKSUMS, LINK_XDP, LINK_XDP_CHANGING,
     LinkEntry, MAX_ENDPOINTS, MAX_LINKS, MAX_NODES, MAX_VIPS, MainTables, NO_NODE, NODE_BY_UDP, NODE_V6_BY_UDP,
-    NodeEntry, POLICY_DETOURS, SLOTS_PER_WORD, ServiceEntry, ServiceKey, SourceEntry, Tables, TablesHeader, VipEntry,
-    addr_bit, hash_addr,
+    NodeEntry, POLICY_DETOURS, POLICY_EGRESS, SLOTS_PER_WORD, ServiceEntry, ServiceKey, SourceEntry, Tables,
+    TablesHeader, VipEntry, addr_bit, hash_addr,
 };
 use announcer_ebpf::packet::ethernet::Mac;
 use aya_ebpf::maps::lpm_trie::Key;
@@ -207,15 +207,6 @@ pub(super) fn vip_first_bucket(tables: *const Tables, addr_hash: u32, addr: Addr
     if index != 0 && unsafe { (*vip).addr } == addr { Some((index, vip)) } else { find_vip(addr) }
 }
 
-/// Looks up a Service entry by VIP, port and protocol.
-#[inline(always)]
-pub(super) fn find_service(key: &ServiceKey) -> Option<*const ServiceEntry> {
-    match announcer_find_service(key) {
-        0 => None,
-        index => SERVICES.get_ptr(index),
-    }
-}
-
 /// Looks up a VIP by its address, and returns its index and entry.
 #[inline(always)]
 pub(super) fn find_vip(addr: Addr) -> Option<(u32, *const VipEntry)> {
@@ -229,7 +220,7 @@ pub(super) fn find_vip(addr: Addr) -> Option<(u32, *const VipEntry)> {
 /// Returns the index of a Service, or 0 if it is not found. This is a BPF global function; see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn announcer_find_service(key: *const ServiceKey) -> u32 {
+pub(super) extern "C" fn announcer_find_service(key: *const ServiceKey) -> u32 {
     let Some(tables) = tables() else { return 0 };
     if key.is_null() {
         return 0;
@@ -291,6 +282,13 @@ pub(super) fn is_own_address(tables_header: *const TablesHeader, addr: Addr) -> 
     // SAFETY: the pointer refers to a valid map value.
     let own_node = unsafe { (*tables_header).runtime.own_node };
     find_source(addr).is_some_and(|source| u32::from(source.node) == own_node)
+}
+
+/// Returns whether any local pod opens flows from a VIP.
+#[inline(always)]
+pub(super) fn has_egress_pods(tables_header: *const TablesHeader) -> bool {
+    // SAFETY: the pointer refers to a valid map value.
+    unsafe { (*tables_header).runtime.policy & POLICY_EGRESS != 0 }
 }
 
 /// Returns whether XDP handles this interface's frames before tc.

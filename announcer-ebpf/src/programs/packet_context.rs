@@ -68,6 +68,10 @@ pub(crate) struct PacketContext {
     /// Non-zero if this node accepts the packet even though an unresponsive node may already have an entry for its
     /// flow; see [`announcer_ebpf::steering::MissAction::Accept`].
     pub(super) provisional: u8,
+    /// Non-zero if the packet must not create a flow; see [`announcer_ebpf::steering::PortAccess::ExistingFlows`].
+    pub(super) existing_only: u8,
+    /// Non-zero if the Service has [`announcer_ebpf::abi::SERVICE_SHARED_AFFINITY`]. It is set when the flow is looked up.
+    pub(super) shared_affinity: u8,
     /// Index of the selected endpoint. `client_port` holds the client port that this endpoint's pod will see.
     pub(super) endpoint: u16,
     pub(super) client_port: u16,
@@ -165,6 +169,8 @@ impl PacketContext {
             port_in_use: 0,
             tentative: 0,
             provisional: 0,
+            existing_only: 0,
+            shared_affinity: 0,
             endpoint: 0,
             client_port: 0,
             to_node: NO_NODE,

@@ -12,10 +12,14 @@
 
 mod owners;
 mod search;
+mod wildcard;
 
 pub use self::{
     owners::{OwnerSummary, Role, for_each_owner},
-    search::{Affinity, Bindings, MissAction, find_owners, is_tentative, on_flow_miss, on_unknown_service, search_owners},
+    search::{
+        Affinity, Bindings, MissAction, find_owners, is_tentative, on_flow_miss, on_unknown_service, search_owners,
+    },
+    wildcard::{PortAccess, port_access, rejects_without_flow},
 };
 use crate::abi::{
     NO_NODE, NODE_SELF, NodeEntry, Outcome, PacketRoute, Reachability, Runtime, SERVICE_NO_ENDPOINTS, ServiceEntry,

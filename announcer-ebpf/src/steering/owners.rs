@@ -16,7 +16,8 @@ pub struct Role {
 }
 
 /// Calls `visit` for each node that may hold the flow with hash `hash`. It visits the Maglev tables from newest to
-/// oldest, and in each table the primary node before the fallback nodes.
+/// oldest, and in each table the primary node before the fallback nodes. [`ServiceEntry::pod_nodes`] come last, each as
+/// the primary of an earlier table: every search visits them, but they accept no new flows.
 ///
 /// A node that is listed several times is visited each time. `slot` reads one element of the array that holds all
 /// Maglev tables.
@@ -29,6 +30,12 @@ pub fn for_each_owner(service: &ServiceEntry, hash: u32, slot: impl Fn(u32) -> u
             break;
         }
         visit_table(service.earlier[index].table, false, hash, &slot, &mut visit);
+    }
+    for node in &service.pod_nodes {
+        if *node == 0 {
+            break;
+        }
+        visit(*node - 1, Role { is_newest: false, is_primary: true });
     }
 }
 

@@ -106,8 +106,9 @@ pub enum MissAction {
 /// - It belongs to a UDP flow that this node accepted while another node, which might have had the flow, was
 ///   unresponsive.
 /// - It belongs to a half-open TCP connection, `segment` does not acknowledge the pod's reply, and another node may
-///   have the real connection. The SYN may have been spoofed, or retransmitted to a second node. This case does not
-///   apply during an upgrade, because the reply may not have been recorded then.
+///   have the real connection. The SYN may have been spoofed or retransmitted to a second node, or pods on two nodes
+///   may have chosen the same source port. This case does not apply during an upgrade, because the reply may not have
+///   been recorded then.
 #[inline(always)]
 #[must_use]
 pub fn is_tentative(
@@ -117,11 +118,12 @@ pub fn is_tentative(
     table: Table,
     segment: Segment,
 ) -> bool {
+    let may_be_elsewhere = match table {
+        Table::HalfOpen => service.earlier_len != 0 || service.newest.rows > 1 || service.pod_nodes[1] != 0,
+        Table::Flows => service.pod_nodes[1] != 0,
+    };
     entry.state.is_provisional()
-        || (table == Table::HalfOpen
-            && (service.earlier_len != 0 || service.newest.rows > 1)
-            && conntrack::lacks_answer(entry, segment)
-            && runtime.policy & POLICY_COPYING == 0)
+        || (may_be_elsewhere && conntrack::lacks_answer(entry, segment) && runtime.policy & POLICY_COPYING == 0)
 }
 
 /// Decides what to do with a packet whose flow is not in this node's flow table, or whose local entry may be overridden

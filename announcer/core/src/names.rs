@@ -117,10 +117,18 @@ pub const SHARING_NAMESPACES_ANNOTATIONS: [&str; 3] = [
 /// `--forwarding` setting. A change resets open connections. The [`CONDITION_IPAM`] condition reports a value that is
 /// invalid or overridden.
 pub const FORWARDING_ANNOTATION: &str = "announcer.dev/forwarding";
+/// Forwards further ports of the Service's IPs to the same port of a pod, in addition to those in `spec.ports`. The value
+/// is `all`, or a comma-separated list such as `10000-20000/UDP,5061/TCP`. An item without a protocol applies to TCP and
+/// UDP. The [`CONDITION_SETTINGS_IGNORED`] condition reports an invalid value or an unsupported Service.
+pub const PORTS_ANNOTATION: &str = "announcer.dev/ports";
+/// With the value `"true"`, the TCP and UDP connections of the Service's pods to hosts outside the cluster have the
+/// Service's IP as their source. The IP's pool must set `spec.allowEgress`. The [`CONDITION_SETTINGS_IGNORED`] condition
+/// reports an invalid value or an unsupported Service.
+pub const EGRESS_ANNOTATION: &str = "announcer.dev/egress";
 
 /// Service annotation. The value `disabled` silences the findings and Events about failing TCP handshakes and
 /// oversized datagrams, for example if a network policy drops most clients on purpose. The metrics are not affected.
-/// It also makes a Service Idle that has lost its endpoints with a node.
+/// It also silences `SessionAffinityMissing`, and makes a Service Idle that has lost its endpoints with a node.
 pub const TRAFFIC_CHECK_ANNOTATION: &str = "announcer.dev/traffic-check";
 
 /// Sets `ipMode` in the Service's status: `VIP` (default) or `Proxy`. With `VIP`, kube-proxy or Cilium handles
@@ -150,7 +158,7 @@ pub const CONDITION_ADDRESS_CONFLICT: &str = "announcer.dev/AddressConflict";
 pub const CONDITION_ANNOUNCED: &str = "announcer.dev/Announced";
 /// The Service condition that is present while the Service has an IP address that no client can reach.
 pub const CONDITION_UNREACHABLE: &str = "announcer.dev/Unreachable";
-/// Service condition that is present while an annotation or label of another load balancer has no effect.
+/// Service condition that is present while an annotation or label does not have its full effect.
 pub const CONDITION_SETTINGS_IGNORED: &str = "announcer.dev/SettingsIgnored";
 /// Pool condition that reports whether the pool's blocks overlap each other or an older pool.
 pub const CONDITION_POOL_CONFLICT: &str = "PoolConflict";

@@ -108,6 +108,12 @@ pub enum ProblemKind {
     AddressPending,
     /// A Service has an annotation with announcer's prefix that announcer does not know.
     UnknownAnnotation,
+    /// A Service's annotation `announcer.dev/ports` is invalid or unsupported, so only its declared ports are forwarded.
+    PortRangesRefused,
+    /// A Service's annotation `announcer.dev/egress` is invalid or unsupported, so pods use another source IP.
+    EgressRefused,
+    /// A Service has port ranges and several pods, so a client's related connections can reach different pods.
+    SessionAffinityMissing,
     /// Two nodes cannot reach each other, although a third node reaches both.
     NodesPartitioned,
     /// A node that receives a VIP's packets has no working path to a live backend node.

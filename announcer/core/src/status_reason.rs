@@ -108,7 +108,7 @@ pub enum StatusReason {
     ReservedAddress,
     /// The Service has been assigned all of its requested IP addresses.
     Satisfied,
-    /// An annotation or label of another load balancer has no effect; the message names it.
+    /// An annotation or label does not have its full effect; the message names it.
     SettingsIgnored,
     /// The IP address is already shared by the maximum number of Services.
     SharingLimitReached,

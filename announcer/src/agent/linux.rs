@@ -197,7 +197,7 @@ impl Platform for Linux {
                 }
             }
             Action::ServeHealthChecks { ports, is_healthy } => self.health_checks.set(ports, is_healthy),
-            Action::SetNatRules(plan) => self.nat.set(plan),
+            Action::SetNatRules(plan) => self.nat.set(*plan),
             Action::Allocate(run) => self.allocation.compute(run, self.clock, Arc::clone(&self.metrics)),
             Action::WriteAllocation { plan, planned_at } => {
                 self.allocation.write(*plan, self.clock.instant(planned_at).into_std(), state)

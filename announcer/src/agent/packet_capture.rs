@@ -14,7 +14,7 @@ use std::{
 };
 
 use announcer_core::state::Moment;
-use announcer_ebpf::abi::{Addr, CaptureFilter, CapturedPacket, FlowKey, MAX_LINKS, NO_NODE, Outcome};
+use announcer_ebpf::abi::{ANY_PORT, Addr, CaptureFilter, CapturedPacket, FlowKey, MAX_LINKS, NO_NODE, Outcome};
 use announcer_node::driver::Driver;
 use anyhow::Context;
 use tokio::sync::broadcast;
@@ -184,7 +184,8 @@ impl Names {
         let flow = (!vip.is_unspecified()).then(|| {
             let vip = SocketAddr::new(vip.ip(), u16::from_be(port));
             let client = SocketAddr::new(client.ip(), u16::from_be(client_port));
-            Flow { client, vip, protocol, service: self.services.get(&(vip, protocol)).cloned() }
+            let of_port = |port| self.services.get(&(SocketAddr::new(vip.ip(), port), protocol));
+            Flow { client, vip, protocol, service: of_port(vip.port()).or_else(|| of_port(ANY_PORT)).cloned() }
         });
         let pod = (!packet.pod.is_unspecified()).then(|| {
             let ip = packet.pod.ip();

@@ -19,7 +19,7 @@ use tracing::warn;
 use super::{Error, OBJECT, Pins, Sizes};
 
 /// Name, key size and value size of each map. An LPM trie's key starts with the prefix length (4 bytes).
-const LAYOUT: [(&str, usize, usize); 17] = [
+const LAYOUT: [(&str, usize, usize); 20] = [
     (map::TABLES, 4, size_of::<abi::MainTables>()),
     (map::SERVICES, 4, size_of::<abi::ServiceEntry>()),
     (map::SLOTS, 4, 8),
@@ -28,6 +28,9 @@ const LAYOUT: [(&str, usize, usize); 17] = [
     (map::PEERS, size_of::<abi::PeerKey>(), size_of::<abi::PeerEntry>()),
     (map::SOURCES, 4 + size_of::<abi::Addr>(), size_of::<abi::SourceEntry>()),
     (map::RANGES, 4 + size_of::<abi::RangeKey>(), 4),
+    (map::EGRESS_PODS, size_of::<abi::Addr>(), size_of::<abi::EgressPod>()),
+    (map::NODE_PORTS, 4, 4),
+    (map::DIRECT_SENDERS, size_of::<abi::FlowTableKey>(), 4),
     (map::FLOWS, size_of::<abi::FlowTableKey>(), size_of::<abi::FlowEntry>()),
     (map::HALF_OPEN, 4, size_of::<abi::HalfOpenFlow>()),
     (map::SHARED_PORTS, 4, 4),

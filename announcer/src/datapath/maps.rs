@@ -1,18 +1,19 @@
 //! Typed access to the datapath's maps.
 
 use std::{
+    collections::BTreeMap,
     fmt, io,
     os::fd::{AsFd, AsRawFd, BorrowedFd},
 };
 
 use announcer_ebpf::abi::{
-    Addr, AffinityEntry, BloomFilter, EndpointEntry, Event, FlowEntry, FlowKey, FlowTableKey, HalfOpenPlaces,
-    LinkEntry, NodeEntry, Outcome, PeerEntry, PeerKey, Quota, RangeKey, Runtime, ServiceEntry, ServiceKey, SourceEntry,
-    Ticks, VipCounters, VipEntry, map,
+    Addr, AffinityEntry, BloomFilter, EgressPod, EndpointEntry, Event, FlowEntry, FlowKey, FlowTableKey,
+    HalfOpenPlaces, LinkEntry, NodeEntry, Outcome, PeerEntry, PeerKey, Quota, RangeKey, Runtime, ServiceEntry,
+    ServiceKey, SourceEntry, Ticks, VipCounters, VipEntry, map,
 };
-use announcer_node::map_sync::{Contents, Error as StoreError, Store};
+use announcer_node::map_sync::{Contents, EgressMaps, Error as StoreError, Store};
 use aya::{
-    Ebpf,
+    Ebpf, Pod,
     maps::{HashMap, LpmTrie, Map, MapData, MapError, PerCpuArray, RingBuf, lpm_trie::Key},
 };
 use ipnet::IpNet;
@@ -36,6 +37,8 @@ pub struct Maps {
     peers: HashMap<MapData, PeerKey, PeerEntry>,
     sources: LpmTrie<MapData, Addr, SourceEntry>,
     ranges: LpmTrie<MapData, RangeKey, u32>,
+    egress_pods: HashMap<MapData, Addr, EgressPod>,
+    node_ports: HashMap<MapData, u32, u32>,
     flows: MapData,
     half_open: HalfOpenTable,
     affinity: MapData,
@@ -100,6 +103,8 @@ impl Maps {
             peers: open_map(map::PEERS, open)?,
             sources: open_map(map::SOURCES, open)?,
             ranges: open_map(map::RANGES, open)?,
+            egress_pods: open_map(map::EGRESS_PODS, open)?,
+            node_ports: open_map(map::NODE_PORTS, open)?,
             flows: open(map::FLOWS).map_err(named(map::FLOWS))?,
             half_open,
             affinity: open(map::AFFINITY).map_err(named(map::AFFINITY))?,
@@ -258,6 +263,18 @@ fn check(name: &'static str, result: Result<(), MapError>) -> Result<(), StoreEr
     result.map_err(|error| StoreError::of_map(name, error))
 }
 
+/// Makes a hash map hold exactly the `wanted` entries.
+fn replace_entries<K: Pod + Ord, V: Pod>(
+    name: &'static str,
+    map: &mut HashMap<MapData, K, V>,
+    wanted: &BTreeMap<K, V>,
+) -> Result<(), StoreError> {
+    for key in collect(name, map.keys())?.iter().filter(|key| !wanted.contains_key(key)) {
+        check_removed(name, map.remove(key))?;
+    }
+    wanted.iter().try_for_each(|(key, value)| check(name, map.insert(key, value, 0)))
+}
+
 fn in_map(name: &'static str) -> impl Fn(io::Error) -> StoreError {
     move |error| StoreError::of_map(name, error)
 }
@@ -287,6 +304,10 @@ impl Store for Maps {
                 })
                 .collect(),
             endpoints: self.tables.endpoints(),
+            egress: EgressMaps {
+                pods: collect(map::EGRESS_PODS, self.egress_pods.iter())?.into_iter().collect(),
+                node_ports: collect(map::NODE_PORTS, self.node_ports.iter())?.into_iter().collect(),
+            },
             slots: self.info.slots,
             id: self.info.id,
         })
@@ -377,6 +398,11 @@ impl Store for Maps {
     fn set_endpoint(&mut self, index: u32, entry: &EndpointEntry) -> Result<(), StoreError> {
         self.tables.set_endpoint(index, entry);
         Ok(())
+    }
+
+    fn set_egress(&mut self, egress: &EgressMaps) -> Result<(), StoreError> {
+        replace_entries(map::NODE_PORTS, &mut self.node_ports, &egress.node_ports)?;
+        replace_entries(map::EGRESS_PODS, &mut self.egress_pods, &egress.pods)
     }
 
     fn write_slots(&mut self, base: u32, slots: &[u16]) {

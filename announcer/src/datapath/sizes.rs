@@ -15,7 +15,7 @@ pub struct Sizes {
     pub flows: u32,
     /// Number of slots in `HALF_OPEN`, a power of two. Preallocated, 64 bytes each.
     pub half_open: u32,
-    /// Number of entries in `SERVICES`, the same on every node. Preallocated, 256 bytes each.
+    /// Number of entries in `SERVICES`, the same on every node. Preallocated, 320 bytes each.
     pub services: u32,
     /// Number of Maglev table slots, at most [`MAX_SLOTS`]. Preallocated, 2 bytes each.
     pub slots: u32,

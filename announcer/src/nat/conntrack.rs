@@ -1,4 +1,5 @@
-//! Deletes the conntrack entries of UDP flows that go to a VIP, but not to one of its serving endpoints.
+//! Deletes conntrack entries with an outdated NAT decision: those of outgoing flows whose egress has ended, and those of
+//! UDP flows that go to a VIP, but not to one of its serving endpoints.
 //!
 //! The kernel evaluates NAT rules for a flow's first packet only, and a UDP flow lasts for as long as its client sends.
 //! Without this, a client with a fixed source port would stay with a removed pod, or stay untranslated if it started
@@ -7,7 +8,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
 };
 
 use announcer_core::{
@@ -23,11 +24,12 @@ use rtnetlink::{
     sys::protocols::NETLINK_NETFILTER,
 };
 
-use super::netlink::Netlink;
+use super::{netlink::Netlink, whole_ip::LABEL};
 
 // From <linux/netfilter/nfnetlink_conntrack.h>.
 const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
+const CTA_LABELS: u16 = 22;
 
 /// Tracks the UDP frontends that may have stale conntrack entries. Frontends are identified by VIP and port.
 #[derive(Debug, Default)]
@@ -69,22 +71,7 @@ impl UdpFlows {
         if self.unchecked.is_empty() {
             return Ok(());
         }
-        let netlink = Netlink::open(NETLINK_NETFILTER)?;
-        let all_families = NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, 0);
-        let dump = (NLM_F_REQUEST | NLM_F_DUMP, NetfilterMessage::new(all_families, ConntrackMessage::Get(Vec::new())));
-        for entry in netlink.request_filtered(vec![dump], |entry| self.is_stale(attributes(entry)))? {
-            // A request without a tuple would flush the table, but every stale entry has one.
-            let key = attributes(&entry).iter().filter(|attribute| {
-                matches!(attribute, ConntrackAttribute::CtaTupleOrig(_))
-                    || matches!(attribute.kind(), CTA_ID | CTA_ZONE)
-            });
-            let delete = NetfilterMessage::new(entry.header.clone(), ConntrackMessage::Delete(key.cloned().collect()));
-            match netlink.request(vec![(NLM_F_REQUEST | NLM_F_ACK, delete)]) {
-                Err(error) if error.raw_os_error() != Some(libc::ENOENT) => return Err(error),
-                // The entry may have expired since the dump.
-                _ => {}
-            }
-        }
+        delete(|entry| self.is_stale(entry))?;
         self.unchecked.clear();
         Ok(())
     }
@@ -106,6 +93,48 @@ impl UdpFlows {
         self.unchecked.contains(&frontend)
             && self.serving.get(&frontend).is_none_or(|serving| !serving.contains(&endpoint))
     }
+}
+
+/// Deletes the entries of the outgoing flows that are exempt from masquerading, except those of `pods`.
+pub(super) fn delete_exempt_flows(pods: &BTreeSet<IpAddr>) -> io::Result<()> {
+    delete(|entry| has_label(entry) && source(entry).is_some_and(|pod| !pods.contains(&pod)))
+}
+
+fn has_label(entry: &[ConntrackAttribute]) -> bool {
+    let mut bytes = [0; size_of::<u128>()];
+    let labels = entry.iter().find(|attribute| attribute.kind() == CTA_LABELS && attribute.value_len() == bytes.len());
+    labels.inspect(|labels| labels.emit_value(&mut bytes));
+    u128::from_ne_bytes(bytes) & LABEL != 0
+}
+
+/// Returns the source IP of an entry's first packet.
+fn source(entry: &[ConntrackAttribute]) -> Option<IpAddr> {
+    entry.iter().find_map(|attribute| {
+        let ConntrackAttribute::CtaTupleOrig(tuple) = attribute else { return None };
+        let Some(Tuple::Ip(addresses)) = tuple.first() else { return None };
+        let Some(IPTuple::SourceAddress(source)) = addresses.first() else { return None };
+        Some(*source)
+    })
+}
+
+/// Deletes the entries that match `is_stale`, which must reject an entry without a tuple.
+fn delete(is_stale: impl Fn(&[ConntrackAttribute]) -> bool) -> io::Result<()> {
+    let netlink = Netlink::open(NETLINK_NETFILTER)?;
+    let all_families = NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, 0);
+    let dump = (NLM_F_REQUEST | NLM_F_DUMP, NetfilterMessage::new(all_families, ConntrackMessage::Get(Vec::new())));
+    for entry in netlink.request_filtered(vec![dump], |entry| is_stale(attributes(entry)))? {
+        // A request without a tuple would flush the table, but every stale entry has one.
+        let key = attributes(&entry).iter().filter(|attribute| {
+            matches!(attribute, ConntrackAttribute::CtaTupleOrig(_)) || matches!(attribute.kind(), CTA_ID | CTA_ZONE)
+        });
+        let delete = NetfilterMessage::new(entry.header.clone(), ConntrackMessage::Delete(key.cloned().collect()));
+        match netlink.request(vec![(NLM_F_REQUEST | NLM_F_ACK, delete)]) {
+            Err(error) if error.raw_os_error() != Some(libc::ENOENT) => return Err(error),
+            // The entry may have expired since the dump.
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 fn if_udp(frontend: Frontend) -> Option<SocketAddr> {

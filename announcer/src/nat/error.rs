@@ -10,6 +10,11 @@ pub enum Error {
     )]
     Chain { doing: &'static str, source: io::Error },
     #[error(
+        "cannot update the nftables rules for port ranges and egress: {source}. Outgoing connections use the node's IP. \
+         Check that the kernel has CONFIG_NF_CONNTRACK_LABELS and CONFIG_NF_CONNTRACK_ZONES"
+    )]
+    WholeIp { source: io::Error },
+    #[error(
         "cannot update the nftables rules for VIPs: {source}. Clients on this node or on a VPN routed through it may \
          not reach VIPs. Check that the kernel supports nf_tables"
     )]
@@ -21,7 +26,8 @@ pub enum Error {
     Aggregates { source: io::Error },
     #[error(
         "cannot delete stale conntrack entries: {source}. UDP clients on this node or on a VPN routed through it \
-         may keep sending to a removed pod. Check that the kernel supports nf_conntrack_netlink"
+         may keep sending to a removed pod, and flows whose egress has ended may keep their pod's IP. Check that the \
+         kernel supports nf_conntrack_netlink"
     )]
     Conntrack { source: io::Error },
     #[error(

@@ -8,6 +8,9 @@ use netlink_packet_netfilter::nftables::{
 use rtnetlink::packet_core::DefaultNla;
 
 // From <linux/netfilter/nf_tables.h> and <linux/netfilter/nf_conntrack_common.h>. The status is in host byte order.
+const NFTA_CT_DREG: u16 = 1;
+const NFTA_CT_KEY: u16 = 2;
+const NFTA_CT_SREG: u16 = 4;
 pub(super) const NFT_CT_STATUS: u32 = 2;
 pub(super) const IPS_SRC_NAT: u32 = 1 << 4;
 pub(super) const IPS_DST_NAT: u32 = 1 << 5;
@@ -67,10 +70,13 @@ pub(super) fn bits(register: Register, mask: &[u8]) -> Expressions {
 /// Builds an expression that loads a field of the packet's conntrack entry into register `to`. The expression does not
 /// match if the packet is not tracked.
 pub(super) fn load_ct(key: u32, to: Register) -> Expressions {
-    // From <linux/netfilter/nf_tables.h>.
-    const NFTA_CT_DREG: u16 = 1;
-    const NFTA_CT_KEY: u16 = 2;
     other("ct", &[(NFTA_CT_DREG, to.into()), (NFTA_CT_KEY, key)])
+}
+
+/// Builds the expressions that set a field of the packet's conntrack entry to `bytes`.
+pub(super) fn set_ct(key: u32, bytes: &[u8]) -> [Expressions; 2] {
+    let constant = vec![Immediate::DestinationRegister(register(0)), Immediate::Data(value(bytes))];
+    [Expressions::Immediate(constant), other("ct", &[(NFTA_CT_SREG, register(0).into()), (NFTA_CT_KEY, key)])]
 }
 
 /// Builds an expression that matches if `set` contains the key that starts at register `key`. For a map, the value is

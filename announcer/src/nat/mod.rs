@@ -6,7 +6,8 @@
 //! not masqueraded. But conntrack expires an idle UDP flow after 30 to 120 s. The pod's next packet then starts a new
 //! flow, the CNI's rules rewrite its source to the node's IP, and the client does not recognize it as a reply from the
 //! VIP. To prevent this, an nftables chain that runs just before the others SNATs such replies to their existing
-//! source, so that no later chain changes it (`rules`). Flows that a pod initiates are masqueraded as usual.
+//! source, so that no later chain changes it (`rules`). Flows that a pod initiates are masqueraded as usual,
+//! unless the pod has egress (`whole_ip`).
 //!
 //! No rule reads or writes the packet mark, which other software overwrites or compares as a whole. A NAT chain enables
 //! conntrack for the whole node, so announcer's chain exists only while another one does.
@@ -23,6 +24,8 @@ mod rules;
 mod services;
 mod sets;
 mod source_ranges;
+mod statement;
+mod whole_ip;
 
 use std::{
     collections::BTreeSet,
@@ -31,7 +34,7 @@ use std::{
     thread,
 };
 
-use self::{foreign_rules::RuleScanner, reconcile::Reconciler};
+use self::{foreign_rules::RuleScanner, reconcile::Reconciler, rules::Installed};
 use announcer_core::forwarding::bypassed_rules::FilteredDestinations;
 use announcer_node::driver::NatPlan;
 
@@ -45,7 +48,14 @@ pub const TABLES: [&str; 3] = [rules::TABLE, services::TABLE, aggregates::TABLE]
 /// # Errors
 /// Fails if the kernel rejects the request.
 pub fn remove(table: &str) -> io::Result<bool> {
-    nftables::remove(table)
+    let has_exemptions =
+        table == rules::TABLE && nftables::exists(table)? && nftables::installed()? == Some(Installed::WithWholeIp);
+    let existed = nftables::remove(table)?;
+    if has_exemptions {
+        // conntrack would keep the exemptions of open flows, which would then leave with their pod's IP.
+        conntrack::delete_exempt_flows(&BTreeSet::new())?;
+    }
+    Ok(existed)
 }
 
 /// Handle to the thread that maintains the nftables tables. The tables stay in place after the thread exits.

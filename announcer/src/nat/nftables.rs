@@ -15,7 +15,7 @@ use rtnetlink::{
 use super::{
     Error,
     netlink::{Netlink, Request},
-    rules::{self, EndpointKey},
+    rules::{self, EndpointKey, Installed},
     services, sets,
 };
 
@@ -56,9 +56,9 @@ pub(super) fn others_masquerade() -> io::Result<bool> {
     Ok(rules::others_masquerade(&request(NLM_F_DUMP, NetfilterProtoFamily::Unspec, rules::all_chains())?))
 }
 
-/// Returns whether all rules of the nftables table that exempts replies from masquerading are installed.
-pub(super) fn is_installed() -> io::Result<bool> {
-    Ok(rules::is_installed(&request(NLM_F_DUMP, NetfilterProtoFamily::Inet, rules::own_rules())?))
+/// Returns which rules of the nftables table that exempts replies from masquerading are installed.
+pub(super) fn installed() -> io::Result<Option<Installed>> {
+    Ok(rules::installed(&request(NLM_F_DUMP, NetfilterProtoFamily::Inet, rules::own_rules())?))
 }
 
 /// Installs the nftables table that exempts replies from masquerading, replacing an existing one.

@@ -2,12 +2,20 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use announcer_node::driver::NatPlan;
+use announcer_node::driver::{NatPlan, WholeIpNat};
 use tracing::info;
 
 use super::{
-    Error, aggregates::AggregatesTable, conntrack::UdpFlows, nftables, rules, services, source_ranges::FilterChains,
+    Error,
+    aggregates::AggregatesTable,
+    conntrack::{self, UdpFlows},
+    nftables,
+    rules::{self, Installed},
+    services,
+    source_ranges::FilterChains,
+    whole_ip,
 };
+use crate::datapath::monotonic;
 
 /// Interval between checks for whether announcer's nftables chain was flushed and must be restored. If nothing has
 /// changed, a check reads only the ruleset generation ID.
@@ -31,6 +39,8 @@ pub(super) struct Reconciler {
     checked_version: Option<RulesetVersion>,
     /// The input of the last successful reconciliation of the nftables chain.
     checked: Arc<NatPlan>,
+    /// The contents of the sets for port ranges and egress, or `None` if they are unknown.
+    whole_ip: Option<WholeIpNat>,
     services: ServicesTable,
     udp_flows: UdpFlows,
     aggregates: AggregatesTable,
@@ -104,10 +114,33 @@ impl Reconciler {
         Ok(())
     }
 
+    fn reconcile_whole_ip(&mut self, installed: Installed, plan: &WholeIpNat) -> Result<(), Error> {
+        let transact = |requests| nftables::transact(requests).map_err(|source| Error::WholeIp { source });
+        if installed == Installed::Base {
+            self.whole_ip = None;
+            if *plan == WholeIpNat::default() {
+                return Ok(());
+            }
+            transact(whole_ip::install())?;
+        }
+        if self.whole_ip.as_ref() != Some(plan) {
+            let before = self.whole_ip.take();
+            transact(whole_ip::update(before.as_ref(), plan, monotonic()))?;
+            if before.is_none_or(|before| !before.egress.is_subset(&plan.egress)) {
+                conntrack::delete_exempt_flows(&plan.egress).map_err(|source| Error::Conntrack { source })?;
+            }
+            self.whole_ip = Some(plan.clone());
+        }
+        Ok(())
+    }
+
     fn reconcile_chain(&mut self, served: &Arc<NatPlan>) -> Result<(), Error> {
         let endpoints = &served.endpoints;
         let version = RulesetVersion { generation: nftables::generation().ok(), has_legacy_nat: has_legacy_nat() };
-        if self.checked_version == Some(version) && self.checked.endpoints == *endpoints {
+        if self.checked_version == Some(version)
+            && self.checked.endpoints == *endpoints
+            && self.checked.whole_ip == served.whole_ip
+        {
             // Do not keep a second copy in memory.
             self.checked = Arc::clone(served);
             return Ok(());
@@ -121,12 +154,16 @@ impl Reconciler {
                      longer masquerades"
                 );
             }
-        } else if version.generation.is_some() && nftables::is_installed().map_err(inspect_error)? {
+        } else if version.generation.is_some()
+            && let Some(installed) = nftables::installed().map_err(inspect_error)?
+        {
             // Keep a previous agent's table too, because replacing it would discard the recorded flows.
             nftables::update_endpoints(endpoints).map_err(|source| Error::Chain { doing: "update", source })?;
+            self.reconcile_whole_ip(installed, &served.whole_ip)?;
         } else {
             nftables::install(endpoints)?;
             info!("installed the nftables chain that exempts replies from masquerading");
+            self.reconcile_whole_ip(Installed::Base, &served.whole_ip)?;
         }
         // The changes above have increased the generation, so the next check reads the chains once more.
         self.checked_version = Some(version);

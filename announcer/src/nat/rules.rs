@@ -34,31 +34,33 @@ use announcer_ebpf::{abi::UDP_TIMEOUT_MS, packet::transport};
 use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
     nftables::{
-        ChainAttribute, ChainMessage, Expressions, Hook, InetHookNumber, MetaKey, NfTablesMessage, RuleAttribute,
-        RuleMessage, SetAttribute, SetDescription, SetFlags, SetMessage, TableAttribute, TableMessage,
+        ChainAttribute, ChainMessage, Expressions, Hook, InetHookNumber, NfTablesMessage, RuleAttribute, RuleMessage,
+        SetAttribute, SetDescription, SetFlags, SetMessage, TableAttribute, TableMessage,
     },
     none::ControlMessage,
 };
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST};
 
 use super::{
-    expression::{
-        Header, IPS_DST_NAT, IPS_SRC_NAT, NFT_CT_STATUS, bits, equals, load, load_ct, load_meta, look_up, other,
-        register, update,
-    },
     netlink::Request,
     services,
-    sets::{self, Elements, FAMILIES, Family, INET_PROTO, INET_SERVICE, fields, octets},
+    sets::{self, Elements, FAMILIES, Family, fields, octets},
+    statement::{
+        End::{Destination, Source},
+        Field::{self, Address, L4Protocol, Port},
+        contains, has_tcp_flags, is_protocol, is_untranslated, keep_source, record,
+    },
+    whole_ip,
 };
 
 /// Name of the nftables table (family inet) that exempts replies from masquerading.
 pub(super) const TABLE: &str = "announcer";
 /// Name of the NAT chain that keeps the source of replies.
-const REPLIES: &str = "replies";
+pub(super) const REPLIES: &str = "replies";
 /// Base name of the local endpoint sets, without the IP family suffix.
 const ENDPOINTS: &str = "endpoints";
 /// Name of the chain that records UDP flows, and base name of the sets that hold them.
-const FLOWS: &str = "flows";
+pub(super) const FLOWS: &str = "flows";
 /// Maximum number of UDP flows in the set of each IP family. While a set is full, only conntrack protects new flows.
 const MAX_FLOWS: u32 = 1 << 17;
 /// Interval in milliseconds at which the kernel scans a set of flows to free expired elements. The default is 1 s.
@@ -72,11 +74,9 @@ const NFTABLES: u16 = 10;
 /// The standard `srcnat` priority, at which other software's chains masquerade.
 const SRCNAT: u32 = 100;
 
-// From <linux/netfilter/nf_tables.h>.
-const NFT_NAT_SNAT: u32 = 0;
-const NFTA_NAT_TYPE: u16 = 1;
-const NFTA_NAT_FAMILY: u16 = 2;
-const NFTA_NAT_REG_ADDR_MIN: u16 = 3;
+/// The key of the set of UDP flows, for a packet from the pod and for one to it.
+pub(super) const FROM_POD: [Field; 4] = [Address(Source), Port(Source), Address(Destination), Port(Destination)];
+pub(super) const TO_POD: [Field; 4] = [Address(Destination), Port(Destination), Address(Source), Port(Source)];
 /// The user data type of a rule comment (`NFTNL_UDATA_RULE_COMMENT` in libnftnl), which `nft list ruleset` displays.
 const COMMENT: u8 = 0;
 
@@ -111,10 +111,13 @@ pub(super) fn new_table(name: &str) -> Vec<Request<Message>> {
 pub(super) fn install(elements: &Elements) -> Vec<Request<Message>> {
     let create = NLM_F_REQUEST | NLM_F_CREATE;
     let mut requests = new_table(TABLE);
-    for chain in [chain(REPLIES, "nat", SRCNAT - 1), chain(FLOWS, "filter", SRCNAT + 1)] {
+    for (name, kind, priority) in [(REPLIES, "nat", SRCNAT - 1), (FLOWS, "filter", SRCNAT + 1)] {
+        let chain = chain(name, kind, InetHookNumber::PostRouting, priority);
         requests.push((create, inet(NfTablesMessage::NewChain(chain))));
     }
-    for (mut set, id) in FAMILIES.iter().flat_map(|family| [endpoint_set(family), flow_set(family)]).zip(1..) {
+    for (mut set, id) in
+        FAMILIES.iter().flat_map(|family| [endpoint_set(family), flow_set(family, FLOWS, &FROM_POD)]).zip(1..)
+    {
         set.attributes.push(SetAttribute::Id(id));
         requests.push((create, inet(NfTablesMessage::NewSet(set))));
     }
@@ -165,122 +168,61 @@ pub(super) fn batch(mut requests: Vec<Request<Message>>) -> Vec<Request<Message>
     requests
 }
 
-fn chain(name: &str, kind: &str, priority: u32) -> ChainMessage {
+pub(super) fn chain(name: &str, kind: &str, hook: InetHookNumber, priority: u32) -> ChainMessage {
     ChainMessage {
         attributes: vec![
             ChainAttribute::Table(TABLE.to_owned()),
             ChainAttribute::Name(name.to_owned()),
-            ChainAttribute::Hook(vec![Hook::Number(InetHookNumber::PostRouting.into()), Hook::Priority(priority)]),
+            ChainAttribute::Hook(vec![Hook::Number(hook.into()), Hook::Priority(priority)]),
             ChainAttribute::Type(kind.to_owned()),
         ],
     }
 }
 
+/// Builds the definition of a set whose key consists of `key`.
+pub(super) fn set(family: &Family, name: &str, key: &[Field], options: Vec<SetAttribute>) -> SetMessage {
+    let mut attributes = vec![
+        SetAttribute::Table(TABLE.to_owned()),
+        SetAttribute::Name(family.set(name)),
+        SetAttribute::KeyType(key.iter().fold(0, |types, field| types << 6 | field.data_type(family))),
+        SetAttribute::KeyLen(key.iter().map(|field| field.len(family)).sum()),
+    ];
+    attributes.extend(options);
+    SetMessage { attributes }
+}
+
 fn endpoint_set(family: &Family) -> SetMessage {
-    SetMessage {
-        attributes: vec![
-            SetAttribute::Table(TABLE.to_owned()),
-            SetAttribute::Name(family.set(ENDPOINTS)),
-            SetAttribute::KeyType((family.address_type << 6 | INET_PROTO) << 6 | INET_SERVICE),
-            SetAttribute::KeyLen(family.length + 8),
-        ],
-    }
+    set(family, ENDPOINTS, &[Address(Source), L4Protocol, Port(Source)], Vec::new())
 }
 
-/// Builds the definition of a set of UDP flows.
+/// Builds the definition of a set of flows, to which rules add.
 ///
-/// The timeout is the datapath's. With a longer one, a packet that the datapath no longer translates would leave with
-/// the pod IP as its source.
-fn flow_set(family: &Family) -> SetMessage {
-    let end = family.address_type << 6 | INET_SERVICE;
-    SetMessage {
-        attributes: vec![
-            SetAttribute::Table(TABLE.to_owned()),
-            SetAttribute::Name(family.set(FLOWS)),
-            SetAttribute::Flags(SetFlags::Timeout | SetFlags::Eval),
-            SetAttribute::KeyType(end << 12 | end),
-            SetAttribute::KeyLen(2 * (family.length + 4)),
-            SetAttribute::Timeout(UDP_TIMEOUT_MS),
-            SetAttribute::GarbageCollectionInterval(GC_INTERVAL_MS),
-            SetAttribute::Description(vec![SetDescription::Size(MAX_FLOWS)]),
-        ],
-    }
-}
-
-/// The position of a packet's source or destination: offsets in bytes in the IP header and in the transport header.
-#[derive(Debug, Clone, Copy)]
-struct End {
-    address: u32,
-    port: u32,
+/// The timeout is the datapath's for UDP. With a longer one, a packet that the datapath no longer translates would leave
+/// with the pod IP as its source.
+pub(super) fn flow_set(family: &Family, name: &str, key: &[Field]) -> SetMessage {
+    let options = vec![
+        SetAttribute::Flags(SetFlags::Timeout | SetFlags::Eval),
+        SetAttribute::Timeout(UDP_TIMEOUT_MS),
+        SetAttribute::GarbageCollectionInterval(GC_INTERVAL_MS),
+        SetAttribute::Description(vec![SetDescription::Size(MAX_FLOWS)]),
+    ];
+    set(family, name, key, options)
 }
 
 /// Builds the rules of one IP family, in the order of the listing in the module's documentation.
 fn rules(family: &Family) -> [RuleMessage; 4] {
-    let (first, words) = (register(0), family.length / 4);
-    let source = End { address: family.source, port: 0 };
-    let destination = End { address: family.destination, port: 2 };
-    let load_address = |end: End, at: u32| load(Header::Network, end.address, family.length, register(at));
-    let load_port = |end: End, at: u32| load(Header::Transport, end.port, 2, register(at));
-    let load_flow = |pod: End, client: End| {
-        vec![
-            load_address(pod, 0),
-            load_port(pod, words),
-            load_address(client, words + 1),
-            load_port(client, 2 * words + 1),
-        ]
-    };
-    let is = |protocol: Protocol| {
-        vec![
-            load_meta(MetaKey::Nfproto, first),
-            equals(first, &[family.number.into()]),
-            load_meta(MetaKey::L4Proto, first),
-            equals(first, &[protocol.number()]),
-        ]
-    };
-    let is_endpoint = |end: End| {
-        vec![
-            load_address(end, 0),
-            load_meta(MetaKey::L4Proto, register(words)),
-            load_port(end, words + 1),
-            look_up(&family.set(ENDPOINTS), first, None),
-        ]
-    };
-    let is_udp_reply = || {
-        let mut expressions = load_flow(source, destination);
-        expressions.push(look_up(&family.set(FLOWS), first, None));
-        expressions
-    };
-    let record = |pod: End, client: End| {
-        let mut expressions = load_flow(pod, client);
-        expressions.push(update(&family.set(FLOWS), first));
-        expressions
-    };
-    let lacks_syn = vec![
-        load(Header::Transport, transport::TCP_FLAGS as u32, 1, first),
-        bits(first, &[transport::SYN]),
-        equals(first, &[0]),
-    ];
-    let is_untranslated = || {
-        let translated = (IPS_SRC_NAT | IPS_DST_NAT).to_ne_bytes();
-        vec![load_ct(NFT_CT_STATUS, first), bits(first, &translated), equals(first, &[0; 4])]
-    };
-    let keep_source = || {
-        let nat = [
-            (NFTA_NAT_TYPE, NFT_NAT_SNAT),
-            (NFTA_NAT_FAMILY, u8::from(family.number).into()),
-            (NFTA_NAT_REG_ADDR_MIN, first.into()),
-        ];
-        vec![load_address(source, 0), other("nat", &nat)]
-    };
+    let is_endpoint = |end| contains(family, ENDPOINTS, &[Address(end), L4Protocol, Port(end)]);
+    let (tcp, udp) = (|| is_protocol(family, Protocol::Tcp), || is_protocol(family, Protocol::Udp));
+    let is_udp_reply = || contains(family, FLOWS, &FROM_POD);
     [
-        rule(REPLIES, [is(Protocol::Udp), is_endpoint(source), is_udp_reply(), keep_source()]),
-        rule(REPLIES, [is(Protocol::Tcp), lacks_syn, is_endpoint(source), keep_source()]),
-        rule(FLOWS, [is(Protocol::Udp), is_untranslated(), is_endpoint(destination), record(destination, source)]),
-        rule(FLOWS, [is(Protocol::Udp), is_untranslated(), is_udp_reply(), record(source, destination)]),
+        rule(REPLIES, [udp(), is_endpoint(Source), is_udp_reply(), keep_source(family)]),
+        rule(REPLIES, [tcp(), has_tcp_flags(transport::SYN, 0), is_endpoint(Source), keep_source(family)]),
+        rule(FLOWS, [udp(), is_untranslated(), is_endpoint(Destination), record(family, FLOWS, &TO_POD)]),
+        rule(FLOWS, [udp(), is_untranslated(), is_udp_reply(), record(family, FLOWS, &FROM_POD)]),
     ]
 }
 
-fn rule(chain: &str, parts: [Vec<Expressions>; 4]) -> RuleMessage {
+pub(super) fn rule(chain: &str, parts: impl IntoIterator<Item = Vec<Expressions>>) -> RuleMessage {
     RuleMessage {
         attributes: vec![
             RuleAttribute::Table(TABLE.to_owned()),
@@ -291,7 +233,7 @@ fn rule(chain: &str, parts: [Vec<Expressions>; 4]) -> RuleMessage {
     }
 }
 
-/// Encodes the rule comment that [`is_installed`] uses to identify announcer's rules.
+/// Encodes the rule comment that [`installed`] uses to identify announcer's rules.
 fn comment(revision: u32) -> Vec<u8> {
     let text = format!("replies from a VIP keep their source (revision {revision})\0");
     let mut bytes = vec![COMMENT, text.len() as u8];
@@ -304,14 +246,26 @@ pub(super) fn own_rules() -> NfTablesMessage {
     NfTablesMessage::GetRule(RuleMessage { attributes: vec![RuleAttribute::Table(TABLE.to_owned())] })
 }
 
-/// Whether the responses to [`own_rules`] contain the rules that [`install`] creates.
-pub(super) fn is_installed(answers: &[Message]) -> bool {
+/// The rules that the table has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Installed {
+    /// Those that [`install`] creates.
+    Base,
+    /// Those of [`whole_ip`] as well. Version 0.3.0 replaces such a table, so it exempts no new flow after a rollback.
+    WithWholeIp,
+}
+
+/// Evaluates the responses to [`own_rules`]. Returns `None` if the table must be replaced.
+pub(super) fn installed(answers: &[Message]) -> Option<Installed> {
     let is_own = |message: &&Message| {
         let NetfilterMessageInner::NfTables(NfTablesMessage::NewRule(rule)) = &message.inner else { return false };
         let has = |wanted: &RuleAttribute| rule.attributes.contains(wanted);
         has(&RuleAttribute::Table(TABLE.to_owned())) && has(&RuleAttribute::UserData(comment(REVISION)))
     };
-    answers.iter().filter(is_own).count() == FAMILIES.iter().flat_map(rules).count()
+    match answers.iter().filter(is_own).count().checked_sub(FAMILIES.iter().flat_map(rules).count())? {
+        0 => Some(Installed::Base),
+        further => (further == whole_ip::rules().len()).then_some(Installed::WithWholeIp),
+    }
 }
 
 /// Builds the request that lists the chains in all tables.
@@ -371,9 +325,13 @@ mod tests {
             };
             FAMILIES.iter().flat_map(rules).map(answer).collect()
         };
-        assert!(is_installed(&answers(REVISION)));
-        assert!(!is_installed(&answers(REVISION + 1)));
-        assert!(!is_installed(&answers(REVISION)[1..]));
-        assert!(!is_installed(&[]));
+        assert_eq!(installed(&answers(REVISION)), Some(Installed::Base));
+        assert_eq!(installed(&answers(REVISION + 1)), None);
+        assert_eq!(installed(&answers(REVISION)[1..]), None);
+        assert_eq!(installed(&[]), None);
+        let further = whole_ip::rules().into_iter().map(|(_, rule)| rule);
+        let extended: Vec<Message> = answers(REVISION).into_iter().chain(further).collect();
+        assert_eq!(installed(&extended), Some(Installed::WithWholeIp));
+        assert_eq!(installed(&extended[1..]), None);
     }
 }

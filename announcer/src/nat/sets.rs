@@ -20,6 +20,7 @@ const IPV6_ADDR: u32 = 8;
 pub(super) const INET_PROTO: u32 = 12;
 pub(super) const INET_SERVICE: u32 = 13;
 pub(super) const MARK: u32 = 19;
+pub(super) const IFINDEX: u32 = 20;
 
 /// Maximum number of set elements to update in one group of netlink requests. The attribute that lists the elements is
 /// limited to 64 KiB.

@@ -29,6 +29,7 @@ fn row(setting: &Setting) -> [String; 4] {
         When::Always => "any".to_owned(),
         When::Is(values) => code(values),
         When::IsNot(values) => format!("any except {}", code(values)),
+        When::With(key) => format!("any, with `{key}`"),
         When::Without(key) => format!("any, without `{key}`"),
         When::InterfaceNotInPolicy => "an interface that the Service's policies do not list".to_owned(),
     };

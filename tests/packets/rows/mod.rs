@@ -30,6 +30,8 @@ mod local_proxy;
 pub mod ndp;
 pub mod not_ours;
 pub mod offload;
+mod outgoing;
+mod port_ranges;
 pub mod rejects;
 mod search;
 pub mod select_endpoint;
@@ -76,6 +78,8 @@ fn of_both(lan: &'static Lan) -> Vec<Row> {
         select_node::rows(lan),
         rejects::rows(lan),
         service_options::rows(lan),
+        port_ranges::rows(lan),
+        outgoing::rows(lan),
         select_endpoint::rows(lan),
         flows::rows(lan),
         local_proxy::rows(lan),

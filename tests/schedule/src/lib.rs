@@ -5,7 +5,7 @@
 //! cluster 3 l2 seed 7      # three nodes; l2 or bgp; "keyless", "lan-clients" and "nat-networks" may follow
 //! service n1 n2            # Service 0, with a pod on each listed node
 //! sticky n3                # Service 1, with ClientIP session affinity
-//! service local ipv6 n1    # Service 2; the options are local, passthrough, ipv6 and shared
+//! service local ipv6 n1    # Service 2; the options are local, passthrough, ipv6, shared, ranges and egress
 //! prefer n2                # a policy with preferredNodes; "without-failback" may follow
 //! max-moves 2              # the test fails if leaders change more often
 //! at 20000 for 5000 silence n1
@@ -62,6 +62,10 @@ pub struct ServiceSpec {
     pub is_ipv6: bool,
     /// Whether the Service shares its VIP with the other shared Services of its IP family.
     pub is_shared: bool,
+    /// Whether the Service also forwards a port range.
+    pub has_ranges: bool,
+    /// Whether the pods open flows that have the VIP as their source.
+    pub has_egress: bool,
     /// The node of each pod.
     pub pods: Vec<NodeId>,
 }
@@ -335,6 +339,8 @@ impl Schedule {
                         "passthrough" => service.is_passthrough = true,
                         "ipv6" => service.is_ipv6 = true,
                         "shared" => service.is_shared = true,
+                        "ranges" => service.has_ranges = true,
+                        "egress" => service.has_egress = true,
                         node => service.pods.push(parse_node(node, self.nodes)?),
                     }
                 }
@@ -380,6 +386,7 @@ impl fmt::Display for Schedule {
             f.write_str(if service.is_sticky { "sticky" } else { "service" })?;
             write_options(f, &[(service.is_local, "local"), (service.is_passthrough, "passthrough")])?;
             write_options(f, &[(service.is_ipv6, "ipv6"), (service.is_shared, "shared")])?;
+            write_options(f, &[(service.has_ranges, "ranges"), (service.has_egress, "egress")])?;
             service.pods.iter().try_for_each(|node| write!(f, " {}", node_name(*node)))?;
             writeln!(f)?;
         }

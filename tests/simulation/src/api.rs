@@ -65,6 +65,7 @@ impl ApiServer {
             blocks,
             allow_first_last: true,
             auto_assign: true,
+            allow_egress: true,
             max_addresses: 32,
             ..Pool::default()
         };

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use announcer_ebpf::abi::MAX_POD_NODES;
 use announcer_schedule::{Fault, NodeId, Schedule, ServiceSpec, Step, WARM_UP};
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 
@@ -47,7 +48,7 @@ pub(crate) fn schedule(seed: u64, nodes: Option<usize>) -> Schedule {
     }
     steps.sort_by_key(|step| step.at);
     let bgp = random.random_bool(0.35);
-    Schedule {
+    let mut schedule = Schedule {
         nodes,
         bgp,
         keyless: random.random_bool(0.05),
@@ -59,7 +60,12 @@ pub(crate) fn schedule(seed: u64, nodes: Option<usize>) -> Schedule {
         without_failback: false,
         max_moves: None,
         steps,
+    };
+    for service in schedule.services.iter_mut().filter(|service| !service.is_passthrough && !service.is_shared) {
+        service.has_ranges = nodes <= MAX_POD_NODES && random.random_bool(0.25);
+        service.has_egress = nodes <= MAX_POD_NODES && random.random_bool(0.25);
     }
+    schedule
 }
 
 fn service(random: &mut Random, nodes: usize) -> ServiceSpec {
@@ -78,6 +84,7 @@ fn service(random: &mut Random, nodes: usize) -> ServiceSpec {
         // With kube-proxy, no node can serve two `Local` Services whose pods are on different nodes.
         is_shared: random.random_bool(0.3) && !(is_local && is_passthrough),
         pods: (0..pods).map(|index| node(random, index)).collect(),
+        ..ServiceSpec::default()
     }
 }
 

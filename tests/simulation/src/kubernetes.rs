@@ -1,6 +1,6 @@
 //! Pods, and the Kubernetes controllers that maintain Nodes and EndpointSlices.
 
-use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive, time::Duration};
 
 use announcer_core::{
     names,
@@ -23,6 +23,9 @@ const TERMINATION_TIME: Duration = Duration::from_secs(3);
 
 /// The TCP and UDP port of every pod, and of every Service that does not share its VIP.
 pub(crate) const PORT: u16 = 80;
+
+/// The TCP and UDP ports that a Service with port ranges forwards in addition.
+pub(crate) const PORT_RANGE: RangeInclusive<u16> = 10_000..=19_999;
 
 pub(crate) type PodId = usize;
 
@@ -80,6 +83,17 @@ impl Kubernetes {
         }
         if spec.is_passthrough {
             annotations.insert(names::FORWARDING_ANNOTATION.to_owned(), "passthrough".to_owned());
+        }
+        if spec.has_ranges {
+            let range = format!("{}-{}", PORT_RANGE.start(), PORT_RANGE.end());
+            annotations.insert(names::PORTS_ANNOTATION.to_owned(), range);
+            if !spec.is_sticky {
+                // The clients' flows are independent, so the warning about session affinity does not apply.
+                annotations.insert(names::TRAFFIC_CHECK_ANNOTATION.to_owned(), "disabled".to_owned());
+            }
+        }
+        if spec.has_egress {
+            annotations.insert(names::EGRESS_ANNOTATION.to_owned(), "true".to_owned());
         }
         let service = Service {
             uid: name.name.clone(),

@@ -5,20 +5,22 @@
 //! module only reads the packet.
 
 use announcer_ebpf::{
-    abi::{Addr, FlowEntry, FlowTableKey, SourceKind, TablesHeader, addr_bit, hash_addr},
+    abi::{Addr, FlowEntry, FlowTableKey, SourceKind, Tables, TablesHeader, addr_bit, hash_addr},
     conntrack,
     packet::{
-        Frame, ethernet, ip, ipv4, ipv6,
+        Frame,
+        ethernet::{self, Mac},
+        ip, ipv4, ipv6,
         transport::{self, ACK, SYN},
     },
 };
 
-use super::flow_table::find;
+use super::{direct_sender, flow_table::find};
 use crate::programs::{
     counters::now,
     hook::Hook,
     lookup::{
-        endpoint, find_source, link, maybe_endpoint, maybe_node_port, maybe_peer, maybe_xdp, own_mac,
+        endpoint, find_source, has_egress_pods, link, maybe_endpoint, maybe_node_port, maybe_peer, maybe_xdp, own_mac,
         service_first_bucket, tables,
     },
     packet_pointer::PacketPointer,
@@ -116,6 +118,16 @@ pub(crate) fn note<H: Hook>(hook: H) -> u32 {
         return 0;
     }
     let Some((key, addr, port)) = (if v6 { ends::<true>(frame) } else { ends::<false>(frame) }) else { return 0 };
+    update_flow::<H>(tables, from, &key, (addr, port));
+    if key.protocol == ip::UDP && has_egress_pods(tables.cast()) {
+        direct_sender::announcer_note_sender(&key, addr.high, addr.low, port.into());
+    }
+    0
+}
+
+/// Updates the flow that has the same client port and pod as a direct request to `addr` and `port`, if there is one.
+#[inline(always)]
+fn update_flow<H: Hook>(tables: *const Tables, from: Mac, key: &FlowTableKey, (addr, port): (Addr, u16)) {
     // Of a peer's frames, only the SYNs of a node itself count. A client's SYN may be one that was handed over and
     // passes tc once more, already translated. And pods' addresses change so often that they would fill the Bloom
     // filter.
@@ -123,13 +135,13 @@ pub(crate) fn note<H: Hook>(hook: H) -> u32 {
     let is_node = |kind| kind == SourceKind::Node as u16 || kind == SourceKind::Neighbour as u16;
     if is_from_peer && !(key.protocol == ip::TCP && find_source(key.client).is_some_and(|source| is_node(source.kind)))
     {
-        return 0;
+        return;
     }
     if key.protocol == ip::TCP {
         add_client(tables.cast(), key.client);
     }
-    let Some(found) = find(&key) else { return 0 };
-    let Some(now) = now() else { return 0 };
+    let Some(found) = find(key) else { return };
+    let Some(now) = now() else { return };
     // SAFETY: map values. If a request to the VIP updates the entry at the same time, the next one puts it right.
     let (entry, pod): (&mut FlowEntry, _) = unsafe { (&mut *found.entry, &*endpoint(tables, (*found.entry).endpoint)) };
     let is_node_port = || {
@@ -137,14 +149,13 @@ pub(crate) fn note<H: Hook>(hook: H) -> u32 {
         // SAFETY: the pointer refers to a valid map value.
         service.is_some_and(|service| unsafe { (*service).node_port } == port)
     };
-    if !(pod.addr == addr && pod.port == port || is_node_port()) {
-        return 0;
+    if !(pod.addr == addr && pod.target_port(entry.port) == port || is_node_port()) {
+        return;
     }
     // tc cannot tell that XDP has already translated the frame while XDP is being attached or detached, or if the NIC
     // has stripped a priority tag, which tc sees and XDP does not.
     let may_be_translated = is_from_peer || H::TC && maybe_xdp(tables.cast());
     if conntrack::on_direct_request(entry, found.table(), key.protocol == ip::TCP, may_be_translated, now) {
-        found.remove(&key);
+        found.remove(key);
     }
-    0
 }

@@ -99,7 +99,7 @@ pub(crate) fn is_reply_of(tables: *const Tables, entry: *const FlowEntry, reply:
     unsafe {
         let endpoint = endpoint(tables, (*entry).endpoint);
         (*endpoint).addr == reply.pod
-            && (*endpoint).port == reply.pod_port
+            && (*endpoint).target_port((*entry).port) == reply.pod_port
             && (*endpoint).generation == (*entry).generation
     }
 }
@@ -109,6 +109,15 @@ pub(crate) fn is_reply_of(tables: *const Tables, entry: *const FlowEntry, reply:
 pub(crate) fn may_share_ports(client: Addr) -> bool {
     // SAFETY: the pointer refers to a valid map value.
     SHARED_PORTS.get_ptr(shared_ports_index(client)).is_some_and(|flag| unsafe { *flag } != 0)
+}
+
+/// Records that this client uses one source port for several flows.
+#[inline(always)]
+pub(crate) fn note_shared_port(client: Addr, now: Ticks) {
+    if let Some(flag) = SHARED_PORTS.get_ptr_mut(shared_ports_index(client)) {
+        // SAFETY: the pointer refers to a valid map value.
+        unsafe { *flag = now | 1 };
+    }
 }
 
 /// Returns the flow table key under which a flow's requests are looked up.
@@ -140,7 +149,8 @@ pub(crate) fn reply_key_of(
     endpoint: *const EndpointEntry,
 ) -> FlowTableKey {
     // SAFETY: map values, or on the stack.
-    let (pod, pod_port, client_port) = unsafe { ((*endpoint).addr, (*endpoint).port, (*entry).port_at_pod) };
+    let (pod, pod_port, client_port) =
+        unsafe { ((*endpoint).addr, (*endpoint).target_port((*entry).port), (*entry).port_at_pod) };
     let (client, protocol) = (key.client, key.protocol);
     FlowTableKey::of_reply(&ReplyKey { pod, client, pod_port, client_port, protocol })
 }

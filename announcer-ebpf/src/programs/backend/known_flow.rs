@@ -5,7 +5,7 @@ use core::arch::asm;
 use announcer_ebpf::{
     abi::{
         Addr, AffinityEntry, BOTH_WAYS, ENDPOINT_READY, EndpointEntry, FlowEntry, FlowKey, FlowTableKey, Outcome,
-        QUOTA_AFFINITIES, QUOTA_FLOWS, ServiceEntry,
+        QUOTA_AFFINITIES, QUOTA_FLOWS, SERVICE_SHARED_AFFINITY, ServiceEntry,
     },
     conntrack::{self, RequestMatch, Segment, Table, Update},
     packet::ip,
@@ -38,6 +38,7 @@ pub(crate) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service
     let Some(now) = now() else { return Outcome::Expired as u32 };
     let Some(tables) = tables() else { return Outcome::Expired as u32 };
     packet.now = now;
+    packet.shared_affinity = u8::from(service.flags & SERVICE_SHARED_AFFINITY != 0);
     let by_port = find(&request_key(&packet.flow, BOTH_WAYS));
     packet.port_in_use = u8::from(by_port.is_some());
     let Some(found) = find_request(&packet.flow, by_port) else { return next::FLOW_MISS };
@@ -92,7 +93,7 @@ fn clear_provisional(packet: &PacketContext, entry: *mut FlowEntry, affinity_tim
     // SAFETY: a map value. If another CPU overwrites its state, the next datagram repeats this.
     unsafe { (*entry).state.clear_provisional() };
     if affinity_timeout != 0 {
-        keep_endpoint(&packet.flow, entry);
+        keep_endpoint(packet, entry);
     }
     0
 }
@@ -108,7 +109,7 @@ fn update_flow(packet: &PacketContext, entry: *mut FlowEntry, endpoint: *const E
     let key = request_key(&packet.flow, packet.direction);
     if update == Update::Establishes {
         if entry.state.records_affinity() {
-            keep_endpoint(&packet.flow, entry);
+            keep_endpoint(packet, entry);
         }
         conntrack::establish(entry, |entry| move_entries(&key, entry, endpoint));
     } else if update == Update::Stays && packet.direction != BOTH_WAYS {
@@ -184,11 +185,11 @@ fn take_quota<const MAP: usize>(entries: u64) -> bool {
 
 /// Records which pod serves the client, for session affinity.
 #[inline(always)]
-pub(crate) fn keep_endpoint(flow: &FlowKey, entry: *const FlowEntry) {
-    let key = affinity_key(flow);
+pub(crate) fn keep_endpoint(packet: &PacketContext, entry: *const FlowEntry) {
+    let key = affinity_key(packet);
     // SAFETY: the pointer refers to a valid map value.
     let previous = AFFINITY.get_ptr(&key).map(|previous| unsafe { &*previous });
-    let has_returned = flow.protocol == ip::TCP || previous.is_some();
+    let has_returned = packet.flow.protocol == ip::TCP || previous.is_some();
     if has_returned || take_quota::<QUOTA_AFFINITIES>(1) {
         // SAFETY: a map value, or on the stack.
         let new = AffinityEntry::of(unsafe { &*entry }, previous, has_returned);
@@ -196,10 +197,10 @@ pub(crate) fn keep_endpoint(flow: &FlowKey, entry: *const FlowEntry) {
     }
 }
 
-/// Returns the session affinity key: the flow without the client port.
+/// Returns the session affinity key of the packet's client.
 #[inline(always)]
-pub(crate) fn affinity_key(flow: &FlowKey) -> FlowKey {
-    FlowKey { client_port: 0, ..*flow }
+pub(crate) fn affinity_key(packet: &PacketContext) -> FlowKey {
+    packet.flow.affinity_key(packet.shared_affinity != 0)
 }
 
 /// Removes an outdated flow table entry that matches the packet, if there is one. Such an entry would otherwise shadow

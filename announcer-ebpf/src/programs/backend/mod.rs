@@ -2,6 +2,7 @@
 //! VIP to a pod.
 
 pub(super) mod direct_request;
+pub(super) mod direct_sender;
 pub(super) mod flow_table;
 pub(super) mod half_open;
 pub(super) mod known_flow;

@@ -39,9 +39,9 @@ pub(crate) fn deliver<H: Hook>(hook: H, packet: *const PacketContext) -> u32 {
     // SAFETY: callers pass a valid map value, and null was ruled out above.
     let packet = unsafe { &*packet };
     let Some(tables) = tables() else { return MALFORMED };
-    let endpoint = endpoint(tables, packet.endpoint);
     // SAFETY: the pointer refers to a valid map value.
-    let to = unsafe { Target { addr: (*endpoint).addr, port: (*endpoint).port, client_port: packet.client_port } };
+    let pod = unsafe { &*endpoint(tables, packet.endpoint) };
+    let to = Target { addr: pod.addr, port: pod.target_port(packet.flow.port), client_port: packet.client_port };
     if packet.is_error() {
         return if rewrite_icmp_error(hook, packet, to) { Outcome::DeliveredError as u32 } else { MALFORMED };
     }
@@ -62,14 +62,14 @@ pub(crate) fn deliver<H: Hook>(hook: H, packet: *const PacketContext) -> u32 {
     // Another node may lead later, and replies then go through it.
     // SAFETY: the pointer refers to a valid map value.
     let by_udp = unsafe { (*tables).header.runtime.policy } & POLICY_BY_UDP != 0;
-    if packet.is_new_connection() && (packet.leader != NO_NODE || by_udp) {
+    if packet.tcp_flags & transport::SYN != 0 && (packet.leader != NO_NODE || by_udp) {
         clamp_mss(hook, packet, tables);
     }
     u32::from(packet.outcome)
 }
 
-/// Clamps the MSS in the client's SYN, so that the pod's replies fit in the tunnel to the leader. The MSS option is
-/// recognised only as the first TCP option.
+/// Clamps the MSS in the client's SYN or SYN-ACK, so that the pod's replies fit in the tunnel to the leader. The MSS
+/// option is recognised only as the first TCP option.
 #[inline(always)]
 fn clamp_mss<H: Hook>(hook: H, packet: &PacketContext, tables: *const Tables) {
     // SAFETY: the pointers refer to valid map values.

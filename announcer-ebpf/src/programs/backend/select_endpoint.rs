@@ -3,7 +3,7 @@
 use announcer_ebpf::{
     abi::{
         AffinityEntry, BOTH_WAYS, ENDPOINT_PRESENT, ENDPOINT_READY, FlowEntry, FlowKey, FlowTableKey, Outcome,
-        REQUESTS, ReplyKey, ServiceEntry, Tables, elapsed, hash_addr, shared_ports_index,
+        REQUESTS, ReplyKey, ServiceEntry, Tables, elapsed, hash_addr,
     },
     conntrack::{self, NewFlow},
     hash::{remix, row},
@@ -13,13 +13,14 @@ use announcer_ebpf::{
 use super::{
     direct_request,
     flow_table::{
-        find, is_alive, is_reply_of, is_request_of, may_share_ports, reply_key_of, request_key, valid_endpoint,
+        find, is_alive, is_reply_of, is_request_of, may_share_ports, note_shared_port, reply_key_of, request_key,
+        valid_endpoint,
     },
     half_open,
     known_flow::{affinity_key, forget_stale, keep_endpoint},
 };
 use crate::{
-    maps::{AFFINITY, FLOWS, SHARED_PORTS},
+    maps::{AFFINITY, FLOWS},
     programs::{
         ingress::select_node::is_in_source_ranges,
         lookup::{endpoint, find_vip, link_slot, maybe_vip, slot, tables, tables_header},
@@ -69,9 +70,12 @@ pub(crate) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, s
     let (packet, local) = unsafe { (&mut *packet, (*service).local_endpoints) };
     let slot_index = local.base.wrapping_add(row(remix(packet.hash), local.rows));
     let endpoint = match (affinity(tables, packet, service), local.rows) {
-        (Some(affinity), _) => Some(affinity.endpoint),
-        (None, 0) => None,
-        (None, 1) => Some(local.base as u16),
+        (Some(affinity), _) if packet.shared_affinity == 0 => Some(affinity.endpoint),
+        (_, 0) => None,
+        (_, 1) => Some(local.base as u16),
+        (Some(affinity), rows) => {
+            Some(slot(announcer_slot_of_pod(local.base, rows, affinity.endpoint.into(), slot_index)))
+        }
         _ => Some(slot(slot_index)),
     };
     let Some(endpoint) = endpoint else { return Outcome::DropNoBackend as u32 };
@@ -90,6 +94,43 @@ pub(crate) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, s
     next::FIND_PORT
 }
 
+/// Searches a table of local endpoints for the pod of the endpoint `of`, which may belong to another port. Returns the
+/// index of its slot, or `otherwise`. This is a BPF global function; see [`crate::programs::hook`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn announcer_slot_of_pod(base: u32, rows: u32, of: u32, otherwise: u32) -> u32 {
+    /// Maximum number of pods to compare. A kubelet runs at most 110 by default.
+    const MAX_PODS: u32 = 256;
+    for row in 0..MAX_PODS {
+        match announcer_compare_pod(base, rows, row, of) {
+            OTHER_POD => {}
+            SAME_POD => return base.wrapping_add(row),
+            _ => break,
+        }
+    }
+    otherwise
+}
+
+// The results of `announcer_compare_pod`.
+const OTHER_POD: u32 = 0;
+const SAME_POD: u32 = 1;
+const NO_SUCH_ROW: u32 = 2;
+
+/// Compares the IP of the endpoint in a row of a table with that of the endpoint `of`. This is a BPF global function, so
+/// that the verifier does not check it for each iteration of its caller.
+///
+/// If the caller compared `row` with `rows`, the compiler would merge the two bounds of its loop into one that Linux 6.1
+/// cannot follow.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn announcer_compare_pod(base: u32, rows: u32, row: u32, of: u32) -> u32 {
+    let Some(tables) = tables().filter(|_| row < rows) else { return NO_SUCH_ROW };
+    // SAFETY: the pointers refer to valid map values.
+    let is_same =
+        unsafe { (*endpoint(tables, slot(base.wrapping_add(row)))).addr == (*endpoint(tables, of as u16)).addr };
+    if is_same { SAME_POD } else { OTHER_POD }
+}
+
 /// Chooses the client port that the pod will see. Returns [`next::FIND_PORT`] if another port must be tried.
 ///
 /// The client keeps its original port, unless it already uses that port to reach the same pod through another VIP. This
@@ -106,7 +147,7 @@ pub(crate) extern "C" fn announcer_find_port(packet: *mut PacketContext) -> u32 
     let FlowKey { client, client_port, protocol, .. } = packet.flow;
     let (endpoint, now) = (endpoint(tables, packet.endpoint), packet.now);
     // SAFETY: the pointer refers to a valid map value.
-    let (pod, pod_port) = unsafe { ((*endpoint).addr, (*endpoint).port) };
+    let (pod, pod_port) = unsafe { ((*endpoint).addr, (*endpoint).target_port(packet.flow.port)) };
     let reply = ReplyKey { pod, client, pod_port, client_port: packet.client_port, protocol };
     let key = FlowTableKey::of_port(client, packet.client_port, protocol);
     let (mut is_shared, mut is_taken) = (packet.client_port != client_port, false);
@@ -187,15 +228,12 @@ pub(crate) extern "C" fn announcer_store_flow(packet: *mut PacketContext, servic
     let key = request_key(&packet.flow, packet.direction);
     half_open::store(&key, &raw const entry, packet.now);
     if packet.direction != BOTH_WAYS {
-        if let Some(flag) = SHARED_PORTS.get_ptr_mut(shared_ports_index(packet.flow.client)) {
-            // SAFETY: the pointer refers to a valid map value.
-            unsafe { *flag = packet.now | 1 };
-        }
+        note_shared_port(packet.flow.client, packet.now);
         half_open::store(&reply_key_of(&key, &entry, endpoint), &raw const entry, packet.now);
     }
     if has_affinity && packet.flow.protocol == ip::UDP {
         // Many UDP clients send one packet from each port.
-        keep_endpoint(&packet.flow, &entry);
+        keep_endpoint(packet, &entry);
     }
     next::DELIVER
 }
@@ -208,12 +246,13 @@ pub(crate) fn affinity(
     service: *const ServiceEntry,
 ) -> Option<AffinityEntry> {
     // SAFETY: the pointer refers to a valid map value.
-    let affinity_timeout = unsafe { (*service).affinity_timeout };
-    if affinity_timeout == 0 {
+    let (affinity_timeout, pods) = unsafe { ((*service).affinity_timeout, (*service).local_endpoints.rows) };
+    // An affinity from another port must not keep a packet on a node that has no pod for this one.
+    if affinity_timeout == 0 || packet.existing_only != 0 || (packet.shared_affinity != 0 && pods == 0) {
         return None;
     }
     // SAFETY: the pointer refers to a valid map value.
-    let entry = unsafe { *AFFINITY.get_ptr(affinity_key(&packet.flow))? };
+    let entry = unsafe { *AFFINITY.get_ptr(affinity_key(packet))? };
     let endpoint = valid_endpoint(tables, entry.endpoint, entry.generation)?;
     // SAFETY: the pointer refers to a valid map value.
     let ready = unsafe { (*endpoint).flags & ENDPOINT_READY != 0 };

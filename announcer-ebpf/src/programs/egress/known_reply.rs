@@ -69,7 +69,8 @@ pub(crate) fn find<const V6: bool>(skb: *mut __sk_buff, tables: *const Tables) -
     // SAFETY: the pointers refer to valid map values.
     let (entry, endpoint) = unsafe { (&mut *entry, &*endpoint(tables, (*entry).endpoint)) };
     let is_steady = conntrack::is_steady_for_reply(entry, tcp, now);
-    let is_of_pod = endpoint.addr == pod && endpoint.port == pod_port && endpoint.generation == entry.generation;
+    let is_of_pod =
+        endpoint.addr == pod && endpoint.target_port(entry.port) == pod_port && endpoint.generation == entry.generation;
     if !is_steady || !is_of_pod || entry.leader != NO_NODE || leaves_by_other_link(skb, header, entry.link) {
         return 0;
     }

@@ -5,15 +5,15 @@
 
 use announcer_ebpf::{
     abi::{FRAGMENT_TIMEOUT_MS, Tables, elapsed, hash_addr, ticks_of_ms},
-    conntrack::{self, ReplyMatch, Segment},
-    packet::{Frame, ethernet, ip, ipv4, ipv6, transport},
+    conntrack::{self, ReplyMatch},
+    packet::{Frame, ethernet, ip, ipv4, ipv6},
 };
 use aya_ebpf::{
     bindings::{__sk_buff, TC_ACT_UNSPEC},
     helpers::bpf_skb_change_head,
 };
 
-use super::{fragment_key, linear, reply_key};
+use super::{fragment_key, linear, parse_transport};
 use crate::{
     maps::FRAGMENTS,
     programs::{
@@ -64,17 +64,7 @@ fn link_of_requests(tables: *const Tables, packet: PacketPointer, header: &ip::H
         return (elapsed(now, first.seen) <= ticks_of_ms(FRAGMENT_TIMEOUT_MS)).then_some(link);
     }
     let l4 = packet.part_at(header.header_len as usize);
-    // SAFETY: each header's length is checked before it is read.
-    let (key, segment) = unsafe {
-        if header.protocol == ip::TCP && l4.has(transport::TCP_LEN) {
-            let numbers = u64::from_be(l4.load(transport::SEQUENCE));
-            (reply_key(header, l4), Segment::tcp(l4.load(transport::TCP_FLAGS), (numbers >> 32) as u32, numbers as u32))
-        } else if header.protocol == ip::UDP && l4.has(transport::UDP_LEN) {
-            (reply_key(header, l4), Segment { is_tcp: false, flags: 0, sequence: 0, ack: 0 })
-        } else {
-            return None;
-        }
-    };
+    let (key, segment) = parse_transport(header, l4)?;
     // SAFETY: the pointer refers to a valid map value.
     let entry = unsafe { &*find_reply(tables, &key)?.entry };
     let is_reply = matches!(conntrack::match_reply(entry, segment), ReplyMatch::SameFlow);

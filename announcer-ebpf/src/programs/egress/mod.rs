@@ -6,6 +6,7 @@
 pub(super) mod icmp;
 pub(super) mod known_reply;
 pub(super) mod layer3;
+mod outgoing;
 pub(super) mod reply_by_leader;
 
 use announcer_ebpf::{
@@ -30,9 +31,9 @@ use super::{
     },
     capture,
     counters::{count, count_vip, now},
-    hook::{Hook, Tc},
+    hook::{DROPS, Hook, Tc},
     ingress,
-    lookup::{link_of_flow, maybe_endpoint, tables, tables_header},
+    lookup::{has_egress_pods, link_of_flow, maybe_endpoint, tables, tables_header},
     next_hop,
     packet_pointer::PacketPointer,
 };
@@ -76,7 +77,7 @@ pub(crate) fn reply(context: &TcContext) -> i32 {
     if outcome != NOT_OURS && capture::is_on() {
         capture::announcer_submit_reply(skb, outcome);
     }
-    if outcome == MALFORMED {
+    if DROPS >> (outcome & 63) & 1 != 0 {
         return TC_ACT_SHOT;
     }
     if is_redirected {
@@ -143,7 +144,11 @@ fn dispatch<const V6: bool>(skb: *mut __sk_buff, source: Addr, icmp: bool) -> u3
     if !maybe_endpoint(tables.cast(), hash_addr(source)) {
         return NOT_OURS;
     }
-    if known_reply::find::<V6>(skb, tables) != 0 { KNOWN } else { announcer_translate_reply(skb) }
+    if known_reply::find::<V6>(skb, tables) != 0 {
+        return KNOWN;
+    }
+    let opened = if has_egress_pods(tables.cast()) { outgoing::announcer_open_flow(skb) } else { outgoing::CONTINUE };
+    if opened == outgoing::CONTINUE { announcer_translate_reply(skb) } else { opened }
 }
 
 /// The IP header of an outgoing packet, and its family.
@@ -177,22 +182,11 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
         return NOT_OURS;
     }
     // The header may be truncated after the ports. That matters only if the flow is ours.
-    let (l4, is_complete) = match l4_header(skb, header.header_len, transport::min_len(header.protocol)) {
-        Some(l4) => (l4, true),
-        None => match l4_header(skb, header.header_len, transport::UDP_LEN) {
-            Some(l4) => (l4, false),
-            None => return NOT_OURS,
-        },
-    };
+    let whole = l4_header(skb, header.header_len, transport::min_len(header.protocol));
+    let Some(l4) = whole.or_else(|| l4_header(skb, header.header_len, transport::UDP_LEN)) else { return NOT_OURS };
     // SAFETY: `l4_header` has checked the length.
-    let (key, flags, numbers) = unsafe {
-        let (flags, numbers) = if tcp && is_complete {
-            (l4.load::<u8>(transport::TCP_FLAGS), u64::from_be(l4.load(transport::SEQUENCE)))
-        } else {
-            (0, 0)
-        };
-        (reply_key(&header, l4), flags, numbers)
-    };
+    let key = unsafe { reply_key(&header, l4) };
+    let segment = parse_transport(&header, l4).map(|(_, segment)| segment);
     let Some(tables) = tables() else { return NOT_OURS };
     let Some(found) = find_reply(tables, &key) else { return NOT_OURS };
     // SAFETY: the pointer refers to a valid map value.
@@ -206,10 +200,7 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
         count_vip(u32::from(entry.vip_index), |counters| counters.dropped += 1);
         MALFORMED
     };
-    if !is_complete {
-        return drop_malformed();
-    }
-    let segment = Segment { is_tcp: tcp, flags, sequence: (numbers >> 32) as u32, ack: numbers as u32 };
+    let Some(segment) = segment else { return drop_malformed() };
     match conntrack::match_reply(&entry, segment) {
         ReplyMatch::SameFlow => {}
         ReplyMatch::Superseded => {
@@ -236,11 +227,12 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
     if !tcp && found.half_open != 0 && found.direction == BOTH_WAYS {
         announcer_note_udp_reply(key.client.high, key.client.low, key.client_port.into(), now);
     } else if conntrack::reply_needs_update(&entry, segment, now) {
-        update_entry(found.entry, u32::from(flags), now, numbers);
+        let (flags, numbers) = (u32::from(segment.flags), u64::from(segment.sequence) << 32 | u64::from(segment.ack));
+        update_entry(found.entry, flags, now, numbers);
         if found.direction != BOTH_WAYS
             && let Some(other) = find(&request_key_of(&table_key(&key, found.direction), found.entry))
         {
-            update_entry(other.entry, u32::from(flags), now, numbers);
+            update_entry(other.entry, flags, now, numbers);
         }
     }
     let mut leader = reply_by_leader::leader_of(tables, &entry, v6);
@@ -308,6 +300,23 @@ fn fragment_key(header: &ip::Header, v6: bool) -> FragmentKey {
         protocol: if v6 { 0 } else { header.protocol },
         handover: 0,
         sender: 0,
+    }
+}
+
+/// Reads the TCP or UDP header at `l4`. Returns `None` for another protocol, or if the header is truncated.
+#[inline(always)]
+fn parse_transport(header: &ip::Header, l4: PacketPointer) -> Option<(ReplyKey, Segment)> {
+    // SAFETY: each header's length is checked before it is read.
+    unsafe {
+        if header.protocol == ip::TCP && l4.has(transport::TCP_LEN) {
+            let numbers = u64::from_be(l4.load(transport::SEQUENCE));
+            let segment = Segment::tcp(l4.load(transport::TCP_FLAGS), (numbers >> 32) as u32, numbers as u32);
+            Some((reply_key(header, l4), segment))
+        } else if header.protocol == ip::UDP && l4.has(transport::UDP_LEN) {
+            Some((reply_key(header, l4), Segment::DATAGRAM))
+        } else {
+            None
+        }
     }
 }
 

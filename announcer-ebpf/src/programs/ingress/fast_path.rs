@@ -264,7 +264,7 @@ fn deliver<H: Hook, const V6: bool>(hook: H, tables: *const Tables, ip: PacketPo
     {
         return SLOW_PATH;
     }
-    let to = Target { addr: endpoint.addr, port: endpoint.port, client_port: entry.port_at_pod };
+    let to = Target { addr: endpoint.addr, port: endpoint.target_port(entry.port), client_port: entry.port_at_pod };
     let frame_len = frame_len::<V6>(ip);
     if !hook.rewrite_plain_target::<V6>(flow, to) {
         return SLOW_PATH;

@@ -11,6 +11,7 @@ pub(super) mod select_node;
 mod steering_maps;
 mod transmit;
 pub(super) mod tunnel;
+mod wildcard;
 
 use announcer_ebpf::{
     abi::{Addr, NO_NODE, Outcome, RUNTIME_EXPIRED, SERVICE_LOCAL_PROXY, SERVICE_PASSTHROUGH, ServiceEntry, hash_addr},
@@ -25,7 +26,7 @@ use super::{
     capture::observed,
     counters::count_outcome,
     hook::{GlobalFunctions, Hook, Tc},
-    lookup::{find_service, link, maybe_peer, maybe_vip, own_mac, tables_header},
+    lookup::{link, maybe_peer, maybe_vip, own_mac, tables_header},
     packet_context::{FROM_CLIENT, FROM_PEER, PacketContext, next, reason},
     responders::{arp, bfd, liveness},
 };
@@ -92,7 +93,7 @@ pub(crate) fn slow_path<H: Hook>(hook: H) -> u32 {
     let mut next = match reason {
         0 if fragment == ip::LATER_FRAGMENT => hook.later_fragment(packet),
         // SAFETY: this CPU's map value, which no other program uses concurrently.
-        0 => match find_service(&unsafe { *packet }.service_key()) {
+        0 => match wildcard::find_service(unsafe { &mut *packet }) {
             Some(service) => service_packet(hook, packet, service),
             None if origin == FROM_CLIENT => hook.no_service(packet, reason::UNKNOWN_PORT),
             // SAFETY: this CPU's map value, which no other program uses concurrently.
@@ -179,6 +180,12 @@ fn service_packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const 
         }
         if next != next::SELECT_NODE && next != next::FIND_FLOW {
             break;
+        }
+    }
+    // SAFETY: this CPU's map value, which no other program uses concurrently.
+    unsafe {
+        if (next == next::SELECT_ENDPOINT || next == next::REJECT) && (*packet).existing_only != 0 {
+            return wildcard::without_flow(&mut *packet);
         }
     }
     if next == next::SELECT_ENDPOINT {

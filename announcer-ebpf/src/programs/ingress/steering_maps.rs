@@ -78,7 +78,7 @@ extern "C" fn announcer_add_owners(summary: *mut OwnerSummary, service: *const S
 /// Adds one node that may have an entry for a flow (an owner) to `summary`, and returns 0.
 ///
 /// This is a BPF global function, so the verifier checks its branches only once. Otherwise, it would check them for
-/// each owner, and a flow can have up to 153 owners.
+/// each owner, and a flow can have up to 161 owners.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn announcer_add_owner(summary: *mut OwnerSummary, node: u32, is_newest: u32, is_primary: u32) -> u32 {

@@ -201,8 +201,10 @@ pub fn migrate_to(namespace: &str, provider: Provider, objects: &[Value], state:
     };
     in_use::add_pool(provider, &mut migration, state, &settings);
     migration.edits.extend(sharing::edits(state, &settings));
-    if provider == Provider::Cilium {
-        gateways::pin(&mut migration, objects, state);
+    match provider {
+        Provider::Cilium => gateways::pin(&mut migration, objects, state),
+        Provider::KubeVip => kube_vip::convert_egress(&mut migration, state),
+        Provider::Metallb => {}
     }
     retirement::keep_source_interfaces(&mut migration.bgp, state);
     let migrated = migrated_state(&migration, state);

@@ -313,7 +313,11 @@ fn local_ports(services: &[ServiceView], wide: bool) -> String {
             rows.add_row([
                 service.object_name().to_string(),
                 port.address.to_string(),
-                format!("{}/{}", port.port, port.protocol),
+                if port.port == 0 {
+                    format!("other/{}", port.protocol)
+                } else {
+                    format!("{}/{}", port.port, port.protocol)
+                },
                 port.mode.to_string(),
                 list(port.nodes.iter().map(|node| format!("{} ({})", node.name, node.weight))),
                 list(&port.endpoints),

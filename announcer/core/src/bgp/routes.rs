@@ -61,6 +61,12 @@ fn endpoint_nodes<'s>(
         // The proxy on each node counts as a local endpoint, as in Cilium's own BGP control plane.
         return Some(state.membership.heartbeats().keys().map(String::as_str).collect());
     }
+    // A pod's outgoing connections need the route even while no pod is ready.
+    let with_egress =
+        backends.iter().find_map(|backend| backend.whole_ip.as_ref()).filter(|plan| plan.egress.is_some());
+    if let Some(plan) = with_egress.filter(|plan| !plan.pod_nodes.is_empty()) {
+        return Some(plan.pod_nodes.iter().map(|node| &**node).collect());
+    }
     let is_served = backends.iter().any(|backend| backend.has_endpoints)
         || backends.iter().any(|backend| backend.passthrough.is_some())
             && state.objects.cilium.is_service_proxy()

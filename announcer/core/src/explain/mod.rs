@@ -30,6 +30,7 @@ mod target;
 #[cfg(test)]
 mod tests;
 pub mod vantage;
+mod whole_ip;
 
 use std::{
     collections::BTreeSet,
@@ -49,11 +50,11 @@ pub use self::{
 use crate::{
     bgp::RouteCheck,
     forwarding::tunnels,
-    health::diagnosis::diagnose,
+    health::{diagnosis::diagnose, whole_ip::faults},
     problem::{ObjectKind, ProblemKind},
     state::{
-        ClusterState, ForwardingSettings, Moment, ObjectName, Protocol, ResolvedEndpoint, Resolver, Service,
-        ServicePort, endpoint_slices::SliceEndpoint,
+        ClusterState, Forwarder, ForwardingSettings, Moment, ObjectName, Protocol, ResolvedEndpoint, Resolver, Service,
+        ServicePort, endpoint_slices::SliceEndpoint, whole_ip::WholeIp,
     },
 };
 
@@ -135,7 +136,11 @@ impl Path {
                 return group.accepting(group.forwarder()).map(|one| (*one, port.address_of(one))).collect();
             }
         }
-        Vec::new()
+        // The port is in a range.
+        let Some(whole) = WholeIp::of(Resolver::new(state), (&self.service, service), self.vip) else {
+            return Vec::new();
+        };
+        whole.pods.accepting(Forwarder::Datapath).map(|pod| (*pod, Some((pod.ip, self.port.port).into()))).collect()
     }
 
     /// Returns the nodes of [`Self::endpoints`]. `None` stands for endpoints outside the cluster.
@@ -227,7 +232,9 @@ impl<'a> Chain<'a> {
     /// Checks one Service and returns a [`Path`] for each requested VIP and port.
     fn of_service(&mut self, name: &ObjectName, service: &Service, now: Moment) -> Result<Vec<Path>, Failed> {
         let addresses = self.addresses(service);
-        let impacts = diagnose(self.state, (name, service), &addresses, self.query.port, now);
+        // A port in a range has the endpoints of all declared ports.
+        let declared = self.query.port.filter(|wanted| service.ports.iter().any(|port| port.port == *wanted));
+        let impacts = diagnose(self.state, (name, service), &addresses, declared, now);
         let failure = service_health::failure(name, &impacts);
         let is_refused = impacts.iter().any(|impact| impact.problem.kind == ProblemKind::AddressRefused);
         if !addresses.is_empty() && !is_refused && failure.as_ref().is_none_or(|failure| failure.step != Step::Address)
@@ -243,8 +250,10 @@ impl<'a> Chain<'a> {
             return self.untestable(Step::Address, cause!(Problem(AddressPending), "{name} has no IP to test."));
         }
         self.describe_endpoints(name, service);
-        let ports = service.ports.iter().filter(|port| self.query.port.is_none_or(|wanted| port.port == wanted));
-        let mut ports: Vec<&ServicePort> = ports.collect();
+        let mut ports = match self.query.port {
+            Some(port) => whole_ip::ports_with_number(self.state, (name, service), port),
+            None => service.ports.clone(),
+        };
         // TCP ports first, because they can always be tested.
         ports.sort_by_key(|port| port.protocol != Protocol::Tcp);
         let pods: Arc<[_]> =
@@ -257,12 +266,12 @@ impl<'a> Chain<'a> {
                 .map(|impact| &impact.problem)
                 .find(|one| one.kind == ProblemKind::AddressConflict && one.object == ObjectKind::Vip.named(vip))
                 .map(|problem| format!("{}.", problem.message));
-            let path = |port: &&ServicePort| Path {
+            let path = |port: &ServicePort| Path {
                 vip: *vip,
                 leader: leader.clone(),
                 is_routed,
                 service: name.clone(),
-                port: (*port).clone(),
+                port: port.clone(),
                 forwarding: self.state.forwarding_settings(),
                 conflict: conflict.clone(),
                 network_policies: Vec::new(),
@@ -275,6 +284,9 @@ impl<'a> Chain<'a> {
         }
         self.admits(name, service, &addresses)?;
         self.passed(Step::Forwarding, forwarding_mode::describe(self.state, (name, service)));
+        for text in whole_ip::describe(self.state, (name, service)) {
+            self.passed(Step::Forwarding, text);
+        }
         Ok(paths)
     }
 
@@ -283,13 +295,18 @@ impl<'a> Chain<'a> {
         let Some(port) = self.query.port else { return Ok(services.to_vec()) };
         let having: Vec<_> = services
             .iter()
-            .filter(|(_, service)| service.ports.iter().any(|candidate| candidate.port == port))
+            .filter(|named| !whole_ip::ports_with_number(self.state, **named, port).is_empty())
             .copied()
             .collect();
         if having.is_empty() {
-            let ports = |(name, service): &Named<'_>| {
+            let ports = |named @ (name, service): &Named<'_>| {
                 let ports: BTreeSet<u16> = service.ports.iter().map(|port| port.port).collect();
-                format!("{name} exposes {}", join(ports))
+                let ranges = whole_ip::open_ranges(self.state, *named).map(|ranges| ranges.to_string());
+                let exposed = join(ports.iter().map(u16::to_string).chain(ranges));
+                match faults(self.state, *named).get(&ProblemKind::PortRangesRefused) {
+                    Some(refusal) => format!("{name} exposes {exposed}, and {refusal}"),
+                    None => format!("{name} exposes {exposed}"),
+                }
             };
             let theirs: Vec<String> = services.iter().map(ports).collect();
             return self

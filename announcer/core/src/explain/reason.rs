@@ -122,6 +122,10 @@ pub enum Reason {
     ClientFamilyMismatch,
     /// The Service is in dsr mode.
     DsrMode,
+    /// The Service forwards port ranges in addition to its declared ports.
+    PortRanges,
+    /// The Service's IP is the source of its pods' outgoing connections.
+    Egress,
     /// The Service, or one of its ports, is in passthrough mode.
     PassthroughMode,
     /// The client's connections cannot be listed, because the Service is in passthrough mode.

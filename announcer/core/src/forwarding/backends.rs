@@ -12,21 +12,21 @@ use std::{
 use super::{Backend, Frontend, addresses::PodRanges, local_proxy::ProxyNodes, maglev::Weights};
 use crate::state::{
     ClusterState, Family, Forwarder, ForwardingSettings, NodeName, ObjectName, Passthrough, PortGroup, Protocol,
-    ResolvedEndpoint, ResolvedPort, Resolver, Service, source_ranges::SourceRangeError,
+    ResolvedEndpoint, Resolver, Service, source_ranges::SourceRangeError,
 };
 
 /// Everything that a Service's backends depend on, apart from the Service and its endpoints. If it changes, all cached
 /// backends are discarded.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct NodeRoles {
-    me: String,
+    pub(super) me: String,
     /// The nodes that run announcer (those with a heartbeat Lease), whatever their state.
     with_announcer: BTreeSet<NodeName>,
     /// The names of all cluster nodes.
     nodes: BTreeSet<String>,
     pub(super) pod_ranges: PodRanges,
     /// Whether Cilium's XDP program runs before announcer. See [`super::DatapathOptions::cilium_first`].
-    cilium_first: bool,
+    pub(super) cilium_first: bool,
     forwarding: ForwardingSettings,
     cilium_proxy_name: Option<String>,
     envoys: ProxyNodes,
@@ -47,7 +47,7 @@ impl NodeRoles {
     }
 
     /// Counts the endpoints on each node that runs announcer.
-    fn weights<'e>(&self, endpoints: impl Iterator<Item = &'e ResolvedEndpoint<'e>>) -> Weights {
+    pub(super) fn weights<'e>(&self, endpoints: impl Iterator<Item = &'e ResolvedEndpoint<'e>>) -> Weights {
         let nodes = endpoints.filter_map(|endpoint| self.with_announcer.get(endpoint.node?));
         nodes.map(|node| (node.clone(), 1)).collect()
     }
@@ -125,7 +125,7 @@ fn backends(
                 // Replies from Envoy's node port have the node's address, so they cannot be confused with a flow's.
                 ([((vip, port.spec.port).into(), weights.get(&roles.me) > 0)].into(), None)
             } else {
-                (local_addresses(port, &own), port.spec.node_port)
+                (local_addresses(port.spec.protocol, &own, |endpoint| port.address_of(endpoint)), port.spec.node_port)
             };
             let backend = Backend {
                 service: name.clone(),
@@ -136,6 +136,7 @@ fn backends(
                 ranges: if passthrough.is_none() || may_proxy_misread { ranges.clone() } else { None },
                 node_port,
                 passthrough,
+                whole_ip: None,
             };
             backends.push((port.spec.protocol, port.spec.port, Arc::new(backend)));
         }
@@ -144,17 +145,21 @@ fn backends(
 }
 
 /// Returns the endpoints on the node `me`, each with whether it accepts new flows.
-fn own_endpoints<'s>(group: &PortGroup<'s>, me: &str) -> Vec<(ResolvedEndpoint<'s>, bool)> {
+pub(super) fn own_endpoints<'s>(group: &PortGroup<'s>, me: &str) -> Vec<(ResolvedEndpoint<'s>, bool)> {
     let uses_draining = group.uses_draining(Forwarder::Datapath);
     let own = group.endpoints.iter().filter(|endpoint| endpoint.node == Some(me));
     own.map(|endpoint| (*endpoint, endpoint.accepts_new_flows(uses_draining))).collect()
 }
 
 /// Returns the [`Backend::local`] of one port.
-fn local_addresses(port: &ResolvedPort<'_>, own: &[(ResolvedEndpoint<'_>, bool)]) -> BTreeMap<SocketAddr, bool> {
+pub(super) fn local_addresses(
+    protocol: Protocol,
+    own: &[(ResolvedEndpoint<'_>, bool)],
+    address_of: impl Fn(&ResolvedEndpoint<'_>) -> Option<SocketAddr>,
+) -> BTreeMap<SocketAddr, bool> {
     // A UDP client cannot tell that its pod has stopped serving, so its flow must end, as with kube-proxy.
-    let with_flows = own.iter().filter(|(endpoint, _)| port.spec.protocol != Protocol::Udp || endpoint.is_usable());
-    with_flows.filter_map(|(endpoint, takes_new)| Some((port.address_of(endpoint)?, *takes_new))).collect()
+    let with_flows = own.iter().filter(|(endpoint, _)| protocol != Protocol::Udp || endpoint.is_usable());
+    with_flows.filter_map(|(endpoint, takes_new)| Some((address_of(endpoint)?, *takes_new))).collect()
 }
 
 /// Returns the backend that stands for all ports of a Service that is passed through because it is not admitted.
@@ -174,5 +179,6 @@ pub(super) fn without_entries(
         ranges: None,
         node_port: None,
         passthrough: resolved.passthrough,
+        whole_ip: None,
     }
 }

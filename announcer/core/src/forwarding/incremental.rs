@@ -54,7 +54,7 @@ impl PlanInputs {
 }
 
 /// Returns the key range that covers all frontends of `vip`.
-fn frontends_of(vip: IpAddr) -> std::ops::RangeInclusive<Frontend> {
+pub(super) fn frontends_of(vip: IpAddr) -> std::ops::RangeInclusive<Frontend> {
     Frontend { vip, protocol: Protocol::Tcp, port: 0 }..=Frontend { vip, protocol: Protocol::Sctp, port: u16::MAX }
 }
 

@@ -17,6 +17,7 @@ pub(crate) mod single_vip;
 pub mod table_history;
 pub mod table_sync;
 pub mod tunnels;
+pub mod whole_ip;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +26,7 @@ use std::{
     time::Duration,
 };
 
-use announcer_ebpf::abi::{MAX_SOURCES, SourceKind, Ticks, ticks_of_ms};
+use announcer_ebpf::abi::{ANY_PORT, MAX_SOURCES, SourceKind, Ticks, ticks_of_ms};
 use ipnet::IpNet;
 
 pub use self::incremental::mark_unsynced;
@@ -120,7 +121,16 @@ pub struct Vip {
 pub struct Frontend {
     pub vip: IpAddr,
     pub protocol: Protocol,
+    /// The port, or [`ANY_PORT`] for the wildcard frontend that stands for the VIP's undeclared ports.
     pub port: u16,
+}
+
+impl Frontend {
+    /// Whether the frontend stands for the VIP's undeclared ports. Its endpoints have no port either.
+    #[must_use]
+    pub fn is_wildcard(&self) -> bool {
+        self.port == ANY_PORT
+    }
 }
 
 /// The endpoints that serve a frontend. All have the VIP's address family.
@@ -152,6 +162,8 @@ pub struct Backend {
     pub node_port: Option<u16>,
     /// The reason for using passthrough mode (kube-proxy or Cilium). `None` if the datapath serves the frontend.
     pub passthrough: Option<Passthrough>,
+    /// Set on all frontends of a VIP with port ranges or egress.
+    pub whole_ip: Option<Arc<whole_ip::WholeIpPlan>>,
 }
 
 impl Backend {
@@ -383,6 +395,7 @@ impl Planner {
             }
             plan.services.insert(frontend, Arc::clone(backend));
         }
+        whole_ip::add(plan, &self.roles, state, (name, service), vip);
         passthrough
     }
 

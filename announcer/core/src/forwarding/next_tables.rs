@@ -162,6 +162,7 @@ mod tests {
             ranges: None,
             node_port: None,
             passthrough: None,
+            whole_ip: None,
         };
         let sctp = Frontend { protocol: Protocol::Sctp, ..frontend };
         let services = [(frontend, Arc::new(backend.clone())), (sctp, Arc::new(backend))];

@@ -19,6 +19,7 @@ use std::{
 use super::{
     Health, Verdict, collect_findings,
     services::{VipFindings, managed_among},
+    whole_ip,
 };
 use crate::{
     names,
@@ -77,6 +78,9 @@ pub struct HealthConditions {
     /// Since when each Service has had an error that may mean a lost BGP route.
     unrouted_since: BTreeMap<ObjectName, Moment>,
     unrouted: BTreeSet<ObjectName>,
+    /// The messages about each Service's port ranges and egress at its last assessment. They depend on endpoints, whose
+    /// changes do not make the allocator run.
+    whole_ip_faults: BTreeMap<ObjectName, String>,
 }
 
 impl HealthConditions {
@@ -107,7 +111,19 @@ impl HealthConditions {
         // If findings were merged, a condition's message would change with the other Services in its batch.
         let health = collect_findings(state, &services, None, VipFindings::Separate, now).into_health();
         let has_new_changes = self.update_unreachable(state, &health, batch, now);
-        self.update_unrouted(&health, batch, now) || has_new_changes
+        let has_other_faults = self.update_whole_ip_faults(&health, batch);
+        self.update_unrouted(&health, batch, now) || has_new_changes || has_other_faults
+    }
+
+    /// Returns whether the messages have changed.
+    fn update_whole_ip_faults(&mut self, health: &Health, batch: Batch<'_>) -> bool {
+        let before = take(&mut self.whole_ip_faults, batch);
+        for finding in health.findings.iter().filter(|finding| whole_ip::KINDS.contains(&finding.problem.kind)) {
+            for name in &finding.services {
+                self.whole_ip_faults.entry(name.clone()).or_default().push_str(&finding.problem.message);
+            }
+        }
+        !self.whole_ip_faults.range(batch).eq(&before)
     }
 
     /// Returns the change to a Service's `Unreachable` condition, or `None` if it must stay as it is.

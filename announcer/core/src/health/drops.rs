@@ -24,7 +24,13 @@ const MAX_OVERSIZED_GAP: Duration = Duration::from_secs(45);
 /// Maximum number of VIPs with a finding.
 const MAX_VIPS: usize = 3;
 /// The drops that show a fault in the cluster. A client can cause any other drop, or another finding covers it.
-const FAULTS: [Outcome; 3] = [Outcome::DropNodeUnreachable, Outcome::DropUnknownService, Outcome::DropReplyMalformed];
+const FAULTS: [Outcome; 5] = [
+    Outcome::DropNodeUnreachable,
+    Outcome::DropUnknownService,
+    Outcome::DropReplyMalformed,
+    Outcome::DropEgressPortTaken,
+    Outcome::DropEgressFlowLimit,
+];
 
 /// Whether a counter grows steadily.
 #[derive(Debug, Clone, Copy)]
@@ -94,28 +100,17 @@ impl DropMonitor {
     ) -> Vec<Problem> {
         self.next_sample = Moment(now.0 + SAMPLE_INTERVAL);
         let count = |of: Outcome| outcomes.iter().find(|(outcome, _)| *outcome == of).map_or(0, |(_, count)| *count);
-        let mut causes = BTreeSet::new();
+        let mut faults = Vec::new();
         for (trend, fault) in self.faults.iter_mut().zip(FAULTS) {
             let next = *trend.insert(Trend::next(*trend, count(fault)));
-            causes.extend(next.is_growing.then(|| fault.name()));
+            faults.extend(next.is_growing.then_some(fault));
         }
         let trend = |vip, count| Trend::next(self.vips.get(vip).copied(), count);
         self.vips = vips.iter().map(|(vip, counters)| (*vip, trend(vip, counters.dropped))).collect();
-        let node = &state.node_name;
-        let (kind, cause) = if causes.is_empty() {
-            (ProblemKind::ClientPacketsDropped, "closed ports and source ranges are the usual causes".to_owned())
-        } else {
-            (ProblemKind::PacketsDropped, format!("the node counts {}", Vec::from_iter(causes).join(" and ")))
-        };
-        let growing = self.vips.iter().filter(|(_, trend)| trend.is_growing).take(MAX_VIPS);
-        let problem = |(vip, _): (&IpAddr, _)| {
-            let message = format!(
-                "node {node} keeps dropping packets for {vip}; {cause}; \
-                 see `kubectl announcer monitor {vip}`"
-            );
-            Problem::new(kind, ObjectKind::Vip.named(vip), message)
-        };
-        let mut problems: Vec<_> = growing.map(problem).collect();
+        let growing = self.vips.iter().filter(|(_, trend)| trend.is_growing);
+        let mut problems: Vec<_> = growing.map(|(vip, _)| drop_problem(state, *vip, &faults)).collect();
+        problems.sort_by_key(|problem| problem.kind.is_advisory());
+        problems.truncate(MAX_VIPS);
         problems.extend(self.sample_oversized(state, vips, now));
         problems
     }
@@ -146,17 +141,42 @@ impl DropMonitor {
     }
 }
 
+/// Describes a VIP whose drop counter grows, while the node's counters of `faults` do too.
+fn drop_problem(state: &ClusterState, vip: IpAddr, faults: &[Outcome]) -> Problem {
+    let names = state.objects.served_vip_lease(vip).into_iter().flat_map(|lease| &lease.services);
+    let has_egress =
+        names.filter_map(|name| state.objects.services.get(name)).any(|service| service.requests_egress() == Ok(true));
+    // One tenant's pods can cause these, which must not degrade other Services.
+    let is_of_egress = |fault| matches!(fault, Outcome::DropEgressPortTaken | Outcome::DropEgressFlowLimit);
+    let causes: BTreeSet<_> =
+        faults.iter().filter(|fault| has_egress || !is_of_egress(**fault)).map(|fault| fault.name()).collect();
+    let (kind, cause) = if causes.is_empty() {
+        (ProblemKind::ClientPacketsDropped, "closed ports and source ranges are the usual causes".to_owned())
+    } else {
+        (ProblemKind::PacketsDropped, format!("the node counts {}", Vec::from_iter(causes).join(" and ")))
+    };
+    let node = &state.node_name;
+    let message =
+        format!("node {node} keeps dropping packets for {vip}; {cause}; see `kubectl announcer monitor {vip}`");
+    Problem::new(kind, ObjectKind::Vip.named(vip), message)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::{Service, VipLease};
 
     /// Feeds `counts` to the counters of `outcome` and of 50 VIPs, and returns the problems after each sample.
     fn run(outcome: Outcome, counts: &[u64]) -> Vec<Vec<Problem>> {
+        run_in(&ClusterState::new("n1"), outcome, counts)
+    }
+
+    fn run_in(state: &ClusterState, outcome: Outcome, counts: &[u64]) -> Vec<Vec<Problem>> {
         let mut monitor = DropMonitor::default();
         let sample = |count: &u64| {
             let vips = (0..50)
                 .map(|n| (IpAddr::from([192, 0, 2, n]), VipCounters { dropped: *count, ..VipCounters::default() }));
-            monitor.sample(&ClusterState::new("n1"), &[(outcome, *count)], &vips.collect(), Moment::default())
+            monitor.sample(state, &[(outcome, *count)], &vips.collect(), Moment::default())
         };
         counts.iter().map(sample).collect()
     }
@@ -166,6 +186,18 @@ mod tests {
         let problems = run(Outcome::DropNodeUnreachable, &[5, 6, 7, 8, 8, 900, 900, 900, 900]);
         assert_eq!(problems.iter().map(Vec::len).collect::<Vec<_>>(), [0, 0, 0, 3, 3, 3, 3, 3, 0]);
         assert_eq!((problems[3][0].kind, &problems[3]), (ProblemKind::PacketsDropped, &problems[7]));
+    }
+
+    #[test]
+    fn egress_drops_are_attributed_only_to_vip_with_egress() {
+        let (mut state, name, vip) =
+            (ClusterState::new("n1"), crate::ipam::fixtures::name("shop/mail"), [192, 0, 2, 49].into());
+        let annotations = [(crate::names::EGRESS_ANNOTATION.to_owned(), "true".to_owned())].into();
+        state.objects.services.insert(name.clone(), Service { annotations, ..crate::ipam::fixtures::service() });
+        state.objects.vip_leases.insert(vip, VipLease { services: [name].into(), ..VipLease::default() });
+        let problems = run_in(&state, Outcome::DropEgressFlowLimit, &[1, 2, 3, 4]).concat();
+        let faults: Vec<_> = problems.into_iter().filter(|one| !one.kind.is_advisory()).map(|one| one.object).collect();
+        assert_eq!(faults, [ObjectKind::Vip.named(vip)]);
     }
 
     #[test]

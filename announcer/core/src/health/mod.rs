@@ -26,6 +26,7 @@ mod settings;
 #[cfg(test)]
 mod tests;
 pub(crate) mod vips;
+pub(crate) mod whole_ip;
 
 use std::{collections::BTreeMap, net::IpAddr};
 

@@ -13,6 +13,7 @@ use super::{
     nodes::Nodes,
     settings,
     vips::{Layer2, Route, VipCheck, VipHealth, not_announced},
+    whole_ip,
 };
 use crate::{
     forwarding::local_proxy,
@@ -124,6 +125,9 @@ impl ServiceCheck<'_, '_> {
         let mut subject = Subject { name, service, absence, findings, vip_findings: self.vip_findings, effects };
         for message in settings::mistyped_annotations(service) {
             subject.add(ProblemKind::UnknownAnnotation, message, Verdict::Degraded);
+        }
+        for (kind, message) in whole_ip::faults(self.state, (name, service)) {
+            subject.add(kind, message, Verdict::Degraded);
         }
         let is_published = |vip: &IpAddr| {
             service.ingress.iter().any(|ingress| ingress.ip == *vip) || service.external_ips.contains(vip)

@@ -28,6 +28,8 @@ pub(super) fn mistyped_annotations(service: &Service) -> impl Iterator<Item = St
         names::IPS_ANNOTATION,
         names::POOL_ANNOTATION,
         names::FORWARDING_ANNOTATION,
+        names::PORTS_ANNOTATION,
+        names::EGRESS_ANNOTATION,
         names::IP_MODE_ANNOTATION,
         names::DHCP_MAC_ANNOTATION,
         names::TRAFFIC_CHECK_ANNOTATION,

@@ -1,7 +1,8 @@
-//! The Service condition that lists the settings of other load balancers that have no effect.
+//! The Service condition that lists the annotations and labels that do not have their full effect.
 
 use super::{ownership::NamedService, warning_condition::SETTINGS_IGNORED};
 use crate::{
+    health::whole_ip,
     names,
     state::{ClusterState, Condition},
 };
@@ -16,7 +17,8 @@ pub(super) fn condition(state: &ClusterState, named @ (name, service): NamedServ
         findings.retain(|finding| finding.key != names::PROXY_NAME_LABEL);
     }
     let is_passthrough = !findings.is_empty() && super::ip_mode::is_passed_through(state, named);
-    let mut messages: Vec<String> = findings.iter().filter_map(|finding| finding.ignored(is_passthrough)).collect();
+    let mut messages: Vec<String> = whole_ip::faults(state, named).into_values().collect();
+    messages.extend(findings.iter().filter_map(|finding| finding.ignored(is_passthrough)));
     if messages.len() > MAX_DESCRIBED {
         let omitted = messages.len() - MAX_DESCRIBED;
         messages.truncate(MAX_DESCRIBED);

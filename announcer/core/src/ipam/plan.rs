@@ -152,7 +152,7 @@ pub struct ServiceStatus {
     /// The `Announced` condition: which nodes announce the addresses, or why none does. `None` if the Service has no
     /// address or the result is not known yet.
     pub announced: Option<Condition>,
-    /// The `SettingsIgnored` condition, present while a setting of another load balancer has no effect.
+    /// The `SettingsIgnored` condition, present while an annotation or label does not have its full effect.
     pub ignored: Option<Condition>,
     /// The `Unreachable` condition, present while no client can reach the Service.
     pub unreachable: Option<Condition>,

@@ -42,6 +42,7 @@ pub mod overwrites;
 mod paths;
 mod pool_selection;
 mod pools;
+mod port_ranges;
 pub mod prefixes;
 mod readiness;
 mod report_keys;
@@ -61,6 +62,7 @@ mod source_filter;
 pub mod source_ranges;
 pub mod timers;
 mod update;
+pub mod whole_ip;
 
 use std::{sync::Arc, time::Duration};
 
@@ -93,6 +95,7 @@ pub use self::{
         AllowedPrefixes, Block, DhcpServer, Operator, Policy, Pool, PoolCounts, Preferred, Requirement, Selector,
         SuffixBlock,
     },
+    port_ranges::PortRanges,
     prefixes::AdvertisedPrefix,
     readiness::{EndpointConditions, Readiness},
     resolver::{Forwarder, PortGroup, ResolvedEndpoint, ResolvedPort, ResolvedService, Resolver},

@@ -46,7 +46,7 @@ impl PoolSelection {
 /// Whether `ip` belongs to the pool `name`. As in the allocator, a static block takes precedence over a DHCP lease.
 ///
 /// Lifetimes are ignored, so that all nodes agree. The allocator removes an IP whose lease or prefix has expired.
-fn belongs_to(state: &ClusterState, ip: IpAddr, name: &str, pool: &Pool) -> bool {
+pub(super) fn belongs_to(state: &ClusterState, ip: IpAddr, name: &str, pool: &Pool) -> bool {
     let has_block = |pool: &Pool| pool.blocks.iter().any(|block| block.first <= ip && ip <= block.last);
     let is_leased = || {
         let recorded = state.objects.served_vip_lease(ip).and_then(|lease| lease.dhcp.as_ref());

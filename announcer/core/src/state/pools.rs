@@ -32,6 +32,9 @@ pub struct Pool {
     pub allow_first_last: bool,
     pub avoid_buggy: bool,
     pub auto_assign: bool,
+    /// Whether Services may use the pool's IPs as the source of outgoing connections.
+    #[serde(default)]
+    pub allow_egress: bool,
     /// The pool's allocation priority. Pools with a lower value are used first; ties are broken by age (oldest first),
     /// then by name.
     pub priority: i32,

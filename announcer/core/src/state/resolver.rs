@@ -98,6 +98,10 @@ impl<'s> Resolver<'s> {
         Self { state, cilium_first }
     }
 
+    pub(super) fn state(self) -> &'s ClusterState {
+        self.state
+    }
+
     /// Whether Cilium's XDP program runs before the datapath, so that every Service is in passthrough mode.
     #[must_use]
     pub fn is_cilium_first(self) -> bool {

@@ -74,6 +74,10 @@ pub struct LoadBalancerIPPoolSpec {
     /// Whether this pool is used for Services that do not request a specific address or pool.
     #[serde(default = "yes")]
     pub auto_assign: bool,
+    /// Whether Services with the annotation `announcer.dev/egress` may use the pool's addresses as the source of their
+    /// pods' outgoing connections. If firewalls trust these addresses, restrict the pool with `serviceSelector`.
+    #[serde(default)]
+    pub allow_egress: bool,
     /// Allocation priority. Pools with a lower value are used first; ties go to the oldest pool.
     #[serde(default = "default_priority")]
     pub priority: i32,
@@ -328,6 +332,7 @@ impl From<&LoadBalancerIPPool> for state::Pool {
             allow_first_last: spec.allow_first_last_ips == YesNo::Yes,
             avoid_buggy: spec.avoid_buggy_ips,
             auto_assign: spec.auto_assign,
+            allow_egress: spec.allow_egress,
             priority: spec.priority,
             cooldown: spec.cooldown_seconds.into(),
             max_addresses: spec.max_addresses_per_service.into(),

@@ -191,6 +191,7 @@ pub struct LocalService {
 #[serde(rename_all = "camelCase")]
 pub struct PortStatus {
     pub address: IpAddr,
+    /// 0 stands for the port ranges and outgoing connections.
     pub port: u16,
     pub protocol: String,
     pub mode: ForwardingMode,

@@ -81,7 +81,7 @@ pub enum Action {
     /// Set the responses of the health check node ports.
     ServeHealthChecks { ports: BTreeMap<u16, HealthCheck>, is_healthy: bool },
     /// Set the nftables rules.
-    SetNatRules(NatPlan),
+    SetNatRules(Box<NatPlan>),
     /// Compute this run, possibly on another thread, and return it in [`Input::Allocated`](super::Input::Allocated).
     Allocate(Box<AllocationRun>),
     /// Set the allocator's pending API writes and DHCP requests. The plan reflects the state at `planned_at`.

@@ -49,7 +49,7 @@ pub use self::{
     controller::{AllocationResult, AllocationRun},
     input::Input,
     platform::{Attachment, DatapathEvent, GatewayProbe, Platform},
-    reply_path::NatPlan,
+    reply_path::{NatPlan, WholeIpNat},
     service_events::NewLeadership,
     service_modes::ServiceModes,
     settings::Settings,
@@ -431,7 +431,7 @@ impl<P: Platform> Driver<P> {
             let uptime = self.platform.uptime();
             match effect {
                 Effect::WriteHeartbeat { is_disturbed } => self.maps.write_heartbeat(is_disturbed, uptime),
-                Effect::RestartHoldTimer => self.maps.restart_hold_timer(self.controller.settings().hold_time, uptime),
+                Effect::RestartHoldTimer => self.restart_hold_timer(uptime),
                 Effect::ScanFlows => {
                     let stalled = self.maps.flow_scan().stalled_handshake;
                     self.scan_flows();
@@ -442,6 +442,14 @@ impl<P: Platform> Driver<P> {
                 }
                 Effect::Perform(action) => self.perform(action),
             }
+        }
+    }
+
+    fn restart_hold_timer(&mut self, uptime: Duration) {
+        self.maps.restart_hold_timer(self.controller.settings().hold_time, uptime);
+        // The masquerade exemption for egress expires together with the datapath.
+        if self.controller.programmed_at().is_some() && self.maps.sync.egress_pods().next().is_some() {
+            self.reply_path.update(&self.controller, &self.maps.sync, &mut self.platform);
         }
     }
 

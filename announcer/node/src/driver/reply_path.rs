@@ -3,20 +3,24 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
+    time::Duration,
 };
 
 use announcer_core::{
     bgp::AggregateFilter,
     forwarding::{
-        Backend, Frontend,
+        Backend, Forwarding, Frontend,
         node_services::{NodeService, may_need_node_services, node_services},
         reply_links::reply_links,
     },
     problem::{Object, Problem, ProblemKind},
+    state::PortRanges,
 };
+use announcer_ebpf::abi::SourceKind;
+use ipnet::IpNet;
 
 use super::{Action, Platform, controller::Controller};
-use crate::map_sync::MapSync;
+use crate::map_sync::{MapSync, Store};
 
 /// The local endpoints and Services from which the nftables NAT rules are built.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -30,6 +34,41 @@ pub struct NatPlan {
     pub services: BTreeMap<Frontend, NodeService>,
     /// The filter for aggregate routes. `None` leaves the installed filter unchanged.
     pub aggregates: Option<AggregateFilter>,
+    pub whole_ip: WholeIpNat,
+}
+
+/// The inputs of the masquerade exemptions for port ranges and egress. Empty on a node without such pods.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct WholeIpNat {
+    /// The port ranges of each local pod that has any.
+    pub ranged: BTreeMap<IpAddr, PortRanges>,
+    /// The pods whose outgoing flows the datapath translates.
+    pub egress: BTreeSet<IpAddr>,
+    /// When the datapath stops doing so, unless the agent restarts its hold timer, in CLOCK_MONOTONIC.
+    pub deadline: Duration,
+    /// Indexes of the interfaces on which it does so.
+    pub interfaces: BTreeSet<u32>,
+    /// The destinations for which it does not: nodes, pods and VIPs. They can overlap.
+    pub cluster: Vec<IpNet>,
+}
+
+impl WholeIpNat {
+    fn new(forwarding: &Forwarding, local: &[(&Frontend, &Backend)], maps: &MapSync<impl Store>) -> Self {
+        let mut plan = Self { egress: maps.egress_pods().collect(), ..Self::default() };
+        for (_, backend) in local.iter().filter(|(frontend, _)| frontend.is_wildcard()) {
+            if let Some(whole) = backend.whole_ip.as_ref().filter(|whole| !whole.ranges.is_empty()) {
+                backend.local.keys().for_each(|pod| plan.ranged.entry(pod.ip()).or_default().merge(&whole.ranges));
+            }
+        }
+        if !plan.egress.is_empty() {
+            let members = forwarding.sources.iter().filter(|(_, source)| source.kind != SourceKind::Router);
+            plan.cluster =
+                members.map(|(net, _)| *net).chain(forwarding.vips.keys().copied().map(IpNet::from)).collect();
+            plan.interfaces = maps.link_entries().map(|(_, link)| link.ifindex).collect();
+            plan.deadline = Duration::from_nanos(maps.deadline());
+        }
+        plan
+    }
 }
 
 #[derive(Debug, Default)]
@@ -54,11 +93,12 @@ impl ReplyPath {
         }
         let plan = NatPlan {
             endpoints: translated_endpoints(&local),
+            whole_ip: WholeIpNat::new(forwarding, &local, maps),
             uplinks: state.host.links.values().map(|link| link.index).collect(),
             aggregates: AggregateFilter::of(state, forwarding),
             services: if self.may_need_node_services { node_services(state, forwarding) } else { BTreeMap::new() },
         };
-        platform.perform(Action::SetNatRules(plan), state);
+        platform.perform(Action::SetNatRules(Box::new(plan)), state);
     }
 
     pub(super) fn problems(&self, node: &Object) -> Vec<Problem> {
@@ -84,7 +124,8 @@ fn pod_ips(local: &[(&Frontend, &Backend)]) -> BTreeSet<IpAddr> {
 
 /// Returns [`NatPlan::endpoints`] for the `local` frontends.
 fn translated_endpoints(local: &[(&Frontend, &Backend)]) -> BTreeSet<(IpAddr, u8, u16)> {
-    let translated = local.iter().filter(|(frontend, backend)| backend.is_translated(frontend));
+    let translated =
+        local.iter().filter(|(frontend, backend)| backend.is_translated(frontend) && !frontend.is_wildcard());
     let endpoints = translated.flat_map(|(frontend, backend)| {
         backend.local.keys().map(|endpoint| (endpoint.ip(), frontend.protocol.number(), endpoint.port()))
     });

@@ -5,14 +5,17 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
 };
 
 use announcer_core::{
-    forwarding::{Backend, Frontend},
+    forwarding::{Backend, Frontend, whole_ip::EgressSource},
     state::{ObjectName, Protocol},
 };
-use announcer_ebpf::abi::{ENDPOINT_PRESENT, ENDPOINT_READY, ENDPOINT_SERVICE, EndpointEntry, MAX_ENDPOINTS, Ticks};
+use announcer_ebpf::abi::{
+    ANY_PORT, Addr, ENDPOINT_EGRESS, ENDPOINT_PRESENT, ENDPOINT_READY, ENDPOINT_SERVICE, EgressPod, EndpointEntry,
+    MAX_ENDPOINTS, Ticks, hash_addr,
+};
 
 use super::{CapacityError, SyncPass, reserve::Reserve};
 use crate::map_sync::{Contents, Error, IndexPool, Store};
@@ -32,12 +35,20 @@ pub(super) type EndpointKey = (SocketAddr, u16);
 /// The desired endpoints. Each value holds whether the endpoint accepts new flows, and the name of its Service.
 pub(super) type WantedEndpoints<'p> = BTreeMap<EndpointKey, (bool, &'p ObjectName)>;
 
-/// Collects the endpoints of the `local` frontends. An endpoint that serves several ports of a Service accepts new
-/// flows if it does so on any port.
-pub(super) fn wanted<'p>(local: &[(&Frontend, &'p Backend)]) -> WantedEndpoints<'p> {
-    let mut wanted = WantedEndpoints::new();
+/// Collects the endpoints of the `local` frontends, of the pods with `egress`, and of those `staying` after their egress
+/// has ended. An endpoint that serves several ports of a Service accepts new flows if it does so on any port.
+pub(super) fn wanted<'p>(
+    local: &[(&Frontend, &'p Backend)],
+    egress: &BTreeMap<IpAddr, EgressSource<'p>>,
+    staying: &BTreeMap<Addr, EgressPod>,
+) -> WantedEndpoints<'p> {
+    // The name is needed only to allocate an entry, and these exist already.
+    static NO_SERVICE: ObjectName = ObjectName { namespace: String::new(), name: String::new() };
+    let mut wanted: WantedEndpoints<'_> =
+        egress.iter().map(|(pod, source)| (egress_key(*pod, source.vip), (false, source.service))).collect();
+    wanted.extend(staying.iter().map(|(pod, entry)| (egress_key(pod.ip(), entry.vip.ip()), (false, &NO_SERVICE))));
     for (frontend, backend) in local {
-        let tag = tag(&backend.service, frontend.protocol);
+        let tag = tag(&backend.service, frontend);
         for (address, takes_new) in &backend.local {
             wanted.entry((*address, tag)).or_insert((false, &backend.service)).0 |= takes_new;
         }
@@ -51,12 +62,28 @@ pub(super) fn wanted<'p>(local: &[(&Frontend, &'p Backend)]) -> WantedEndpoints<
 /// Services whose hashes collide share endpoint entries. A Service's UDP hash always differs from its TCP hash, so that
 /// the two protocols never share an entry. This is necessary because a pod that stops serving loses its UDP flows but
 /// keeps its TCP connections.
-pub(super) fn tag(service: &ObjectName, protocol: Protocol) -> u16 {
+pub(super) fn tag(service: &ObjectName, frontend: &Frontend) -> u16 {
     let bytes = service.namespace.bytes().chain([b'/']).chain(service.name.bytes());
     // FNV-1a.
     let hash = bytes.fold(0x811C_9DC5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
     let hash = (hash ^ hash >> 16) as u16;
-    (if protocol == Protocol::Udp { !hash } else { hash }) & ENDPOINT_SERVICE
+    let mask = if frontend.is_wildcard() { ENDPOINT_SERVICE & !ENDPOINT_EGRESS } else { ENDPOINT_SERVICE };
+    (if frontend.protocol == Protocol::Udp { !hash } else { hash }) & mask
+}
+
+/// Returns the key of the endpoint that a pod's outgoing flows refer to. It depends on the VIP, so that these flows end
+/// if the pod gets another source IP.
+pub(super) fn egress_key(pod: IpAddr, vip: IpAddr) -> EndpointKey {
+    let hash = (hash_addr(Addr::from(vip)) >> 16) as u16;
+    (SocketAddr::new(pod, ANY_PORT), hash & ENDPOINT_SERVICE | ENDPOINT_EGRESS)
+}
+
+/// How the flows of an endpoint began.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FlowOrigin {
+    DeclaredPort,
+    PortRange,
+    Pod,
 }
 
 impl Endpoints {
@@ -112,6 +139,18 @@ impl Endpoints {
         self.entries
             .get(usize::from(index))
             .is_some_and(|entry| entry.generation == generation && entry.flags & ENDPOINT_PRESENT != 0)
+    }
+
+    /// Returns how the flows of the endpoint at `index` began.
+    pub(super) fn origin(&self, index: u16) -> FlowOrigin {
+        let entry = &self.entries[usize::from(index)];
+        if entry.port != ANY_PORT || entry.addr.is_unspecified() {
+            FlowOrigin::DeclaredPort
+        } else if entry.flags & ENDPOINT_EGRESS == 0 {
+            FlowOrigin::PortRange
+        } else {
+            FlowOrigin::Pod
+        }
     }
 
     /// Writes endpoints that are new or whose readiness has changed. Must be called before any Service refers to them.

@@ -3,7 +3,7 @@
 //!
 //! 1. nodes and peers, sources, source ranges, new VIPs without leadership, endpoints;
 //! 2. tables and slices in the arena, the index journal, Services' entries (each write updates a Service as a whole);
-//! 3. leadership, and the new bits of the Bloom filter, which make new VIPs visible;
+//! 3. leadership, and the new bits of the Bloom filter, which make new VIPs visible, then the pods with egress;
 //! 4. the filter without the bits of removed entries, then the removal of Services, VIPs, endpoints and nodes;
 //! 5. the reuse of removed indices, after a grace period.
 //!
@@ -12,13 +12,13 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use announcer_core::{
-    forwarding::{Backend, Forwarding, Frontend, table_history::Table},
+    forwarding::{Backend, Forwarding, Frontend, table_history::Table, whole_ip::egress_sources},
     state::Moment,
 };
 use announcer_ebpf::abi::{
-    Addr, BloomFilter, CaptureFilter, MAX_VIPS, POLICY_BY_UDP, POLICY_DETOURS, POLICY_OUTDATED, POLICY_REPLY_BY_LEADER,
-    POLICY_SILENT, POLICY_TUNNEL_ALL_REPLIES, POLICY_TUNNEL_ALL_REQUESTS, POLICY_V6_IN_UDP, RUNTIME_CAPTURING,
-    RUNTIME_EXPIRED, Runtime, TICK_SHIFT, Ticks, VipEntry, addr_bit, hash_addr, mac_bit,
+    Addr, BloomFilter, CaptureFilter, MAX_VIPS, POLICY_BY_UDP, POLICY_DETOURS, POLICY_EGRESS, POLICY_OUTDATED,
+    POLICY_REPLY_BY_LEADER, POLICY_SILENT, POLICY_TUNNEL_ALL_REPLIES, POLICY_TUNNEL_ALL_REQUESTS, POLICY_V6_IN_UDP,
+    RUNTIME_CAPTURING, RUNTIME_EXPIRED, Runtime, TICK_SHIFT, Ticks, VipEntry, addr_bit, hash_addr, mac_bit,
 };
 use announcer_ebpf::{
     liveness::{PEER_STATES_AFTER, agent_silence},
@@ -28,6 +28,7 @@ use tracing::warn;
 
 use super::{
     Applied, adopt,
+    egress::EgressPods,
     endpoints::{self, Endpoints},
     flow_key,
     flow_scan::LastScan,
@@ -91,6 +92,7 @@ pub struct MapSync<S> {
     pub(super) arena: TableArena,
     pub(super) nodes: Nodes,
     pub(super) endpoints: Endpoints,
+    pub(super) egress: EgressPods,
     ranges: Ranges,
     filter: BloomFilter,
     pub(super) vip_indices: IndexPool,
@@ -138,6 +140,7 @@ impl<S: Store> MapSync<S> {
             arena,
             nodes,
             endpoints: Endpoints::adopt(&contents),
+            egress: EgressPods::adopt(contents.egress.clone()),
             ranges: Ranges::adopt(&contents),
             filter: *filter,
             vip_indices,
@@ -177,7 +180,10 @@ impl<S: Store> MapSync<S> {
         self.nodes.assign(plan, &mut self.journal, pass);
         self.journal.flush()?;
         pass.applied.writes += self.links.update(plan, &mut self.store)?;
-        self.set_runtime(plan, pass)?;
+        let local = plan.local_services();
+        let egress = egress_sources(&local);
+        let staying = self.egress.plan_removals(&egress, pass);
+        self.set_runtime(plan, !egress.is_empty() || !staying.is_empty(), pass)?;
         self.nodes.write(plan, &slots, &mut self.store, pass)?;
         self.sources.write(plan, &self.nodes, &mut self.store, pass)?;
         if self.runtime.flow_hash_key == [0; 4] {
@@ -185,8 +191,7 @@ impl<S: Store> MapSync<S> {
             // is derived, comes with the first list of namespaces.
             return Ok(());
         }
-        let local = plan.local_services();
-        let endpoints = endpoints::wanted(&local);
+        let endpoints = endpoints::wanted(&local, &egress, &staying);
         self.ranges.reclaim(&mut self.store, pass)?;
         if !has_same_vips {
             self.ranges.write(plan, &mut self.store, pass)?;
@@ -210,6 +215,7 @@ impl<S: Store> MapSync<S> {
 
         let exact = self.with_peers(self.wanted_filter(plan, has_same_vips, &local, &endpoints));
         self.set_filter(union(&self.filter, &exact), pass)?;
+        self.write_egress(plan, &local, &egress, staying, pass)?;
         self.set_filter(exact, pass)?;
         if !has_same_vips {
             services::remove(&mut self.services, plan, &mut self.arena, &mut self.store, pass)?;
@@ -225,7 +231,7 @@ impl<S: Store> MapSync<S> {
         self.compact_journal()
     }
 
-    fn set_runtime(&mut self, plan: &Forwarding, pass: &mut SyncPass) -> Result<(), Error> {
+    fn set_runtime(&mut self, plan: &Forwarding, has_egress: bool, pass: &mut SyncPass) -> Result<(), Error> {
         let mut runtime = self.runtime;
         if let Some(uid) = &plan.cluster_uid {
             let key = flow_key(uid);
@@ -246,6 +252,7 @@ impl<S: Store> MapSync<S> {
         let has_relay = plan.nodes.values().any(|node| node.relays_replies);
         runtime.policy = if plan.silent { POLICY_SILENT } else { 0 }
             | if plan.reply_by_leader { POLICY_REPLY_BY_LEADER } else { 0 }
+            | if has_egress { POLICY_EGRESS } else { 0 }
             | if plan.is_outdated { POLICY_OUTDATED } else { 0 }
             | if plan.uses_tunnels || has_relay { POLICY_BY_UDP } else { 0 }
             | if has_relay && !plan.uses_tunnels { POLICY_TUNNEL_ALL_REPLIES } else { 0 }

@@ -12,19 +12,19 @@ use std::{
 use announcer_core::{
     forwarding::Frontend,
     health::handshakes::{Connection, Sample},
-    state::Progress,
+    state::{PortRanges, Progress},
 };
 use announcer_ebpf::{
     abi::{
-        BOTH_WAYS, CLOSED_TIMEOUT_MS, FlowEntry, FlowKey, MAX_AFFINITIES, NO_NODE, QUOTA_AFFINITIES, QUOTA_FLOWS,
-        REPLIES, SERVICE_AFFINITY, ServiceKey, TICK_SHIFT, TableRef, Ticks, UDP_TIMEOUT_MS, VipEntry, elapsed,
-        shared_ports_index, ticks_of_ms,
+        ANY_PORT, BOTH_WAYS, CLOSED_TIMEOUT_MS, FlowEntry, FlowKey, MAX_AFFINITIES, NO_NODE, QUOTA_AFFINITIES,
+        QUOTA_FLOWS, REPLIES, SERVICE_AFFINITY, ServiceKey, TICK_SHIFT, TableRef, Ticks, UDP_TIMEOUT_MS, VipEntry,
+        elapsed, shared_ports_index, ticks_of_ms,
     },
     conntrack::{self, Table},
     hash::hash_flow,
 };
 
-use super::{FlowScan, executor::MapSync, services};
+use super::{FlowScan, endpoints::FlowOrigin, executor::MapSync, services};
 use crate::map_sync::{Error, Store};
 
 /// Minimum time without a packet after which an answered handshake counts as stalled.
@@ -65,11 +65,21 @@ impl<S: Store> MapSync<S> {
         let mut leader_change = std::mem::take(&mut self.leader_change);
         leader_change.begin(replies_by.collect(), now);
         let mut stalled_for = Ticks::MAX;
+        let mut outgoing = BTreeMap::new();
         let mut needed = BTreeMap::<Frontend, Counts>::new();
         let (quota, mut sharing) = (self.store.udp_quota(QUOTA_FLOWS), BTreeSet::new());
         let has_removed_all = self.store.retain_flows(&mut |at, entry, half_open| {
             let has_pod = self.endpoints.is_current(entry.endpoint, entry.generation);
-            let is_abandoned = !has_pod && elapsed(now, entry.seen) > ticks_of_ms(CLOSED_TIMEOUT_MS);
+            let FlowEntry { vip, client_port, port, .. } = *entry;
+            let flow =
+                FlowKey { client: at.client, vip, client_port, port, protocol: at.protocol, ..FlowKey::default() };
+            let origin = self.endpoints.origin(entry.endpoint);
+            let is_abandoned = match origin {
+                FlowOrigin::DeclaredPort => !has_pod && elapsed(now, entry.seen) > ticks_of_ms(CLOSED_TIMEOUT_MS),
+                // The pod may still exist, and its packets would keep the flow alive after the annotation has changed.
+                FlowOrigin::PortRange => !has_pod || !self.is_open(&flow),
+                FlowOrigin::Pod => !has_pod,
+            };
             let lifetime = conntrack::lifetime(entry.state, Table::of(half_open), at.protocol, is_half_full);
             if is_abandoned || elapsed(now, entry.seen) > lifetime {
                 return false;
@@ -79,18 +89,15 @@ impl<S: Store> MapSync<S> {
             if at.direction != BOTH_WAYS {
                 sharing.insert(shared_ports_index(at.client));
             }
+            if origin == FlowOrigin::Pod {
+                *outgoing.entry(entry.endpoint).or_default() += 1;
+            }
             if !has_pod || at.direction == REPLIES {
                 // The flow needs no Maglev table, or is counted through its other entry.
                 return true;
             }
-            let flow = FlowKey {
-                client: at.client,
-                vip: entry.vip,
-                client_port: entry.client_port,
-                port: entry.port,
-                protocol: at.protocol,
-                ..FlowKey::default()
-            };
+            let frontend = self.frontend_of(&flow);
+            *scan.by_frontend.entry(frontend).or_default() += 1;
             if half_open
                 && at.protocol == TCP
                 && entry.state.is_answered()
@@ -99,17 +106,17 @@ impl<S: Store> MapSync<S> {
                 (scan.stalled_handshake, stalled_for) = (Some(ends(&flow)), elapsed(now, entry.seen));
             }
             let is_reset = entry.state.has_validated_reset();
-            if !is_reset {
-                self.count(&flow, at.protocol != TCP, &mut needed);
+            if !is_reset && origin != FlowOrigin::Pod {
+                self.count(frontend, &flow, at.protocol != TCP, &mut needed);
             }
             if !half_open && at.protocol == TCP {
                 leader_change.see(at, entry, now);
                 connections += 1;
             }
-            let (frontend, connection) = (service_of(&flow), connection(entry, now));
-            *scan.by_frontend.entry(frontend).or_default() += 1;
+            let connection = connection(entry, now);
             let has_handshake = at.protocol == TCP && (entry.state.is_connecting() || entry.state.is_confirmed());
-            if has_handshake && connection.idle <= Sample::WINDOW {
+            // Most ports of a range have no listener, and a remote host that is down is no fault of the Service.
+            if has_handshake && origin == FlowOrigin::DeclaredPort && connection.idle <= Sample::WINDOW {
                 scan.handshakes.entry(frontend).or_default().add(at.client.ip(), connection, entry.state.is_stalled());
             }
             true
@@ -119,6 +126,7 @@ impl<S: Store> MapSync<S> {
             self.store.set_udp_limit(QUOTA_FLOWS, quota.next_limit(scan.udp_flows, capacity));
         }
         scan.has_backlog = !has_removed_all;
+        self.egress.renew(outgoing, capacity, &mut self.store)?;
         // A flow may have started, or moved to another map, after the scan passed it.
         let is_recent = |set| elapsed(now, set) <= ticks_of_ms(UDP_TIMEOUT_MS);
         let were_sharing = std::mem::replace(&mut self.last_scan.sharing, sharing);
@@ -153,7 +161,7 @@ impl<S: Store> MapSync<S> {
         let quota = self.store.udp_quota(QUOTA_AFFINITIES);
         let is_crowded = self.last_scan.udp_affinities > u64::from(MAX_AFFINITIES / 2);
         let has_removed_all = self.store.retain_affinities(&mut |client, entry| {
-            let key = service_of(client);
+            let key = self.frontend_of(client);
             let mut timeout = self.services.get(&key).map_or(0, |service| service.entry.affinity_timeout);
             if is_crowded && client.protocol != TCP && entry.has_returned == 0 {
                 // A client that has sent only one datagram may be spoofed.
@@ -162,7 +170,7 @@ impl<S: Store> MapSync<S> {
             let is_kept =
                 elapsed(now, entry.seen) <= timeout && self.endpoints.is_current(entry.endpoint, entry.generation);
             if is_kept {
-                self.count(client, true, needed);
+                self.count(key, client, true, needed);
             }
             scan.affinities += usize::from(is_kept);
             scan.udp_affinities += u64::from(is_kept && client.protocol != TCP);
@@ -176,6 +184,21 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
+    /// Returns the frontend of a flow or an affinity: that of its port, or else a wildcard frontend of its VIP.
+    fn frontend_of(&self, flow: &FlowKey) -> Frontend {
+        let exact = service_of(flow);
+        // An affinity that covers all ports has no protocol.
+        let protocols = PortRanges::PROTOCOLS.into_iter().filter(|one| flow.protocol == 0 || *one == exact.protocol);
+        let wildcards = protocols.map(|protocol| Frontend { protocol, port: ANY_PORT, ..exact });
+        std::iter::once(exact).chain(wildcards).find(|frontend| self.services.contains_key(frontend)).unwrap_or(exact)
+    }
+
+    /// Whether a flow's port is declared, or in a range.
+    fn is_open(&self, flow: &FlowKey) -> bool {
+        let frontend = self.frontend_of(flow);
+        self.services.get(&frontend).is_some_and(|one| !frontend.is_wildcard() || one.entry.has_in_range(flow.port))
+    }
+
     /// Counts a flow or session affinity entry toward the Maglev table that it depends on.
     ///
     /// An entry depends on the newest table that selects this node for the flow (as its primary). If there is no such
@@ -183,8 +206,7 @@ impl<S: Store> MapSync<S> {
     ///
     /// `looks_new` means that the flow's packets cannot be distinguished from those of a new flow. If such a flow is on
     /// a fallback node, it is also counted as displaced, because the primary must search the other nodes for it.
-    fn count(&self, flow: &FlowKey, looks_new: bool, counts: &mut BTreeMap<Frontend, Counts>) {
-        let key = service_of(flow);
+    fn count(&self, key: Frontend, flow: &FlowKey, looks_new: bool, counts: &mut BTreeMap<Frontend, Counts>) {
         let Some(entry) = self.services.get(&key).map(|service| &service.entry) else { return };
         let hash = hash_flow(&self.runtime.flow_hash_key, flow, entry.flags & SERVICE_AFFINITY != 0);
         let earlier = entry.earlier.iter().take(usize::from(entry.earlier_len)).map(|earlier| earlier.table);

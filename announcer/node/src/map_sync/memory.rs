@@ -15,7 +15,7 @@ use announcer_ebpf::abi::{
 use announcer_ebpf::conntrack::Table;
 use ipnet::IpNet;
 
-use crate::map_sync::{Contents, Error, Store};
+use crate::map_sync::{Contents, EgressMaps, Error, Store};
 
 /// The contents of the maps, which persist across agent restarts.
 #[derive(Debug, Default)]
@@ -30,6 +30,7 @@ pub struct MemoryMaps {
     pub sources: BTreeMap<IpNet, SourceEntry>,
     pub ranges: BTreeSet<(u32, IpNet)>,
     pub endpoints: BTreeMap<u32, EndpointEntry>,
+    pub egress: EgressMaps,
     pub slots: Vec<u16>,
     /// The entries of the established and the half-open flow tables. Neither table has a size limit.
     pub flows: BTreeMap<FlowTableKey, (FlowEntry, Table)>,
@@ -178,6 +179,7 @@ impl Store for MemoryStore {
             sources: maps.sources.iter().map(|(net, entry)| (*net, *entry)).collect(),
             ranges: maps.ranges.iter().copied().collect(),
             endpoints: maps.array(&maps.endpoints, MAX_ENDPOINTS),
+            egress: maps.egress.clone(),
             slots: maps.max_slots,
             id: 1,
         })
@@ -275,6 +277,10 @@ impl Store for MemoryStore {
             let same_tenant = (previous.addr, previous.port) == (entry.addr, entry.port);
             assert!(same_tenant && previous.generation == entry.generation || previous.generation < entry.generation);
         })
+    }
+
+    fn set_egress(&mut self, egress: &EgressMaps) -> Result<(), Error> {
+        self.write(|maps| maps.egress.clone_from(egress))
     }
 
     fn write_slots(&mut self, base: u32, slots: &[u16]) {

@@ -1,6 +1,7 @@
 //! Applies a forwarding plan to a node's BPF maps, which are accessed through the [`Store`] trait.
 
 mod adopt;
+mod egress;
 mod endpoints;
 mod error;
 mod executor;
@@ -27,6 +28,7 @@ mod types;
 mod vips;
 
 pub use self::{
+    egress::EgressMaps,
     error::Error,
     executor::MapSync,
     flow_key::flow_key,

@@ -8,12 +8,13 @@ use announcer_core::{
         Backend, Forwarding, Frontend,
         next_tables::{CurrentTables, NextTables},
         table_history::{FlowCounts, History, Table},
+        whole_ip::WholeIpPlan,
     },
     state::{ObjectName, Protocol},
 };
 use announcer_ebpf::abi::{
-    Addr, SERVICE_AFFINITY, SERVICE_LOCAL_PROXY, SERVICE_NO_ENDPOINTS, SERVICE_PASSTHROUGH, SERVICE_SOURCE_RANGES,
-    ServiceEntry, ServiceKey, TableRef,
+    Addr, SERVICE_AFFINITY, SERVICE_EGRESS, SERVICE_LOCAL_PROXY, SERVICE_NO_ENDPOINTS, SERVICE_PASSTHROUGH,
+    SERVICE_SHARED_AFFINITY, SERVICE_SOURCE_RANGES, SERVICE_WILDCARD, ServiceEntry, ServiceKey, TableRef,
 };
 
 use super::{
@@ -229,7 +230,7 @@ fn stage<S: Store>(
         next.entry = ServiceEntry { newest, earlier_len, earlier, table_added: next.history.added, ..next.entry };
         pass.dropped.extend(tables.lost_flows.map(|flows| DroppedTable { frontend: *frontend, flows }));
     }
-    let mut local = local_indices(backend, frontend.protocol, access.endpoints);
+    let mut local = local_indices(backend, frontend, access.endpoints);
     if local != next.local {
         let count = local.len();
         next.entry.local_endpoints = place_local(&mut local, &backend.service.namespace, access);
@@ -251,6 +252,10 @@ fn stage<S: Store>(
         | flag(backend.passthrough.is_some(), SERVICE_PASSTHROUGH)
         | flag(backend.is_local_proxy(frontend), SERVICE_LOCAL_PROXY)
         | flag(backend.ranges.is_some(), SERVICE_SOURCE_RANGES);
+    (next.entry.pod_nodes, next.entry.port_ranges) = Default::default();
+    if let Some(whole) = &backend.whole_ip {
+        add_whole_ip(&mut next.entry, frontend, whole, access.nodes);
+    }
     if current.is_some_and(|current| current.entry == next.entry && current.history == next.history) {
         if has_users {
             next.history.tables().for_each(|table| access.arena.release(table, pass.ticks));
@@ -264,6 +269,22 @@ fn stage<S: Store>(
     Staged::Entry(Box::new(next))
 }
 
+/// Sets the flags and fields of an entry whose VIP has port ranges or egress.
+fn add_whole_ip(entry: &mut ServiceEntry, frontend: &Frontend, whole: &WholeIpPlan, nodes: &Nodes) {
+    for (field, index) in entry.pod_nodes.iter_mut().zip(whole.pod_nodes.iter().filter_map(|node| nodes.index(node))) {
+        *field = index + 1;
+    }
+    if whole.shares_affinity {
+        entry.flags |= SERVICE_SHARED_AFFINITY;
+    }
+    if frontend.is_wildcard() {
+        entry.flags |= SERVICE_WILDCARD | if whole.egress.is_some() { SERVICE_EGRESS } else { 0 };
+        for (field, range) in entry.port_ranges.iter_mut().zip(whole.ranges.of(frontend.protocol)) {
+            *field = [*range.start(), *range.end()];
+        }
+    }
+}
+
 /// Increments the reference count of a Maglev table that is already allocated.
 fn add_table_user<S: Store>(table: &Table, access: &mut ArenaAccess<'_, S>) {
     // The table is there already, so this needs no room.
@@ -271,8 +292,8 @@ fn add_table_user<S: Store>(table: &Table, access: &mut ArenaAccess<'_, S>) {
 }
 
 /// Returns the indices of the local endpoints that accept new flows, sorted by address.
-fn local_indices(backend: &Backend, protocol: Protocol, endpoints: &Endpoints) -> Vec<u16> {
-    let tag = endpoints::tag(&backend.service, protocol);
+fn local_indices(backend: &Backend, frontend: &Frontend, endpoints: &Endpoints) -> Vec<u16> {
+    let tag = endpoints::tag(&backend.service, frontend);
     let takes_new = backend.local.iter().filter(|(_, takes_new)| **takes_new);
     takes_new.filter_map(|(address, _)| endpoints.index(&(*address, tag))).collect()
 }

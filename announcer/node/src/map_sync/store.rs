@@ -6,7 +6,7 @@ use announcer_ebpf::abi::{
 };
 use ipnet::IpNet;
 
-use super::Error;
+use super::{EgressMaps, Error};
 
 /// Write access to the datapath's maps. Each call takes effect immediately and atomically.
 ///
@@ -57,6 +57,8 @@ pub trait Store {
     fn add_range(&mut self, group: u32, net: IpNet) -> Result<(), Error>;
     fn remove_range(&mut self, group: u32, net: IpNet) -> Result<(), Error>;
     fn set_endpoint(&mut self, index: u32, entry: &EndpointEntry) -> Result<(), Error>;
+    /// Replaces the contents of the `EGRESS_PODS` and `NODE_PORTS` maps, one entry at a time.
+    fn set_egress(&mut self, egress: &EgressMaps) -> Result<(), Error>;
     /// Writes Maglev or endpoint table slots, starting at slot `base`, which must be a multiple of four.
     fn write_slots(&mut self, base: u32, slots: &[u16]);
     /// Maximum number of Service ports.
@@ -108,6 +110,7 @@ pub struct Contents {
     /// The source ranges, each with the ID of its source range group.
     pub ranges: Vec<(u32, IpNet)>,
     pub endpoints: Vec<EndpointEntry>,
+    pub egress: EgressMaps,
     /// Total number of slots available for Maglev and endpoint tables.
     pub slots: u32,
     /// The kernel's ID of the `TABLES` map, which uniquely identifies this set of maps until the node reboots.

@@ -1,6 +1,7 @@
 //! The simulated clients of each Service: long and short TCP connections, single datagrams, UDP flows with a fixed
-//! source port, and clients that rely on session affinity.
+//! source port, and clients that rely on session affinity. With egress, the pods open flows too.
 
+mod outgoing;
 pub(crate) mod path;
 pub(crate) mod scripted;
 mod stateless;
@@ -12,13 +13,15 @@ use announcer_ebpf::{abi::FlowKey, conntrack::Segment, packet::ip};
 use rand::RngExt;
 
 pub(crate) use self::tcp::Twin;
-use self::{stateless::BoundClient, tcp::Connection};
-use crate::world::World;
+use self::{outgoing::OutgoingFlow, stateless::BoundClient, tcp::Connection};
+use crate::{kubernetes::PORT_RANGE, world::World};
 
 /// Number of long-lived TCP connections per Service.
 const LONG_CONNECTIONS: usize = 12;
 /// Number of clients per Service whose traffic must stay on one pod, because they use a UDP flow or session affinity.
 const BOUND_CLIENTS: usize = 6;
+/// Number of concurrent flows that the pods of a Service with egress open.
+const OUTGOING_FLOWS: usize = 12;
 /// Interval between the short connections to each Service.
 const SHORT_CONNECTION_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -38,6 +41,7 @@ struct ServiceClients {
     vip: Option<IpAddr>,
     connections: Vec<Connection>,
     bound: Vec<BoundClient>,
+    outgoing: Vec<OutgoingFlow>,
     next_short_connection: Duration,
 }
 
@@ -90,9 +94,13 @@ impl World {
                 let flow = self.new_flow(service, vip, if is_sticky { ip::TCP } else { ip::UDP });
                 clients.bound.push(BoundClient::new(service, flow, self.random_time(5_000, 100_000)));
             }
+            if self.kubernetes.services[service].spec.has_egress && clients.outgoing.len() < OUTGOING_FLOWS {
+                clients.outgoing.extend(OutgoingFlow::open(self, service, vip));
+            }
         }
         clients.connections.retain_mut(|connection| connection.run(self));
         clients.bound.retain_mut(|client| client.run(self));
+        clients.outgoing.retain_mut(|flow| flow.run(self));
     }
 
     /// Opens and closes one connection from a new client, and returns the path of its SYN.
@@ -109,8 +117,15 @@ impl World {
             IpAddr::V4(_) => IpAddr::from([100, 64 + a, b, c]),
             IpAddr::V6(_) => IpAddr::from([0x2001, 0xdb8, 0xc, 0, 0, u16::from(a), b.into(), c.into()]),
         };
-        let (client_port, port) = (self.random.random(), self.kubernetes.services[service].port.to_be());
+        let (client_port, port) = (self.random.random(), self.choose_port(service));
         FlowKey { client: client.into(), vip: vip.into(), client_port, port, protocol, ..FlowKey::default() }
+    }
+
+    /// Returns a port that the Service forwards, in network byte order.
+    fn choose_port(&mut self, service: usize) -> u16 {
+        let workload = &self.kubernetes.services[service];
+        let is_in_range = workload.spec.has_ranges && self.random.random_bool(0.5);
+        if is_in_range { self.random.random_range(PORT_RANGE) } else { workload.port }.to_be()
     }
 
     /// Returns a time between `min_ms` and `max_ms` from now.

@@ -40,6 +40,8 @@ impl BoundClient {
         self.sends_at = world.now + SEND_INTERVAL;
         let path = if self.flow.protocol == ip::TCP {
             self.flow.client_port = self.flow.client_port.wrapping_add(1);
+            // With port ranges, the affinity covers all ports.
+            self.flow.port = world.choose_port(self.service);
             world.request_once(self.flow)
         } else {
             let path = world.send_request(self.flow, Segment::DATAGRAM);

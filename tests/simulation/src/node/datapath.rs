@@ -6,14 +6,14 @@ use std::net::IpAddr;
 use announcer_core::state::Mac;
 use announcer_ebpf::{
     abi::{
-        AffinityEntry, ENDPOINT_PRESENT, ENDPOINT_READY, EndpointEntry, FlowEntry, FlowKey, FlowTableKey, MAX_NODES,
-        NO_NODE, NodeEntry, Outcome, PacketRoute, PeerKey, Runtime, SERVICE_PASSTHROUGH, ServiceEntry, ServiceKey,
-        Ticks, elapsed,
+        ANY_PORT, AffinityEntry, ENDPOINT_PRESENT, ENDPOINT_READY, EndpointEntry, FlowEntry, FlowKey, FlowTableKey,
+        MAX_NODES, NO_NODE, NodeEntry, Outcome, POLICY_EGRESS, PacketRoute, PeerKey, Runtime, SERVICE_PASSTHROUGH,
+        SERVICE_SHARED_AFFINITY, ServiceEntry, ServiceKey, Ticks, elapsed,
     },
     conntrack::{self, NewFlow, RequestMatch, Segment, Table, Update},
     hash::{hash_flow, remix, row},
     packet::transport::{ACK, SYN},
-    steering::{self, Affinity, Bindings, Maps as _, MissAction, Packet, PacketKind, Route, Selection},
+    steering::{self, Affinity, Bindings, Maps as _, MissAction, Packet, PacketKind, PortAccess, Route, Selection},
 };
 use announcer_node::map_sync::MemoryMaps;
 
@@ -52,8 +52,13 @@ fn table_key(flow: &FlowKey) -> FlowTableKey {
     FlowTableKey::of_port(flow.client, flow.client_port, flow.protocol)
 }
 
-fn affinity_key(flow: &FlowKey) -> FlowKey {
-    FlowKey { client_port: 0, ..*flow }
+fn affinity_key(flow: &FlowKey, service: &ServiceEntry) -> FlowKey {
+    flow.affinity_key(service.flags & SERVICE_SHARED_AFFINITY != 0)
+}
+
+/// Returns the verdict for a packet that must not create a flow, after the search has found none.
+fn without_flow(kind: PacketKind) -> Verdict {
+    if steering::rejects_without_flow(kind) { Verdict::Reject } else { Verdict::Drop(Outcome::DropNoService) }
 }
 
 /// The BPF programs of the node that has these maps.
@@ -81,10 +86,14 @@ impl Datapath<'_> {
     /// Processes a client packet that arrived from the MAC address `from`, as the ingress program would.
     pub(crate) fn ingress(&mut self, request: &Request, from: Mac, route: Route, now: Ticks) -> Verdict {
         let Request { flow, segment } = request;
-        let key = ServiceKey { addr: flow.vip, port: flow.port, protocol: flow.protocol, ..ServiceKey::default() };
+        let kind = match segment.flags & (SYN | ACK) {
+            _ if !segment.is_tcp => PacketKind::Datagram,
+            SYN => PacketKind::Syn,
+            _ => PacketKind::Segment,
+        };
         let peer = self.0.peers.get(&PeerKey { mac: from.0, link: lan_slot(self.0) as u16 }).map(|peer| peer.node);
         let is_handover = route.kind != PacketRoute::Forwarded;
-        let Some(service) = self.0.services.get(&key).copied() else {
+        let Some((service, access)) = self.find_service(flow, kind) else {
             let returned = steering::on_unknown_service(route).filter(|_| peer.is_some());
             return returned.map_or(Verdict::Drop(Outcome::DropUnknownService), |route| Verdict::Forward(from, route));
         };
@@ -92,11 +101,7 @@ impl Datapath<'_> {
             return Verdict::Pass;
         }
         let packet = Packet {
-            kind: match segment.flags & (SYN | ACK) {
-                _ if !segment.is_tcp => PacketKind::Datagram,
-                SYN => PacketKind::Syn,
-                _ => PacketKind::Segment,
-            },
+            kind,
             hash: hash_flow(&self.0.runtime.flow_hash_key, flow, service.affinity_timeout != 0),
             route,
             sender: peer.filter(|_| is_handover).unwrap_or(NO_NODE),
@@ -107,14 +112,33 @@ impl Datapath<'_> {
             None => match steering::select_node(self, &service, &packet, now) {
                 Selection::Local => {}
                 Selection::Forward { node, route } => return Verdict::Forward(Mac(self.node(node).mac), route),
+                Selection::Reject if access == PortAccess::ExistingFlows => return without_flow(kind),
                 Selection::Reject => return Verdict::Reject,
                 Selection::Drop(outcome) => return Verdict::Drop(outcome),
             },
         }
-        self.backend(request, &service, &packet, now)
+        self.backend(request, &service, access, &packet, now)
     }
 
-    fn backend(&mut self, request: &Request, service: &ServiceEntry, packet: &Packet, now: Ticks) -> Verdict {
+    /// Returns the entry of the flow's port, or else the wildcard entry if that may accept the packet.
+    fn find_service(&self, flow: &FlowKey, kind: PacketKind) -> Option<(ServiceEntry, PortAccess)> {
+        let key = ServiceKey { addr: flow.vip, port: flow.port, protocol: flow.protocol, ..ServiceKey::default() };
+        if let Some(service) = self.0.services.get(&key) {
+            return Some((*service, PortAccess::Open));
+        }
+        let wildcard = self.0.services.get(&ServiceKey { port: ANY_PORT, ..key })?;
+        let access = steering::port_access(wildcard, flow.port, kind);
+        (access != PortAccess::Closed).then_some((*wildcard, access))
+    }
+
+    fn backend(
+        &mut self,
+        request: &Request,
+        service: &ServiceEntry,
+        access: PortAccess,
+        packet: &Packet,
+        now: Ticks,
+    ) -> Verdict {
         let known = self.0.flows.get(&table_key(&request.flow)).filter(|(entry, table)| {
             self.endpoint(entry.endpoint, entry.generation).is_some_and(|pod| {
                 let is_ready = pod.flags & ENDPOINT_READY != 0;
@@ -125,9 +149,9 @@ impl Datapath<'_> {
             steering::is_tentative(&self.0.runtime, service, entry, *table, request.segment)
         });
         if known.is_some() && !is_tentative {
-            return self.deliver_known(request, now);
+            return self.deliver_known(request, service, now);
         }
-        let affinity = self.affinity(&request.flow, service, now);
+        let affinity = if access == PortAccess::Open { self.affinity(&request.flow, service, now) } else { None };
         match steering::on_flow_miss(
             self,
             service,
@@ -139,22 +163,40 @@ impl Datapath<'_> {
                 if !is_provisional {
                     self.clear_provisional(&request.flow, service);
                 }
-                self.deliver_known(request, now)
+                self.deliver_known(request, service, now)
+            }
+            MissAction::Accept { .. } | MissAction::Reject if access == PortAccess::ExistingFlows => {
+                without_flow(packet.kind)
             }
             MissAction::Accept { is_provisional } => {
-                let local = service.local_endpoints;
-                let by_hash = || match local.rows {
-                    1 => local.base as u16,
-                    rows => self.slot(local.base + row(remix(packet.hash), rows)),
+                let Some(endpoint) = self.select_endpoint(service, packet, affinity) else {
+                    return Verdict::Drop(Outcome::DropNoBackend);
                 };
-                let endpoint = affinity.map_or_else(by_hash, |affinity| affinity.endpoint);
                 let has_affinity = service.affinity_timeout != 0;
-                self.deliver_new(request, endpoint, NewFlow { has_affinity, may_be_direct: false, is_provisional }, now)
+                self.deliver_new(
+                    request,
+                    service,
+                    endpoint,
+                    NewFlow { has_affinity, may_be_direct: false, is_provisional },
+                    now,
+                )
             }
             MissAction::Forward { node, route } => Verdict::Forward(Mac(self.node(node).mac), route),
             MissAction::Reject => Verdict::Reject,
             MissAction::Drop(outcome) => Verdict::Drop(outcome),
         }
+    }
+
+    fn select_endpoint(&self, service: &ServiceEntry, packet: &Packet, affinity: Option<AffinityEntry>) -> Option<u16> {
+        let local = service.local_endpoints;
+        let in_row = |row| if local.rows == 1 { local.base as u16 } else { self.slot(local.base + row) };
+        let by_hash = (local.rows != 0).then(|| in_row(row(remix(packet.hash), local.rows)));
+        let Some(affinity) = affinity else { return by_hash };
+        if service.flags & SERVICE_SHARED_AFFINITY == 0 {
+            return Some(affinity.endpoint);
+        }
+        let pod = |endpoint: u16| self.0.endpoints[&u32::from(endpoint)].addr;
+        (0..local.rows).map(in_row).find(|endpoint| pod(*endpoint) == pod(affinity.endpoint)).or(by_hash)
     }
 
     fn clear_provisional(&mut self, flow: &FlowKey, service: &ServiceEntry) {
@@ -164,12 +206,12 @@ impl Datapath<'_> {
             entry.state.clear_provisional();
             let entry = *entry;
             if service.affinity_timeout != 0 {
-                self.record_affinity(flow, &entry);
+                self.record_affinity(flow, service, &entry);
             }
         }
     }
 
-    fn deliver_known(&mut self, Request { flow, segment }: &Request, now: Ticks) -> Verdict {
+    fn deliver_known(&mut self, Request { flow, segment }: &Request, service: &ServiceEntry, now: Ticks) -> Verdict {
         let Some((entry, table)) = self.0.flows.get_mut(&table_key(flow)) else {
             unreachable!("the caller found the flow")
         };
@@ -183,12 +225,19 @@ impl Datapath<'_> {
         }
         let entry = *entry;
         if let Some(half_open) = with_affinity {
-            self.record_affinity(flow, &half_open);
+            self.record_affinity(flow, service, &half_open);
         }
         Verdict::Deliver(self.0.endpoints[&u32::from(entry.endpoint)].addr.ip())
     }
 
-    fn deliver_new(&mut self, Request { flow, segment }: &Request, endpoint: u16, new: NewFlow, now: Ticks) -> Verdict {
+    fn deliver_new(
+        &mut self,
+        Request { flow, segment }: &Request,
+        service: &ServiceEntry,
+        endpoint: u16,
+        new: NewFlow,
+        now: Ticks,
+    ) -> Verdict {
         let pod = self.0.endpoints[&u32::from(endpoint)];
         let entry = FlowEntry {
             vip: flow.vip,
@@ -201,9 +250,26 @@ impl Datapath<'_> {
         };
         self.0.flows.insert(table_key(flow), (entry, Table::HalfOpen));
         if !segment.is_tcp && entry.state.records_affinity() {
-            self.record_affinity(flow, &entry);
+            self.record_affinity(flow, service, &entry);
         }
         Verdict::Deliver(pod.addr.ip())
+    }
+
+    /// Stores a flow for the first packet that `pod` sends, as the egress program would. Returns whether the pod has
+    /// egress with the flow's VIP.
+    pub(crate) fn open_outgoing(&mut self, pod: IpAddr, flow: &FlowKey, first: Segment, now: Ticks) -> bool {
+        let (Some(pod), Some(opened)) = (self.0.egress.pods.get(&pod.into()), conntrack::open_outgoing(first, now))
+        else {
+            return false;
+        };
+        if self.0.runtime.policy & POLICY_EGRESS == 0 || pod.vip != flow.vip {
+            return false;
+        }
+        let FlowKey { vip, port, client_port, .. } = *flow;
+        let (endpoint, generation) = (pod.endpoint, self.0.endpoints[&u32::from(pod.endpoint)].generation);
+        let entry = FlowEntry { vip, port, client_port, port_at_pod: client_port, endpoint, generation, ..opened };
+        self.0.flows.insert(table_key(flow), (entry, Table::Flows));
+        true
     }
 
     /// Processes a pod's reply, as the egress program would. Returns whether its source is rewritten to the VIP.
@@ -222,13 +288,16 @@ impl Datapath<'_> {
     }
 
     fn affinity(&self, flow: &FlowKey, service: &ServiceEntry, now: Ticks) -> Option<AffinityEntry> {
-        let entry = self.0.affinities.get(&affinity_key(flow))?;
+        if service.flags & SERVICE_SHARED_AFFINITY != 0 && service.local_endpoints.rows == 0 {
+            return None;
+        }
+        let entry = self.0.affinities.get(&affinity_key(flow, service))?;
         let is_ready = self.endpoint(entry.endpoint, entry.generation)?.flags & ENDPOINT_READY != 0;
         (is_ready && elapsed(now, entry.seen) <= service.affinity_timeout).then_some(*entry)
     }
 
-    fn record_affinity(&mut self, flow: &FlowKey, entry: &FlowEntry) {
-        let key = affinity_key(flow);
+    fn record_affinity(&mut self, flow: &FlowKey, service: &ServiceEntry, entry: &FlowEntry) {
+        let key = affinity_key(flow, service);
         self.0.affinities.insert(key, AffinityEntry::of(entry, self.0.affinities.get(&key), true));
     }
 }

@@ -7,6 +7,7 @@
 mod availability;
 mod binding;
 mod cluster;
+mod egress;
 mod health;
 mod passthrough;
 mod rates;
@@ -55,6 +56,8 @@ pub(crate) enum Oracle {
     ConnectionStalled,
     /// A UDP flow or a client with session affinity did not return to its original pod.
     BindingLost,
+    /// A pod's outgoing flow did not have the VIP as its source, or a response did not reach that pod.
+    EgressFailed,
     /// A client received no RST for a connection that its pod has lost.
     ResetMissing,
     /// After all faults have ended, a VIP does not have exactly one leader, a node is not in the state Up, or the

@@ -50,14 +50,18 @@ impl World {
             if !is_down && !may_lack_table && !self.may_be_unknown() {
                 self.violate(Oracle::ConnectionReset, describe());
             }
-        } else if twin.is_forwarded(self)
-            && (self.kubernetes.pods[twin.pod].is_ready
-                || self.now >= self.observations.recovered_at + TERMINATING_DELAY)
-            && self.must_reach(service, node, path)
-            && !self.is_split_in_way(service, path)
-        {
+        } else if self.must_deliver(service, twin, path) {
             self.violate(Oracle::ConnectionStalled, describe());
         }
+    }
+
+    /// Whether a packet of an existing flow, which took `path`, had to reach the flow's pod.
+    pub(super) fn must_deliver(&self, service: usize, twin: Twin, path: &Path) -> bool {
+        let pod = &self.kubernetes.pods[twin.pod];
+        twin.is_forwarded(self)
+            && (pod.is_ready || self.now >= self.observations.recovered_at + TERMINATING_DELAY)
+            && self.must_reach(service, pod.node, path)
+            && !self.is_split_in_way(service, path)
     }
 
     /// Checks that the first packet of a new flow reached a pod, unless a recent or active fault excuses the failure, and

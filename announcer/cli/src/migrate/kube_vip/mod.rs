@@ -1,6 +1,7 @@
 //! Converts kube-vip's configuration: the cloud provider's ConfigMap and the Service annotations.
 
 mod changes;
+mod egress;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +19,10 @@ use announcer_kube::crd::{
 use ipnet::IpNet;
 use serde_json::Value;
 
-pub(super) use self::changes::{check, stop_allocator, stop_announcing};
+pub(super) use self::{
+    changes::{check, stop_allocator, stop_announcing},
+    egress::convert_egress,
+};
 use super::{
     Migration, Note, ObjectQuery, ServiceEdit, abbreviated_list, default_pool,
     in_use::blocks,

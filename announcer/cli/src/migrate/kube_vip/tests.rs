@@ -97,12 +97,18 @@ fn migration_makes_dhcp_services_request_their_current_ip() {
 
 #[test]
 fn pool_is_built_from_assigned_ips_if_kube_vip_has_no_cloud_provider() {
-    let migration = of(&service("shop/web", "10.0.0.77", "annotations: {kube-vip.io/egress: 'true'}", ""));
+    let migration = of(&service("shop/web", "10.0.0.77", "", ""));
     insta::assert_snapshot!(specs(&migration), @r#"
     pool kube-vip-in-use {"autoAssign":false,"blocks":[{"start":"10.0.0.77"}]}
     policy kube-vip {"loadBalancerIPs":true}
     "#);
-    assert!(
-        migration.notes.iter().any(|note| note.about == "Service shop/web" && note.text.contains("kube-vip.io/egress"))
-    );
+}
+
+#[test]
+fn egress_annotation_is_converted_and_allowed_in_pool() {
+    let migration = of(&service("shop/web", "10.0.0.77", "annotations: {kube-vip.io/egress: 'true'}", ""));
+    assert!(migration.pools[0].spec.allow_egress && migration.is_safe());
+    assert_eq!(migration.edits[0].annotations["announcer.dev/egress"], "true");
+    let notes = migration.notes.iter().filter(|note| note.text.contains("kube-vip.io/egress"));
+    assert_eq!(notes.count(), 1, "the converted annotation should not also be reported as ignored");
 }

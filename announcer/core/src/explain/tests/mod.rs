@@ -142,6 +142,23 @@ fn healthy_service_passes_all_explain_checks() {
 }
 
 #[test]
+fn port_in_range_is_traced_to_same_port_of_pods() {
+    let with_ranges = |text: &str| {
+        with(|service| {
+            service.annotations.insert(names::PORTS_ANNOTATION.to_owned(), text.to_owned());
+            service.affinity = Some(Duration::from_secs(60));
+        })
+    };
+    let (state, in_range) = (with_ranges("5000-6000/UDP"), Query { port: Some(5_060), ..query() });
+    let explanation = run_explain(&state, &in_range);
+    assert!(explanation.findings.iter().any(|finding| finding.is("PortRanges 5000-6000/UDP")), "{explanation:#?}");
+    let [path] = &explanation.paths[..] else { panic!("{explanation:#?}") };
+    assert_eq!((path.port.port, path.port.protocol), (5_060, Protocol::Udp));
+    assert!(broken(&state, &Query { port: Some(6_001), ..query() }).is("PortNotExposed 5000-6000/UDP"));
+    assert!(broken(&with_ranges("6000-5000"), &in_range).is("PortNotExposed announcer.dev/ports 6000-5000"));
+}
+
+#[test]
 fn explain_without_port_checks_every_service_port_on_shared_ip() {
     let all = Query { port: None, ..query() };
     let port =

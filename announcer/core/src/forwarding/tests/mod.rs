@@ -3,6 +3,7 @@ mod incremental;
 mod mode;
 mod paths;
 mod sharing;
+mod whole_ip;
 
 use std::net::Ipv4Addr;
 

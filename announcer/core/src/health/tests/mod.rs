@@ -4,6 +4,7 @@ mod condition_timers;
 mod idle;
 mod node_faults;
 mod paths;
+mod whole_ip;
 
 use std::{net::IpAddr, time::Duration};
 

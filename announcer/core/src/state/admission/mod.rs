@@ -11,7 +11,8 @@
 //!
 //! After an IPv6 prefix has changed, a Service has the same suffix under several prefixes. Only the first such IP in its
 //! status counts above, and the allocator lists deprecated IPs last. The *secondary* IPs get the room that all Services
-//! leave. The allocator releases one that gets none, as soon as it is deprecated.
+//! leave. The allocator releases one that gets none, as soon as it is deprecated. The wildcard entries for port ranges
+//! and egress come last, so that an annotation never costs a Service its declared ports.
 //!
 //! A Service that is not admitted has no map entries. It is in passthrough mode if the service proxy admits exactly the
 //! same clients. Otherwise, no client is served.
@@ -27,7 +28,7 @@ use std::{
 
 use self::usage::{Totals, Usage};
 use super::{
-    ClusterState, Family, ObjectName, Service, SourceFilter,
+    ClusterState, Family, ObjectName, PortRanges, Service, SourceFilter,
     limits::{Limit, Scope},
     pool_selection::follows_prefix,
 };
@@ -111,6 +112,8 @@ pub struct Admission {
     refused: BTreeMap<String, OverLimit>,
     /// The secondary VIPs of admitted Services that have no room, by UID.
     refused_vips: BTreeMap<String, BTreeMap<IpAddr, OverLimit>>,
+    /// The admitted Services whose wildcard entries have no room, by UID.
+    refused_wildcards: BTreeMap<String, Limit>,
     /// The filters of each Service with source ranges.
     filters: BTreeMap<ObjectName, Filters>,
 }
@@ -134,9 +137,16 @@ impl Admission {
         refused.filter(|(_, over)| over.fallback != Fallback::Unaffected).map(|(vip, over)| (*vip, *over))
     }
 
+    /// Returns the limit that leaves no room for the wildcard entries of an admitted Service, if any.
+    pub(super) fn limit_for_wildcards(&self, service: &Service) -> Option<Limit> {
+        self.refused_wildcards.get(&service.uid).copied()
+    }
+
     /// Whether both results refuse the same Services and VIPs, for the same reasons.
     pub(super) fn refuses_same(&self, other: &Self) -> bool {
-        self.refused == other.refused && self.refused_vips == other.refused_vips
+        self.refused == other.refused
+            && self.refused_vips == other.refused_vips
+            && self.refused_wildcards == other.refused_wildcards
     }
 
     fn filter(&self, name: &ObjectName, vip: IpAddr) -> Option<&SourceFilter> {
@@ -199,6 +209,13 @@ pub(super) fn next_admission(state: &ClusterState) -> Admission {
                 let over = refusal(state, &next, request, &[*vip], limit);
                 next.refused_vips.entry(request.service.uid.clone()).or_default().insert(*vip, over);
             }
+        }
+    }
+    for Request { name, service, .. } in requests.iter().filter(|request| request.service.requests_whole_ip()) {
+        let Some(mut own) = next.admitted.get(*name).cloned() else { continue };
+        let wildcards = Usage::new(PortRanges::PROTOCOLS.len() * next.vips[*name].len(), BTreeSet::new());
+        if let Err(limit) = totals.take(&name.namespace, &mut own, &wildcards) {
+            next.refused_wildcards.insert(service.uid.clone(), limit);
         }
     }
     next

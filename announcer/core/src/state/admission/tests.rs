@@ -321,3 +321,13 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn port_ranges_without_room_leave_declared_ports_admitted() {
+    for (ports, entries) in [(2_046, 2_048), (2_047, 2_047)] {
+        let (mut state, mut service) = (ClusterState::default(), service(0, ports));
+        service.annotations.insert(names::PORTS_ANNOTATION.to_owned(), "all".to_owned());
+        put(&mut state, 0, service);
+        assert_eq!((exceeded(&state, 0), plan(&state).services.len()), (None, entries));
+    }
+}

@@ -10,7 +10,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-pub use self::table::SETTINGS;
+pub use self::table::{KUBE_VIP_EGRESS, SETTINGS};
 use super::{ObjectName, Policy, Service, TrafficPolicy, link_pattern::LinkPattern};
 use crate::names;
 
@@ -35,6 +35,8 @@ pub enum When {
     Always,
     Is(&'static [&'static str]),
     IsNot(&'static [&'static str]),
+    /// The Service also has this other annotation.
+    With(&'static str),
     /// The Service does not have this other annotation.
     Without(&'static str),
     /// The value is an interface name, and the L2AnnouncementPolicies do not restrict the Service to it.
@@ -105,6 +107,7 @@ impl When {
             Self::Always => true,
             Self::Is(values) => is_in(values),
             Self::IsNot(values) => !is_in(values),
+            Self::With(key) => service.annotations.contains_key(key),
             Self::Without(key) => !service.annotations.contains_key(key),
             // With `auto`, kube-vip selects the interface by subnet, as announcer does.
             Self::InterfaceNotInPolicy => !is_in(&["", "auto"]),

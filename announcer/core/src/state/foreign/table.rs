@@ -30,6 +30,9 @@ impl Setting {
     }
 }
 
+/// The annotation with which kube-vip uses a Service's IP for outgoing connections.
+pub const KUBE_VIP_EGRESS: &str = "kube-vip.io/egress";
+
 pub(super) const TRUE: When = When::Is(&["true"]);
 /// The annotations that mark a global Service of Cilium's Cluster Mesh.
 pub(super) const GLOBAL: &[&str] = &["service.cilium.io/global", "io.cilium/global-service"];
@@ -142,10 +145,12 @@ const KUBE_VIP: &[Setting] = &[
         Reported,
         "create the VLAN interface on the nodes, and select it with the agent's --interface flag",
     ),
+    annotation(&[KUBE_VIP_EGRESS], Honoured, "announcer.dev/egress replaces it")
+        .when(When::With(names::EGRESS_ANNOTATION)),
     annotation(
-        &["kube-vip.io/egress"],
+        &[KUBE_VIP_EGRESS],
         Reported,
-        "announcer does not support egress IPs, so outgoing connections from pods use the node's IP",
+        "set announcer.dev/egress to \"true\", and spec.allowEgress in the pool, as `migrate` does",
     )
     .when(TRUE),
     annotation(
@@ -161,7 +166,8 @@ const KUBE_VIP: &[Setting] = &[
             "kube-vip.io/flush-conntrack",
         ],
         Reported,
-        "announcer does not support egress IPs",
+        "announcer.dev/egress applies to all TCP and UDP connections that leave the cluster, in each of the \
+         Service's IP families",
     )
     .when(When::IsNot(&["", "false"])),
     annotation(
@@ -187,7 +193,7 @@ const KUBE_VIP: &[Setting] = &[
     annotation(
         &["kube-vip.io/ignore-service-security"],
         Reported,
-        "announcer serves only the Service's ports on its IP; add the other ports to the Service",
+        "announcer serves only the Service's ports on its IP; add the others with announcer.dev/ports",
     )
     .when(TRUE),
     annotation(

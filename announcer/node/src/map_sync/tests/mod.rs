@@ -5,6 +5,7 @@ mod node_states;
 mod plans;
 mod source_ranges;
 mod sources;
+mod whole_ip;
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 

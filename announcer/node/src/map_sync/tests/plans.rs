@@ -70,6 +70,7 @@ pub(super) fn plan(changes: &[Change]) -> Forwarding {
             ranges: None,
             node_port: None,
             passthrough: None,
+            whole_ip: None,
         };
         plan.services.insert(frontend(port), Arc::new(backend));
     }

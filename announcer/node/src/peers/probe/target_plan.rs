@@ -57,7 +57,7 @@ impl ProbeTargets {
 /// Selects the Services for firewall detection: one per port, because firewall rules usually match ports, not
 /// addresses. IPv4 is preferred, because its test packets have a routable source.
 fn services_to_try<'f>(frontends: impl Iterator<Item = &'f Frontend>) -> Vec<SocketAddr> {
-    let tcp = frontends.filter(|frontend| frontend.protocol == Protocol::Tcp);
+    let tcp = frontends.filter(|frontend| frontend.protocol == Protocol::Tcp && !frontend.is_wildcard());
     let mut by_port = BTreeMap::new();
     for frontend in tcp {
         if frontend.vip.is_ipv4() || !by_port.contains_key(&frontend.port) {

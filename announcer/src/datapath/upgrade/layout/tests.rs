@@ -47,7 +47,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn bpf_map_struct_round_trips_through_different_map_layout(bytes in prop::collection::vec(any::<u8>(), 256)) {
+    fn bpf_map_struct_round_trips_through_different_map_layout(bytes in prop::collection::vec(any::<u8>(), 512)) {
         let own = Layout::own();
         let next = next(&own);
         for name in own.records.keys().filter(|name| !["Tables", "TablesHeader"].contains(&name.as_str())) {

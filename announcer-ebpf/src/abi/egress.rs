@@ -1,0 +1,29 @@
+use super::{Addr, plain};
+
+/// Maximum number of pod IPs with egress on one node (the capacity of the `EGRESS_PODS` map).
+pub const MAX_EGRESS_PODS: u32 = 1_024;
+/// Capacity of the `NODE_PORTS` map. Kubernetes has 2,768 node ports by default.
+pub const MAX_NODE_PORTS: u32 = 4_096;
+/// Capacity of the `DIRECT_SENDERS` map.
+pub const MAX_DIRECT_SENDERS: u32 = 4_096;
+
+/// Value of the `EGRESS_PODS` map: how a local pod's outgoing flows begin. Fields that [`super::FlowEntry`] also has
+/// are copied to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[repr(C)]
+pub struct EgressPod {
+    /// The source IP of the flows.
+    pub vip: Addr,
+    /// Number of flow table entries that the pod may still add. The datapath counts down, and the agent sets the value
+    /// again after each scan of the flow table.
+    pub budget: i64,
+    /// Index of the pod's endpoint with [`super::ENDPOINT_EGRESS`].
+    pub endpoint: u16,
+    pub vip_index: u16,
+    /// Index of the VIP's leader, or [`super::NO_NODE`] if it has none.
+    pub leader: u16,
+    /// Slot of the interface in the VIP's subnet, plus 1. 0 if there is none.
+    pub link: u16,
+}
+
+plain!(EgressPod = 32);

@@ -1,0 +1,129 @@
+//! Tests of the plan for port ranges and egress, and of the combinations that are refused.
+
+use super::*;
+use crate::{
+    forwarding::whole_ip::egress_sources,
+    ipam::fixtures::pool,
+    names::{EGRESS_ANNOTATION, FORWARDING_ANNOTATION, PORTS_ANNOTATION},
+    state::{
+        Ingress, Resolver,
+        whole_ip::{Refusal, WholeIp},
+    },
+};
+
+/// Returns a cluster in which shop/web has both annotations, a pod on n1, and an unready pod on n2.
+fn annotated() -> (ClusterState, Election) {
+    let (mut state, election) = cluster();
+    state.objects.pools.insert("lan".into(), Pool { allow_egress: true, ..pool(&["10.25.150.0/24"]) });
+    let unready = Endpoint { ready: false, serving: false, ..endpoint("n2", "10.244.2.5") };
+    state.objects.endpoints.insert(web(), vec![endpoint("n1", "10.244.1.5"), unready].into());
+    service(&mut state).ingress = vec![Ingress { ip: VIP, ip_mode: None }];
+    annotate(&mut state, PORTS_ANNOTATION, "10000-20000/UDP");
+    annotate(&mut state, EGRESS_ANNOTATION, "true");
+    (state, election)
+}
+
+fn service(state: &mut ClusterState) -> &mut Service {
+    state.objects.services.get_mut(&web()).unwrap()
+}
+
+fn annotate(state: &mut ClusterState, key: &str, value: &str) {
+    service(state).annotations.insert(key.into(), value.into());
+}
+
+fn wildcards(plan: &Forwarding) -> Vec<Protocol> {
+    plan.services.keys().filter(|frontend| frontend.is_wildcard()).map(|frontend| frontend.protocol).collect()
+}
+
+/// Returns why the ranges and egress are refused after `change`, and checks that the declared port is still served.
+fn refusals(change: impl FnOnce(&mut ClusterState)) -> [Option<Refusal>; 2] {
+    let (mut state, election) = annotated();
+    change(&mut state);
+    let whole = WholeIp::of(Resolver::new(&state), (&web(), &state.objects.services[&web()]), VIP).unwrap();
+    let plan = plan(&state, &election);
+    assert!(backend(&state, &election).has_endpoints);
+    assert_eq!(wildcards(&plan).is_empty(), whole.ranges.is_err() && whole.egress.is_err());
+    assert!(whole.egress.is_ok() || egress_sources(&plan.local_services()).is_empty());
+    [whole.ranges.err(), whole.egress.err()]
+}
+
+#[test]
+fn range_of_any_size_needs_one_frontend_per_protocol() {
+    let (mut state, election) = annotated();
+    annotate(&mut state, EGRESS_ANNOTATION, "false");
+    for (ranges, expected) in [("5/UDP", &[Protocol::Udp][..]), ("all", &[Protocol::Tcp, Protocol::Udp]), ("", &[])] {
+        annotate(&mut state, PORTS_ANNOTATION, ranges);
+        assert_eq!(wildcards(&plan(&state, &election)), expected);
+    }
+}
+
+#[test]
+fn unready_pod_has_egress_but_gets_no_new_flows() {
+    let (mut state, election) = annotated();
+    state.set_node_name("n2".to_owned());
+    let plan = plan(&state, &election);
+    assert_eq!(egress_sources(&plan.local_services())[&ip("10.244.2.5")].vip, VIP);
+    for backend in plan.services.values() {
+        assert_eq!(backend.weights, weights(&[("n1", 1)]));
+        assert_eq!(backend.whole_ip.as_ref().unwrap().pod_nodes, ["n1".into(), "n2".into()].into());
+    }
+}
+
+#[test]
+fn pod_in_two_services_uses_ip_of_older_one() {
+    let (mut state, election) = annotated();
+    let (other, other_vip) = (ObjectName { name: "other".into(), ..web() }, ip("10.25.150.9"));
+    state.objects.endpoints.insert(other.clone(), vec![endpoint("n1", "10.244.1.5")].into());
+    claim(&mut state, other_vip, [other.clone()]);
+    for (created, expected) in [(1, VIP), (-1, other_vip)] {
+        let ingress = vec![Ingress { ip: other_vip, ip_mode: None }];
+        let second = Service { created, ingress, ..service(&mut state).clone() };
+        state.objects.services.insert(other.clone(), second);
+        assert_eq!(egress_sources(&plan(&state, &election).local_services())[&ip("10.244.1.5")].vip, expected);
+    }
+}
+
+#[test]
+fn shared_ip_node_endpoint_and_passthrough_refuse_both_features() {
+    assert_eq!(refusals(|_| {}), [None, None]);
+    let both = |refusal: Refusal| [Some(refusal.clone()), Some(refusal)];
+    let other = ObjectName { name: "other".into(), ..web() };
+    assert_eq!(refusals(|state| claim(state, VIP, [web(), other])), both(Refusal::SharedIp(VIP)));
+    for node_ip in ["10.25.0.3", "10.244.1.1"] {
+        let with_host_network = |state: &mut ClusterState| {
+            state.host.addresses.insert(ip("10.244.1.1"));
+            state.objects.endpoints.insert(web(), vec![endpoint("n1", "10.244.1.5"), endpoint("n1", node_ip)].into());
+        };
+        assert_eq!(refusals(with_host_network), both(Refusal::NodeEndpoint(ip(node_ip))));
+    }
+    let passthrough = refusals(|state| annotate(state, FORWARDING_ANNOTATION, "passthrough"));
+    assert!(matches!(passthrough, [Some(Refusal::Passthrough(_)), Some(Refusal::Passthrough(_))]));
+}
+
+#[test]
+fn refusal_of_one_feature_keeps_other() {
+    assert!(matches!(refusals(|state| annotate(state, PORTS_ANNOTATION, "9-8")), [Some(Refusal::Ranges(_)), None]));
+    assert_eq!(refusals(|state| annotate(state, EGRESS_ANNOTATION, "yes")), [None, Some(Refusal::NotBoolean)]);
+    let forbid = |state: &mut ClusterState| state.objects.pools.get_mut("lan").unwrap().allow_egress = false;
+    assert_eq!(refusals(forbid), [None, Some(Refusal::Pool("lan".into()))]);
+    assert_eq!(refusals(|state| state.objects.pools.clear()), [None, Some(Refusal::NoPool(VIP))]);
+    let overlap = |state: &mut ClusterState| {
+        let older = Pool { created: -1, ..pool(&["10.25.150.0/24"]) };
+        state.objects.pools.insert(format!("{}lan", crate::names::CILIUM_PREFIX), older);
+    };
+    assert_eq!(refusals(overlap), [None, Some(Refusal::NoPool(VIP))]);
+    let restrict = |state: &mut ClusterState| service(state).source_ranges = Some(vec![net("192.0.2.0/24")]);
+    assert_eq!(refusals(restrict), [None, Some(Refusal::SourceRanges)]);
+}
+
+#[test]
+fn egress_is_refused_for_pods_on_nine_nodes() {
+    let on_nodes = |count: u8| {
+        refusals(|state| {
+            let pods = (1..=count).map(|n| endpoint(&format!("n{n}"), &format!("10.244.{n}.5")));
+            state.objects.endpoints.insert(web(), pods.collect());
+            (4..=count).for_each(|n| state.membership.insert_heartbeat(format!("n{n}"), Heartbeat::default()));
+        })
+    };
+    assert_eq!([on_nodes(8), on_nodes(9)], [[None, None], [None, Some(Refusal::TooManyNodes)]]);
+}

@@ -1,0 +1,119 @@
+//! Plans a Service's port ranges and egress: one wildcard frontend for each protocol, and the source IP of each pod.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
+
+use announcer_ebpf::abi::{ANY_PORT, MAX_POD_NODES};
+
+use super::{
+    Backend, Forwarding, Frontend,
+    backends::{NodeRoles, local_addresses, own_endpoints},
+    incremental::frontends_of,
+};
+use crate::state::{
+    ClusterState, Family, Forwarder, NodeName, ObjectName, PortRanges, ResolvedEndpoint, Resolver, Service,
+    whole_ip::{WholeIp, pod_nodes},
+};
+
+/// What all frontends of a VIP with port ranges or egress have in common.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct WholeIpPlan {
+    /// The ranges in which the wildcard frontends accept new flows.
+    pub ranges: PortRanges,
+    /// Whether a client's session affinity covers all ports.
+    pub shares_affinity: bool,
+    /// See [`announcer_ebpf::abi::ServiceEntry::pod_nodes`].
+    pub pod_nodes: BTreeSet<NodeName>,
+    pub egress: Option<Egress>,
+}
+
+/// The settings for the outgoing flows of a Service's pods.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Egress {
+    /// [`Service::created`]. A pod in several Services uses the IP of the oldest.
+    pub created: i64,
+    /// The local interface in the VIP's subnet, if there is one.
+    pub link: Option<String>,
+    /// Whether replies to the clients of node ports reach the datapath with the pod's IP. Cilium restores their source
+    /// after the datapath, and kube-proxy before it.
+    pub sees_node_port_replies: bool,
+}
+
+/// The source of one pod's outgoing flows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EgressSource<'p> {
+    pub vip: IpAddr,
+    pub service: &'p ObjectName,
+    pub settings: &'p Egress,
+}
+
+/// Returns the pods with egress among the endpoints of the `local` frontends, by pod IP.
+#[must_use]
+pub fn egress_sources<'p>(local: &[(&Frontend, &'p Backend)]) -> BTreeMap<IpAddr, EgressSource<'p>> {
+    let mut sources = BTreeMap::new();
+    for (frontend, backend) in local.iter().filter(|(frontend, _)| frontend.is_wildcard()) {
+        let Some(settings) = backend.whole_ip.as_ref().and_then(|plan| plan.egress.as_ref()) else { continue };
+        let new = EgressSource { vip: frontend.vip, service: &backend.service, settings };
+        for pod in backend.local.keys() {
+            let oldest = sources.entry(pod.ip()).or_insert(new);
+            if (settings.created, new.service) < (oldest.settings.created, oldest.service) {
+                *oldest = new;
+            }
+        }
+    }
+    sources
+}
+
+/// Adds a Service's wildcard frontends on `vip`, if it has any. The plan must already have its declared ports.
+///
+/// The result is not cached, because it depends on pools, Leases and node addresses.
+pub(super) fn add(
+    plan: &mut Forwarding,
+    roles: &NodeRoles,
+    state: &ClusterState,
+    named @ (name, service): (&ObjectName, &Service),
+    vip: IpAddr,
+) {
+    let whole = WholeIp::of(Resolver::on_node(state, roles.cilium_first), named, vip);
+    let Some(whole) = whole.filter(|whole| whole.has_egress() || whole.open_ranges().is_some()) else { return };
+    let shared = Arc::new(WholeIpPlan::new(state, &whole, service, vip));
+    for (_, declared) in plan.services.range_mut(frontends_of(vip)) {
+        Arc::make_mut(declared).whole_ip = Some(Arc::clone(&shared));
+    }
+    let own = own_endpoints(&whole.pods, &roles.me);
+    for protocol in PortRanges::PROTOCOLS {
+        if !whole.has_egress() && shared.ranges.of(protocol).next().is_none() {
+            continue;
+        }
+        let backend = Backend {
+            service: name.clone(),
+            weights: roles.weights(whole.pods.accepting(Forwarder::Datapath)),
+            has_endpoints: whole.pods.endpoints.iter().any(ResolvedEndpoint::is_usable),
+            local: local_addresses(protocol, &own, |pod| Some(SocketAddr::new(pod.ip, ANY_PORT))),
+            affinity: service.affinity.filter(|_| shared.shares_affinity),
+            ranges: service.source_filter(Family::of(vip)),
+            node_port: None,
+            passthrough: None,
+            whole_ip: Some(Arc::clone(&shared)),
+        };
+        plan.services.insert(Frontend { vip, protocol, port: ANY_PORT }, Arc::new(backend));
+    }
+}
+
+impl WholeIpPlan {
+    fn new(state: &ClusterState, whole: &WholeIp<'_>, service: &Service, vip: IpAddr) -> Self {
+        let link = state.host.links.values().find(|link| link.addresses.iter().any(|net| net.contains(&vip)));
+        let egress = whole.has_egress().then(|| Egress {
+            created: service.created,
+            link: link.map(|link| link.name.clone()),
+            sees_node_port_replies: state.objects.cilium.is_service_proxy() || !state.host.uses_kube_proxy,
+        });
+        let shares_affinity = service.affinity.is_some() && whole.open_ranges().is_some();
+        let nodes = if shares_affinity || egress.is_some() { pod_nodes(&whole.pods) } else { BTreeSet::new() };
+        let pod_nodes = nodes.into_iter().take(MAX_POD_NODES).map(NodeName::from).collect();
+        Self { ranges: whole.open_ranges().cloned().unwrap_or_default(), shares_affinity, pod_nodes, egress }
+    }
+}

@@ -1,0 +1,162 @@
+//! Programs the pods whose outgoing flows have a VIP as their source, and limits their share of the flow table.
+
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+
+use announcer_core::{
+    forwarding::{Backend, Forwarding, Frontend, whole_ip::EgressSource},
+    state::{Moment, Protocol},
+};
+use announcer_ebpf::abi::{Addr, DEFAULT_FLOWS, EgressPod, MAX_EGRESS_PODS, MAX_NODE_PORTS, NO_NODE, hash_end};
+
+use super::{CapacityError, Error, MapSync, Store, SyncPass, endpoints::egress_key};
+
+/// Outgoing flows may use one in this many entries of the flow table. A node's pod IPs divide them equally.
+const FLOW_TABLE_DIVISOR: i64 = 4;
+/// A pod keeps its flows when further pods reduce its share. Even then, outgoing flows use at most one in this many
+/// entries.
+const MIN_FLOW_TABLE_DIVISOR: i64 = 2;
+/// How long a pod stays in the maps after its egress has ended. Meanwhile, another thread removes its masquerade
+/// exemption. In the opposite order, packets would leave with the pod's IP.
+const REMOVAL_DELAY: Duration = Duration::from_secs(1);
+
+/// The contents of the `EGRESS_PODS` and `NODE_PORTS` maps.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EgressMaps {
+    pub pods: BTreeMap<Addr, EgressPod>,
+    pub node_ports: BTreeMap<u32, u32>,
+}
+
+/// The programmed pods, and their use of the flow table at its last scan.
+#[derive(Debug)]
+pub(super) struct EgressPods {
+    /// The contents of the maps, with all budgets set to 0.
+    written: EgressMaps,
+    /// When each programmed pod whose egress has ended, or has another VIP now, is removed.
+    removals: BTreeMap<Addr, Moment>,
+    /// Number of flow table entries, by endpoint index.
+    used: BTreeMap<u16, i64>,
+    /// Size of the flow table.
+    capacity: u32,
+}
+
+impl EgressPods {
+    pub(super) fn adopt(mut written: EgressMaps) -> Self {
+        written.pods.values_mut().for_each(|pod| pod.budget = 0);
+        Self { written, removals: BTreeMap::new(), used: BTreeMap::new(), capacity: DEFAULT_FLOWS }
+    }
+
+    /// Schedules the removal of the pods that do not match `sources`. Returns those that must stay programmed for now.
+    pub(super) fn plan_removals(
+        &mut self,
+        sources: &BTreeMap<IpAddr, EgressSource<'_>>,
+        pass: &mut SyncPass,
+    ) -> BTreeMap<Addr, EgressPod> {
+        let (scheduled, mut staying) = (std::mem::take(&mut self.removals), BTreeMap::new());
+        for (pod, entry) in &self.written.pods {
+            if sources.get(&pod.ip()).is_some_and(|source| source.vip == entry.vip.ip()) {
+                continue;
+            }
+            let at = scheduled.get(pod).copied().unwrap_or(Moment(pass.now.0 + REMOVAL_DELAY));
+            self.removals.insert(*pod, at);
+            if pass.now < at {
+                pass.recheck_at(Some(at));
+                staying.insert(*pod, *entry);
+            }
+        }
+        staying
+    }
+
+    /// Sets each pod's budget from the result of a scan.
+    pub(super) fn renew(
+        &mut self,
+        used: BTreeMap<u16, i64>,
+        capacity: u32,
+        store: &mut impl Store,
+    ) -> Result<(), Error> {
+        (self.used, self.capacity) = (used, capacity);
+        if self.written.pods.is_empty() { Ok(()) } else { self.write(self.written.clone(), store) }
+    }
+
+    fn write(&mut self, wanted: EgressMaps, store: &mut impl Store) -> Result<(), Error> {
+        let (capacity, pods) = (i64::from(self.capacity), wanted.pods.len().max(1) as i64);
+        let share = capacity / FLOW_TABLE_DIVISOR / pods;
+        let room = (capacity / MIN_FLOW_TABLE_DIVISOR - self.used.values().sum::<i64>()) / pods;
+        let mut maps = wanted.clone();
+        for pod in maps.pods.values_mut() {
+            pod.budget = room.min(share - self.used.get(&pod.endpoint).unwrap_or(&0));
+        }
+        store.set_egress(&maps)?;
+        self.written = wanted;
+        Ok(())
+    }
+}
+
+impl<S: Store> MapSync<S> {
+    /// Returns the IPs of the pods whose outgoing flows the datapath translates, except those that are being removed.
+    pub fn egress_pods(&self) -> impl Iterator<Item = IpAddr> {
+        self.egress.written.pods.keys().filter(|pod| !self.egress.removals.contains_key(pod)).map(|pod| pod.ip())
+    }
+
+    /// Programs the pods in `sources` and `staying`, and removes all others. Their endpoints and Services must have been
+    /// written.
+    pub(super) fn write_egress(
+        &mut self,
+        plan: &Forwarding,
+        local: &[(&Frontend, &Backend)],
+        sources: &BTreeMap<IpAddr, EgressSource<'_>>,
+        staying: BTreeMap<Addr, EgressPod>,
+        pass: &mut SyncPass,
+    ) -> Result<(), Error> {
+        let mut wanted = EgressMaps { pods: staying, ..EgressMaps::default() };
+        for (pod, source) in sources {
+            if wanted.pods.contains_key(&Addr::from(*pod)) {
+                continue;
+            }
+            if wanted.pods.len() < MAX_EGRESS_PODS as usize {
+                wanted.pods.extend(self.egress_entry(plan, *pod, source).map(|entry| (Addr::from(*pod), entry)));
+                continue;
+            }
+            pass.refused.insert(CapacityError::Full {
+                of: "pod IPs with egress",
+                most: MAX_EGRESS_PODS,
+                what: format!("egress for some pods of Service {}", source.service),
+                remedy: "run fewer such pods on this node",
+                service: Some(source.service.clone()),
+            });
+        }
+        wanted.node_ports.extend(node_ports(local, sources).take(MAX_NODE_PORTS as usize));
+        if wanted != self.egress.written {
+            self.egress.write(wanted, &mut self.store)?;
+            pass.writes += 1;
+        }
+        self.egress.removals.retain(|_, at| pass.now < *at);
+        Ok(())
+    }
+
+    /// Returns `None` if the pod's endpoint or its VIP did not fit in the maps.
+    fn egress_entry(&self, plan: &Forwarding, pod: IpAddr, source: &EgressSource<'_>) -> Option<EgressPod> {
+        let leader = plan.vips.get(&source.vip)?.leader.as_ref().and_then(|name| self.nodes.index(name));
+        let slot = source.settings.link.as_ref().and_then(|name| self.links.slots().remove(name));
+        Some(EgressPod {
+            vip: source.vip.into(),
+            budget: 0,
+            endpoint: self.endpoints.index(&egress_key(pod, source.vip))?,
+            vip_index: self.vips.get(&source.vip.into())?.0 as u16,
+            leader: leader.unwrap_or(NO_NODE),
+            link: slot.map_or(0, |slot| slot as u16 + 1),
+        })
+    }
+}
+
+/// Returns the entries of the `NODE_PORTS` map.
+fn node_ports(
+    local: &[(&Frontend, &Backend)],
+    sources: &BTreeMap<IpAddr, EgressSource<'_>>,
+) -> impl Iterator<Item = (u32, u32)> {
+    let udp = local.iter().filter(|(frontend, _)| frontend.protocol == Protocol::Udp);
+    udp.filter_map(|(_, backend)| {
+        let mut pods = backend.local.keys().filter_map(|pod| Some((sources.get(&pod.ip())?, pod.port())));
+        let (source, target) = pods.find(|(source, _)| source.settings.sees_node_port_replies)?;
+        Some((backend.node_port?.to_be().into(), hash_end(source.vip.into(), target.to_be())))
+    })
+}

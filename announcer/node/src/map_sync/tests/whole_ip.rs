@@ -1,0 +1,118 @@
+//! Tests of the map entries and flows of port ranges and egress.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use announcer_core::forwarding::whole_ip::{Egress, WholeIpPlan};
+use announcer_ebpf::{
+    abi::{ANY_PORT, EgressPod, POLICY_EGRESS, SERVICE_EGRESS, SERVICE_WILDCARD},
+    conntrack::Phase,
+};
+
+use super::*;
+
+/// Returns a plan with two local pods and one on n2, and a wildcard frontend for TCP.
+fn whole(ranges: &str, has_egress: bool) -> Forwarding {
+    let mut plan = plan(&[Pods(80, 1, 2), Pods(80, 2, 1)]);
+    let declared = &plan.services[&frontend(80)];
+    let whole_ip = WholeIpPlan {
+        ranges: ranges.parse().unwrap(),
+        pod_nodes: ["n1".into(), "n2".into()].into(),
+        egress: has_egress.then(Egress::default),
+        ..WholeIpPlan::default()
+    };
+    let local = declared.local.keys().map(|pod| (SocketAddr::new(pod.ip(), ANY_PORT), true)).collect();
+    let wildcard = Backend { local, whole_ip: Some(Arc::new(whole_ip)), ..Backend::clone(declared) };
+    plan.services.insert(frontend(ANY_PORT), Arc::new(wildcard));
+    plan
+}
+
+impl Agent {
+    fn egress_pods(&self) -> Vec<EgressPod> {
+        self.fake.0.borrow().egress.pods.values().copied().collect()
+    }
+
+    /// Adds an established connection between `endpoint` and a port of the VIP.
+    fn add_connection(&mut self, endpoint: u16, port: u16) {
+        let mut maps = self.fake.0.borrow_mut();
+        let (generation, state) = (maps.endpoints[&endpoint.into()].generation, Phase::Established.into());
+        let entry =
+            FlowEntry { vip: VIP.into(), port: port.to_be(), endpoint, generation, state, ..FlowEntry::default() };
+        maps.add_flow(FlowTableKey { client_port: port, protocol: 6, ..FlowTableKey::default() }, entry);
+    }
+
+    fn flows_after_scan(&mut self) -> usize {
+        self.map_sync.scan(0, 1_000).unwrap();
+        self.fake.0.borrow().flows.len()
+    }
+}
+
+#[test]
+fn wildcard_entry_has_ranges_and_nodes_with_pods() {
+    let mut agent = Agent::new();
+    agent.settle(&whole("21,5000-6000", true));
+    let entry = agent.entry(ANY_PORT);
+    assert_eq!(entry.flags, SERVICE_WILDCARD | SERVICE_EGRESS);
+    assert_eq!(entry.port_ranges[..3], [[21, 21], [5_000, 6_000], [0, 0]]);
+    assert_eq!(entry.pod_nodes.iter().take_while(|node| **node != 0).count(), 2);
+    assert_eq!(agent.local(&entry), ["10.244.1.1:0", "10.244.1.2:0"]);
+    assert_eq!(agent.entry(80).flags, 0, "the declared port keeps the fast path");
+}
+
+#[test]
+fn outgoing_flows_survive_restart_and_end_with_egress() {
+    let (mut agent, plan) = (Agent::new(), whole("all", true));
+    agent.settle(&plan);
+    let pods = agent.egress_pods();
+    agent.add_connection(pods[0].endpoint, 40_000);
+    agent.restart();
+    agent.settle(&plan);
+    assert_eq!((agent.egress_pods(), agent.flows_after_scan()), (pods, 1));
+    agent.settle(&whole("all", false));
+    assert_eq!((agent.egress_pods(), agent.flows_after_scan()), (Vec::new(), 0));
+    assert_eq!(agent.fake.0.borrow().runtime.policy & POLICY_EGRESS, 0);
+}
+
+#[test]
+fn pods_divide_quarter_of_flow_table() {
+    let mut agent = Agent::new();
+    agent.settle(&whole("", true));
+    let busy = agent.egress_pods()[0].endpoint;
+    (40_000..40_025).for_each(|port| agent.add_connection(busy, port));
+    agent.flows_after_scan();
+    assert_eq!(agent.egress_pods().iter().map(|pod| pod.budget).collect::<Vec<_>>(), [100, 125]);
+}
+
+#[test]
+fn flow_ends_when_its_port_leaves_range() {
+    let mut agent = Agent::new();
+    agent.settle(&whole("5000-6000", false));
+    let endpoint = agent.fake.0.borrow().slots[agent.entry(ANY_PORT).local_endpoints.base as usize];
+    [5_000, 6_000].into_iter().for_each(|port| agent.add_connection(endpoint, port));
+    assert_eq!(agent.flows_after_scan(), 2);
+    agent.settle(&whole("5000-5999", false));
+    assert_eq!(agent.flows_after_scan(), 1);
+}
+
+#[test]
+fn pods_with_earlier_shares_cannot_exceed_half_of_flow_table() {
+    let mut agent = Agent::new();
+    agent.settle(&whole("", true));
+    let busy = agent.egress_pods()[0].endpoint;
+    (40_000..40_480).for_each(|port| agent.add_connection(busy, port));
+    agent.flows_after_scan();
+    assert_eq!(agent.egress_pods()[1].budget, 10);
+}
+
+#[test]
+fn masquerade_exemption_ends_before_translation() {
+    let mut agent = Agent::new();
+    agent.settle(&whole("", true));
+    let pods = agent.egress_pods();
+    agent.add_connection(pods[0].endpoint, 40_000);
+    agent.apply(&plan(&[Gone]));
+    assert_eq!(agent.map_sync.egress_pods().count(), 0);
+    assert_eq!((agent.egress_pods(), agent.flows_after_scan()), (pods, 1));
+    assert_ne!(agent.fake.0.borrow().runtime.policy & POLICY_EGRESS, 0);
+    agent.settle(&plan(&[Gone]));
+    assert_eq!((agent.egress_pods(), agent.flows_after_scan()), (Vec::new(), 0));
+}

@@ -1,0 +1,228 @@
+//! Builds the rules that extend the masquerade exemption of [`super::rules`] to port ranges and egress. No I/O.
+//!
+//! ```text
+//! chain replies {
+//!     ct zone ZONE return
+//!     …
+//!     udp SOURCE @udp_ranges4 SOURCE . DESTINATION @flows4 snat ip to ip saddr
+//!     tcp flags ! syn SOURCE @tcp_ranges4 snat ip to ip saddr
+//!     (udp | tcp syn) saddr @egress4 oif @uplinks4 (daddr, rt nexthop) != @cluster4 ct label set LABEL snat ip to ip saddr
+//! }
+//! chain flows {
+//!     …
+//!     udp ct direction original ct status ! snat,dnat DESTINATION @udp_ranges4 update @flows4 { DESTINATION . SOURCE }
+//!     ct direction original ct label LABEL saddr != @egress4 update @ended4 { FLOW } drop
+//! }
+//! chain ended {
+//!     type filter hook prerouting priority raw;
+//!     FLOW @ended4 saddr != @egress4 update @ended4 { FLOW } ct original zone set ZONE
+//! }
+//! ```
+//!
+//! The exemption for egress must end when the datapath stops translating, or the pod's IP would reach the LAN. The
+//! elements of `egress4` therefore expire with the hold time. conntrack keeps its decision for an open flow, and no rule
+//! can delete the entry, so such a flow moves to another zone. There, it gets a new entry and is masqueraded. A running
+//! agent also deletes the entries, because they would apply again if the pod regained egress.
+//!
+//! The rules are added when a node first has such a pod, and then stay for the flows that have ended.
+
+use std::{net::IpAddr, ops::RangeInclusive, time::Duration};
+
+use announcer_core::state::Protocol;
+use announcer_ebpf::packet::transport::{ACK, SYN};
+use announcer_node::driver::WholeIpNat;
+use ipnet::{IpAdd, IpNet};
+use netlink_packet_netfilter::{
+    NetfilterMessage,
+    nftables::{
+        DataAttribute, InetHookNumber, ListAttribute, NfTablesMessage, RuleMessage, SetAttribute, SetDescription,
+        SetElementAttribute, SetElementFlags, SetElementList, SetElementMessage, SetFlags, SetMessage, Verdict,
+    },
+};
+use rtnetlink::packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_REQUEST};
+
+use super::{
+    expression::{DROP, bits, equals, load_ct, register, set_ct, verdict},
+    netlink::Request,
+    rules::{FLOWS, FROM_POD, REPLIES, TABLE, TO_POD, batch, chain, flow_set, inet, rule, set},
+    services::{create, with_id},
+    sets::{FAMILIES, Family, MAX_GROUP_ELEMENTS, fields, octets},
+    statement::{
+        End::{self, Destination, OriginalDestination, Source},
+        Field::{self, Address, L4Protocol, NextHop, OutputInterface, Port},
+        IP_CT_DIR_ORIGINAL, contains, has_tcp_flags, is_family, is_protocol, is_untranslated, keep_source, lacks,
+        original, record,
+    },
+};
+
+// The base names of the sets; see `WholeIpNat`.
+// nft 1.0.6 cannot restore a rule that looks up the protocol in an interval set, so each protocol has its own.
+const TCP_RANGES: &str = "tcp_ranges";
+const UDP_RANGES: &str = "udp_ranges";
+const EGRESS: &str = "egress";
+const UPLINKS: &str = "uplinks";
+const CLUSTER: &str = "cluster";
+/// Name of the chain and base name of the sets for exempt flows whose pod no longer has egress.
+const ENDED: &str = "ended";
+/// The conntrack label of exempt outgoing flows. Unlike a mark, setting a label leaves the other bits unchanged.
+pub(super) const LABEL: u128 = 1 << 101;
+/// The conntrack zone of ended flows.
+const ZONE: u16 = 0xA4A4;
+/// The standard `raw` priority, which precedes conntrack.
+const RAW: i32 = -300;
+/// How long before the datapath's deadline the exemption ends. This covers the duration of the transaction.
+const MARGIN: Duration = Duration::from_millis(250);
+// From <linux/netfilter/nf_tables.h>.
+const NFT_CT_DIRECTION: u32 = 1;
+const NFT_CT_LABELS: u32 = 13;
+const NFT_CT_ZONE: u32 = 17;
+const NFTA_DATA_VALUE: u16 = 1;
+const NFTA_LIST_ELEM: u16 = 1;
+const NFTA_SET_FIELD_LEN: u16 = 1;
+
+type Requests = Vec<Request<NetfilterMessage>>;
+type Element = Vec<SetElementAttribute>;
+
+/// Returns the key of the sets of ended flows.
+fn flow(to: End) -> [Field; 5] {
+    [Address(Source), Address(to), L4Protocol, Port(Source), Port(to)]
+}
+
+/// Builds the transaction that adds the rules, with empty sets, to the table.
+pub(super) fn install() -> Requests {
+    let sets = FAMILIES.iter().flat_map(|family| {
+        [
+            range_set(family, TCP_RANGES),
+            range_set(family, UDP_RANGES),
+            set(family, EGRESS, &[Address(Source)], vec![SetAttribute::Flags(SetFlags::Timeout)]),
+            set(family, UPLINKS, &[OutputInterface], Vec::new()),
+            set(family, CLUSTER, &[Address(Destination)], vec![SetAttribute::Flags(SetFlags::Interval)]),
+            flow_set(family, ENDED, &flow(Destination)),
+        ]
+    });
+    let ended = chain(ENDED, "filter", InetHookNumber::PreRouting, RAW.cast_unsigned());
+    let sets = sets.zip(1..).map(|(set, id)| NfTablesMessage::NewSet(with_id(set, id)));
+    batch(sets.chain([NfTablesMessage::NewChain(ended)]).map(create).chain(rules()).collect())
+}
+
+/// Builds the definition of a set whose elements are a pod's IP and a range of ports.
+fn range_set(family: &Family, name: &str) -> SetMessage {
+    // Each list element has one attribute: its length (8 bytes), its type, and the field's length in bytes.
+    let field = |bytes: u32| {
+        let attribute = [&8_u16.to_ne_bytes()[..], &NFTA_SET_FIELD_LEN.to_ne_bytes(), &bytes.to_be_bytes()].concat();
+        DefaultNla::new(NFTA_LIST_ELEM, attribute)
+    };
+    let options = vec![
+        SetAttribute::Flags(SetFlags::Interval | SetFlags::Concat),
+        SetAttribute::Description(vec![SetDescription::Concat([family.length, 2].map(field).into())]),
+    ];
+    set(family, name, &[Address(Source), Port(Source)], options)
+}
+
+fn range_element(pod: IpAddr, range: &RangeInclusive<u16>) -> Element {
+    let [first, last] = [range.start(), range.end()].map(|port| fields(&[&octets(pod), &port.to_be_bytes()]));
+    let last = vec![DefaultNla::new(NFTA_DATA_VALUE, last)];
+    vec![SetElementAttribute::Key(DataAttribute::Value(first)), SetElementAttribute::KeyEnd(last)]
+}
+
+/// Builds one request for each rule.
+pub(super) fn rules() -> Requests {
+    let in_zone = vec![load_ct(NFT_CT_ZONE, register(0)), equals(register(0), &ZONE.to_ne_bytes())];
+    let first = rule(REPLIES, [in_zone, vec![verdict(Verdict::Return, None)]]);
+    let appended = FAMILIES.iter().flat_map(rules_of).map(NfTablesMessage::NewRule).map(create);
+    appended.chain([(NLM_F_REQUEST | NLM_F_CREATE, inet(NfTablesMessage::NewRule(first)))]).collect()
+}
+
+fn rules_of(family: &Family) -> [RuleMessage; 9] {
+    let (tcp, udp) = (|| is_protocol(family, Protocol::Tcp), || is_protocol(family, Protocol::Udp));
+    let (first, label) = (register(0), LABEL.to_ne_bytes());
+    let is_in = |ranges, end| contains(family, ranges, &[Address(end), Port(end)]);
+    let is_original = || vec![load_ct(NFT_CT_DIRECTION, first), equals(first, &[IP_CT_DIR_ORIGINAL])];
+    // These conditions are those of `announcer_open_flow` in the datapath.
+    let exempt = [
+        contains(family, EGRESS, &[Address(Source)]),
+        contains(family, UPLINKS, &[OutputInterface]),
+        lacks(family, CLUSTER, &[Address(Destination)]),
+        lacks(family, CLUSTER, &[NextHop]),
+        set_ct(NFT_CT_LABELS, &label).into(),
+        keep_source(family),
+    ];
+    let lacks_egress = || lacks(family, EGRESS, &[Address(Source)]);
+    let has_label = vec![load_ct(NFT_CT_LABELS, first), bits(first, &label), equals(first, &label)];
+    let has_ended = [has_label, is_original(), lacks_egress()];
+    let note_ended = || record(family, ENDED, &flow(OriginalDestination));
+    let [zone, set_zone] = set_ct(NFT_CT_ZONE, &ZONE.to_ne_bytes());
+    let change_zone = [record(family, ENDED, &flow(Destination)), vec![zone, original(set_zone)]];
+    [
+        rule(REPLIES, [udp(), is_in(UDP_RANGES, Source), contains(family, FLOWS, &FROM_POD), keep_source(family)]),
+        rule(REPLIES, [tcp(), has_tcp_flags(SYN, 0), is_in(TCP_RANGES, Source), keep_source(family)]),
+        rule(REPLIES, [udp(), exempt.concat()]),
+        rule(REPLIES, [tcp(), has_tcp_flags(SYN | ACK, SYN), exempt.concat()]),
+        rule(
+            FLOWS,
+            [udp(), is_original(), is_untranslated(), is_in(UDP_RANGES, Destination), record(family, FLOWS, &TO_POD)],
+        ),
+        // `nft` can restore a rule that reads a port from conntrack only if the rule names its protocol.
+        rule(FLOWS, [udp(), has_ended.concat(), note_ended()]),
+        rule(FLOWS, [tcp(), has_ended.concat(), note_ended()]),
+        // This is a separate rule, because the previous ones stop if the set is full.
+        rule(FLOWS, [is_family(family), has_ended.concat(), vec![verdict(DROP, None)]]),
+        rule(
+            ENDED,
+            [is_family(family), contains(family, ENDED, &flow(Destination)), lacks_egress(), change_zone.concat()],
+        ),
+    ]
+}
+
+/// Builds the transaction that fills the sets for `plan`. `before` is their current contents, if known. `now` is
+/// CLOCK_MONOTONIC.
+pub(super) fn update(before: Option<&WholeIpNat>, plan: &WholeIpNat, now: Duration) -> Requests {
+    let key = |bytes| vec![SetElementAttribute::Key(DataAttribute::Value(bytes))];
+    let timeout = plan.deadline.saturating_sub(now + MARGIN);
+    let expiring = |pod| [key(octets(pod)), vec![SetElementAttribute::Timeout(timeout.as_millis() as u64)]].concat();
+    let mut requests = Vec::new();
+    for family in &FAMILIES {
+        let is_own = |ip: &IpAddr| Family::of(*ip).number == family.number;
+        if before.is_none_or(|before| before.ranged != plan.ranged) {
+            for (set, protocol) in [(TCP_RANGES, Protocol::Tcp), (UDP_RANGES, Protocol::Udp)] {
+                let pods = plan.ranged.iter().filter(|(pod, _)| is_own(pod));
+                let elements =
+                    pods.flat_map(|(pod, ranges)| ranges.of(protocol).map(|range| range_element(*pod, range)));
+                requests.extend(replace(family, set, elements));
+            }
+        }
+        // The kernel rounds a timeout down to jiffies, and 0 means that the element never expires.
+        let pods = plan.egress.iter().copied().filter(|pod| is_own(pod) && timeout >= MARGIN);
+        requests.extend(replace(family, EGRESS, pods.map(expiring)));
+        requests.extend(replace(family, UPLINKS, plan.interfaces.iter().map(|index| key(index.to_ne_bytes().into()))));
+        if before.is_none_or(|before| before.cluster != plan.cluster) {
+            let end = |ip| [key(octets(ip)), vec![SetElementAttribute::Flags(SetElementFlags::IntervalEnd)]].concat();
+            let nets = IpNet::aggregate(&plan.cluster).into_iter().filter(|net| is_own(&net.addr()));
+            let intervals = nets.flat_map(|net| [Some(key(octets(net.network()))), address_after(net).map(end)]);
+            requests.extend(replace(family, CLUSTER, intervals.flatten()));
+        }
+    }
+    batch(requests)
+}
+
+/// Returns the first address after `net`, or `None` at the end of the address space.
+fn address_after(net: IpNet) -> Option<IpAddr> {
+    let next: IpAddr = match net {
+        IpNet::V4(net) => net.broadcast().saturating_add(1).into(),
+        IpNet::V6(net) => net.broadcast().saturating_add(1).into(),
+    };
+    (!net.contains(&next)).then_some(next)
+}
+
+/// Builds the requests that flush a set and add `elements`.
+fn replace(family: &Family, set: &str, elements: impl Iterator<Item = Element>) -> Requests {
+    let message = |list: Option<SetElementList>| {
+        let names = [SetElementList::Table(TABLE.to_owned()), SetElementList::Set(family.set(set))];
+        SetElementMessage { attributes: names.into_iter().chain(list).collect() }
+    };
+    let mut requests = vec![(NLM_F_REQUEST, inet(NfTablesMessage::DeleteSetElement(message(None))))];
+    for chunk in elements.map(ListAttribute::Element).collect::<Vec<_>>().chunks(MAX_GROUP_ELEMENTS) {
+        requests.push(create(NfTablesMessage::NewSetElement(message(Some(SetElementList::Elements(chunk.to_vec()))))));
+    }
+    requests
+}
