@@ -26,6 +26,7 @@ const ROUTING_DAEMON: &str = "docs/guides/routing-daemon.md";
 const TALOS: &str = "docs/guides/talos.md";
 const UNINSTALL: &str = "docs/guides/uninstall.md";
 const VERIFY: &str = "docs/guides/verify.md";
+const WHOLE_IP: &str = "docs/guides/whole-ip.md";
 const HOME_ASSISTANT: &str = "docs/recipes/home-assistant.md";
 const PI_HOLE: &str = "docs/recipes/pi-hole.md";
 const SHARED_IP: &str = "docs/recipes/shared-ip.md";
@@ -102,6 +103,9 @@ taken! {
     MULTUS_NETWORK: HOME_ASSISTANT "NetworkAttachmentDefinition",
     HOME_ASSISTANT_OBJECTS: HOME_ASSISTANT "kind: Service",
     SHARED_IP_OBJECTS: SHARED_IP "kind: Service",
+    TFTP_SERVICE: WHOLE_IP "name: tftp",
+    FTP_SERVICE: WHOLE_IP "name: ftp",
+    TURN_SERVICE: WHOLE_IP "name: turn",
 }
 
 /// The documentation code blocks that no test runs, each with the reason.
