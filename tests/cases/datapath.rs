@@ -171,6 +171,7 @@ fn plan(lab: &Lab, me: &Node, leader: u8, pods: &[&Pod]) -> Forwarding {
             ranges: None,
             node_port: None,
             passthrough: None,
+            whole_ip: None,
         };
         plan.services.insert(Frontend { vip: VIP, protocol, port: 80 }, Arc::new(backend));
     }
@@ -355,6 +356,7 @@ fn many(services: u32, changed: u32) -> Forwarding {
             ranges: None,
             node_port: None,
             passthrough: None,
+            whole_ip: None,
         };
         plan.services.insert(Frontend { vip, protocol: Protocol::Tcp, port: 80 }, Arc::new(backend));
     }

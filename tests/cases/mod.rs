@@ -70,6 +70,7 @@ mod top;
 mod traffic;
 mod udp_flows;
 mod upgrade;
+mod whole_ip;
 
 pub use plain_lab::hold_lab;
 
@@ -83,6 +84,7 @@ pub fn all() -> Vec<Case> {
         plain_lab::cases(),
         connections::cases(),
         upgrade::cases(),
+        whole_ip::cases(),
         node_failure::cases(),
         announceable::cases(),
         api_faults::cases(),

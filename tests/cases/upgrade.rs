@@ -6,17 +6,19 @@ use std::{
     time::{Duration, Instant},
 };
 
+use announcer_core::names::{EGRESS_ANNOTATION, PORTS_ANNOTATION};
 use announcer_ebpf::abi::{Addr, FlowTableKey};
 use anyhow::{Context, ensure};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::shared_cluster::{Restarts, Served};
 use crate::{
     cluster::{Agent, Build, Cluster, NATIVE_XDP, agent::binary_of},
+    kube::{Kind, objects},
     lab::{
-        Shape, cgroups,
-        traffic::{Held, Probe, Prober, UdpStream},
+        POD_PORT, Shape, cgroups,
+        traffic::{Held, Probe, Prober, UdpStream, fetch},
     },
     runner::{Case, Scope, Suite},
     wait::{wait_for, wait_until},
@@ -162,6 +164,19 @@ fn replace(served: &mut Served, node: &str, build: Build, extra: &[&str]) -> any
 
 fn there_and_back(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
+    // The other build may be a release without port ranges and egress, which must discard their entries.
+    let mut whole_ip = objects::service("whole-ip");
+    whole_ip["metadata"]["annotations"] = json!({PORTS_ANNOTATION: "all", EGRESS_ANNOTATION: "true"});
+    served.cluster.api().merge(Kind::Pool, (None, "lan"), json!({"spec": {"allowEgress": true}}), false)?;
+    served.cluster.api().apply(&whole_ip)?;
+    served.cluster.set_pods("whole-ip", &[0, 1, 2])?;
+    let in_range = (served.cluster.address("whole-ip", WAIT_TIMEOUT)?, POD_PORT).into();
+    let wait_range = |served: &Served| {
+        wait_until("the range works", WAIT_TIMEOUT, || {
+            fetch(served.cluster.lab.client(), in_range, REQUEST_TIMEOUT).map(Some)
+        })
+    };
+    wait_range(served)?;
     let mut restarts = Restarts::begin(served)?;
     let load = Load::start(served, 1_000)?;
     let mut notes = Vec::new();
@@ -175,6 +190,8 @@ fn there_and_back(scope: &mut Scope) -> anyhow::Result<()> {
     }
     notes.push(restarts.ensure_leader_kept(served)?);
     load.ensure_nothing_lost()?;
+    wait_range(served)?;
+    served.cluster.remove("whole-ip")?;
     notes.into_iter().for_each(|note| scope.note(note));
     Ok(())
 }

@@ -1,10 +1,9 @@
-use std::{net::Ipv4Addr, process::Command, time::Duration};
+use std::net::Ipv4Addr;
 
 use anyhow::Context;
 use nix::sys::signal::Signal;
 
-use super::{Lab, Namespace, Node, Process, RunId, pod_address, pod_v6};
-use crate::wait::wait_until;
+use super::{Lab, Namespace, Node, Process, RunId, pod_address, pod_v6, traffic::server};
 
 /// MAC address of the node's end of a pod's veth pair, as in Calico.
 const NODE_SIDE_MAC: &str = "ee:ee:ee:ee:ee:ee";
@@ -78,13 +77,7 @@ impl Pod {
             format!("route add default via {NEXT_HOP_V6} dev eth0"),
             format!("neigh add {NEXT_HOP_V6} lladdr {node_side_mac} dev eth0 nud permanent"),
         ])?;
-        let mut command: Command = namespace.command("/proc/self/exe");
-        command.args(["pod", "--name", &name, "--port", &POD_PORT.to_string()]);
-        let mut server = Process::start(run, &name, command)?;
-        wait_until(&format!("pod {name} serves"), Duration::from_secs(10), || {
-            anyhow::ensure!(server.ended()?.is_none(), "its server exited: {}", server.log());
-            Ok(server.log().contains("serving").then_some(()))
-        })?;
+        let server = server::start(run, &namespace, &name, POD_PORT)?;
         Ok(Self {
             name,
             namespace,

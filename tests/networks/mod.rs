@@ -10,10 +10,12 @@ mod oracle;
 mod pairwise;
 mod traffic;
 mod twins;
+mod whole_ip;
 
 pub use combination::Combination;
 pub(crate) use dimensions::{
     big_tcp::set_up as set_up_big_tcp,
+    cilium::set_up as set_up_cilium,
     dedicated_vlan::set_up as set_up_dedicated_vlan,
     hypervisor_firewall::{Hypervisor, Rules},
 };

@@ -5,6 +5,7 @@
 //! 2. Traffic that has started to work keeps working, and meanwhile the cluster stays in its steady state.
 //! 3. While everything works, no node reports an error or failing handshakes.
 //! 4. In `dsr` mode, pods see the client's source IP.
+//! 5. Traffic that works in `dsr` mode also works through a port range and as egress; see [`super::whole_ip`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,6 +27,7 @@ use super::{
     dimensions::node::TFTP_HELPER,
     traffic::{IdleConnections, TCP_TIMEOUT, Traffic},
     twins::{Pair, Twins},
+    whole_ip,
 };
 use crate::{
     lab::{Namespace, traffic::fetch},
@@ -85,6 +87,7 @@ pub(super) fn check(scope: &mut Scope, combination: Combination, expectation: Ex
         failed_twins: BTreeSet::new(),
     };
     let result = test.run(Traffic::USUAL.into_iter().chain(combination.has(TFTP_HELPER).then_some(Traffic::Tftp)));
+    let result = result.and_then(|()| whole_ip::check(twins, combination, &test.working_in_dsr_mode()));
     if result.is_err() {
         for node in twins.cluster.agents.keys() {
             eprintln!("findings on {node}: {:?}", twins.findings(node));
@@ -190,6 +193,12 @@ impl TwinTest<'_> {
         self.remedies.insert(service, reason);
         *deadline = Instant::now() + START_TIMEOUT;
         self.twins.select_passthrough(service)
+    }
+
+    /// Returns each kind of traffic with each Service for which it has worked without a remedy.
+    fn working_in_dsr_mode(&self) -> Vec<(Traffic, Pair)> {
+        let all = self.working.iter().flat_map(|(traffic, pairs)| pairs.iter().map(|pair| (*traffic, *pair)));
+        all.filter(|(_, pair)| !self.remedies.contains_key(pair.name)).collect()
     }
 
     /// Checks the steady state, while the working traffic continues and other connections stay idle.

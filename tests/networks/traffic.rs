@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context, ensure};
 
 use crate::lab::{
-    Namespace,
+    Namespace, POD_PORT,
     traffic::server::{COUNT_QUERY, COUNTED, TFTP_READ},
 };
 
@@ -27,6 +27,26 @@ const UDP_ATTEMPTS: usize = 4;
 const DATAGRAMS: usize = 10;
 /// Interval between one-way datagrams. A burst from all flows could overflow a queue.
 const ONE_WAY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The address and the ports of a test server.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Server {
+    ip: IpAddr,
+    tcp_port: u16,
+    udp_port: u16,
+}
+
+impl Server {
+    /// Returns the ports that a Service declares.
+    pub(super) fn declared(ip: IpAddr) -> Self {
+        Self { ip, tcp_port: 80, udp_port: 53 }
+    }
+
+    /// Returns the ports on which the server itself listens.
+    pub(super) fn untranslated(ip: IpAddr) -> Self {
+        Self { ip, tcp_port: POD_PORT, udp_port: POD_PORT }
+    }
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Traffic {
@@ -56,12 +76,17 @@ impl Traffic {
         Self::OneWayUdp,
     ];
 
-    /// Runs concurrent flows to each address.
+    /// Runs concurrent flows to the declared ports of each address.
     pub(super) fn try_all(self, client: &Namespace, addresses: &[IpAddr]) -> Vec<Trial> {
-        client.run(|| concurrently(addresses, |to| Trial::of(concurrently(0..FLOWS, |_| self.flow(*to)))))
+        concurrently(addresses, |to| self.try_one(client, Server::declared(*to)))
     }
 
-    fn flow(self, to: IpAddr) -> anyhow::Result<()> {
+    /// Runs concurrent flows to one server.
+    pub(super) fn try_one(self, client: &Namespace, to: Server) -> Trial {
+        client.run(|| Trial::of(concurrently(0..FLOWS, |_| self.flow(to))))
+    }
+
+    fn flow(self, to: Server) -> anyhow::Result<()> {
         match self {
             Self::ShortTcp => echo(&connect(to)?, 100),
             Self::BulkTcp => {
@@ -69,12 +94,15 @@ impl Traffic {
                 (0..4).try_for_each(|_| echo(&stream, 32 << 10))
             }
             Self::Udp(bytes) => {
-                let payload = payload(bytes - if to.is_ipv4() { 28 } else { 48 });
-                ensure!(UdpFlow::new(to, Some(53))?.request(&payload)?.ends_with(&payload), "the reply is corrupt");
+                let payload = payload(bytes - if to.ip.is_ipv4() { 28 } else { 48 });
+                ensure!(
+                    UdpFlow::new(to, Some(to.udp_port))?.request(&payload)?.ends_with(&payload),
+                    "the reply is corrupt"
+                );
                 Ok(())
             }
             Self::UdpSession => {
-                let flow = UdpFlow::new(to, Some(53))?;
+                let flow = UdpFlow::new(to, Some(to.udp_port))?;
                 // A reply names the pod and the source that it saw.
                 let first = flow.request(b"who")?;
                 for _ in 1..DATAGRAMS {
@@ -83,7 +111,7 @@ impl Traffic {
                 Ok(())
             }
             Self::OneWayUdp => {
-                let flow = UdpFlow::new(to, Some(53))?;
+                let flow = UdpFlow::new(to, Some(to.udp_port))?;
                 for _ in 0..DATAGRAMS {
                     flow.send(COUNTED)?;
                     thread::sleep(ONE_WAY_INTERVAL);
@@ -126,7 +154,7 @@ pub(super) struct IdleConnections(Vec<anyhow::Result<TcpStream>>);
 
 impl IdleConnections {
     pub(super) fn open(client: &Namespace, to: IpAddr) -> Self {
-        Self(client.run(|| concurrently(0..FLOWS, |_| connect(to))))
+        Self(client.run(|| concurrently(0..FLOWS, |_| connect(Server::declared(to)))))
     }
 
     pub(super) fn resume(self) -> Trial {
@@ -150,8 +178,8 @@ fn payload(bytes: usize) -> Vec<u8> {
 }
 
 /// Connects to a pod's echo service.
-fn connect(to: IpAddr) -> anyhow::Result<TcpStream> {
-    let mut stream = TcpStream::connect_timeout(&(to, 80).into(), TCP_TIMEOUT).context("connecting")?;
+fn connect(to: Server) -> anyhow::Result<TcpStream> {
+    let mut stream = TcpStream::connect_timeout(&(to.ip, to.tcp_port).into(), TCP_TIMEOUT).context("connecting")?;
     stream.set_read_timeout(Some(TCP_TIMEOUT))?;
     stream.set_write_timeout(Some(TCP_TIMEOUT))?;
     stream.write_all(b"ECHO\n")?;
@@ -169,27 +197,28 @@ fn echo(mut stream: &TcpStream, bytes: usize) -> anyhow::Result<()> {
 
 struct UdpFlow {
     socket: UdpSocket,
-    to: IpAddr,
+    to: Server,
     /// The source port that replies must have, or `None` for any.
     reply_port: Option<u16>,
 }
 
 impl UdpFlow {
-    fn new(to: IpAddr, reply_port: Option<u16>) -> anyhow::Result<Self> {
+    fn new(to: Server, reply_port: Option<u16>) -> anyhow::Result<Self> {
         let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0))?;
         socket.set_read_timeout(Some(UDP_TIMEOUT))?;
         Ok(Self { socket, to, reply_port })
     }
 
     fn send(&self, payload: &[u8]) -> anyhow::Result<()> {
-        self.socket.send_to(payload, (self.to, 53)).map(drop).context("sending")
+        self.socket.send_to(payload, (self.to.ip, self.to.udp_port)).map(drop).context("sending")
     }
 
     fn request(&self, payload: &[u8]) -> anyhow::Result<Vec<u8>> {
         let mut reply = vec![0; 16 << 10];
         let mut attempt = || self.send(payload).and_then(|()| self.socket.recv_from(&mut reply).context("no reply"));
         let (length, from) = (1..UDP_ATTEMPTS).find_map(|_| attempt().ok()).map_or_else(attempt, Ok)?;
-        let is_from_vip = from.ip().to_canonical() == self.to && self.reply_port.is_none_or(|port| port == from.port());
+        let is_from_vip =
+            from.ip().to_canonical() == self.to.ip && self.reply_port.is_none_or(|port| port == from.port());
         ensure!(is_from_vip, "the reply came from {from}");
         reply.truncate(length);
         Ok(reply)

@@ -36,6 +36,8 @@ pub(super) struct Pair {
     pub(super) name: &'static str,
     pub(super) service: IpAddr,
     pub(super) twin: IpAddr,
+    /// The index in [`Cluster::pods`] of the pod on n3.
+    pub(super) last_pod: usize,
 }
 
 pub(super) struct Twins {
@@ -74,7 +76,8 @@ impl Twins {
         let mut pairs = Vec::new();
         for ((name, _), pods) in SERVICES.into_iter().zip(pods) {
             let twin = serve(&cluster, combination, &format!("{name}-twin"), "passthrough", &pods)?;
-            pairs.push(Pair { name, service: serve(&cluster, combination, name, "dsr", &pods)?, twin });
+            let service = serve(&cluster, combination, name, "dsr", &pods)?;
+            pairs.push(Pair { name, service, twin, last_pod: pods[pods.len() - 1] });
         }
         if combination.has(nics::BRIDGED) {
             follow_bridge_remedy(&cluster)?;

@@ -15,6 +15,7 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
 
+pub(super) use self::reply_rule::masquerade_like_cilium;
 use super::shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT};
 use crate::{
     cluster::{Build, Cluster, POOL_V6},
@@ -457,7 +458,7 @@ fn wait_chain(node: &Node) -> anyhow::Result<()> {
 
 /// Waits until the node's conntrack entry for a flow has expired. The flow goes from the client's source port `port` to
 /// Service `late`.
-fn wait_forgotten(node: &Node, port: u16) -> anyhow::Result<()> {
+pub(super) fn wait_forgotten(node: &Node, port: u16) -> anyhow::Result<()> {
     wait_for("the conntrack entry expires", WAIT_TIMEOUT, || {
         let flows = node.namespace.run(|| std::fs::read_to_string("/proc/thread-self/net/nf_conntrack"))?;
         // The agents' own connections may have the same port.

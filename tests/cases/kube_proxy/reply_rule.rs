@@ -13,7 +13,7 @@ use crate::{
         Kind, Rules, masquerade,
         objects::{self, NAMESPACE, State},
     },
-    lab::{Namespace, RoadWarrior, lan_v6, pod_address, pod_v6},
+    lab::{Namespace, Node, RoadWarrior, lan_v6, pod_address, pod_v6},
     runner::Scope,
     wait::wait_for,
 };
@@ -43,16 +43,14 @@ pub(super) fn foreign_marks(scope: &mut Scope) -> anyhow::Result<()> {
     node.text("nft delete table inet netbird").map(drop)
 }
 
-/// Tests late replies and the pod's own flows with a stand-in for the iptables masquerading of Cilium 1.19.7.
+/// Installs a stand-in for the iptables masquerading of Cilium 1.19.7, for the pod behind the interface `link`.
 ///
 /// Cilium's program on the pod interface overwrites the whole packet mark with the pod's security identity and 0x0f00
 /// (`set_identity_mark` in bpf/lib/identity.h). Its NAT chain masquerades what leaves the node's pod CIDR, unless the
 /// destination is in the native routing CIDR or, in tunnel mode, in the same pod CIDR (`installMasqueradeRules` in
 /// pkg/datapath/iptables/iptables.go). The chain's other rules do not match packets that leave through an uplink.
-pub(super) fn cilium_masquerading(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
-    let (node, link) = (fixture.late_node().namespace.clone(), fixture.cluster.pods[1].link().to_owned());
-    let base = pod_address(fixture.late_node().number, 0);
-    node.text("nft delete table ip flannel ; delete table ip6 flannel")?;
+pub(in crate::cases) fn masquerade_like_cilium(node: &Node, link: &str) -> anyhow::Result<()> {
+    let base = pod_address(node.number, 0);
     for (program, pods) in [("iptables", format!("{base}/24")), ("ip6tables", format!("{}/64", pod_v6(base)))] {
         for rule in [
             format!("-t mangle -A PREROUTING -i {link} -j MARK --set-mark 0x2a510f00"),
@@ -60,9 +58,17 @@ pub(super) fn cilium_masquerading(fixture: &mut KubeProxyCluster) -> anyhow::Res
             "-t nat -I POSTROUTING -j CILIUM_POST_nat".to_owned(),
             format!("-t nat -A CILIUM_POST_nat -s {pods} ! -d {pods} ! -o cilium_+ -j MASQUERADE"),
         ] {
-            node.text(&format!("{program} {rule}"))?;
+            node.namespace.text(&format!("{program} {rule}"))?;
         }
     }
+    Ok(())
+}
+
+/// Tests late replies and the pod's own flows with Cilium's iptables masquerading.
+pub(super) fn cilium_masquerading(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
+    let node = fixture.late_node().namespace.clone();
+    node.text("nft delete table ip flannel ; delete table ip6 flannel")?;
+    masquerade_like_cilium(fixture.late_node(), fixture.cluster.pods[1].link())?;
     let result = late_replies(fixture).and_then(|()| masqueraded(fixture));
     for table in ["ip mangle", "ip nat", "ip6 mangle", "ip6 nat"] {
         node.text(&format!("nft delete table {table}"))?;

@@ -22,6 +22,10 @@ use std::{
 use anyhow::Context;
 
 use super::{bulk, udp::enlarge_receive_buffer};
+use crate::{
+    lab::{Namespace, Process, RunId},
+    wait::wait_until,
+};
 
 /// A datagram that the server counts, but does not answer.
 pub const COUNTED: &[u8] = b"COUNT";
@@ -29,6 +33,18 @@ pub const COUNTED: &[u8] = b"COUNT";
 pub const COUNT_QUERY: &[u8] = b"COUNT?";
 /// A TFTP read request (RFC 1350). The server sends an empty file from a new port.
 pub const TFTP_READ: &[u8] = b"\0\x01file\0octet\0";
+
+/// Starts the server as a process in `machine`, and waits until it is listening.
+pub fn start(run: RunId, machine: &Namespace, name: &str, port: u16) -> anyhow::Result<Process> {
+    let mut command = machine.command("/proc/self/exe");
+    command.args(["pod", "--name", name, "--port", &port.to_string()]);
+    let mut server = Process::start(run, name, command)?;
+    wait_until(&format!("{name} serves"), Duration::from_secs(10), || {
+        anyhow::ensure!(server.ended()?.is_none(), "its server exited: {}", server.log());
+        Ok(server.log().contains("serving").then_some(()))
+    })?;
+    Ok(server)
+}
 
 /// Serves TCP and UDP on `port` until the process is killed.
 pub fn serve(name: &str, port: u16) -> anyhow::Result<()> {

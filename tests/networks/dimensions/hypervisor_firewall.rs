@@ -9,7 +9,7 @@ use crate::{
     cases::bgp,
     cluster::{Cluster, POOL_V6, pool_address},
     kube::POD_CIDRS,
-    lab::{Lab, Namespace, Node, lan_v6},
+    lab::{Lab, Namespace, Node, POD_PORT, lan_v6},
 };
 
 /// The configuration of a hypervisor firewall. In every configuration, the firewall allows clients to reach the Service
@@ -74,6 +74,10 @@ impl Rules {
             "-A FORWARD -m physdev --physdev-is-bridged --physdev-in vm -j ACCEPT\n",
             "-A FORWARD -p tcp --dport 80 -j ACCEPT\n",
             "-A FORWARD -p udp --dport 53 -j ACCEPT\n",
+            // The port range of the twin test.
+            &format!(
+                "-A FORWARD -p tcp --dport {POD_PORT} -j ACCEPT\n-A FORWARD -p udp --dport {POD_PORT} -j ACCEPT\n"
+            ),
             &format!("-A FORWARD -d {pods} -j ACCEPT\n-A FORWARD -p udp --dport {VXLAN_PORT} -j ACCEPT\n"),
             if v6 { "-A FORWARD -p ipv6-icmp -j ACCEPT\n" } else { "-A FORWARD -p icmp -j ACCEPT\n" },
             "-A FORWARD -j DROP\nCOMMIT\n",

@@ -35,7 +35,7 @@ pub(crate) enum Need {
     Kube,
     /// The tools for creating network namespaces and sending traffic through them.
     Lab,
-    /// The DHCP, router advertisement, BGP and proxy daemons that run on the test lab's LAN.
+    /// The DHCP, router advertisement, BGP, proxy, FTP and TURN daemons that run in the test lab.
     Routers,
     /// kube-proxy, and the tools for installing NAT rules on the test lab's nodes.
     Proxy,
@@ -122,6 +122,7 @@ pub(crate) fn run(workspace: &Workspace, needs: &[Need]) -> Result<()> {
         changed |= unpacked::ROUTERS.ensure(workspace, &mut apt)?;
         changed |= unpacked::BGP.ensure(workspace, &mut apt)?;
         changed |= unpacked::PROXIES.ensure(workspace, &mut apt)?;
+        changed |= unpacked::RANGE_SERVERS.ensure(workspace, &mut apt)?;
         changed |= unpacked::CLOCK.ensure(workspace, &mut apt)?;
     }
     if needs.contains(&Need::Proxy) {

@@ -96,6 +96,14 @@ pub(crate) const PROXIES: Unpacked = Unpacked {
     about: "tinyproxy and microsocks",
 };
 
+/// An FTP server, and a TURN server with its test client and peer. Both servers need port ranges.
+pub(crate) const RANGE_SERVERS: Unpacked = Unpacked {
+    name: "range-servers",
+    packages: &["vsftpd", "coturn"],
+    programs: &["vsftpd", "turnserver", "turnutils_uclient", "turnutils_peer"],
+    about: "vsftpd and coturn (turnserver, turnutils_uclient, turnutils_peer)",
+};
+
 /// faketime, which simulates wall clock jumps for one process.
 pub(crate) const CLOCK: Unpacked =
     Unpacked { name: "faketime", packages: &["faketime"], programs: &["faketime"], about: "faketime and its library" };

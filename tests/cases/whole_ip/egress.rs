@@ -1,0 +1,268 @@
+//! Outgoing connections through failovers, route changes, restarts and changes of the Service.
+
+use std::{
+    io::ErrorKind,
+    net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket},
+    time::Duration,
+};
+
+use announcer_core::names::EGRESS_ANNOTATION;
+use anyhow::{Context, ensure};
+use serde_json::json;
+
+use super::{Masqueraded, Outside, WAIT_TIMEOUT, allow_egress, annotate, serve, set_endpoints};
+use crate::{
+    cases::{
+        bgp::{self, Routed, router::Router},
+        kube_proxy::masquerade_like_cilium,
+        shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT},
+    },
+    cluster::{Build, Carrier, Cluster},
+    kube::{Kind, Rules, masquerade, objects::State},
+    lab::{
+        Far, Node, POD_PORT, Pod, Shape, lan_v6,
+        traffic::{Held, UdpStream, download, udp_request, upload},
+    },
+    networks::set_up_cilium,
+    runner::Scope,
+    wait::wait_for,
+};
+
+const MESSAGE_INTERVAL: Duration = Duration::from_millis(200);
+
+fn ips_of(node: &Node) -> [IpAddr; 2] {
+    [node.address.into(), lan_v6(node.address).into()]
+}
+
+/// Creates the Service `mail` with egress, and waits until all pods use its IPs.
+fn serve_with_egress(cluster: &Cluster, outside: &Outside) -> anyhow::Result<[IpAddr; 2]> {
+    let vips = serve(cluster, "mail", json!({EGRESS_ANNOTATION: "true"}))?;
+    cluster.pods.iter().try_for_each(|pod| outside.wait_sources(&pod.namespace, vips))?;
+    Ok(vips)
+}
+
+/// Long-lived TCP connections and UDP flows from all pods, in both IP families.
+struct Outgoing {
+    connections: Vec<Held>,
+    streams: Vec<UdpStream>,
+}
+
+impl Outgoing {
+    /// Opens at least `count` connections.
+    fn open(pods: &[Pod], outside: &Outside, count: usize) -> anyhow::Result<Self> {
+        let (mut connections, mut streams) = (Vec::new(), Vec::new());
+        for (pod, first_port) in pods.iter().zip((20_000..).step_by(10_000)) {
+            // As the guide advises. Otherwise, two pods would choose the same port in about every sixth run.
+            pod.namespace.sysctl("ipv4/ip_local_port_range", &format!("{first_port} {}", first_port + 9_999))?;
+            for server in outside.servers {
+                connections.push(Held::open(&pod.namespace, server, count.div_ceil(2 * pods.len()), MESSAGE_INTERVAL)?);
+                streams.push(UdpStream::start(&pod.namespace, server, MESSAGE_INTERVAL / 4));
+            }
+        }
+        Ok(Self { connections, streams })
+    }
+
+    /// Waits until every connection has exchanged further messages.
+    fn wait_progress(&self) -> anyhow::Result<()> {
+        let progress = || self.connections.iter().flat_map(Held::progress).collect::<Vec<_>>();
+        let before = progress();
+        wait_for("all outgoing connections make progress", WAIT_TIMEOUT, || {
+            Ok(progress().iter().zip(&before).all(|(now, before)| *now > before + 2))
+        })
+    }
+
+    /// Checks that no connection has broken, and that each UDP flow works at the end.
+    fn finish(self) -> anyhow::Result<()> {
+        self.wait_progress()?;
+        for stream in self.streams {
+            let report = stream.finish()?;
+            ensure!(report.lost.last() != Some(&(report.sent - 1)), "a UDP flow has stopped working: {report:?}");
+        }
+        for held in self.connections {
+            let report = held.finish()?;
+            ensure!(report.broken.is_empty(), "{report:?}");
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn power_loss(Masqueraded { cluster, outside }: &mut Masqueraded) -> anyhow::Result<()> {
+    let vips = serve_with_egress(cluster, outside)?;
+    let is_leader =
+        |cluster: &Cluster| anyhow::Ok([cluster.leader(vips[0])? == "n1", cluster.leader(vips[1])? == "n1"]);
+    wait_for("n1 is the leader", WAIT_TIMEOUT, || Ok(is_leader(cluster)? == [true; 2]))?;
+    let outgoing = Outgoing::open(&cluster.pods, outside, 200)?;
+    cluster.power_off("n1", Carrier::Kept)?;
+    wait_for("the VIPs fail over", WAIT_TIMEOUT, || Ok(is_leader(cluster)? == [false; 2]))?;
+    outgoing.finish()?;
+    cluster.pods.iter().try_for_each(|pod| outside.wait_sources(&pod.namespace, vips))?;
+    outside.ensure_no_pod_ip_leaked()
+}
+
+/// n2 has Cilium's iptables masquerading. n3 has no NAT rules, as with BPF masquerading, which follows the datapath.
+pub(super) fn power_loss_with_cilium(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = Cluster::without_agents(scope.run, Shape::default())?;
+    cluster.force_xdp()?;
+    let _cilium = cluster.lab.nodes.iter().map(|node| set_up_cilium(&cluster, node)).collect::<Result<Vec<_>, _>>()?;
+    masquerade_like_cilium(cluster.lab.node(2), "p1")?;
+    let mut fixture = Masqueraded::start(cluster)?;
+    let vips = serve_with_egress(&fixture.cluster, &fixture.outside)?;
+    // Until then, the connections from n3 had the pod's IP, because the stand-in does not masquerade them.
+    let _expected = fixture.outside.ensure_no_pod_ip_leaked();
+    power_loss(&mut fixture).with_context(|| format!("with the VIPs {vips:?}"))
+}
+
+pub(super) fn upgrade(Masqueraded { cluster, outside }: &mut Masqueraded) -> anyhow::Result<()> {
+    let vips = serve_with_egress(cluster, outside)?;
+    let outgoing = Outgoing::open(&cluster.pods, outside, 60)?;
+    for build in [Build::Usual, Build::NextLayout, Build::Usual] {
+        for node in ["n1", "n3"] {
+            cluster.agent(node)?.kill();
+            cluster.pods.iter().try_for_each(|pod| outside.wait_sources(&pod.namespace, vips))?;
+            cluster.replace_agent(node, build, &[])?;
+            cluster.wait_agents()?;
+            outgoing.wait_progress()?;
+        }
+    }
+    outgoing.finish()?;
+    outside.ensure_no_pod_ip_leaked()?;
+    cluster.remove("mail")
+}
+
+pub(super) fn annotation_changes(Masqueraded { cluster, outside }: &mut Masqueraded) -> anyhow::Result<()> {
+    let vips = serve(cluster, "mail", json!({}))?;
+    let (pod, node_ips) = (&cluster.pods[0].namespace, ips_of(cluster.lab.node(2)));
+    outside.wait_sources(pod, node_ips)?;
+    let earlier = Held::open(pod, outside.servers[0], 5, MESSAGE_INTERVAL)?;
+    set_endpoints(cluster, "mail", State::Unready)?;
+    annotate(cluster, "mail", EGRESS_ANNOTATION, Some("true"))?;
+    outside.wait_sources(pod, vips)?;
+    for (server, vip) in outside.servers.into_iter().zip(vips) {
+        for transfer in [download(pod, server, 2_000_000)?, upload(pod, server, 2_000_000)?] {
+            ensure!(transfer.sent == transfer.received, "{transfer:?}");
+        }
+        let (seen, _) = udp_request(pod, server, &[7; 4_000], REPLY_TIMEOUT)?;
+        ensure!(seen.client.ip() == vip, "the server saw a fragmented datagram from {}", seen.client);
+        let to = SocketAddr::new(vip, POD_PORT);
+        let error = outside.host.run(|| TcpStream::connect_timeout(&to, FETCH_TIMEOUT)).err();
+        ensure!(error.is_some_and(|error| error.kind() == ErrorKind::ConnectionRefused), "{to} is not closed");
+    }
+    let other = &cluster.pods[1];
+    let (seen, _) = udp_request(pod, (other.address, POD_PORT).into(), b"?", REPLY_TIMEOUT)?;
+    ensure!(seen.client.ip() == cluster.pods[0].address, "a pod on another node saw {}", seen.client);
+
+    let flow = OpenFlow::new(&cluster.pods[0], outside)?;
+    flow.wait_sources(vips)?;
+    let idle = Held::open_idle(pod, outside.servers[0], 3)?;
+    // This stream would hit even a short gap between the datapath and the masquerade exemption.
+    let stream = UdpStream::start(pod, outside.servers[0], Duration::from_micros(500));
+    annotate(cluster, "mail", EGRESS_ANNOTATION, None)?;
+    flow.wait_sources(node_ips)?;
+    outside.wait_sources(pod, node_ips)?;
+    wait_for("the datapath has forgotten the outgoing flows", WAIT_TIMEOUT, || {
+        Ok(cluster.agents["n2"].flows()?.iter().flatten().all(|(_, flow)| flow.vip != vips[0].into()))
+    })?;
+    annotate(cluster, "mail", EGRESS_ANNOTATION, Some("true"))?;
+    outside.wait_sources(pod, vips)?;
+    stream.finish()?;
+    let idle = idle.finish()?;
+    ensure!(idle.whole.is_empty(), "connections outlived their egress: {idle:?}");
+    // A backup of the ruleset must be usable.
+    let node = &cluster.lab.node(2).namespace;
+    let saved = cluster.lab.run.directory().join("ruleset.nft");
+    std::fs::write(&saved, node.text("nft list table inet announcer")?.replace("inet announcer", "inet copy"))?;
+    node.text(&format!("nft --check -f {}", saved.display()))?;
+    let earlier = earlier.finish()?;
+    ensure!(earlier.broken.is_empty(), "connections from before the annotation broke: {earlier:?}");
+    outside.ensure_no_pod_ip_leaked()?;
+    cluster.remove("mail")
+}
+
+/// One UDP socket in a pod, which has a flow to each of the outside host's IPs.
+struct OpenFlow {
+    socket: UdpSocket,
+    servers: [SocketAddr; 2],
+}
+
+impl OpenFlow {
+    fn new(pod: &Pod, outside: &Outside) -> anyhow::Result<Self> {
+        let socket = pod.namespace.run(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)))?;
+        socket.set_read_timeout(Some(Duration::from_millis(200)))?;
+        Ok(Self { socket, servers: outside.servers })
+    }
+
+    /// Sends datagrams until the server sees these source addresses.
+    fn wait_sources(&self, sources: [IpAddr; 2]) -> anyhow::Result<()> {
+        self.servers.into_iter().zip(sources).try_for_each(|(server, source)| {
+            wait_for(&format!("the open UDP flow has the source {source}"), WAIT_TIMEOUT, || {
+                let mut reply = [0; 256];
+                self.socket.send_to(b"?", server)?;
+                let length = self.socket.recv(&mut reply)?;
+                let seen = String::from_utf8_lossy(&reply[..length]).split(' ').nth(1).map(str::parse::<SocketAddr>);
+                Ok(seen.context("the reply has no address")??.ip() == source)
+            })
+        })
+    }
+}
+
+pub(super) fn hold_time(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = Cluster::without_agents(scope.run, Shape::default())?;
+    cluster.set_flags(&["--hold-time", "6s"])?;
+    masquerade(cluster.lab.node(2), Rules::Iptables)?;
+    masquerade(cluster.lab.node(3), Rules::Iptables)?;
+    let Masqueraded { cluster, outside } = &mut Masqueraded::start(cluster)?;
+    let vips = serve_with_egress(cluster, outside)?;
+    let flow = OpenFlow::new(&cluster.pods[0], outside)?;
+    flow.wait_sources(vips)?;
+    let connections = Held::open(&cluster.pods[0].namespace, outside.servers[0], 5, MESSAGE_INTERVAL / 10)?;
+    cluster.agent("n2")?.kill();
+    let node_ips = ips_of(cluster.lab.node(2));
+    flow.wait_sources(node_ips)?;
+    outside.wait_sources(&cluster.pods[0].namespace, node_ips)?;
+    let report = connections.finish()?;
+    ensure!(report.whole.is_empty(), "connections outlived the hold time: {report:?}");
+    cluster.start_agent(2, &[])?;
+    outside.wait_sources(&cluster.pods[0].namespace, vips)?;
+
+    let flow = OpenFlow::new(&cluster.pods[0], outside)?;
+    flow.wait_sources(vips)?;
+    let agent = cluster.agent("n2")?;
+    agent.kill();
+    let cleaned = agent.cli(&["cleanup"])?;
+    ensure!(cleaned.status.success(), "{cleaned:?}");
+    flow.wait_sources(node_ips)?;
+    outside.ensure_no_pod_ip_leaked()
+}
+
+pub(super) fn route_changes(scope: &mut Scope) -> anyhow::Result<()> {
+    let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &bgp::frr("")?);
+    let mut routed = Routed::new(scope.run, start, json!({}), &[])?;
+    routed.cluster.lab.nodes.iter().try_for_each(|node| masquerade(node, Rules::Nftables))?;
+    allow_egress(&routed.cluster, "routed", true)?;
+    routed.cluster.add_pods(&[2, 3])?;
+    let outside = Outside::start(scope.run, &routed.far.client, [routed.far.v4, routed.far.v6])?;
+    let (cluster, pods) = (&routed.cluster, &routed.cluster.pods);
+    let vips = serve_with_egress(cluster, &outside)?;
+    let wait_next_hops = |nodes: &[u8]| vips.into_iter().try_for_each(|vip| routed.wait_next_hops(vip, nodes));
+    wait_next_hops(&[1, 2, 3])?;
+    let outgoing = Outgoing::open(pods, &outside, 200)?;
+    // The path has a smaller MTU, and the router may send its ICMP errors to any node.
+    for server in outside.servers {
+        let transfer = upload(&pods[0].namespace, server, 500_000)?;
+        ensure!(transfer.sent == transfer.received, "{transfer:?}");
+    }
+    for (node, remaining) in [("n1", &[2, 3][..]), ("n2", &[3])] {
+        let label = json!({"metadata": {"labels": {"node.kubernetes.io/exclude-from-external-load-balancers": ""}}});
+        cluster.api().merge(Kind::Node, (None, node), label, false)?;
+        wait_next_hops(remaining)?;
+        outgoing.wait_progress()?;
+    }
+    // Without egress, the route would be withdrawn now.
+    set_endpoints(cluster, "mail", State::Unready)?;
+    wait_for("the Service rejects clients", WAIT_TIMEOUT, || {
+        Ok(outside.host.run(|| TcpStream::connect_timeout(&(vips[0], 80).into(), FETCH_TIMEOUT)).is_err())
+    })?;
+    outgoing.finish()?;
+    pods.iter().try_for_each(|pod| outside.wait_sources(&pod.namespace, vips))?;
+    outside.ensure_no_pod_ip_leaked()
+}

@@ -1,0 +1,155 @@
+//! Which ports a range opens, and the conditions for invalid or unsupported annotations.
+
+use std::{
+    io::{ErrorKind, Read, Write},
+    net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
+};
+
+use announcer_core::{
+    names::{EGRESS_ANNOTATION, IPS_ANNOTATION, PORTS_ANNOTATION, SHARING_KEY_ANNOTATIONS},
+    state::Family,
+};
+use anyhow::{Context, ensure};
+use serde_json::json;
+
+use super::{Masqueraded, WAIT_TIMEOUT, allow_egress, annotate, edit, serve, set_endpoints, wait_ignored};
+use crate::{
+    cases::{
+        explain,
+        kube_proxy::wait_forgotten,
+        shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT},
+    },
+    cluster::Cluster,
+    kube::{
+        Kind,
+        objects::{self, State},
+    },
+    lab::{
+        POD_PORT,
+        traffic::{fetch, udp_request},
+    },
+    runner::Scope,
+    wait::wait_for,
+};
+
+/// Waits until a port of each VIP is open for TCP and for UDP exactly as `[tcp, udp]` specifies.
+fn wait_open(cluster: &Cluster, vips: [IpAddr; 2], port: u16, expected: [bool; 2]) -> anyhow::Result<()> {
+    let client = cluster.lab.client();
+    vips.into_iter().map(|vip| SocketAddr::new(vip, port)).try_for_each(|to| {
+        wait_for(&format!("{to} is open for [TCP, UDP]: {expected:?}"), WAIT_TIMEOUT, || {
+            Ok([fetch(client, to, FETCH_TIMEOUT).is_ok(), udp_request(client, to, b"?", FETCH_TIMEOUT).is_ok()]
+                == expected)
+        })
+    })
+}
+
+pub(super) fn listed_ports(Masqueraded { cluster, outside }: &mut Masqueraded) -> anyhow::Result<()> {
+    let vips = serve(cluster, "ranges", json!({PORTS_ANNOTATION: "8000-9000"}))?;
+    wait_open(cluster, vips, POD_PORT, [true, true])?;
+    wait_ignored(cluster, "ranges", Some("sessionAffinity"))?;
+    edit(cluster, "ranges", json!({"spec": {"sessionAffinity": "ClientIP"}}))?;
+    wait_ignored(cluster, "ranges", None)?;
+    let client = cluster.lab.client();
+    for (vip, own) in vips.into_iter().zip(outside.servers) {
+        let first = fetch(client, (vip, 80).into(), FETCH_TIMEOUT)?;
+        for _ in 0..10 {
+            let tcp = fetch(client, (vip, POD_PORT).into(), FETCH_TIMEOUT)?;
+            let (udp, _) = udp_request(client, (vip, POD_PORT).into(), b"?", FETCH_TIMEOUT)?;
+            ensure!(tcp.pod == first.pod && udp.pod == first.pod, "after {first:?}: {tcp:?} and {udp:?}");
+            ensure!(tcp.client.ip() == own.ip(), "the pod saw {}", tcp.client);
+        }
+    }
+    annotate(cluster, "ranges", PORTS_ANNOTATION, Some("8000-9000/TCP"))?;
+    let target = SocketAddr::new(vips[0], POD_PORT).to_string();
+    explain::expect(cluster, "n2", &["--all", &target], explain::WORKS, "PortRanges 8000-9000/TCP")?;
+
+    for (ranges, expected) in [("all/UDP", [false, true]), ("1-8079,8081-65535", [false, false]), ("all", [true, true])]
+    {
+        annotate(cluster, "ranges", PORTS_ANNOTATION, Some(ranges))?;
+        wait_open(cluster, vips, POD_PORT, expected)?;
+    }
+    edit(cluster, "ranges", json!({"spec": {"loadBalancerSourceRanges": ["192.0.2.0/24", "2001:db8::/32"]}}))?;
+    wait_open(cluster, vips, POD_PORT, [false, false])?;
+    outside.ensure_no_pod_ip_leaked()?;
+    cluster.remove("ranges")
+}
+
+pub(super) fn refusals(Masqueraded { cluster, .. }: &mut Masqueraded) -> anyhow::Result<()> {
+    let vips = serve(cluster, "refused", json!({PORTS_ANNOTATION: "9000-8000", SHARING_KEY_ANNOTATIONS[0]: "key"}))?;
+    let is_refused = |fact: &str| {
+        wait_ignored(cluster, "refused", Some(fact))?;
+        wait_open(cluster, vips, POD_PORT, [false, false])?;
+        wait_for("the declared port works", WAIT_TIMEOUT, || {
+            fetch(cluster.lab.client(), (vips[0], 80).into(), FETCH_TIMEOUT).map(|_| true)
+        })
+    };
+    is_refused("9000-8000")?;
+    allow_egress(cluster, "lan", false)?;
+    annotate(cluster, "refused", EGRESS_ANNOTATION, Some("true"))?;
+    is_refused("allowEgress")?;
+    allow_egress(cluster, "lan", true)?;
+    annotate(cluster, "refused", PORTS_ANNOTATION, Some("all"))?;
+    wait_open(cluster, vips, POD_PORT, [true, true])?;
+
+    // An endpoint with a node's IP would expose the kubelet.
+    let node = cluster.lab.node(2);
+    let kubelet = node.namespace.run(|| TcpListener::bind((node.address, 10_250)))?;
+    let mut slice = objects::slice("refused", &[(&cluster.pods[0], State::Ready)]);
+    slice["endpoints"] = json!([slice["endpoints"][0], {"addresses": [node.address], "nodeName": node.name}]);
+    cluster.api().apply(&slice)?;
+    wait_ignored(cluster, "refused", Some(&node.address.to_string()))?;
+    for _ in 0..20 {
+        let to = SocketAddr::new(vips[0], kubelet.local_addr()?.port());
+        let connection = cluster.lab.client().run(|| TcpStream::connect_timeout(&to, FETCH_TIMEOUT));
+        ensure!(connection.is_err(), "{to} reaches the node");
+    }
+    set_endpoints(cluster, "refused", State::Ready)?;
+    wait_open(cluster, vips, POD_PORT, [true, true])?;
+
+    let mut other = objects::dual_stack_service("other", Family::V4);
+    let ips = format!("{},{}", vips[0], vips[1]);
+    other["metadata"]["annotations"] = json!({SHARING_KEY_ANNOTATIONS[0]: "key", IPS_ANNOTATION: ips});
+    other["spec"]["ports"] = json!([{"port": 81}]);
+    cluster.api().apply(&other)?;
+    is_refused("shared")?;
+    cluster.api().delete(Kind::Service, Some(objects::NAMESPACE), "other")?;
+    cluster.remove("refused")
+}
+
+/// conntrack forgets an idle flow before the datapath does, and the pod's next packet then looks like a new flow.
+pub(super) fn late_replies(scope: &mut Scope) -> anyhow::Result<()> {
+    const PORT: u16 = 8_500;
+    let Masqueraded { cluster, outside } = Masqueraded::of(scope)?;
+    cluster.pods.truncate(1);
+    let (node, pod, client) = (cluster.lab.node(2), &cluster.pods[0].namespace, cluster.lab.client());
+    for timeout in ["udp_timeout", "udp_timeout_stream", "tcp_timeout_established"] {
+        node.namespace.sysctl(&format!("netfilter/nf_conntrack_{timeout}"), "1")?;
+    }
+    let vips = serve(cluster, "ranges", json!({PORTS_ANNOTATION: "8000-9000"}))?;
+    wait_open(cluster, vips, POD_PORT, [true, true])?;
+    let any = |port| (Ipv6Addr::UNSPECIFIED, port);
+    let (listener, responder) = pod.run(|| anyhow::Ok((TcpListener::bind(any(PORT))?, UdpSocket::bind(any(PORT))?)))?;
+    responder.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    for (vip, server) in vips.into_iter().zip(outside.servers) {
+        let mut stream = client.run(|| TcpStream::connect_timeout(&(vip, PORT).into(), REPLY_TIMEOUT))?;
+        let socket = client.run(|| UdpSocket::bind(any(0)))?;
+        socket.connect((vip, PORT))?;
+        socket.send(b"?")?;
+        let ((mut accepted, tcp_client), (_, udp_client)) = (listener.accept()?, responder.recv_from(&mut [0])?);
+        let mut own = pod.run(|| TcpStream::connect_timeout(&server, REPLY_TIMEOUT))?;
+        for port in [tcp_client.port(), udp_client.port(), own.local_addr()?.port()] {
+            wait_forgotten(node, port)?;
+        }
+        accepted.write_all(b"!")?;
+        responder.send_to(b"!", udp_client)?;
+        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        stream.read_exact(&mut [0]).context("reading the late TCP reply")?;
+        socket.recv(&mut [0]).context("reading the late UDP reply")?;
+        // The pod's own connection is masqueraded again, so the server responds, if only with a reset.
+        own.write_all(b"ECHO\n")?;
+        own.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        ensure!(!own.read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock), "no response");
+    }
+    outside.ensure_no_pod_ip_leaked()
+}
