@@ -39,7 +39,8 @@ pub const SERVICE_NO_ENDPOINTS: u16 = 1 << 3;
 pub const SERVICE_LOCAL_PROXY: u16 = 1 << 4;
 /// Service flag: the entry's port is [`ANY_PORT`]. The flag keeps packets to port 0 out of the fast path.
 pub const SERVICE_WILDCARD: u16 = 1 << 5;
-/// Service flag of a wildcard entry: the pods open flows from the VIP, so any port may have a flow.
+/// Service flag: the pods open flows from the VIP, so any port may have a flow. It is set on wildcard entries, and on
+/// entries with session affinity.
 pub const SERVICE_EGRESS: u16 = 1 << 6;
 /// Service flag: one session affinity entry for each client covers all ports and protocols of the VIP.
 pub const SERVICE_SHARED_AFFINITY: u16 = 1 << 7;

@@ -30,8 +30,8 @@ use core::ops::ControlFlow;
 use super::{Maps, OwnerSummary, Packet, PacketKind, Route};
 use crate::abi::{
     AGENT_TIMEOUT, AffinityEntry, DISPLACED_ON_SUSPECT, DISPLACED_ON_UNSYNCED, FlowEntry, NO_NODE, Outcome,
-    POLICY_COPYING, POLICY_OUTDATED, PacketRoute, Runtime, SERVICE_NO_ENDPOINTS, ServiceEntry, TABLES_SETTLE_MS, Ticks,
-    elapsed, ticks_of_ms,
+    POLICY_COPYING, POLICY_OUTDATED, PacketRoute, Runtime, SERVICE_EGRESS, SERVICE_NO_ENDPOINTS, ServiceEntry,
+    TABLES_SETTLE_MS, Ticks, elapsed, ticks_of_ms,
 };
 use crate::conntrack::{self, Segment, Table};
 use crate::liveness::agent_silence;
@@ -190,7 +190,9 @@ pub fn search_owners(
 ) -> MissAction {
     let Packet { kind, route, sender, .. } = *packet;
     let may_be_new = kind == PacketKind::Syn || kind == PacketKind::Datagram;
-    let has_firm_affinity = bindings.affinity == Affinity::Firm;
+    // A response belongs to the pod that opened the flow, wherever its sender's affinity is.
+    let may_be_response = kind == PacketKind::Datagram && service.flags & SERVICE_EGRESS != 0;
+    let has_firm_affinity = bindings.affinity == Affinity::Firm && !may_be_response;
     // A flow that began before the client's affinity may be on another primary. Only the newest primary can afford to
     // search for it, because the search ends there.
     if has_firm_affinity && may_be_new && !(owners.is_newest_primary && owners.next_primary.node != NO_NODE) {

@@ -3,14 +3,14 @@
 use announcer_ebpf::abi::{
     ANY_PORT, EndpointEntry, MAX_PORT_RANGES,
     Outcome::{DeliveredKnown, DeliveredNew, DropSourceRange, HandoverForwarded, RejectedReset, RejectedUnreachable},
-    SERVICE_AFFINITY, SERVICE_SHARED_AFFINITY, SERVICE_SOURCE_RANGES, SERVICE_WILDCARD, ServiceEntry, TableRef,
-    ticks_of_ms,
+    SERVICE_AFFINITY, SERVICE_EGRESS, SERVICE_SHARED_AFFINITY, SERVICE_SOURCE_RANGES, SERVICE_WILDCARD, ServiceEntry,
+    TableRef, ticks_of_ms,
 };
 use announcer_node::map_sync::Store;
 use anyhow::{Result, ensure};
 
 use super::{
-    handover::{FIRST_SWEEP, HANDED, on_to},
+    handover::{FIRST_SWEEP, HANDED, INCOMPLETE, on_to},
     select_node::to_one,
 };
 use crate::packets::{
@@ -78,6 +78,7 @@ pub(super) fn rows(lan: &'static Lan) -> Vec<Row> {
     let syn_ack = Packet::tcp((OWN, lan.pods[0], FIRST), lan.from())
         .flags(|tcp| (tcp.syn, tcp.sequence_number) = (true, ACKNOWLEDGED - 1));
     let reply = |port| Packet::udp((OWN, lan.pods[0], port), lan.from());
+    let response = Packet::udp(lan.via_leader(), (OWN, lan.vip, FIRST));
     let forwarded_syn = Packet::syn(lan.via_leader(), lan.to());
     let mut closed = Row::new("ports outside ranges are rejected", with_ranges);
     for port in [0, 1, FIRST - 1, LAST + 1] {
@@ -130,6 +131,17 @@ pub(super) fn rows(lan: &'static Lan) -> Vec<Row> {
             })
             .ingress(udp(LAST), delivered(DeliveredNew, at_pod(udp(LAST), 0, LAST)))
             .ingress(forwarded_syn.clone(), handed(HandoverForwarded, on_to(forwarded_syn, 2, HANDED, FIRST_SWEEP))),
+        Row::new("session affinity does not take response to pod on other node", with_ranges)
+            .then("the Service has affinity", |rig| {
+                set_wildcards(rig, with_affinity(ranged(0, one(WILDCARD_ENDPOINT))?))
+            })
+            .ingress(udp(LAST), delivered(DeliveredNew, at_pod(udp(LAST), 0, LAST)))
+            .then("the Service has egress, and node 2 is the primary", |rig| {
+                let entry = with_affinity(ranged(2, one(WILDCARD_ENDPOINT))?);
+                let flags = entry.flags | SERVICE_EGRESS;
+                set_wildcards(rig, ServiceEntry { flags, pod_nodes: [1, 3, 0, 0, 0, 0, 0, 0], ..entry })
+            })
+            .ingress(response.clone(), handed(HandoverForwarded, on_to(response, 2, HANDED, INCOMPLETE))),
         Row::new("nodes with pods are searched for affinity of another port", with_ranges)
             .then("node 2 has a pod", |rig| {
                 let entry = with_affinity(ranged(0, one(WILDCARD_ENDPOINT))?);

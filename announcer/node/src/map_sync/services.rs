@@ -277,8 +277,12 @@ fn add_whole_ip(entry: &mut ServiceEntry, frontend: &Frontend, whole: &WholeIpPl
     if whole.shares_affinity {
         entry.flags |= SERVICE_SHARED_AFFINITY;
     }
+    // A declared port needs the flag only with affinity. Without flags, it keeps the fast path.
+    if whole.egress.is_some() && (frontend.is_wildcard() || entry.affinity_timeout != 0) {
+        entry.flags |= SERVICE_EGRESS;
+    }
     if frontend.is_wildcard() {
-        entry.flags |= SERVICE_WILDCARD | if whole.egress.is_some() { SERVICE_EGRESS } else { 0 };
+        entry.flags |= SERVICE_WILDCARD;
         for (field, range) in entry.port_ranges.iter_mut().zip(whole.ranges.of(frontend.protocol)) {
             *field = [*range.start(), *range.end()];
         }
