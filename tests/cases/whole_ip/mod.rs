@@ -91,8 +91,10 @@ struct Outside {
 impl Outside {
     fn start(run: RunId, host: &Namespace, ips: [IpAddr; 2]) -> anyhow::Result<Self> {
         let [v4, v6] = POD_CIDRS;
+        // When a case closes a port, the replies of its open connections are no longer translated, as for any Service.
         host.text(&format!(
             "nft table inet leaks {{ counter pods {{ }} ; chain count {{ type filter hook prerouting priority raw ; \
+             tcp sport {POD_PORT} return ; udp sport {POD_PORT} return ; \
              ip saddr {v4} counter name pods ; ip6 saddr {v6} counter name pods ; }} ; }}"
         ))?;
         let server = server::start(run, host, "outside", POD_PORT)?;

@@ -51,13 +51,19 @@ pub(super) fn listed_ports(Masqueraded { cluster, outside }: &mut Masqueraded) -
     wait_ignored(cluster, "ranges", None)?;
     let client = cluster.lab.client();
     for (vip, own) in vips.into_iter().zip(outside.servers) {
-        let first = fetch(client, (vip, 80).into(), FETCH_TIMEOUT)?;
-        for _ in 0..10 {
-            let tcp = fetch(client, (vip, POD_PORT).into(), FETCH_TIMEOUT)?;
-            let (udp, _) = udp_request(client, (vip, POD_PORT).into(), b"?", FETCH_TIMEOUT)?;
-            ensure!(tcp.pod == first.pod && udp.pod == first.pod, "after {first:?}: {tcp:?} and {udp:?}");
-            ensure!(tcp.client.ip() == own.ip(), "the pod saw {}", tcp.client);
-        }
+        let keeps_pod = || {
+            let first = fetch(client, (vip, 80).into(), FETCH_TIMEOUT)?;
+            for _ in 0..10 {
+                let tcp = fetch(client, (vip, POD_PORT).into(), FETCH_TIMEOUT)?;
+                let (udp, _) = udp_request(client, (vip, POD_PORT).into(), b"?", FETCH_TIMEOUT)?;
+                ensure!(tcp.pod == first.pod && udp.pod == first.pod, "after {first:?}: {tcp:?} and {udp:?}");
+                ensure!(tcp.client.ip() == own.ip(), "the pod saw {}", tcp.client);
+            }
+            Ok(true)
+        };
+        // The condition can change before the pods' nodes have programmed the affinity.
+        wait_for("the session affinity is in effect", WAIT_TIMEOUT, keeps_pod)?;
+        keeps_pod()?;
     }
     annotate(cluster, "ranges", PORTS_ANNOTATION, Some("8000-9000/TCP"))?;
     let target = SocketAddr::new(vips[0], POD_PORT).to_string();

@@ -137,9 +137,19 @@ pub(super) fn turn(Masqueraded { cluster, outside }: &mut Masqueraded) -> anyhow
          ip saddr {vip} udp sport 50000-59999 accept ; udp dport 3480 drop ; }} ; }}"
     ))?;
     let program = Binaries::program("turnutils_uclient")?;
-    let report =
-        client.text(&format!("{} -c -m 20 -n 20 -e {} -r 3480 {vip}", program.display(), client_address(1)))?;
-    ensure!(report.contains("tot_send_msgs=400, tot_recv_msgs=400"), "{report}");
+    let relay = || {
+        let report =
+            client.text(&format!("{} -c -m 20 -n 20 -e {} -r 3480 {vip}", program.display(), client_address(1)))?;
+        ensure!(report.contains("tot_send_msgs=400, tot_recv_msgs=400"), "{report}");
+        Ok(())
+    };
+    relay()?;
+    // Egress alone admits those echoes. From a port to which the relay has never sent, only the range does.
+    client.text(
+        "nft table ip peer { chain output { type filter hook output priority raw ; \
+         udp sport 3480 udp sport set 3490 ; } ; }",
+    )?;
+    relay()?;
     client.text("nft delete table ip peer")?;
     outside.ensure_no_pod_ip_leaked()?;
     cluster.remove("turn")
