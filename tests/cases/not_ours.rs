@@ -76,7 +76,8 @@ fn not_ours(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(&buffer[..length] == b"to the group", "multicast arrived changed");
 
     let (passed_after, dropped_after) = counters()?;
-    ensure!(passed_after > passed + 1_000, "only {} packets were counted as not ours", passed_after - passed);
+    // The upload takes at least 305 packets of 64 KiB, and there are 135 fragments. The number of ACKs varies with load.
+    ensure!(passed_after > passed + 400, "only {} packets were counted as not ours", passed_after - passed);
     ensure!(dropped_after == dropped, "{} packets were dropped", dropped_after - dropped);
     Ok(())
 }

@@ -67,7 +67,14 @@ pub(super) fn listed_ports(Masqueraded { cluster, outside }: &mut Masqueraded) -
     }
     annotate(cluster, "ranges", PORTS_ANNOTATION, Some("8000-9000/TCP"))?;
     let target = SocketAddr::new(vips[0], POD_PORT).to_string();
-    explain::expect(cluster, "n2", &["--all", &target], explain::WORKS, "PortRanges 8000-9000/TCP")?;
+    wait_for("explain follows a port of the range to a pod", WAIT_TIMEOUT, || {
+        let output = cluster.agents["n2"].exec(&["explain", "--output", "json", "--all", &target])?;
+        // The connection step is inconclusive if the probing node's own pod is selected, which depends on the hash key.
+        ensure!(matches!(output.status.code(), Some(explain::WORKS | explain::INCONCLUSIVE)), "{output:?}");
+        let report = String::from_utf8_lossy(&output.stdout);
+        ensure!(report.contains("8000-9000/TCP") && report.contains("\"Delivered\""), "{report}");
+        Ok(true)
+    })?;
 
     for (ranges, expected) in [("all/UDP", [false, true]), ("1-8079,8081-65535", [false, false]), ("all", [true, true])]
     {
