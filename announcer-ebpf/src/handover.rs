@@ -5,6 +5,10 @@
 ///
 /// These packets have a dedicated EtherType or, in a tunnel, a dedicated IP protocol number. Their IP version field
 /// carries the address family and the state of the search for the flow's node ([`crate::steering::Route::state`]).
+///
+/// A coalesced (GRO or GSO) packet must be segmented before it reaches a cable, which is impossible with that EtherType
+/// or protocol number. It travels in a UDP tunnel ([`wire::encode_coalesced`]) or in standard IP-in-IP
+/// ([`wire::encode_in_version`]) instead.
 pub mod wire {
     use crate::packet::ip;
 
@@ -100,11 +104,49 @@ pub mod wire {
         }
         (if protocol & 0x10 == 0 { PROTOCOL_HANDOVER } else { PROTOCOL_NEW_FLOW }, protocol << 4 | first_byte & 0x0F)
     }
+
+    /// Returns the first byte of a coalesced handover in standard IP-in-IP, whose protocol number gives only the family.
+    /// The Version field carries the handover's `protocol` and the state in its `encoded` first byte. It is 8 to 15 for
+    /// [`PROTOCOL_HANDOVER`], and 0 to 3 for [`PROTOCOL_NEW_FLOW`], which never has the highest state bit.
+    #[inline(always)]
+    #[must_use]
+    pub const fn encode_in_version(protocol: u8, encoded: u8) -> u8 {
+        if protocol == PROTOCOL_HANDOVER { encoded | 0x80 } else { encoded & 0x3F }
+    }
+
+    /// Reverses [`encode_in_version`], given the outer protocol number and the first byte of the inner packet. Returns
+    /// the arguments for any other packet.
+    #[inline(always)]
+    #[must_use]
+    pub const fn decode_in_version(protocol: u8, first_byte: u8) -> (u8, u8) {
+        let v6 = protocol == ip::IPV6_IN_IP;
+        if (!v6 && protocol != ip::IPV4_IN_IP) || first_byte & 0xC0 == 0x40 {
+            return (protocol, first_byte);
+        }
+        (
+            if first_byte & 0x80 == 0 { PROTOCOL_NEW_FLOW } else { PROTOCOL_HANDOVER },
+            (v6 as u8) << 7 | first_byte & 0x7F,
+        )
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::wire::*;
+    use crate::{packet::ip, steering::Route};
+
+    #[test]
+    fn coalesced_handover_state_round_trips_through_standard_ip_in_ip() {
+        let searches = (0..8).map(|state| (PROTOCOL_HANDOVER, state));
+        for (protocol, state) in searches.chain([0, Route::INCOMPLETE].map(|state| (PROTOCOL_NEW_FLOW, state))) {
+            for (outer, original) in [(ip::IPV4_IN_IP, 0x45), (ip::IPV6_IN_IP, 0x6B)] {
+                let encoded = encode_first_byte(original, outer == ip::IPV6_IN_IP, state);
+                assert_eq!(decode_in_version(outer, encode_in_version(protocol, encoded)), (protocol, encoded));
+                assert_eq!(decode_in_version(outer, original), (outer, original));
+                assert_eq!(decode_in_version(protocol, encoded), (protocol, encoded));
+            }
+        }
+    }
 
     #[test]
     fn coalesced_handover_state_round_trips_through_protocol_number() {

@@ -48,6 +48,13 @@ impl Addr {
         self.high | self.low == 0
     }
 
+    /// Returns whether this is an IPv6 address in `fe80::/10` (RFC 4291 section 2.5.6).
+    #[inline(always)]
+    #[must_use]
+    pub const fn is_v6_link_local(self) -> bool {
+        u16::from_be(self.high as u16) & 0xFFC0 == 0xFE80
+    }
+
     /// Returns whether this is a unicast address, to which an ICMP error may be sent (RFC 1122 3.2.2, RFC 4443 2.4).
     /// False for unspecified, loopback, multicast and broadcast addresses.
     #[inline(always)]

@@ -94,7 +94,8 @@ pub const POLICY_COPYING: u64 = 1 << 2;
 /// Policy flag: nodes on the same L2 segment are reached over UDP tunnels (see [`super::NODE_BY_UDP`]), and replies
 /// return through the VIP's leader.
 pub const POLICY_BY_UDP: u64 = 1 << 3;
-/// All nodes can receive IPv6 packets through a UDP tunnel, which tc can decapsulate since Linux 6.4.
+/// All nodes can receive a packet in a tunnel of the other IP family, such as IPv6 in the UDP tunnel. tc can decapsulate
+/// it since Linux 6.4.
 pub const POLICY_V6_IN_UDP: u64 = 1 << 4;
 /// Policy flag: the agent has missed changes of Services or endpoints, and cannot list them.
 pub const POLICY_OUTDATED: u64 = 1 << 5;

@@ -72,6 +72,8 @@ pub(crate) struct PacketContext {
     pub(super) existing_only: u8,
     /// Non-zero if the Service has [`announcer_ebpf::abi::SERVICE_SHARED_AFFINITY`]. It is set when the flow is looked up.
     pub(super) shared_affinity: u8,
+    /// Non-zero if the packet has arrived in IP-in-IP.
+    pub(super) from_ip_in_ip: u8,
     /// Index of the selected endpoint. `client_port` holds the client port that this endpoint's pod will see.
     pub(super) endpoint: u16,
     pub(super) client_port: u16,
@@ -171,6 +173,7 @@ impl PacketContext {
             provisional: 0,
             existing_only: 0,
             shared_affinity: 0,
+            from_ip_in_ip: 0,
             endpoint: 0,
             client_port: 0,
             to_node: NO_NODE,

@@ -104,15 +104,14 @@ extern "C" fn announcer_adjust_room(skb: *mut __sk_buff, bytes: i32, flags: u64)
     // SAFETY: the kernel passes a valid context; the helper checks the rest.
     let adjust = |flags| unsafe { bpf_skb_adjust_room(skb, bytes, bpf_adj_room_mode::BPF_ADJ_ROOM_MAC, flags) == 0 };
     // Several UDP datagrams in one packet, as HTTP/3 servers send them, must keep their size.
-    if adjust(flags) || adjust(flags | u64::from(BPF_F_ADJ_ROOM_FIXED_GSO)) {
+    let fixed_size = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO);
+    if adjust(flags) || adjust(flags | fixed_size) {
         return 1;
     }
-    // Decapsulation does not clear `skb->encapsulation`, a veth pair preserves it, and the kernel then refuses the
-    // encapsulation flags with EALREADY. They are needed only for segmentation, and to change `skb->protocol`, which the
-    // veth's peer sets again from the EtherType.
-    // SAFETY: the kernel passes a valid context.
-    let is_gso = unsafe { (*skb).gso_size } != 0;
-    u32::from(bytes > 0 && !is_gso && adjust(0))
+    // GRO or a veth pair can deliver a tunnel packet with `skb->encapsulation`. Decapsulation does not clear it, and the
+    // kernel then refuses the encapsulation flags with EALREADY. The packet still has the offsets and the GSO type that
+    // they would set for the same kind of tunnel, so only `skb->protocol` may be wrong without them.
+    u32::from(bytes > 0 && (adjust(0) || adjust(fixed_size)))
 }
 
 impl Hook for Tc {

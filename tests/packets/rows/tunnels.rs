@@ -115,6 +115,20 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(come(&others, protocol(&others)), pass(NotOurs)),
         Row::new("packet redirected by another node through IP-in-IP tunnel is delivered to pod", here)
             .ingress(come(&handover_forwarded, 253), delivered(DeliveredUnknown, lan.at_pod(by_router(&data), 0))),
+        Row::new("segment of coalesced handover in standard IP-in-IP keeps its search state", here)
+            .then("the sender is behind a router", remote)
+            .then("the tables are outdated", outdated)
+            .ingress(
+                {
+                    let mut inner = by_router(&data).bytes().split_off(14);
+                    inner[0] = (8 | SECOND_SWEEP) << 4 | inner[0] & 0x0F;
+                    come(&data, protocol(&data)).payload(inner)
+                },
+                {
+                    let inner = data.clone().forwarded(OWN, ROUTER).handed(0, SECOND_SWEEP | RETURNED);
+                    handed(HandoverForwarded, tunnel(lan, (OWN, ROUTER), (0, 1), &inner, 253))
+                },
+            ),
         Row::new("node with outdated tables returns search through IP-in-IP tunnel", here)
             .then("the sender is behind a router", remote)
             .then("the tables are outdated", outdated)

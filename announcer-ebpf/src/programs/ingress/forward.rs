@@ -23,6 +23,14 @@ use crate::{
 const FORWARDED: u8 = PacketRoute::Forwarded as u8;
 const HANDED_OVER: u8 = PacketRoute::HandedOver as u8;
 
+/// The encapsulation of a packet to another node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Tunnel {
+    None,
+    Udp,
+    IpInIp,
+}
+
 /// Sends the packet to the node that was selected.
 #[inline(always)]
 pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
@@ -42,9 +50,18 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
         return Outcome::LeftToTc as u32;
     }
     let by_udp = is_by_udp(flags, v6);
-    let mut remote = flags & NODE_REMOTE != 0 || by_udp;
-    let is_coalesced = !remote && route != FORWARDED && hook.is_gro_packet() && fits_udp_tunnel(tables, node, packet);
-    if (remote || is_coalesced) && packet.sender != NO_NODE && !hook.set_packet_type() {
+    let remote = flags & NODE_REMOTE != 0 || by_udp;
+    let is_coalesced_handover = route != FORWARDED && hook.is_gro_packet();
+    // The kernel can segment a packet that has left an IP-in-IP tunnel only in another such tunnel.
+    let needs_ip_in_ip = is_coalesced_handover && packet.from_ip_in_ip != 0;
+    let mut tunnel = if remote {
+        if flags & NODE_BY_UDP == 0 || needs_ip_in_ip { Tunnel::IpInIp } else { Tunnel::Udp }
+    } else if is_coalesced_handover {
+        tunnel_to_neighbour(tables, node, packet)
+    } else {
+        Tunnel::None
+    };
+    if tunnel != Tunnel::None && packet.sender != NO_NODE && !hook.set_packet_type() {
         return Outcome::DropNodeUnreachable as u32;
     }
     let frame = hook.frame();
@@ -70,7 +87,7 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
             if !may_bypass || !is_fragmentable && may_send_error(packet) {
                 return reject_too_big(packet, tunnel_mtu(link, node), is_fragmentable);
             }
-            remote = false;
+            tunnel = Tunnel::None;
         }
         if v6 {
             ip.store(ipv6::HOP_LIMIT, ttl - 1);
@@ -78,11 +95,6 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
             ipv4::decrement_ttl(ip, ttl);
         }
         let encoded = wire::encode_first_byte(ip.load(0), v6, packet.to_search);
-        if route != FORWARDED && !is_coalesced {
-            // The IPv4 header checksum is not updated for this change. It stays correct for the original byte, which
-            // the receiver restores first.
-            ip.store(0, encoded);
-        }
         if packet.fragment == ip::FIRST_FRAGMENT {
             let entry = FragmentEntry {
                 addr: Addr::default(),
@@ -93,36 +105,34 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
             };
             let _ = FRAGMENTS.insert(&packet.fragment_key(), &entry, 0);
         }
-        let protocol = match route {
-            FORWARDED if v6 => ip::IPV6_IN_IP,
-            FORWARDED => ip::IPV4_IN_IP,
-            HANDED_OVER => wire::PROTOCOL_HANDOVER,
-            _ => wire::PROTOCOL_NEW_FLOW,
-        };
-        if remote {
-            if !encapsulate(hook, len, link, node, protocol) {
+        if tunnel == Tunnel::None {
+            address_to_neighbour(frame, link, node, route, encoded);
+        } else {
+            let ip_in_ip = if v6 { ip::IPV6_IN_IP } else { ip::IPV4_IN_IP };
+            let handover = if route == HANDED_OVER { wire::PROTOCOL_HANDOVER } else { wire::PROTOCOL_NEW_FLOW };
+            let protocol = if route == FORWARDED {
+                ip_in_ip
+            } else if !is_coalesced_handover {
+                ip.store(0, encoded);
+                handover
+            } else if tunnel == Tunnel::Udp {
+                wire::encode_coalesced(handover, encoded)
+            } else {
+                ip.store(0, wire::encode_in_version(handover, encoded));
+                ip_in_ip
+            };
+            let is_encapsulated = if tunnel == Tunnel::Udp {
+                encapsulate_in_udp(hook, len, link, node, protocol)
+            } else {
+                encapsulate_in_ip(hook, len, link, node, protocol)
+            };
+            // Segmentation needs the outer header's family, which a second encapsulation does not record.
+            if !is_encapsulated || (is_coalesced_handover && !hook.set_packet_type()) {
                 return Outcome::DropNodeUnreachable as u32;
-            }
-        } else if !is_coalesced || !encapsulate_in_udp(hook, len, link, node, wire::encode_coalesced(protocol, encoded))
-        {
-            // A failed encapsulation has invalidated the packet pointers.
-            let frame = if H::TC { hook.frame() } else { frame };
-            if H::TC && !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
-                return Outcome::DropMalformed as u32;
-            }
-            if is_coalesced {
-                frame.store(ethernet::LEN, encoded);
-            }
-            ethernet::set_addresses(frame, Mac::new((*node).mac), own_mac(link));
-            if route != FORWARDED {
-                frame.store(
-                    ethernet::ETHER_TYPE,
-                    if route == HANDED_OVER { wire::ETHER_TYPE_HANDOVER } else { wire::ETHER_TYPE_NEW_FLOW },
-                );
             }
         }
         match route {
-            FORWARDED if remote => Outcome::Tunnelled as u32,
+            FORWARDED if tunnel != Tunnel::None => Outcome::Tunnelled as u32,
             FORWARDED => Outcome::Forwarded as u32,
             HANDED_OVER => Outcome::HandoverForwarded as u32,
             _ => Outcome::HandoverNewFlow as u32,
@@ -130,16 +140,48 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
     }
 }
 
-/// Returns whether a packet can be sent through a UDP tunnel to a node on the same segment.
+/// Addresses a frame to a node on the same segment. A handover also gets its EtherType and its `encoded` first byte.
 ///
-/// A handover of a coalesced (GRO or GSO) packet needs that tunnel. The packet must be segmented before it reaches a
-/// cable, and neither a NIC nor a hypervisor can segment a frame with the handover's EtherType.
+/// # Safety
+/// `frame` must contain the Ethernet and IP headers, and the other pointers must refer to map values.
 #[inline(always)]
-fn fits_udp_tunnel(tables: *const Tables, node: *const NodeEntry, packet: &PacketContext) -> bool {
+unsafe fn address_to_neighbour(
+    frame: PacketPointer,
+    link: *const LinkEntry,
+    node: *const NodeEntry,
+    route: u8,
+    encoded: u8,
+) {
+    // SAFETY: guaranteed by the caller.
+    unsafe {
+        ethernet::set_addresses(frame, Mac::new((*node).mac), own_mac(link));
+        if route != FORWARDED {
+            let ether_type = if route == HANDED_OVER { wire::ETHER_TYPE_HANDOVER } else { wire::ETHER_TYPE_NEW_FLOW };
+            frame.store(ethernet::ETHER_TYPE, ether_type);
+            // The IPv4 header checksum stays correct for the original byte, which the receiver restores first.
+            frame.store(ethernet::LEN, encoded);
+        }
+    }
+}
+
+/// Selects the tunnel for the handover of a coalesced packet to a node on the same segment; see [`wire`]. Without a
+/// tunnel, the packet arrives only if it is never segmented.
+///
+/// UDP is preferred for a packet that has not arrived in IP-in-IP, because it keeps the inner header valid.
+#[inline(always)]
+fn tunnel_to_neighbour(tables: *const Tables, node: *const NodeEntry, packet: &PacketContext) -> Tunnel {
     const MAX_FRAME_LEN: u32 = u16::MAX as u32 + ethernet::LEN as u32 - wire::UDP_TUNNEL_LEN as u32;
     // SAFETY: the pointers refer to valid map values.
-    let (addr, policy) = unsafe { ((*node).addr, (*tables).header.runtime.policy) };
-    addr.is_v4() && packet.frame_len <= MAX_FRAME_LEN && (!packet.is_v6() || policy & POLICY_V6_IN_UDP != 0)
+    let (addr, runtime) = unsafe { ((*node).addr, &(*tables).header.runtime) };
+    let can_decapsulate = addr.is_v4() != packet.is_v6() || runtime.policy & POLICY_V6_IN_UDP != 0;
+    // A routable address of a neighbour is in a subnet of this interface, so the tunnel has a source address too.
+    if addr.is_unspecified() || addr.is_v6_link_local() || !can_decapsulate || packet.frame_len > MAX_FRAME_LEN {
+        Tunnel::None
+    } else if addr.is_v4() && runtime.tunnel_port != 0 && packet.from_ip_in_ip == 0 {
+        Tunnel::Udp
+    } else {
+        Tunnel::IpInIp
+    }
 }
 
 /// Returns the length of the headers that a tunnel to this node adds.
@@ -192,11 +234,19 @@ pub(crate) fn encapsulate<H: Hook>(
     node: *const NodeEntry,
     protocol: u8,
 ) -> bool {
-    // SAFETY: the pointers refer to valid map values.
-    let (to, mac, v4, v6, flags) = unsafe { ((*node).addr, (*node).mac, (*link).v4, (*link).v6, (*node).flags) };
-    if flags & NODE_BY_UDP != 0 {
-        return encapsulate_in_udp(hook, len, link, node, protocol);
+    // SAFETY: the pointer refers to a valid map value.
+    if unsafe { (*node).flags } & NODE_BY_UDP != 0 {
+        encapsulate_in_udp(hook, len, link, node, protocol)
+    } else {
+        encapsulate_in_ip(hook, len, link, node, protocol)
     }
+}
+
+/// Adds an outer IP header of the family of the node's address. Returns false on failure.
+#[inline(always)]
+fn encapsulate_in_ip<H: Hook>(hook: H, len: u32, link: *const LinkEntry, node: *const NodeEntry, protocol: u8) -> bool {
+    // SAFETY: the pointers refer to valid map values.
+    let (to, mac, v4, v6) = unsafe { ((*node).addr, (*node).mac, (*link).v4, (*link).v6) };
     let outer_v6 = !to.is_v4();
     let from = if outer_v6 { v6 } else { v4 };
     if from.is_unspecified() {

@@ -1,5 +1,5 @@
-//! Receives IP-in-IP packets from nodes on other L2 segments. Packets that are forwarded after a flow miss use separate
-//! protocol numbers.
+//! Receives IP-in-IP packets from nodes on other L2 segments. Packets that are forwarded after a flow miss are marked as
+//! [`wire`] describes.
 //!
 //! The CNI may also use IP-in-IP. A packet is decapsulated only if it comes from a node that runs announcer and the
 //! inner packet is to or from a VIP.
@@ -13,7 +13,7 @@ use announcer_ebpf::{
 use super::handover_receive::find_peer;
 use crate::programs::{
     hook::Hook,
-    lookup::{find_source, find_vip, link, maybe_vip, must_decapsulate_in_tc, tables_header},
+    lookup::{find_source, find_vip, is_own_address, link, maybe_vip, must_decapsulate_in_tc, tables_header},
     packet_context::{FROM_TUNNEL, HANDED_OVER, HANDED_OVER_NEW, PacketContext, next},
 };
 
@@ -50,9 +50,9 @@ pub(crate) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> u32 {
             let (from, to) = (Addr::v4(outer.load(ipv4::SOURCE)), Addr::v4(outer.load(ipv4::DESTINATION)));
             (from, to, outer.load::<u8>(ipv4::PROTOCOL), (*link(tables_header)).v4)
         };
-        // A node may have several IPv4 addresses, and others use any of them.
+        // A node may have several addresses, and others use any of them.
         let by_udp = !outer_v6 && protocol == ip::UDP;
-        if !by_udp && to != own_addr {
+        if !by_udp && to != own_addr && !is_own_address(tables_header, to) {
             return NOT_OURS;
         }
         let (protocol, outer_len) = if by_udp {
@@ -77,8 +77,11 @@ pub(crate) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> u32 {
         if !inner.has(ipv4::MIN_LEN) {
             return NOT_OURS;
         }
-        let (protocol, encoded) =
-            if by_udp { wire::decode_coalesced(protocol, inner.load(0)) } else { (protocol, inner.load(0)) };
+        let (protocol, encoded) = if by_udp {
+            wire::decode_coalesced(protocol, inner.load(0))
+        } else {
+            wire::decode_in_version(protocol, inner.load(0))
+        };
         let (first_byte, v6, search) = match protocol {
             ip::IPV4_IN_IP => (encoded, false, 0),
             ip::IPV6_IN_IP => (encoded, true, 0),
@@ -98,20 +101,21 @@ pub(crate) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> u32 {
                 return NOT_OURS;
             }
         }
-        let node = if by_udp {
+        let (node, is_neighbour) = if by_udp {
             // The packet comes directly from the peer's interface, so its source MAC identifies the peer.
             let Some(peer) = find_peer(ethernet::source(frame)) else { return NOT_OURS };
-            (*peer).node
+            ((*peer).node, true)
         } else {
             let Some(peer) = find_source(from) else { return NOT_OURS };
             // A routed packet with the address of a node on the same segment comes from a pod or is spoofed. The
             // exception is a reply that returns through a leader that has moved to the sender's segment.
             let may_return = is_reply && (*tables_header).runtime.policy & POLICY_REPLY_BY_LEADER != 0;
             let is_routed = || outer.load::<u8>(if outer_v6 { ipv6::HOP_LIMIT } else { ipv4::TTL }) != wire::TUNNEL_TTL;
-            if !may_return && peer.kind == SourceKind::Neighbour as u16 && is_routed() {
+            let is_neighbour = peer.kind == SourceKind::Neighbour as u16;
+            if !may_return && is_neighbour && is_routed() {
                 return NOT_OURS;
             }
-            peer.node
+            (peer.node, is_neighbour)
         };
         if node == NO_NODE {
             return NOT_OURS;
@@ -128,7 +132,7 @@ pub(crate) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> u32 {
         } else {
             ipv4::restore_first_byte(inner, first_byte);
         }
-        // Two calls with constants, see `forward::encapsulate`.
+        // Two calls with constants, see `forward::encapsulate_in_ip`.
         let decapsulated = if by_udp {
             hook.adjust_room(-(wire::UDP_TUNNEL_LEN as i32), v6)
         } else if outer_v6 {
@@ -152,8 +156,9 @@ pub(crate) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> u32 {
         };
         packet.sender = if packet.origin == FROM_TUNNEL { NO_NODE } else { node };
         // On one segment the leader is known anyway, and a node that hands a packet over is not it.
-        packet.leader = if by_udp && packet.origin != FROM_TUNNEL { NO_NODE } else { node };
+        packet.leader = if is_neighbour && packet.origin != FROM_TUNNEL { NO_NODE } else { node };
         packet.search = search;
+        packet.from_ip_in_ip = u8::from(!by_udp);
     }
     next::PARSE
 }

@@ -175,7 +175,7 @@ pub(crate) fn icmp_error<H: Hook>(hook: H, packet: *const PacketContext) -> u32 
     // Round down to whole words, which can be summed without padding.
     let quote = if total < max_quote { total } else { max_quote } & !3;
     let Some(sum) = sum_packet(hook, quote) else { return Outcome::DropMalformed as u32 };
-    // Two calls with constants, see `forward::encapsulate`.
+    // Two calls with constants, see `forward::encapsulate_in_ip`.
     let has_room = hook.resize(ethernet::LEN as u32 + quote)
         && if v6 {
             hook.adjust_room((ipv6::LEN + icmp::LEN) as i32, true)

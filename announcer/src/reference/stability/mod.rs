@@ -123,6 +123,7 @@ fn peer_protocol_is_compatible() {
         wire::ETHER_TYPE_NEW_FLOW, wire::PROTOCOL_HANDOVER, wire::PROTOCOL_NEW_FLOW, wire::PROBE_IN_SEGMENT,
         wire::SOURCE_TRANSLATED, wire::source_digest(0x0102_0304, 5), liveness::routed_term(message.vip),
         wire::encode_first_byte(0x6B, true, 3), wire::encode_coalesced(254, 0xB0),
+        wire::encode_in_version(253, 0x35), wire::encode_in_version(254, 0xAB),
     }
     contract.assert_compatible("peer-protocol.txt");
 }
