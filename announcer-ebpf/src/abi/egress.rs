@@ -20,10 +20,9 @@ pub struct EgressPod {
     /// Index of the pod's endpoint with [`super::ENDPOINT_EGRESS`].
     pub endpoint: u16,
     pub vip_index: u16,
-    /// Index of the VIP's leader, or [`super::NO_NODE`] if it has none.
-    pub leader: u16,
     /// Slot of the interface in the VIP's subnet, plus 1. 0 if there is none.
     pub link: u16,
+    pub _pad: u16,
 }
 
 plain!(EgressPod = 32);

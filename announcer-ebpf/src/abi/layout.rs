@@ -104,7 +104,7 @@ records! {
     VipEntry { addr, leader_links, flags, term }
     NodeEntry { mac, flags, rank, #[cfg(feature = "next-layout")] _spare, addr, detour, mtu, _pad }
     EndpointEntry { addr, port, flags, generation }
-    EgressPod { vip, budget, endpoint, vip_index, leader, link }
+    EgressPod { vip, budget, endpoint, vip_index, link, _pad }
     PeerKey { mac, link }
     PeerEntry { node, _pad }
     SourceEntry { kind, node }

@@ -33,12 +33,15 @@ pub const VIP_YIELDED: u32 = 1 << 2;
 /// The VIP has no leader yet, and Cilium may still announce it: ARP and NDP requests are passed to the kernel, not
 /// dropped.
 pub const VIP_PASS_REQUESTS: u32 = 1 << 3;
+/// Some node is the VIP's leader. A VIP that is only advertised over BGP has none.
+pub const VIP_HAS_LEADER: u32 = 1 << 15;
 
 /// Bit position of an 11-bit field in the VIP flags. If replies must return through the leader
-/// ([`super::NODE_BY_UDP`]), the field holds the leader's node index plus 1. Otherwise, it holds 0.
+/// ([`super::NODE_BY_UDP`], [`super::POLICY_REPLY_BY_LEADER`]), the field holds the leader's node index plus 1.
+/// Otherwise, it holds 0.
 const LEADER_SHIFT: u32 = 4;
 const LEADER_MASK: u32 = 0x7FF;
-const _: () = assert!(super::MAX_NODES < LEADER_MASK && LEADER_MASK << LEADER_SHIFT < 1 << 16);
+const _: () = assert!(super::MAX_NODES < LEADER_MASK && LEADER_MASK << LEADER_SHIFT < VIP_HAS_LEADER);
 
 /// Time without a heartbeat after which peers and the local datapath consider an agent dead: 25 s.
 pub const AGENT_TIMEOUT: Ticks = ticks_of_ms(25_000);

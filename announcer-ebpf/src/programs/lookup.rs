@@ -4,7 +4,7 @@ use announcer_ebpf::abi::{
     Addr, BUCKET_ENTRIES, BUCKETS, Bucket, EndpointEntry, KeyHash, LINK_PARTIAL_CHECKSUMS, LINK_XDP, LINK_XDP_CHANGING,
     LinkEntry, MAX_ENDPOINTS, MAX_LINKS, MAX_NODES, MAX_VIPS, MainTables, NO_NODE, NODE_BY_UDP, NODE_V6_BY_UDP,
     NodeEntry, POLICY_DETOURS, POLICY_EGRESS, SLOTS_PER_WORD, ServiceEntry, ServiceKey, SourceEntry, Tables,
-    TablesHeader, VipEntry, addr_bit, hash_addr,
+    TablesHeader, VIP_HAS_LEADER, VipEntry, addr_bit, hash_addr,
 };
 use announcer_ebpf::packet::ethernet::Mac;
 use aya_ebpf::maps::lpm_trie::Key;
@@ -65,6 +65,20 @@ pub(super) fn link_to(tables_header: *const TablesHeader, node: *const NodeEntry
     // SAFETY: the pointer refers to a valid map value.
     let detour = unsafe { (*node).detour };
     link_of_flow(tables_header, if detour == 0 { link_slot() as u16 + 1 } else { detour })
+}
+
+/// Returns whether any node is a VIP's leader.
+#[inline(always)]
+pub(super) fn has_leader(tables: *const Tables, vip_index: u16) -> bool {
+    // SAFETY: the pointer refers to a valid map value.
+    unsafe { (*vip(tables, vip_index.into())).flags & VIP_HAS_LEADER != 0 }
+}
+
+/// Returns the leader through which a VIP's replies must return, or [`NO_NODE`] if they go directly to the client.
+#[inline(always)]
+pub(super) fn reply_leader(tables: *const Tables, vip_index: u16) -> u16 {
+    // SAFETY: the pointer refers to a valid map value.
+    VipEntry::reply_leader(unsafe { (*vip(tables, vip_index.into())).flags })
 }
 
 /// Returns the interface's MAC address.

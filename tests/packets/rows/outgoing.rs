@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use announcer_ebpf::abi::{
-    ENDPOINT_EGRESS, ENDPOINT_PRESENT, EgressPod, NO_NODE,
+    ENDPOINT_EGRESS, ENDPOINT_PRESENT, EgressPod,
     Outcome::{
         DeliveredKnown, DeliveredNew, DropEgressFlowLimit, DropEgressPortTaken, DropNoService, HandoverForwarded,
         NotOurs, ReplyNotOurs,
@@ -37,7 +37,7 @@ fn set_pods(rig: &mut Rig, budget: i64) -> Result<()> {
 
 fn set_pods_of(rig: &mut Rig, vip: IpAddr, budget: i64) -> Result<()> {
     let (vip, vip_index) = (vip.into(), VIP_INDEX as u16);
-    let entry = |endpoint| EgressPod { vip, budget, endpoint, vip_index, leader: NO_NODE, link: 0 };
+    let entry = |endpoint| EgressPod { vip, budget, endpoint, vip_index, link: 0, _pad: 0 };
     let pods = rig.lan.pods[..2].iter().zip(EGRESS_ENDPOINT..).map(|(pod, index)| ((*pod).into(), entry(index)));
     let node_ports = [(NODE_PORT.to_be().into(), hash_end(vip, POD_PORT.to_be()))].into();
     Ok(rig.maps.set_egress(&EgressMaps { pods: pods.collect(), node_ports })?)

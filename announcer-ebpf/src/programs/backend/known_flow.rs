@@ -4,8 +4,8 @@ use core::arch::asm;
 
 use announcer_ebpf::{
     abi::{
-        Addr, AffinityEntry, BOTH_WAYS, ENDPOINT_READY, EndpointEntry, FlowEntry, FlowKey, FlowTableKey, Outcome,
-        QUOTA_AFFINITIES, QUOTA_FLOWS, SERVICE_SHARED_AFFINITY, ServiceEntry,
+        Addr, AffinityEntry, BOTH_WAYS, ENDPOINT_READY, EndpointEntry, FlowEntry, FlowKey, FlowTableKey, NO_NODE,
+        Outcome, QUOTA_AFFINITIES, QUOTA_FLOWS, SERVICE_SHARED_AFFINITY, ServiceEntry,
     },
     conntrack::{self, RequestMatch, Segment, Table, Update},
     packet::ip,
@@ -21,7 +21,7 @@ use crate::{
     maps::{AFFINITY, FLOWS},
     programs::{
         counters::now,
-        lookup::{endpoint, link_slot, tables, tables_header},
+        lookup::{endpoint, has_leader, link_slot, reply_leader, tables, tables_header},
         packet_context::{PacketContext, next},
     },
 };
@@ -39,6 +39,10 @@ pub(crate) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service
     let Some(tables) = tables() else { return Outcome::Expired as u32 };
     packet.now = now;
     packet.shared_affinity = u8::from(service.flags & SERVICE_SHARED_AFFINITY != 0);
+    // Such a Service's flows can be handed over for their whole life, and the sender of a handover is not the leader.
+    if service.pod_nodes[0] != 0 && packet.sender != NO_NODE && has_leader(tables, packet.vip_index) {
+        packet.leader = reply_leader(tables, packet.vip_index);
+    }
     let by_port = find(&request_key(&packet.flow, BOTH_WAYS));
     packet.port_in_use = u8::from(by_port.is_some());
     let Some(found) = find_request(&packet.flow, by_port) else { return next::FLOW_MISS };

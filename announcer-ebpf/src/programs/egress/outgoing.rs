@@ -8,8 +8,8 @@ use core::arch::asm;
 
 use announcer_ebpf::{
     abi::{
-        Addr, BOTH_WAYS, EgressPod, FlowEntry, FlowKey, FlowTableKey, FragmentEntry, NO_NODE, NODE_REMOTE, Outcome,
-        PacketRoute, ReplyKey, SourceKind, Tables,
+        Addr, BOTH_WAYS, EgressPod, FlowEntry, FlowKey, FlowTableKey, FragmentEntry, NO_NODE, Outcome, PacketRoute,
+        ReplyKey, SourceKind, Tables,
     },
     conntrack,
     packet::{Frame, ethernet, ip, transport},
@@ -28,7 +28,7 @@ use crate::{
         capture,
         counters::{count_vip, now},
         ingress::handover_receive::find_peer,
-        lookup::{endpoint, find_source, find_vip, link, node, tables},
+        lookup::{endpoint, find_source, find_vip, link, reply_leader, tables},
         packet_pointer::PacketPointer,
     },
 };
@@ -48,9 +48,8 @@ impl Outgoing {
     #[inline(always)]
     fn new(tables: *const Tables, pod: &EgressPod, key: &ReplyKey, opened: FlowEntry) -> Self {
         let ReplyKey { client, client_port, pod_port: port, protocol, .. } = *key;
-        // SAFETY: the pointers refer to valid map values.
-        let (generation, leader) =
-            unsafe { ((*endpoint(tables, pod.endpoint)).generation, (*node(tables, pod.leader)).flags) };
+        // SAFETY: the pointer refers to a valid map value.
+        let generation = unsafe { (*endpoint(tables, pod.endpoint)).generation };
         // The first packet must take the same path as those after the remote host's reply.
         let entry = FlowEntry {
             vip: pod.vip,
@@ -60,7 +59,7 @@ impl Outgoing {
             endpoint: pod.endpoint,
             generation,
             vip_index: pod.vip_index,
-            leader: if leader & NODE_REMOTE == 0 { NO_NODE } else { pod.leader },
+            leader: reply_leader(tables, pod.vip_index),
             link: pod.link,
             ..opened
         };

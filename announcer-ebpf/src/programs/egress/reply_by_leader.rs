@@ -4,7 +4,7 @@
 use announcer_ebpf::{
     abi::{
         FlowEntry, NO_NODE, NODE_BY_DETOUR, NODE_BY_UDP, Outcome, POLICY_BY_UDP, POLICY_REPLY_BY_LEADER, Reachability,
-        Tables, VipEntry,
+        Tables,
     },
     packet::{Frame, ethernet, icmp::Error, ip},
 };
@@ -20,7 +20,7 @@ use crate::{
         counters::count,
         hook::{GlobalFunctions, Hook, Tc},
         ingress::forward,
-        lookup::{is_by_udp, link_to, node, tables, vip},
+        lookup::{is_by_udp, link_to, node, reply_leader, tables},
         packet_context::PacketContext,
         packet_pointer::PacketPointer,
     },
@@ -54,7 +54,7 @@ fn leader_now(tables: *const Tables, entry: &FlowEntry, v6: bool) -> u16 {
         if entry.leader != NO_NODE && Reachability::of((*node(tables, entry.leader)).flags).answers() {
             return entry.leader;
         }
-        let leader = VipEntry::reply_leader((*vip(tables, entry.vip_index.into())).flags);
+        let leader = reply_leader(tables, entry.vip_index);
         if leader != NO_NODE && is_by_udp((*node(tables, leader)).flags, v6) { leader } else { entry.leader }
     }
 }

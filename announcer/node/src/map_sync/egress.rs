@@ -3,10 +3,10 @@
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use announcer_core::{
-    forwarding::{Backend, Forwarding, Frontend, whole_ip::EgressSource},
+    forwarding::{Backend, Frontend, whole_ip::EgressSource},
     state::{Moment, Protocol},
 };
-use announcer_ebpf::abi::{Addr, DEFAULT_FLOWS, EgressPod, MAX_EGRESS_PODS, MAX_NODE_PORTS, NO_NODE, hash_end};
+use announcer_ebpf::abi::{Addr, DEFAULT_FLOWS, EgressPod, MAX_EGRESS_PODS, MAX_NODE_PORTS, hash_end};
 
 use super::{CapacityError, Error, MapSync, Store, SyncPass, endpoints::egress_key};
 
@@ -101,7 +101,6 @@ impl<S: Store> MapSync<S> {
     /// written.
     pub(super) fn write_egress(
         &mut self,
-        plan: &Forwarding,
         local: &[(&Frontend, &Backend)],
         sources: &BTreeMap<IpAddr, EgressSource<'_>>,
         staying: BTreeMap<Addr, EgressPod>,
@@ -113,7 +112,7 @@ impl<S: Store> MapSync<S> {
                 continue;
             }
             if wanted.pods.len() < MAX_EGRESS_PODS as usize {
-                wanted.pods.extend(self.egress_entry(plan, *pod, source).map(|entry| (Addr::from(*pod), entry)));
+                wanted.pods.extend(self.egress_entry(*pod, source).map(|entry| (Addr::from(*pod), entry)));
                 continue;
             }
             pass.refused.insert(CapacityError::Full {
@@ -134,16 +133,15 @@ impl<S: Store> MapSync<S> {
     }
 
     /// Returns `None` if the pod's endpoint or its VIP did not fit in the maps.
-    fn egress_entry(&self, plan: &Forwarding, pod: IpAddr, source: &EgressSource<'_>) -> Option<EgressPod> {
-        let leader = plan.vips.get(&source.vip)?.leader.as_ref().and_then(|name| self.nodes.index(name));
+    fn egress_entry(&self, pod: IpAddr, source: &EgressSource<'_>) -> Option<EgressPod> {
         let slot = source.settings.link.as_ref().and_then(|name| self.links.slots().remove(name));
         Some(EgressPod {
             vip: source.vip.into(),
             budget: 0,
             endpoint: self.endpoints.index(&egress_key(pod, source.vip))?,
             vip_index: self.vips.get(&source.vip.into())?.0 as u16,
-            leader: leader.unwrap_or(NO_NODE),
             link: slot.map_or(0, |slot| slot as u16 + 1),
+            _pad: 0,
         })
     }
 }

@@ -215,7 +215,7 @@ impl<S: Store> MapSync<S> {
 
         let exact = self.with_peers(self.wanted_filter(plan, has_same_vips, &local, &endpoints));
         self.set_filter(union(&self.filter, &exact), pass)?;
-        self.write_egress(plan, &local, &egress, staying, pass)?;
+        self.write_egress(&local, &egress, staying, pass)?;
         self.set_filter(exact, pass)?;
         if !has_same_vips {
             services::remove(&mut self.services, plan, &mut self.arena, &mut self.store, pass)?;

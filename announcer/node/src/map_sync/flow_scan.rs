@@ -16,9 +16,9 @@ use announcer_core::{
 };
 use announcer_ebpf::{
     abi::{
-        ANY_PORT, BOTH_WAYS, CLOSED_TIMEOUT_MS, FlowEntry, FlowKey, MAX_AFFINITIES, NO_NODE, QUOTA_AFFINITIES,
-        QUOTA_FLOWS, REPLIES, SERVICE_AFFINITY, ServiceKey, TICK_SHIFT, TableRef, Ticks, UDP_TIMEOUT_MS, VipEntry,
-        elapsed, shared_ports_index, ticks_of_ms,
+        ANY_PORT, BOTH_WAYS, CLOSED_TIMEOUT_MS, FlowEntry, FlowKey, MAX_AFFINITIES, NO_NODE, POLICY_BY_UDP,
+        QUOTA_AFFINITIES, QUOTA_FLOWS, REPLIES, SERVICE_AFFINITY, ServiceKey, TICK_SHIFT, TableRef, Ticks,
+        UDP_TIMEOUT_MS, VipEntry, elapsed, shared_ports_index, ticks_of_ms,
     },
     conntrack::{self, Table},
     hash::hash_flow,
@@ -63,7 +63,9 @@ impl<S: Store> MapSync<S> {
         let replies_by =
             self.vips.values().map(|(index, written)| (*index as u16, VipEntry::reply_leader(written.flags)));
         let mut leader_change = std::mem::take(&mut self.leader_change);
-        leader_change.begin(replies_by.collect(), now);
+        // Without UDP tunnels, there is no hypervisor firewall that a failover could test.
+        let has_tunnels = self.runtime.policy & POLICY_BY_UDP != 0;
+        leader_change.begin(if has_tunnels { replies_by.collect() } else { BTreeMap::new() }, now);
         let mut stalled_for = Ticks::MAX;
         let mut outgoing = BTreeMap::new();
         let mut needed = BTreeMap::<Frontend, Counts>::new();

@@ -6,7 +6,9 @@ use std::{
 };
 
 use announcer_core::forwarding::{Forwarding, Vip};
-use announcer_ebpf::abi::{Addr, MAX_VIPS, VIP_CONFLICT_CHECK, VIP_PASS_REQUESTS, VIP_PASSTHROUGH, VipEntry};
+use announcer_ebpf::abi::{
+    Addr, MAX_VIPS, VIP_CONFLICT_CHECK, VIP_HAS_LEADER, VIP_PASS_REQUESTS, VIP_PASSTHROUGH, VipEntry,
+};
 
 use super::{CapacityError, Error, MapSync, Store, SyncPass};
 
@@ -50,7 +52,10 @@ impl<S: Store> MapSync<S> {
             let Some((index, written)) = self.vips.get_mut(&addr) else { continue };
             let leader = wanted.leader.as_ref().and_then(|name| Some((name, plan.nodes.get(name)?)));
             // This node's own replies need no tunnel.
-            let leader = leader.filter(|(_, node)| (plan.uses_tunnels || node.relays_replies_of(*vip)) && !node.me);
+            let leader = leader.filter(|(_, node)| {
+                let is_requested = plan.reply_by_leader && node.links.values().any(|reach| reach.remote);
+                (plan.uses_tunnels || node.relays_replies_of(*vip) || is_requested) && !node.me
+            });
             let replies_by = leader.and_then(|(name, _)| self.nodes.index(name)).map_or(0, VipEntry::replies_by);
             let entry = entry(addr, wanted, slots);
             let entry = VipEntry { flags: entry.flags | replies_by, ..entry };
@@ -108,6 +113,7 @@ fn entry(addr: Addr, vip: &Vip, slots: &BTreeMap<String, u32>) -> VipEntry {
         leader_links: vip.leader_links.iter().filter_map(|link| slots.get(link)).fold(0, |lead, slot| lead | 1 << slot),
         flags: if vip.passthrough { VIP_PASSTHROUGH } else { 0 }
             | if vip.check_conflict { VIP_CONFLICT_CHECK } else { 0 }
+            | if vip.leader.is_some() { VIP_HAS_LEADER } else { 0 }
             | if vip.pass_requests { VIP_PASS_REQUESTS } else { 0 },
         term: vip.term,
     }
