@@ -65,10 +65,7 @@ fn handed_over(scope: &mut Scope) -> anyhow::Result<()> {
     let (lan, client, old, new) = (&cluster.lab.lan, cluster.lab.client(), &cluster.pods[1], &cluster.pods[2]);
     cluster.pin_leader("n1")?;
     lan.text("ethtool -K n2 tx off")?;
-    let drops = || -> anyhow::Result<u64> {
-        let port: Value = serde_json::from_str(&lan.text("ip -json -stats link show dev n2")?)?;
-        port[0]["stats64"]["tx"]["dropped"].as_u64().context("ip shows no drop counter")
-    };
+    let drops = || port_drops(lan, "n2");
     for vip in [IpAddr::from(*v4), IpAddr::from(*v6)] {
         let to = SocketAddr::new(vip, 80);
         let serve_by = |pods: &[_], ready: &str| {
@@ -92,4 +89,10 @@ fn handed_over(scope: &mut Scope) -> anyhow::Result<()> {
         );
     }
     Ok(())
+}
+
+/// Returns the number of packets that an interface has failed to transmit, which includes those it could not segment.
+pub(super) fn port_drops(machine: &Namespace, interface: &str) -> anyhow::Result<u64> {
+    let port: Value = serde_json::from_str(&machine.text(&format!("ip -json -stats link show dev {interface}"))?)?;
+    port[0]["stats64"]["tx"]["dropped"].as_u64().context("ip shows no drop counter")
 }

@@ -25,7 +25,7 @@ pub(super) fn assign(machine: &Namespace, interface: &str, address: Ipv4Addr) ->
     ])
 }
 
-pub(super) fn route_default(machine: &Namespace, via: Ipv4Addr) -> anyhow::Result<()> {
+pub(crate) fn route_default(machine: &Namespace, via: Ipv4Addr) -> anyhow::Result<()> {
     machine.ip(&both(via).map(|via| format!("route replace default via {via}")))
 }
 
@@ -80,7 +80,7 @@ pub(super) fn add_nic(lab: &Lab, machine: &Namespace, switch: &str, address: Ipv
 }
 
 /// Appends rules to the filter chain of `hook`, in the table `lab` of an nftables family.
-pub(super) fn filter(machine: &Namespace, family: &str, hook: &str, rules: &[impl AsRef<str>]) -> anyhow::Result<()> {
+pub(crate) fn filter(machine: &Namespace, family: &str, hook: &str, rules: &[impl AsRef<str>]) -> anyhow::Result<()> {
     let rules = rules.iter().map(AsRef::as_ref).collect::<Vec<&str>>().join("\n");
     nft(
         machine,
@@ -100,7 +100,7 @@ pub(super) fn nft(machine: &Namespace, script: &str) -> anyhow::Result<()> {
 }
 
 /// Sets whether the IP packets that a machine's bridges receive traverse its netfilter hooks.
-pub(super) fn set_bridge_netfilter(machine: &Namespace, is_enabled: bool) -> anyhow::Result<()> {
+pub(crate) fn set_bridge_netfilter(machine: &Namespace, is_enabled: bool) -> anyhow::Result<()> {
     let value = if is_enabled { "1" } else { "0" };
     machine.sysctl("bridge/bridge-nf-call-iptables", value)?;
     machine.sysctl("bridge/bridge-nf-call-ip6tables", value)

@@ -2,7 +2,7 @@
 
 mod clock_jumps;
 mod combination;
-mod commands;
+pub(crate) mod commands;
 mod dimensions;
 mod lifecycle;
 mod named;

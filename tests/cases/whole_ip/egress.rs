@@ -3,10 +3,12 @@
 use std::{
     io::ErrorKind,
     net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket},
+    thread,
     time::Duration,
 };
 
-use announcer_core::names::EGRESS_ANNOTATION;
+use announcer_core::names::{EGRESS_ANNOTATION, PORTS_ANNOTATION};
+use announcer_ebpf::packet::ip;
 use anyhow::{Context, ensure};
 use serde_json::json;
 
@@ -35,7 +37,7 @@ fn ips_of(node: &Node) -> [IpAddr; 2] {
 }
 
 /// Creates the Service `mail` with egress, and waits until all pods use its IPs.
-fn serve_with_egress(cluster: &Cluster, outside: &Outside) -> anyhow::Result<[IpAddr; 2]> {
+pub(super) fn serve_with_egress(cluster: &Cluster, outside: &Outside) -> anyhow::Result<[IpAddr; 2]> {
     let vips = serve(cluster, "mail", json!({EGRESS_ANNOTATION: "true"}))?;
     cluster.pods.iter().try_for_each(|pod| outside.wait_sources(&pod.namespace, vips))?;
     Ok(vips)
@@ -174,6 +176,57 @@ pub(super) fn annotation_changes(Masqueraded { cluster, outside }: &mut Masquera
     node.text(&format!("nft --check -f {}", saved.display()))?;
     let earlier = earlier.finish()?;
     ensure!(earlier.broken.is_empty(), "connections from before the annotation broke: {earlier:?}");
+    outside.ensure_no_pod_ip_leaked()?;
+    cluster.remove("mail")
+}
+
+/// The source ports are in a range, whose replies are exempt from masquerading too. The pods first get another VIP, and
+/// then lose egress.
+pub(super) fn ends_within_range(Masqueraded { cluster, outside }: &mut Masqueraded) -> anyhow::Result<()> {
+    let annotations = json!({EGRESS_ANNOTATION: "true", PORTS_ANNOTATION: "all"});
+    let (older, newer) = (serve(cluster, "first", annotations.clone())?, serve(cluster, "second", annotations)?);
+    let pod = &cluster.pods[0].namespace;
+    for (service, vips, next) in [("first", older, newer), ("second", newer, ips_of(cluster.lab.node(2)))] {
+        outside.wait_sources(pod, vips)?;
+        let mut connections = Vec::new();
+        for server in outside.servers {
+            connections.push(Held::open_idle(pod, server, 3)?);
+            // On these connections, the server sends the first segment after the change.
+            connections.push(Held::open_listening(pod, server, 3, MESSAGE_INTERVAL)?);
+        }
+        let flow = OpenFlow::new(&cluster.pods[0], outside)?;
+        flow.wait_sources(vips)?;
+        annotate(cluster, service, EGRESS_ANNOTATION, None)?;
+        outside.wait_sources(pod, next)?;
+        wait_for("the datapath has forgotten the UDP flows", WAIT_TIMEOUT, || {
+            let flows = cluster.agents["n2"].flows()?;
+            Ok(flows.iter().flatten().all(|(key, flow)| flow.vip != vips[0].into() || key.protocol != ip::UDP))
+        })?;
+        flow.wait_sources(next)?;
+        connections.into_iter().try_for_each(|held| held.finish().map(drop))?;
+        outside.ensure_no_pod_ip_leaked().with_context(|| format!("after the egress of {service} ended"))?;
+    }
+    cluster.remove("first")?;
+    cluster.remove("second")
+}
+
+/// Each node in turn is disconnected briefly, while the agent of another node is absent.
+pub(super) fn overlapping_faults(Masqueraded { cluster, outside }: &mut Masqueraded) -> anyhow::Result<()> {
+    serve_with_egress(cluster, outside)?;
+    let outgoing = Outgoing::open(&cluster.pods, outside, 60)?;
+    for (disconnected, restarted) in [("n1", "n3"), ("n2", "n3"), ("n3", "n2")] {
+        cluster.agent(restarted)?.kill();
+        // One outage is shorter than the failure detection time, and the others are longer.
+        for outage in [50, 400, 1_500].map(Duration::from_millis) {
+            cluster.lab.lan.text(&format!("ip link set {disconnected} down"))?;
+            thread::sleep(outage);
+            cluster.lab.lan.text(&format!("ip link set {disconnected} up"))?;
+            outgoing.wait_progress()?;
+        }
+        cluster.replace_agent(restarted, Build::Usual, &[])?;
+        cluster.wait_agents()?;
+    }
+    outgoing.finish()?;
     outside.ensure_no_pod_ip_leaked()?;
     cluster.remove("mail")
 }

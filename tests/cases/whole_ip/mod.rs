@@ -1,5 +1,6 @@
 //! Tests of port ranges and egress, on nodes that masquerade their pods' traffic.
 
+mod coalesced;
 mod egress;
 mod port_ranges;
 mod recipes;
@@ -42,11 +43,17 @@ pub(super) fn cases() -> Vec<Case> {
         shared("whole_ip_ranges_open_only_listed_ports_to_allowed_clients", port_ranges::listed_ports),
         shared("whole_ip_refusal_sets_condition_and_keeps_declared_ports", port_ranges::refusals),
         shared("whole_ip_egress_follows_annotation_and_unready_pods", egress::annotation_changes),
+        shared("whole_ip_end_of_egress_leaks_no_pod_ip_from_range", egress::ends_within_range).long(),
+        shared("whole_ip_egress_survives_repeated_and_overlapping_faults", egress::overlapping_faults).long(),
         shared("whole_ip_egress_survives_agent_restart_and_upgrade", egress::upgrade).long(),
         // This case powers off a node, so it is the last of its group.
         shared("whole_ip_egress_survives_leader_power_loss_with_nftables", egress::power_loss),
         own("whole_ip_egress_survives_leader_power_loss_with_cilium_and_xdp", egress::power_loss_with_cilium).long(),
         own("whole_ip_only_replies_from_range_are_exempt_after_conntrack_expiry", port_ranges::late_replies).long(),
+        own("whole_ip_coalesced_responses_cross_router", coalesced::routed_node),
+        own("whole_ip_coalesced_responses_cross_stateful_router", coalesced::stateful_router).long(),
+        own("whole_ip_coalesced_responses_cross_udp_tunnels", coalesced::udp_tunnels).long(),
+        own("whole_ip_coalesced_responses_cross_ipv6_only_nodes", coalesced::ipv6_nodes).long(),
         own("whole_ip_egress_survives_ecmp_route_changes", egress::route_changes).long(),
         own("whole_ip_egress_is_masqueraded_after_hold_time_and_cleanup", egress::hold_time).long(),
     ]
