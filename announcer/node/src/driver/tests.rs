@@ -1,6 +1,6 @@
 use announcer_core::{
     hook_selection::Constraints,
-    state::{AttachMode, CiliumSettings, Link, WatchUpdate::Replace, event::LinkTable},
+    state::{AttachMode, CiliumSettings, Family, Link, WatchUpdate::Replace, event::LinkTable},
 };
 
 use super::*;
@@ -141,4 +141,13 @@ fn peer_key_problem_ends_when_retry_succeeds() {
     assert_eq!(objects_with(ProblemKind::PeerKeyUpdateFailed, &driver), ["n1"]);
     poll(&mut driver);
     assert!(objects_with(ProblemKind::PeerKeyUpdateFailed, &driver).is_empty());
+}
+
+#[test]
+fn report_lists_ip_families_with_default_route() {
+    let mut driver = driver();
+    let table = LinkTable { routed_families: [Family::V4].into(), ..LinkTable::default() };
+    driver.handle(Input::State(StateEvent::Links(table)), driver.platform.now);
+    poll(&mut driver);
+    assert_eq!(driver.state().membership.own_report().unwrap().routed_families, Some([Family::V4].into()));
 }

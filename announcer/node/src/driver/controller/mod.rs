@@ -466,7 +466,7 @@ impl Controller {
     /// `from_driver` provides the fields that only the caller knows, such as problems and BGP sessions. `unix_time` is
     /// in seconds.
     pub(super) fn update_report(&mut self, from_driver: NodeReport, unix_time: i64, now: Moment) -> NodeUpdate {
-        let NodeReport { version, ready, leaving, links, gateways, .. } =
+        let NodeReport { version, ready, leaving, links, routed_families, gateways, .. } =
             report::report(&self.state, self.is_programmed, self.is_leaving, unix_time);
         let previous = self.state.membership.heartbeats().get(&self.state.node_name).map(|heartbeat| &heartbeat.report);
         // An explicit `--tunnel` lets the operator discard the result of an earlier agent.
@@ -477,6 +477,7 @@ impl Controller {
             ready,
             leaving,
             links,
+            routed_families,
             gateways,
             former_addresses: former_addresses::for_next_report(&self.state, unix_time),
             classless: self.settings.classless,
