@@ -9,7 +9,7 @@ pub const ENDPOINT_READY: u16 = 1 << 0;
 /// endpoint entry is free and all flows that refer to it are invalid.
 pub const ENDPOINT_PRESENT: u16 = 1 << 1;
 /// Mask of the endpoint flag bits in which the agent records which Service an endpoint entry belongs to. A pod has one
-/// entry per Service. The datapath ignores these bits.
+/// entry per Service. Of these bits, the datapath reads only [`ENDPOINT_EGRESS`].
 pub const ENDPOINT_SERVICE: u16 = !(ENDPOINT_READY | ENDPOINT_PRESENT);
 /// In an endpoint whose port is [`ANY_PORT`], the bit of [`ENDPOINT_SERVICE`] that is set if the pod has opened the
 /// endpoint's flows.
@@ -37,6 +37,13 @@ impl EndpointEntry {
     #[must_use]
     pub const fn target_port(&self, port: u16) -> u16 {
         if self.port == ANY_PORT { port } else { self.port }
+    }
+
+    /// Returns whether the pod has opened this endpoint's flows.
+    #[inline(always)]
+    #[must_use]
+    pub const fn is_egress(&self) -> bool {
+        self.port == ANY_PORT && self.flags & ENDPOINT_EGRESS != 0
     }
 }
 

@@ -8,7 +8,7 @@ use announcer_ebpf::abi::{
         DeliveredKnown, DeliveredNew, DropEgressFlowLimit, DropEgressPortTaken, DropNoService, HandoverForwarded,
         NotOurs, ReplyNotOurs,
     },
-    POLICY_EGRESS, Runtime, SERVICE_EGRESS, SERVICE_NO_ENDPOINTS, ServiceEntry, TableRef, hash_end,
+    POLICY_EGRESS, Runtime, SERVICE_EGRESS, SERVICE_NO_ENDPOINTS, ServiceEntry, TableRef, VipEntry, hash_end,
 };
 use announcer_node::map_sync::{EgressMaps, Store};
 use anyhow::{Result, ensure};
@@ -17,10 +17,11 @@ use super::{
     handover::{FIRST_SWEEP, HANDED, on_to},
     port_ranges::{is_rejected, set_endpoints, set_wildcards},
     select_node::to_one,
+    udp_tunnels::walled,
 };
 use crate::packets::{
     frames::{ACKNOWLEDGED, Packet},
-    rig::{Hook, Rig},
+    rig::{Hook, Rig, Verdict},
     row::{Expect, Row, delivered, dropped, forwarded, handed, pass, replied},
     scene::{CLIENT_MAC, CLIENT_PORT, Lan, NODE_MACS, OWN, POD_PORT, PORT, UDP, VIP_INDEX, one, with_list},
 };
@@ -201,6 +202,16 @@ fn untranslated(first: Ends) -> Vec<Row> {
     ]
 }
 
+fn hides_last_fragment(Ends { lan, pod, .. }: Ends) -> impl Fn(&mut Rig) -> Result<()> {
+    move |rig| {
+        let last =
+            Packet::other((OWN, lan.pods[pod]), (CLIENT_MAC, lan.client), UDP).payload([1; 64]).fragment(200, false);
+        let sent = rig.run(Hook::Egress, &last.bytes())?.frame;
+        ensure!(sent == last.source(lan.vip, 0).bytes(), "{sent:02x?}");
+        Ok(())
+    }
+}
+
 fn conflicts(first: Ends) -> Vec<Row> {
     let (lan, rival) = (first.lan, Ends { pod: 1, ..first });
     let elsewhere = |ends: Ends| ends.datagram().destination(ends.lan.stranger, CLIENT_PORT).hop(OWN, CLIENT_MAC);
@@ -218,14 +229,17 @@ fn conflicts(first: Ends) -> Vec<Row> {
         Row::new("later fragment of dropped datagram does not have pod IP", with_egress)
             .leaves(first, Ends::datagram)
             .egress(rival.datagram().payload([1; 64]).fragment(0, true), dropped(DropEgressPortTaken))
-            .then("the last fragment has the VIP", move |rig| {
-                let last = Packet::other((OWN, lan.pods[1]), (CLIENT_MAC, lan.client), UDP)
-                    .payload([1; 64])
-                    .fragment(9, false);
-                let sent = rig.run(Hook::Egress, &last.bytes())?.frame;
-                ensure!(sent == last.source(lan.vip, 0).bytes(), "{sent:02x?}");
+            .then("the last fragment has the VIP", hides_last_fragment(rival)),
+        Row::new("outgoing datagram does not bypass tunnel to leader", with_egress)
+            .then("the leader is behind a firewall", walled)
+            .then("replies return through it", |rig| rig.vip(rig.lan.vip, VIP_INDEX, false, VipEntry::replies_by(1)))
+            .then("the pod gets an ICMP error", move |rig| {
+                let size = if lan.vip.is_ipv4() { 1_472 } else { 1_440 };
+                let ran = rig.run(Hook::Egress, &first.datagram().payload(vec![1; size]).fragment(0, true).bytes())?;
+                ensure!(ran.verdict == Verdict::Tx && ran.frame.len() < size, "{:?}", rig.outcomes()?);
                 Ok(())
-            }),
+            })
+            .then("the last fragment has the VIP", hides_last_fragment(first)),
         Row::new("second pod reuses port of closed outgoing connection", with_egress)
             .connects(first)
             .leaves(first, |ends| ends.segment().flags(|tcp| tcp.rst = true))

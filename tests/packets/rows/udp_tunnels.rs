@@ -36,7 +36,7 @@ pub(super) fn open(rig: &mut Rig) -> Result<()> {
 }
 
 /// Simulates a hypervisor firewall in front of node 1, so that packets to that node must use the UDP tunnel.
-fn walled(rig: &mut Rig) -> Result<()> {
+pub(super) fn walled(rig: &mut Rig) -> Result<()> {
     open(rig)?;
     let runtime = rig.read_runtime()?;
     rig.runtime(Runtime { policy: runtime.policy | POLICY_BY_UDP, ..runtime })?;

@@ -12,7 +12,7 @@ pub(super) mod reply_by_leader;
 use announcer_ebpf::{
     abi::{
         Addr, BOTH_WAYS, FRAGMENT_TIMEOUT_MS, FlowEntry, FlowTableKey, FragmentEntry, FragmentKey, NO_NODE, Outcome,
-        POLICY_TUNNEL_ALL_REPLIES, PacketRoute, ReplyKey, TAIL_CALL_KNOWN_REPLY, elapsed, hash_addr, ticks_of_ms,
+        PacketRoute, ReplyKey, TAIL_CALL_KNOWN_REPLY, Ticks, elapsed, hash_addr, ticks_of_ms,
     },
     conntrack::{self, ReplyMatch, Segment},
     packet::{Frame, ethernet, ip, ipv4, ipv6, transport},
@@ -239,12 +239,11 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
     if leader != NO_NODE && !Tc(skb).is_gro_packet() {
         let max_len = reply_by_leader::max_len(tables, leader);
         if header.total_len > max_len {
-            // SAFETY: the pointer refers to a valid map value.
-            if tcp || unsafe { (*tables).header.runtime.policy } & POLICY_TUNNEL_ALL_REPLIES != 0 {
+            if tcp || !reply_by_leader::may_bypass(tables, &entry) {
                 count_vip(u32::from(entry.vip_index), |counters| counters.dropped += 1);
+                hide_later_fragments(&header, &fragment_key, entry.vip, now);
                 return TOO_BIG | max_len;
             }
-            // Firewalls allow an outgoing datagram even if they have not seen the request.
             leader = NO_NODE;
         }
     }
@@ -287,6 +286,15 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
         return_by_link(skb, u32::from(entry.link), u32::from(v6))
     } else {
         Outcome::ReplyTranslated as u32
+    }
+}
+
+/// If a dropped packet is a first fragment, makes the later ones leave with `vip` instead of the pod's IP.
+#[inline(always)]
+fn hide_later_fragments(header: &ip::Header, key: &FragmentKey, vip: Addr, now: Ticks) {
+    if header.fragment == ip::FIRST_FRAGMENT {
+        let first = FragmentEntry { addr: vip, seen: now, route: PacketRoute::Local as u8, search: 0, node: NO_NODE };
+        let _ = FRAGMENTS.insert(key, first, 0);
     }
 }
 

@@ -7,18 +7,15 @@
 use core::arch::asm;
 
 use announcer_ebpf::{
-    abi::{
-        Addr, BOTH_WAYS, EgressPod, FlowEntry, FlowKey, FlowTableKey, FragmentEntry, NO_NODE, Outcome, PacketRoute,
-        ReplyKey, SourceKind, Tables,
-    },
+    abi::{Addr, BOTH_WAYS, EgressPod, FlowEntry, FlowKey, FlowTableKey, Outcome, ReplyKey, SourceKind, Tables},
     conntrack,
     packet::{Frame, ethernet, ip, transport},
 };
 use aya_ebpf::bindings::{__sk_buff, BPF_NOEXIST};
 
-use super::{Headers, fragment_key, headers, l4_header, parse_transport, table_key};
+use super::{Headers, fragment_key, headers, hide_later_fragments, l4_header, parse_transport, table_key};
 use crate::{
-    maps::{EGRESS_PODS, FLOWS, FRAGMENTS},
+    maps::{EGRESS_PODS, FLOWS},
     programs::{
         backend::{
             direct_sender,
@@ -109,18 +106,14 @@ pub(super) extern "C" fn announcer_open_flow(skb: *mut __sk_buff) -> u32 {
     outcome as u32
 }
 
-/// If the dropped packet is a first fragment, makes the later ones leave with `vip` instead of the pod's IP. Always
-/// returns 0.
+/// Calls [`hide_later_fragments`] for the dropped packet. Always returns 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn announcer_hide_later_fragments(skb: *mut __sk_buff, vip: *const Addr) -> u32 {
     // SAFETY: the caller passes a value on its stack.
     let (Some(&addr), Some(seen)) = (unsafe { vip.as_ref() }, now()) else { return 0 };
-    if let Some(Headers { ip: header, v6 }) = headers(skb)
-        && header.fragment == ip::FIRST_FRAGMENT
-    {
-        let first = FragmentEntry { addr, seen, route: PacketRoute::Local as u8, search: 0, node: NO_NODE };
-        let _ = FRAGMENTS.insert(fragment_key(&header, v6), first, 0);
+    if let Some(Headers { ip: header, v6 }) = headers(skb) {
+        hide_later_fragments(&header, &fragment_key(&header, v6), addr, seen);
     }
     0
 }

@@ -3,8 +3,8 @@
 
 use announcer_ebpf::{
     abi::{
-        FlowEntry, NO_NODE, NODE_BY_DETOUR, NODE_BY_UDP, Outcome, POLICY_BY_UDP, POLICY_REPLY_BY_LEADER, Reachability,
-        Tables,
+        FlowEntry, NO_NODE, NODE_BY_DETOUR, NODE_BY_UDP, Outcome, POLICY_BY_UDP, POLICY_REPLY_BY_LEADER,
+        POLICY_TUNNEL_ALL_REPLIES, Reachability, Tables,
     },
     packet::{Frame, ethernet, icmp::Error, ip},
 };
@@ -20,7 +20,7 @@ use crate::{
         counters::count,
         hook::{GlobalFunctions, Hook, Tc},
         ingress::forward,
-        lookup::{is_by_udp, link_to, node, reply_leader, tables},
+        lookup::{endpoint, is_by_udp, link_to, node, reply_leader, tables},
         packet_context::PacketContext,
         packet_pointer::PacketPointer,
     },
@@ -57,6 +57,17 @@ fn leader_now(tables: *const Tables, entry: &FlowEntry, v6: bool) -> u16 {
         let leader = reply_leader(tables, entry.vip_index);
         if leader != NO_NODE && is_by_udp((*node(tables, leader)).flags, v6) { leader } else { entry.leader }
     }
+}
+
+/// Returns whether a UDP datagram that exceeds the MTU of the tunnel to the leader may leave without that tunnel.
+///
+/// Firewalls allow an outgoing datagram even if they have not seen the request. But the leader's firewall admits the
+/// responses to an outgoing flow only if it has seen the pod's datagrams.
+#[inline(always)]
+pub(crate) fn may_bypass(tables: *const Tables, entry: &FlowEntry) -> bool {
+    // SAFETY: the pointers refer to valid map values.
+    let (policy, endpoint) = unsafe { ((*tables).header.runtime.policy, &*endpoint(tables, entry.endpoint)) };
+    policy & POLICY_TUNNEL_ALL_REPLIES == 0 && !endpoint.is_egress()
 }
 
 /// Returns the MTU of the tunnel to a node, in bytes.

@@ -78,9 +78,10 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
         let len = packet.frame_len - ethernet::LEN as u32;
         if remote && len > tunnel_mtu(link, node) && !hook.is_gro_packet() {
             let is_fragmentable = !v6 && !ipv4::has_dont_fragment(ip);
-            // A hypervisor firewall lets a datagram through without the tunnel. It reassembles fragments, and would
-            // miss a last one that is small enough for the tunnel.
+            // A hypervisor firewall lets a datagram to a port of the Service through without the tunnel. It reassembles
+            // fragments, and would miss a last one that is small enough for the tunnel.
             let may_bypass = by_udp
+                && packet.existing_only == 0
                 && packet.fragment == ip::UNFRAGMENTED
                 && len <= u32::from((*link).mtu)
                 && (*tables).header.runtime.policy & POLICY_TUNNEL_ALL_REQUESTS == 0;

@@ -146,10 +146,10 @@ impl Endpoints {
         let entry = &self.entries[usize::from(index)];
         if entry.port != ANY_PORT || entry.addr.is_unspecified() {
             FlowOrigin::DeclaredPort
-        } else if entry.flags & ENDPOINT_EGRESS == 0 {
-            FlowOrigin::PortRange
-        } else {
+        } else if entry.is_egress() {
             FlowOrigin::Pod
+        } else {
+            FlowOrigin::PortRange
         }
     }
 
