@@ -35,8 +35,11 @@ impl ProbeTargets {
         // Cilium would intercept the firewall detection packets.
         let services = if cilium_first { Vec::new() } else { services_to_try(forwarding.services.keys()) };
         let tunnel_protocol = |vip: &IpAddr| if vip.is_ipv4() { ip::IPV4_IN_IP } else { ip::IPV6_IN_IP };
+        let mut wildcards = forwarding.services.iter().filter(|(frontend, _)| frontend.is_wildcard());
         Self {
             services,
+            has_egress: wildcards
+                .any(|(_, backend)| backend.whole_ip.as_ref().is_some_and(|plan| plan.egress.is_some())),
             stalled_handshake: stalled_handshake
                 .filter(|_| !cilium_first && !forwarding.uses_tunnels)
                 .map(|(client, service)| ClientSegment { client, service, flags: SYN }),

@@ -28,6 +28,8 @@ pub struct ProbeTargets {
     pub uses_tunnels: bool,
     /// A sample of Service addresses, used as destinations for the packets that detect hypervisor firewalls.
     pub services: Vec<SocketAddr>,
+    /// Whether any Service has egress, so that responses to ephemeral ports must pass a hypervisor firewall too.
+    pub has_egress: bool,
     /// The SYN of a client whose handshake has stalled, with which to test for translation between the nodes.
     pub stalled_handshake: Option<ClientSegment>,
     /// The local interfaces that are up, by name.
@@ -78,6 +80,7 @@ impl fmt::Debug for ProbeTargets {
             .field("tunnel_port", &self.tunnel_port)
             .field("uses_tunnels", &self.uses_tunnels)
             .field("services", &self.services)
+            .field("has_egress", &self.has_egress)
             .field("stalled_handshake", &self.stalled_handshake)
             .field("links", &self.links)
             .field("nodes", &self.nodes)

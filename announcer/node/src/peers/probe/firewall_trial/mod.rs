@@ -9,6 +9,7 @@
 //! 3. A SYN to a Service: the firewall allows that port.
 //! 4. A SYN with another host's source address.
 //! 5. The ACK that a client would send after a SYN-ACK that came through another node.
+//! 6. If any Service has egress, the SYN-ACK that answers a pod's SYN, which left through another node.
 //!
 //! Packet loss must not look like a filter. From step 2 on, except for the SYN, each retransmission is therefore sent
 //! together with a *control*: a probe over UDP. A step fails only if many controls are answered and its own packets
@@ -54,6 +55,8 @@ const MAX_CONTROLLED_ATTEMPTS: usize = 64;
 const MAX_FAST_RETRIES: usize = 16;
 /// Hold-down time: the firewall is considered disabled only after no filtering has been detected for this long.
 const HOLD_DOWN: Duration = Duration::from_secs(25);
+/// A source port of a pod's outgoing connection. Linux chooses them from 32768 to 60999 by default.
+const EPHEMERAL_PORT: u16 = 37_962;
 /// The spoofed source IP for an IPv6 Service, from the documentation prefix (RFC 3849).
 const SPOOFED_IPV6_SOURCE: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 
@@ -66,13 +69,14 @@ enum TrialStage {
     Syn,
     SpoofedSyn,
     Ack,
+    Response,
 }
 
 impl TrialStage {
     /// Whether control probes must be sent alongside this step's packets, to distinguish packet loss from filtering.
     /// This is the case if a failure of the step causes UDP tunnels to be enabled.
     fn needs_controls(self) -> bool {
-        matches!(self, Self::InFrame | Self::Ack | Self::SpoofedSyn)
+        matches!(self, Self::InFrame | Self::Ack | Self::SpoofedSyn | Self::Response)
     }
 }
 
@@ -86,6 +90,8 @@ struct Trial {
     /// The spoofed source address for [`TrialStage::SpoofedSyn`], if that step is due.
     other: Option<IpAddr>,
     service: Option<SocketAddr>,
+    /// Whether the test includes [`TrialStage::Response`].
+    has_egress: bool,
     step: TrialStage,
     /// The nonces of the packets sent in the current step of the firewall test.
     nonces: Vec<u64>,
@@ -179,7 +185,8 @@ impl LinkTrials {
                 self.sources_at = Moment(now.0 + SLOW_TRIAL_INTERVAL);
                 Some(TrialStage::Ack)
             }
-            TrialStage::Ack => None,
+            TrialStage::Ack if trial.has_egress => Some(TrialStage::Response),
+            TrialStage::Ack | TrialStage::Response => None,
         };
         (trial.nonces, trial.controls, trial.answered_controls) = (Vec::new(), Vec::new(), 0);
         match next {
@@ -258,6 +265,7 @@ impl LinkTrials {
             client,
             other: other.filter(|_| now >= self.sources_at),
             service,
+            has_egress: targets.has_egress,
             step: TrialStage::InUdp,
             nonces: Vec::new(),
             controls: Vec::new(),
@@ -297,7 +305,7 @@ impl LinkTrials {
                 return if self.closed < MAX_FAST_RETRIES { RETRY_INTERVAL } else { SLOW_TRIAL_INTERVAL };
             }
             Some(TrialStage::InFrame) => HypervisorFirewall::EtherTypes,
-            Some(TrialStage::Ack) => HypervisorFirewall::Connections,
+            Some(TrialStage::Ack | TrialStage::Response) => HypervisorFirewall::Connections,
             Some(TrialStage::SpoofedSyn) => HypervisorFirewall::Sources,
             None => {
                 self.on_all_passed(now);
@@ -336,6 +344,11 @@ impl Trial {
             TrialStage::Syn => segment(self.client, SYN),
             TrialStage::Ack => segment(self.client, ACK),
             TrialStage::SpoofedSyn => segment(SocketAddr::new(self.other?, self.client.port()), SYN),
+            TrialStage::Response => {
+                // The peer has just answered for this VIP, whereas it may not know a new VIP with egress yet.
+                let service = SocketAddr::new(self.service?.ip(), EPHEMERAL_PORT);
+                Some(Transport::Segment(ClientSegment { client: self.client, service, flags: SYN | ACK }))
+            }
         }
     }
 }

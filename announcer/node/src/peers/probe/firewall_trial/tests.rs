@@ -13,11 +13,13 @@ struct Firewall {
     udp: bool,
     frames: bool,
     port: bool,
+    other_ports: bool,
     connections: bool,
     sources: bool,
 }
 
-const OPEN: Firewall = Firewall { udp: true, frames: true, port: true, connections: true, sources: true };
+const OPEN: Firewall =
+    Firewall { udp: true, frames: true, port: true, other_ports: true, connections: true, sources: true };
 
 impl Firewall {
     fn passes(self, frame: &[u8]) -> bool {
@@ -25,7 +27,8 @@ impl Firewall {
             (8, 17) => self.udp,
             (8, 6) => {
                 let (is_syn, is_own) = (frame[47] == SYN, frame[26..30] == [10, 0, 0, 0]);
-                self.port && (is_syn || self.connections) && (is_own || self.sources)
+                let is_open = if frame[36..38] == [0, 80] { self.port } else { self.other_ports };
+                is_open && (is_syn || self.connections) && (is_own || self.sources)
             }
             _ => self.frames,
         }
@@ -45,6 +48,7 @@ struct Simulation {
     random: SmallRng,
     /// Whether filtering has ever been reported.
     has_refused: bool,
+    has_egress: bool,
 }
 
 impl Simulation {
@@ -61,6 +65,7 @@ impl Simulation {
             loss: 0,
             random: SmallRng::seed_from_u64(0),
             has_refused: false,
+            has_egress: false,
         }
     }
 
@@ -72,7 +77,7 @@ impl Simulation {
     /// state.
     fn on_links(&mut self, seconds: u64, firewalls: &[(&str, Firewall)]) -> HypervisorFirewall {
         let services = vec!["10.0.1.1:80".parse().unwrap()];
-        let mut targets = ProbeTargets { services, tunnel_port: 7_962, ..targets(0, 3) };
+        let mut targets = ProbeTargets { services, has_egress: self.has_egress, tunnel_port: 7_962, ..targets(0, 3) };
         let port = targets.links[LINK];
         targets.links = firewalls.iter().map(|(link, _)| ((*link).to_owned(), port)).collect();
         for links in targets.nodes.values_mut() {
@@ -196,4 +201,13 @@ fn firewall_detection_skips_unresponsive_neighbour() {
     }
     probed.dedup();
     assert_eq!(probed.iter().map(|mac| mac.0[5]).collect::<Vec<_>>(), [2, 3, 0]);
+}
+
+#[test]
+fn closed_ephemeral_ports_need_tunnels_only_with_egress() {
+    let (mut simulation, firewall) = (Simulation::new(), Firewall { other_ports: false, ..OPEN });
+    assert_eq!(simulation.on(10, firewall), HypervisorFirewall::Open);
+    simulation.has_egress = true;
+    assert_eq!(simulation.on(10, OPEN), HypervisorFirewall::Open);
+    assert_eq!(simulation.on(5, firewall), HypervisorFirewall::Connections);
 }
