@@ -1,20 +1,26 @@
 //! The last step of the twin test: traffic that works to a declared port must also work to a port in a range, and in the
 //! opposite direction with egress.
 
-use std::{net::IpAddr, time::Duration};
+use std::{
+    net::{IpAddr, Ipv6Addr, UdpSocket},
+    time::Duration,
+};
 
-use announcer_core::names::{EGRESS_ANNOTATION, PORTS_ANNOTATION};
+use announcer_core::{
+    names::{EGRESS_ANNOTATION, PORTS_ANNOTATION},
+    problem::ProblemKind,
+};
 use anyhow::{Context, ensure};
 use serde_json::json;
 
 use super::{
     Combination,
-    dimensions::{BGP, IPV6, client, topology},
+    dimensions::{BGP, client, nics, switch, topology},
     traffic::{Server, TCP_TIMEOUT, Traffic},
     twins::{Pair, Twins},
 };
 use crate::{
-    kube::{Kind, objects::NAMESPACE},
+    kube::{Kind, Rules, masquerade, objects::NAMESPACE},
     lab::{
         Namespace, POD_PORT,
         traffic::{fetch, server},
@@ -34,9 +40,9 @@ pub(super) fn check(twins: &Twins, combination: Combination, working: &[(Traffic
     }
     let _server = server::start(twins.cluster.lab.run, client, "outside", POD_PORT)?;
     let annotations = json!({"metadata": {"annotations": {PORTS_ANNOTATION: "8000-9000", EGRESS_ANNOTATION: "true"}}});
-    // The pod is on n3, whose next hop is another node in this topology. Egress does not apply to such packets.
-    let has_egress = !combination.has(topology::NAT_NODE);
-    let outside = client_ip(client, combination.has(IPV6))?;
+    // Without masquerading, a connection that does not get the VIP would have no return route.
+    masquerade(twins.cluster.lab.node(3), Rules::Nftables)?;
+    let expected = Egress::of(combination);
     for (traffic, pair) in working {
         let pod = &twins.cluster.pods[pair.last_pod].namespace;
         if *traffic == Traffic::ShortTcp {
@@ -46,13 +52,61 @@ pub(super) fn check(twins: &Twins, combination: Combination, working: &[(Traffic
         if !combination.has(client::VPN) {
             wait_working(*traffic, client, pair.service).with_context(|| format!("port range of {}", pair.name))?;
         }
-        if has_egress {
-            wait_working(*traffic, pod, outside).with_context(|| format!("egress of {}", pair.name))?;
+        let outside = client_ip(client, pair.service)?;
+        if let Egress::Bypassed | Egress::Filtered = expected {
+            let kind =
+                if expected == Egress::Bypassed { ProblemKind::EgressBypassed } else { ProblemKind::EgressFiltered };
+            wait_for(&format!("health reports {kind:?} for {}", pair.name), WAIT_TIMEOUT, || {
+                has_finding(twins, kind, pair)
+            })?;
+            continue;
+        }
+        let vips = twins.cluster.addresses(pair.name)?;
+        // Until the annotation takes effect, the traffic works with the node's IP.
+        wait_for(&format!("the pod of {} has the expected source IP", pair.name), WAIT_TIMEOUT, || {
             let seen = fetch(pod, (outside, POD_PORT).into(), TCP_TIMEOUT)?.client.ip();
-            ensure!(twins.cluster.addresses(pair.name)? == [seen], "a pod of {} has the source IP {seen}", pair.name);
+            ensure!((vips == [seen]) == (expected == Egress::FromVip), "the client saw {seen}");
+            Ok(true)
+        })?;
+        wait_working(*traffic, pod, outside).with_context(|| format!("egress of {}", pair.name))?;
+    }
+    if let (Egress::FromVip, Some((_, pair))) = (expected, working.last()) {
+        for kind in [ProblemKind::EgressBypassed, ProblemKind::EgressFiltered] {
+            ensure!(!has_finding(twins, kind, pair)?, "false alarm: {kind:?}");
         }
     }
     Ok(())
+}
+
+/// What happens to the connections from a pod on n3 to the client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Egress {
+    FromVip,
+    /// The client is in a subnet of another interface, which a VIP's packets must not use.
+    FromNode,
+    /// Health reports [`ProblemKind::EgressBypassed`].
+    Bypassed,
+    /// Health reports [`ProblemKind::EgressFiltered`].
+    Filtered,
+}
+
+impl Egress {
+    fn of(combination: Combination) -> Self {
+        if combination.has(topology::NAT_NODE) || combination.has(nics::DEDICATED_VLAN) {
+            Self::Bypassed
+        } else if combination.has(BGP) && switch::FIREWALLS.iter().any(|value| combination.has(*value)) {
+            Self::Filtered
+        } else if combination.has(nics::MULTIHOMED) {
+            Self::FromNode
+        } else {
+            Self::FromVip
+        }
+    }
+}
+
+fn has_finding(twins: &Twins, kind: ProblemKind, pair: &Pair) -> anyhow::Result<bool> {
+    let findings = twins.findings("n1")?.into_iter().filter(|finding| finding.problem.kind == kind);
+    Ok(findings.flat_map(|finding| finding.services).any(|service| service.name == pair.name))
 }
 
 fn wait_working(traffic: Traffic, from: &Namespace, to: IpAddr) -> anyhow::Result<()> {
@@ -63,9 +117,9 @@ fn wait_working(traffic: Traffic, from: &Namespace, to: IpAddr) -> anyhow::Resul
     })
 }
 
-/// Returns the client's address, which depends on the combination.
-fn client_ip(client: &Namespace, is_ipv6: bool) -> anyhow::Result<IpAddr> {
-    let listed = client.text("ip -brief addr show scope global")?;
-    let mut ips = listed.split_whitespace().filter_map(|word| word.split_once('/')?.0.parse::<IpAddr>().ok());
-    ips.find(|ip| ip.is_ipv6() == is_ipv6).context("the client has no address")
+/// Returns the source address of the client's packets to `service`. The client may have several interfaces.
+fn client_ip(client: &Namespace, service: IpAddr) -> anyhow::Result<IpAddr> {
+    let socket = client.run(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)))?;
+    socket.connect((service, POD_PORT))?;
+    Ok(socket.local_addr()?.ip().to_canonical())
 }

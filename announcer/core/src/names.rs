@@ -128,7 +128,8 @@ pub const EGRESS_ANNOTATION: &str = "announcer.dev/egress";
 
 /// Service annotation. The value `disabled` silences the findings and Events about failing TCP handshakes and
 /// oversized datagrams, for example if a network policy drops most clients on purpose. The metrics are not affected.
-/// It also silences `SessionAffinityMissing`, and makes a Service Idle that has lost its endpoints with a node.
+/// It also silences `SessionAffinityMissing`, `EgressBypassed` and `EgressFiltered`, and makes a Service Idle that has
+/// lost its endpoints with a node.
 pub const TRAFFIC_CHECK_ANNOTATION: &str = "announcer.dev/traffic-check";
 
 /// Sets `ipMode` in the Service's status: `VIP` (default) or `Proxy`. With `VIP`, kube-proxy or Cilium handles

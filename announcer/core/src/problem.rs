@@ -112,6 +112,10 @@ pub enum ProblemKind {
     PortRangesRefused,
     /// A Service's annotation `announcer.dev/egress` is invalid or unsupported, so pods use another source IP.
     EgressRefused,
+    /// A node's default route bypasses egress, so its pods reach other networks with another source IP than the VIP.
+    EgressBypassed,
+    /// A hypervisor firewall may drop the responses to outgoing connections from a VIP that is only advertised over BGP.
+    EgressFiltered,
     /// A Service has port ranges and several pods, so a client's related connections can reach different pods.
     SessionAffinityMissing,
     /// Two nodes cannot reach each other, although a third node reaches both.

@@ -23,6 +23,9 @@ pub(super) const VALUES: &[Value] = &[
     OPENSTACK_HYBRID,
 ];
 
+/// The values with a hypervisor firewall.
+pub(crate) const FIREWALLS: &[Value] = &[PROXMOX, PROXMOX_ALLOW_INVALID, PROXMOX_IPFILTER, OPENSTACK, OPENSTACK_HYBRID];
+
 pub(crate) const FLOODING: Value = Value::new("flooding").on_boot(flood);
 const MAC_FILTER: Value = Value::new("mac-filter").once(filter_source_macs);
 pub(crate) const WIFI_BRIDGE: Value = Value::new("wifi-bridge").once(translate_mac_of_n3);

@@ -12,6 +12,7 @@ mod cluster;
 pub mod conditions;
 pub(crate) mod diagnosis;
 pub mod drops;
+pub mod egress;
 mod endpoints;
 mod findings;
 mod gateways;

@@ -8,8 +8,9 @@ use std::{
 
 use super::{
     AdvertisedPrefix, AllocatorLease, BgpAdvertisement, BgpClusterConfig, BgpPeerConfig, CiliumSettings,
-    DatapathHealth, DhcpAnswer, Family, HypervisorFirewall, Link, Mac, Node, NodeReport, ObjectName, Path, PathResult,
-    PeerRoute, Peering, Policy, Pool, Service, VipLease, endpoint_slices::SliceEndpoints, snapshot::Snapshot,
+    DatapathHealth, DefaultHop, DhcpAnswer, Family, HypervisorFirewall, Link, Mac, Node, NodeReport, ObjectName, Path,
+    PathResult, PeerRoute, Peering, Policy, Pool, Service, VipLease, endpoint_slices::SliceEndpoints,
+    snapshot::Snapshot,
 };
 
 /// A state change reported by a watcher.
@@ -243,6 +244,8 @@ pub struct LinkTable {
     pub gateways: BTreeSet<IpAddr>,
     /// The IP families that have a default route. It may have no next hop, or one of the other family.
     pub routed_families: BTreeSet<Family>,
+    /// The next hops of each IP family's preferred default route in the main routing table.
+    pub default_hops: Vec<DefaultHop>,
     /// Ethernet interfaces that are up and have an address, but that announcer does not use, by name.
     pub other_links: BTreeMap<String, Link>,
     /// Layer 3 interfaces (WireGuard) and TAP devices (ZeroTier, OpenVPN) that are up and have an address. Client

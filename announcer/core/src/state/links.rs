@@ -51,6 +51,16 @@ impl<'de> serde::Deserialize<'de> for Mac {
     }
 }
 
+/// One next hop of a default route.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DefaultHop {
+    pub family: Family,
+    /// The name of the outgoing interface.
+    pub link: String,
+    /// `None` for a route without a gateway, as on a point-to-point interface.
+    pub gateway: Option<IpAddr>,
+}
+
 /// A local network interface.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Link {

@@ -80,7 +80,7 @@ pub use self::{
     forwarding_mode::{ForwardingMode, ForwardingSettings, Passthrough},
     handshakes::{ClientResult, FailingHandshakes, LoneClient, Progress},
     host::Host,
-    links::{AttachMode, Link, Mac},
+    links::{AttachMode, DefaultHop, Link, Mac},
     membership::Membership,
     node_state::{AgentState, NodeState},
     nodes::{

@@ -6,7 +6,7 @@ use std::time::Duration;
 use announcer_core::{
     explain::connections::strict_filter,
     forwarding::{bypassed_rules, entry_links, path_problems::path_problems, tunnels},
-    health::drops::DropMonitor,
+    health::{drops::DropMonitor, egress::egress_problems},
     problem::{Object, ObjectKind, Problem, ProblemKind},
     state::{ClusterState, Family, HypervisorFirewall, Link, Liveness, Moment, limits::CLUSTER_PORTS},
 };
@@ -52,6 +52,10 @@ impl PeriodicChecks {
         problems.extend(map_problems(controller, maps, &node));
         problems.extend(peer_problems(controller, &node, now));
         problems.extend(filter_problems(controller, platform));
+        // Most nodes have no such pod, and need not visit their Services.
+        if maps.sync.egress_pods().next().is_some() {
+            problems.extend(egress_problems(state, controller.forwarding(), now));
+        }
         if maps.probe_keys() != [[0; 2]; 2] {
             problems.extend(Problem::each(
                 ProblemKind::ProbesUnanswered,

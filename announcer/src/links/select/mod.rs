@@ -7,7 +7,7 @@ use std::{
 
 use announcer_core::{
     bgp::HOST_LINK,
-    state::{Family, Link, Mac, event::LinkTable, link_pattern::LinkPattern},
+    state::{DefaultHop, Family, Link, Mac, event::LinkTable, link_pattern::LinkPattern},
 };
 use ipnet::{IpNet, Ipv6Net};
 
@@ -178,6 +178,7 @@ impl Selection {
             tunnels,
             gateways: snapshot.default_routes.iter().filter_map(|route| route.gateway).collect(),
             routed_families: snapshot.default_routes.iter().map(DefaultRoute::family).collect(),
+            default_hops: default_hops(snapshot),
             next_hops,
             peer_routes: BTreeMap::new(),
             links,
@@ -193,6 +194,20 @@ fn with_network(address: &RawAddress, networks: &[(u32, Ipv6Net)]) -> IpNet {
     let networks = networks.iter().filter(|(link, network)| *link == address.link && network.contains(&net.addr()));
     let length = networks.map(|(_, network)| network.prefix_len()).max().filter(|_| net.prefix_len() == 128);
     length.and_then(|length| Ipv6Net::new(net.addr(), length).ok()).unwrap_or(net).into()
+}
+
+/// Returns [`LinkTable::default_hops`].
+fn default_hops(snapshot: &NetlinkSnapshot) -> Vec<DefaultHop> {
+    let main = || snapshot.default_routes.iter().filter(|route| route.main);
+    let mut hops = Vec::new();
+    for route in main() {
+        if main().all(|other| other.v4 != route.v4 || other.metric >= route.metric)
+            && let Some(link) = snapshot.links.iter().find(|link| Some(link.index) == route.link)
+        {
+            hops.push(DefaultHop { family: route.family(), link: link.name.clone(), gateway: route.gateway });
+        }
+    }
+    hops
 }
 
 /// Returns an interface's default gateways: those in the main routing table first, then by ascending metric.

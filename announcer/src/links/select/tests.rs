@@ -218,3 +218,12 @@ fn only_lan_interfaces_are_selectable_and_only_without_patterns() {
     assert!(!is_selectable("zt0", LinkKind::TunTap, false, subnet));
     assert!(!is_selectable("cni0", LinkKind::Other, false, subnet));
 }
+
+#[test]
+fn default_hops_are_those_with_lowest_metric_in_main_table() {
+    let mut snapshot = snapshot();
+    let links = |snapshot: &NetlinkSnapshot| default_hops(snapshot).into_iter().map(|hop| hop.link).collect::<Vec<_>>();
+    assert_eq!(links(&snapshot), ["eth0", "eth0"]);
+    snapshot.default_routes[0].main = false;
+    assert_eq!(links(&snapshot), ["eth1", "eth0"]);
+}

@@ -3,10 +3,11 @@
 use super::*;
 use crate::{
     forwarding::whole_ip::egress_sources,
+    health::egress::egress_problems,
     ipam::fixtures::pool,
     names::{EGRESS_ANNOTATION, FORWARDING_ANNOTATION, PORTS_ANNOTATION},
     state::{
-        Ingress, Resolver,
+        DefaultHop, Family, HypervisorFirewall, Ingress, Moment, Resolver, TrafficPolicy,
         whole_ip::{Refusal, WholeIp},
     },
 };
@@ -126,4 +127,48 @@ fn egress_is_refused_for_pods_on_nine_nodes() {
         })
     };
     assert_eq!([on_nodes(8), on_nodes(9)], [[None, None], [None, Some(Refusal::TooManyNodes)]]);
+}
+
+#[test]
+fn default_route_that_bypasses_egress_is_reported() {
+    let (mut state, election) = annotated();
+    state.host.tunnels.insert("wg0".to_owned());
+    let (router, n2) = (Some(ip("10.25.255.254")), state.addresses_of_node("n2").next());
+    for (family, link, gateway, fact) in [
+        (Family::V4, "eth0", router, None),
+        (Family::V4, "eth0", None, None),
+        (Family::V6, "wg0", None, None),
+        (Family::V4, "wg0", None, Some("wg0")),
+        (Family::V4, "eth7", router, Some("--interface")),
+        (Family::V4, "eth0", n2, Some("n2")),
+    ] {
+        state.host.link_table.default_hops = vec![DefaultHop { family, link: link.to_owned(), gateway }];
+        match (&egress_problems(&state, &plan(&state, &election), Moment::default())[..], fact) {
+            ([], None) => {}
+            ([problem], Some(fact)) => assert!(problem.message.contains(fact), "{problem:?}"),
+            other => panic!("{family} route through {link}: {other:?}"),
+        }
+    }
+}
+
+#[test]
+fn routed_vip_behind_hypervisor_firewall_needs_single_next_hop() {
+    let (mut state, election) = annotated();
+    state.host.links.values_mut().for_each(|link| link.addresses.clear());
+    let is_reported = |state: &ClusterState| {
+        let mut plan = plan(state, &election);
+        plan.vips.get_mut(&VIP).unwrap().leader = None;
+        !egress_problems(state, &plan, Moment::default()).is_empty()
+    };
+    assert!(!is_reported(&state));
+    state.host.hypervisor_firewall = HypervisorFirewall::Connections;
+    service(&mut state).traffic_policy = TrafficPolicy::Local;
+    assert!(is_reported(&state), "two nodes have pods");
+    let mut silenced = state.clone();
+    annotate(&mut silenced, crate::names::TRAFFIC_CHECK_ANNOTATION, "disabled");
+    assert!(!is_reported(&silenced));
+    state.objects.endpoints.insert(web(), vec![endpoint("n1", "10.244.1.5")].into());
+    assert!(!is_reported(&state));
+    service(&mut state).traffic_policy = TrafficPolicy::Cluster;
+    assert!(is_reported(&state));
 }
