@@ -74,7 +74,7 @@ use crate::{
 };
 
 /// How long a TCP flow is kept after its last packet; the same as conntrack's timeout for an established connection.
-const TCP_TIMEOUT_MS: u64 = 5 * 24 * 3_600_000;
+pub const TCP_TIMEOUT_MS: u64 = 5 * 24 * 3_600_000;
 /// How long a TCP flow is kept after the pod's FIN. A client that has disappeared never sends its own FIN.
 const POD_FIN_TIMEOUT_MS: u64 = 3_600_000;
 /// How long a flow is kept if the pod may have no socket for it: after a client RST whose sequence number is outside

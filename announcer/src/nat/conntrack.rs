@@ -95,9 +95,9 @@ impl UdpFlows {
     }
 }
 
-/// Deletes the entries of the outgoing flows that are exempt from masquerading, except those of `pods`.
-pub(super) fn delete_exempt_flows(pods: &BTreeSet<IpAddr>) -> io::Result<()> {
-    delete(|entry| has_label(entry) && source(entry).is_some_and(|pod| !pods.contains(&pod)))
+/// Deletes the entries of the outgoing flows that are exempt from masquerading, if their pod's IP matches `has_ended`.
+pub(super) fn delete_exempt_flows(has_ended: impl Fn(&IpAddr) -> bool) -> io::Result<()> {
+    delete(|entry| has_label(entry) && source(entry).is_some_and(|pod| has_ended(&pod)))
 }
 
 fn has_label(entry: &[ConntrackAttribute]) -> bool {

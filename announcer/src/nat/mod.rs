@@ -53,7 +53,7 @@ pub fn remove(table: &str) -> io::Result<bool> {
     let existed = nftables::remove(table)?;
     if has_exemptions {
         // conntrack would keep the exemptions of open flows, which would then leave with their pod's IP.
-        conntrack::delete_exempt_flows(&BTreeSet::new())?;
+        conntrack::delete_exempt_flows(|_| true)?;
     }
     Ok(existed)
 }

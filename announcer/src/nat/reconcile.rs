@@ -1,6 +1,6 @@
 //! Reconciles the nftables tables.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
 use announcer_node::driver::{NatPlan, WholeIpNat};
 use tracing::info;
@@ -125,9 +125,17 @@ impl Reconciler {
         }
         if self.whole_ip.as_ref() != Some(plan) {
             let before = self.whole_ip.take();
+            let conntrack_error = |source| Error::Conntrack { source };
+            // A pod that gets another VIP must lose its old entries before they apply again.
+            let regained = before.as_ref().map(|before| &before.ending & &plan.egress).unwrap_or_default();
+            if !regained.is_empty() {
+                conntrack::delete_exempt_flows(|pod| regained.contains(pod)).map_err(conntrack_error)?;
+            }
             transact(whole_ip::update(before.as_ref(), plan, monotonic()))?;
-            if before.is_none_or(|before| !before.egress.is_subset(&plan.egress)) {
-                conntrack::delete_exempt_flows(&plan.egress).map_err(|source| Error::Conntrack { source })?;
+            let is_removed = |pod: &IpAddr| !plan.egress.contains(pod) && !plan.ending.contains(pod);
+            if before.is_none_or(|before| before.egress.union(&before.ending).any(is_removed)) {
+                conntrack::delete_exempt_flows(is_removed).map_err(conntrack_error)?;
+                transact(whole_ip::forget_ended())?;
             }
             self.whole_ip = Some(plan.clone());
         }

@@ -200,9 +200,14 @@ fn endpoint_set(family: &Family) -> SetMessage {
 /// The timeout is the datapath's for UDP. With a longer one, a packet that the datapath no longer translates would leave
 /// with the pod IP as its source.
 pub(super) fn flow_set(family: &Family, name: &str, key: &[Field]) -> SetMessage {
+    dynamic_set(family, name, key, UDP_TIMEOUT_MS)
+}
+
+/// Builds the definition of a set to which rules add, and whose elements expire.
+pub(super) fn dynamic_set(family: &Family, name: &str, key: &[Field], timeout_ms: u64) -> SetMessage {
     let options = vec![
         SetAttribute::Flags(SetFlags::Timeout | SetFlags::Eval),
-        SetAttribute::Timeout(UDP_TIMEOUT_MS),
+        SetAttribute::Timeout(timeout_ms),
         SetAttribute::GarbageCollectionInterval(GC_INTERVAL_MS),
         SetAttribute::Description(vec![SetDescription::Size(MAX_FLOWS)]),
     ];

@@ -22,11 +22,13 @@ const NFT_LOOKUP_F_INV: u32 = 1;
 const NFTA_RT_DREG: u16 = 1;
 const NFTA_RT_KEY: u16 = 2;
 const NFT_RT_NEXTHOP: [u32; 2] = [1, 2];
+const NFT_CT_DIRECTION: u32 = 1;
 const NFT_CT_PROTO_DST: u32 = 12;
 const NFT_CT_DST_IP: [u32; 2] = [20, 22];
 const NFTA_CT_DIRECTION: u16 = 3;
 /// The direction of a conntrack entry's first packet.
-pub(super) const IP_CT_DIR_ORIGINAL: u8 = 0;
+const IP_CT_DIR_ORIGINAL: u8 = 0;
+const IP_CT_DIR_REPLY: u8 = 1;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum End {
@@ -125,6 +127,16 @@ pub(super) fn is_protocol(family: &Family, protocol: Protocol) -> Vec<Expression
 pub(super) fn has_tcp_flags(mask: u8, flags: u8) -> Vec<Expressions> {
     let first = register(0);
     vec![load(Header::Transport, transport::TCP_FLAGS as u32, 1, first), bits(first, &[mask]), equals(first, &[flags])]
+}
+
+/// Matches a packet in the direction of its conntrack entry's first packet.
+pub(super) fn is_original() -> Vec<Expressions> {
+    vec![load_ct(NFT_CT_DIRECTION, register(0)), equals(register(0), &[IP_CT_DIR_ORIGINAL])]
+}
+
+/// Matches a packet in the opposite direction of its conntrack entry's first packet.
+pub(super) fn is_reply() -> Vec<Expressions> {
+    vec![load_ct(NFT_CT_DIRECTION, register(0)), equals(register(0), &[IP_CT_DIR_REPLY])]
 }
 
 /// Matches a packet that netfilter does not translate.

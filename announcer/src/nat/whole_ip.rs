@@ -5,12 +5,14 @@
 //!     ct zone ZONE return
 //!     …
 //!     udp SOURCE @udp_ranges4 SOURCE . DESTINATION @flows4 snat ip to ip saddr
-//!     tcp flags ! syn SOURCE @tcp_ranges4 snat ip to ip saddr
+//!     tcp flags ! syn SOURCE @tcp_ranges4 SOURCE @listeners4 snat ip to ip saddr
 //!     (udp | tcp syn) saddr @egress4 oif @uplinks4 (daddr, rt nexthop) != @cluster4 ct label set LABEL snat ip to ip saddr
 //! }
 //! chain flows {
 //!     …
 //!     udp ct direction original ct status ! snat,dnat DESTINATION @udp_ranges4 update @flows4 { DESTINATION . SOURCE }
+//!     tcp flags ! rst ct direction reply ct status ! snat,dnat SOURCE @tcp_ranges4 update @listeners4 { SOURCE }
+//!     tcp ct direction original SOURCE @listeners4 update @listeners4 { SOURCE }
 //!     ct direction original ct label LABEL saddr != @egress4 update @ended4 { FLOW } drop
 //! }
 //! chain ended {
@@ -19,17 +21,24 @@
 //! }
 //! ```
 //!
+//! A range can include the source ports of the pod's own connections, so a TCP segment is exempt only if the pod has
+//! accepted a connection on its port.
+//!
 //! The exemption for egress must end when the datapath stops translating, or the pod's IP would reach the LAN. The
 //! elements of `egress4` therefore expire with the hold time. conntrack keeps its decision for an open flow, and no rule
 //! can delete the entry, so such a flow moves to another zone. There, it gets a new entry and is masqueraded. A running
-//! agent also deletes the entries, because they would apply again if the pod regained egress.
+//! agent also deletes the entries, because they would apply again if the pod regained egress. It waits until the
+//! datapath has removed the pod. Until then, a response would re-create the entry, without the label and without NAT.
 //!
 //! The rules are added when a node first has such a pod, and then stay for the flows that have ended.
 
 use std::{net::IpAddr, ops::RangeInclusive, time::Duration};
 
 use announcer_core::state::Protocol;
-use announcer_ebpf::packet::transport::{ACK, SYN};
+use announcer_ebpf::{
+    conntrack::TCP_TIMEOUT_MS,
+    packet::transport::{ACK, RST, SYN},
+};
 use announcer_node::driver::WholeIpNat;
 use ipnet::{IpAdd, IpNet};
 use netlink_packet_netfilter::{
@@ -44,13 +53,13 @@ use rtnetlink::packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_REQUEST};
 use super::{
     expression::{DROP, bits, equals, load_ct, register, set_ct, verdict},
     netlink::Request,
-    rules::{FLOWS, FROM_POD, REPLIES, TABLE, TO_POD, batch, chain, flow_set, inet, rule, set},
+    rules::{FLOWS, FROM_POD, REPLIES, TABLE, TO_POD, batch, chain, dynamic_set, flow_set, inet, rule, set},
     services::{create, with_id},
     sets::{FAMILIES, Family, MAX_GROUP_ELEMENTS, fields, octets},
     statement::{
         End::{self, Destination, OriginalDestination, Source},
         Field::{self, Address, L4Protocol, NextHop, OutputInterface, Port},
-        IP_CT_DIR_ORIGINAL, contains, has_tcp_flags, is_family, is_protocol, is_untranslated, keep_source, lacks,
+        contains, has_tcp_flags, is_family, is_original, is_protocol, is_reply, is_untranslated, keep_source, lacks,
         original, record,
     },
 };
@@ -59,6 +68,8 @@ use super::{
 // nft 1.0.6 cannot restore a rule that looks up the protocol in an interval set, so each protocol has its own.
 const TCP_RANGES: &str = "tcp_ranges";
 const UDP_RANGES: &str = "udp_ranges";
+/// The TCP ports in a range on which pods have accepted connections.
+const LISTENERS: &str = "listeners";
 const EGRESS: &str = "egress";
 const UPLINKS: &str = "uplinks";
 const CLUSTER: &str = "cluster";
@@ -73,7 +84,6 @@ const RAW: i32 = -300;
 /// How long before the datapath's deadline the exemption ends. This covers the duration of the transaction.
 const MARGIN: Duration = Duration::from_millis(250);
 // From <linux/netfilter/nf_tables.h>.
-const NFT_CT_DIRECTION: u32 = 1;
 const NFT_CT_LABELS: u32 = 13;
 const NFT_CT_ZONE: u32 = 17;
 const NFTA_DATA_VALUE: u16 = 1;
@@ -94,6 +104,7 @@ pub(super) fn install() -> Requests {
         [
             range_set(family, TCP_RANGES),
             range_set(family, UDP_RANGES),
+            dynamic_set(family, LISTENERS, &[Address(Source), Port(Source)], TCP_TIMEOUT_MS),
             set(family, EGRESS, &[Address(Source)], vec![SetAttribute::Flags(SetFlags::Timeout)]),
             set(family, UPLINKS, &[OutputInterface], Vec::new()),
             set(family, CLUSTER, &[Address(Destination)], vec![SetAttribute::Flags(SetFlags::Interval)]),
@@ -133,11 +144,11 @@ pub(super) fn rules() -> Requests {
     appended.chain([(NLM_F_REQUEST | NLM_F_CREATE, inet(NfTablesMessage::NewRule(first)))]).collect()
 }
 
-fn rules_of(family: &Family) -> [RuleMessage; 9] {
+fn rules_of(family: &Family) -> [RuleMessage; 11] {
     let (tcp, udp) = (|| is_protocol(family, Protocol::Tcp), || is_protocol(family, Protocol::Udp));
     let (first, label) = (register(0), LABEL.to_ne_bytes());
     let is_in = |ranges, end| contains(family, ranges, &[Address(end), Port(end)]);
-    let is_original = || vec![load_ct(NFT_CT_DIRECTION, first), equals(first, &[IP_CT_DIR_ORIGINAL])];
+    let note_listener = || record(family, LISTENERS, &[Address(Source), Port(Source)]);
     // These conditions are those of `announcer_open_flow` in the datapath.
     let exempt = [
         contains(family, EGRESS, &[Address(Source)]),
@@ -155,13 +166,22 @@ fn rules_of(family: &Family) -> [RuleMessage; 9] {
     let change_zone = [record(family, ENDED, &flow(Destination)), vec![zone, original(set_zone)]];
     [
         rule(REPLIES, [udp(), is_in(UDP_RANGES, Source), contains(family, FLOWS, &FROM_POD), keep_source(family)]),
-        rule(REPLIES, [tcp(), has_tcp_flags(SYN, 0), is_in(TCP_RANGES, Source), keep_source(family)]),
+        rule(
+            REPLIES,
+            [tcp(), has_tcp_flags(SYN, 0), is_in(TCP_RANGES, Source), is_in(LISTENERS, Source), keep_source(family)],
+        ),
         rule(REPLIES, [udp(), exempt.concat()]),
         rule(REPLIES, [tcp(), has_tcp_flags(SYN | ACK, SYN), exempt.concat()]),
         rule(
             FLOWS,
             [udp(), is_original(), is_untranslated(), is_in(UDP_RANGES, Destination), record(family, FLOWS, &TO_POD)],
         ),
+        rule(
+            FLOWS,
+            [tcp(), has_tcp_flags(RST, 0), is_reply(), is_untranslated(), is_in(TCP_RANGES, Source), note_listener()],
+        ),
+        // If conntrack has lost a client's connection, the pod's next segment starts the new entry.
+        rule(FLOWS, [tcp(), is_original(), is_in(LISTENERS, Source), note_listener()]),
         // `nft` can restore a rule that reads a port from conntrack only if the rule names its protocol.
         rule(FLOWS, [udp(), has_ended.concat(), note_ended()]),
         rule(FLOWS, [tcp(), has_ended.concat(), note_ended()]),
@@ -203,6 +223,12 @@ pub(super) fn update(before: Option<&WholeIpNat>, plan: &WholeIpNat, now: Durati
         }
     }
     batch(requests)
+}
+
+/// Builds the transaction that returns the ended flows to the default zone. Those that still have an exempt conntrack
+/// entry there move again.
+pub(super) fn forget_ended() -> Requests {
+    batch(FAMILIES.iter().flat_map(|family| replace(family, ENDED, std::iter::empty())).collect())
 }
 
 /// Returns the first address after `net`, or `None` at the end of the address space.

@@ -50,11 +50,17 @@ pub struct WholeIpNat {
     pub interfaces: BTreeSet<u32>,
     /// The destinations for which it does not: nodes, pods and VIPs. They can overlap.
     pub cluster: Vec<IpNet>,
+    /// The pods whose egress has ended, but whose responses the datapath still delivers.
+    pub ending: BTreeSet<IpAddr>,
 }
 
 impl WholeIpNat {
     fn new(forwarding: &Forwarding, local: &[(&Frontend, &Backend)], maps: &MapSync<impl Store>) -> Self {
-        let mut plan = Self { egress: maps.egress_pods().collect(), ..Self::default() };
+        let mut plan = Self {
+            egress: maps.egress_pods().collect(),
+            ending: maps.ending_egress_pods().collect(),
+            ..Self::default()
+        };
         for (_, backend) in local.iter().filter(|(frontend, _)| frontend.is_wildcard()) {
             if let Some(whole) = backend.whole_ip.as_ref().filter(|whole| !whole.ranges.is_empty()) {
                 backend.local.keys().for_each(|pod| plan.ranged.entry(pod.ip()).or_default().merge(&whole.ranges));

@@ -97,6 +97,11 @@ impl<S: Store> MapSync<S> {
         self.egress.written.pods.keys().filter(|pod| !self.egress.removals.contains_key(pod)).map(|pod| pod.ip())
     }
 
+    /// Returns the IPs of the pods that are being removed.
+    pub fn ending_egress_pods(&self) -> impl Iterator<Item = IpAddr> {
+        self.egress.removals.keys().map(|pod| pod.ip())
+    }
+
     /// Programs the pods in `sources` and `staying`, and removes all others. Their endpoints and Services must have been
     /// written.
     pub(super) fn write_egress(
