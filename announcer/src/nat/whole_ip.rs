@@ -1,12 +1,16 @@
 //! Builds the rules that extend the masquerade exemption of [`super::rules`] to port ranges and egress. No I/O.
 //!
 //! ```text
+//! chain outgoing {
+//!     type nat hook postrouting priority -199;
+//!     ct zone ZONE return
+//!     (udp | tcp syn) saddr @egress4 oif @uplinks4 (daddr, rt nexthop) != @cluster4 ct label set LABEL snat ip to ip saddr
+//! }
 //! chain replies {
 //!     ct zone ZONE return
 //!     …
 //!     udp SOURCE @udp_ranges4 SOURCE . DESTINATION @flows4 snat ip to ip saddr
 //!     tcp flags ! syn SOURCE @tcp_ranges4 SOURCE @listeners4 snat ip to ip saddr
-//!     (udp | tcp syn) saddr @egress4 oif @uplinks4 (daddr, rt nexthop) != @cluster4 ct label set LABEL snat ip to ip saddr
 //! }
 //! chain flows {
 //!     …
@@ -75,12 +79,16 @@ const UPLINKS: &str = "uplinks";
 const CLUSTER: &str = "cluster";
 /// Name of the chain and base name of the sets for exempt flows whose pod no longer has egress.
 const ENDED: &str = "ended";
+/// Name of the NAT chain that keeps the source of outgoing flows.
+const OUTGOING: &str = "outgoing";
 /// The conntrack label of exempt outgoing flows. Unlike a mark, setting a label leaves the other bits unchanged.
 pub(super) const LABEL: u128 = 1 << 101;
 /// The conntrack zone of ended flows.
 const ZONE: u16 = 0xA4A4;
 /// The standard `raw` priority, which precedes conntrack.
 const RAW: i32 = -300;
+/// The earliest priority that a NAT chain can have. Another chain may masquerade before the standard `srcnat`.
+const FIRST_NAT: i32 = -199;
 /// How long before the datapath's deadline the exemption ends. This covers the duration of the transaction.
 const MARGIN: Duration = Duration::from_millis(250);
 // From <linux/netfilter/nf_tables.h>.
@@ -112,8 +120,9 @@ pub(super) fn install() -> Requests {
         ]
     });
     let ended = chain(ENDED, "filter", InetHookNumber::PreRouting, RAW.cast_unsigned());
+    let outgoing = chain(OUTGOING, "nat", InetHookNumber::PostRouting, FIRST_NAT.cast_unsigned());
     let sets = sets.zip(1..).map(|(set, id)| NfTablesMessage::NewSet(with_id(set, id)));
-    batch(sets.chain([NfTablesMessage::NewChain(ended)]).map(create).chain(rules()).collect())
+    batch(sets.chain([ended, outgoing].map(NfTablesMessage::NewChain)).map(create).chain(rules()).collect())
 }
 
 /// Builds the definition of a set whose elements are a pod's IP and a range of ports.
@@ -139,9 +148,9 @@ fn range_element(pod: IpAddr, range: &RangeInclusive<u16>) -> Element {
 /// Builds one request for each rule.
 pub(super) fn rules() -> Requests {
     let in_zone = vec![load_ct(NFT_CT_ZONE, register(0)), equals(register(0), &ZONE.to_ne_bytes())];
-    let first = rule(REPLIES, [in_zone, vec![verdict(Verdict::Return, None)]]);
+    let first = [OUTGOING, REPLIES].map(|chain| rule(chain, [in_zone.clone(), vec![verdict(Verdict::Return, None)]]));
     let appended = FAMILIES.iter().flat_map(rules_of).map(NfTablesMessage::NewRule).map(create);
-    appended.chain([(NLM_F_REQUEST | NLM_F_CREATE, inet(NfTablesMessage::NewRule(first)))]).collect()
+    appended.chain(first.map(|rule| (NLM_F_REQUEST | NLM_F_CREATE, inet(NfTablesMessage::NewRule(rule))))).collect()
 }
 
 fn rules_of(family: &Family) -> [RuleMessage; 11] {
@@ -170,8 +179,9 @@ fn rules_of(family: &Family) -> [RuleMessage; 11] {
             REPLIES,
             [tcp(), has_tcp_flags(SYN, 0), is_in(TCP_RANGES, Source), is_in(LISTENERS, Source), keep_source(family)],
         ),
-        rule(REPLIES, [udp(), exempt.concat()]),
-        rule(REPLIES, [tcp(), has_tcp_flags(SYN | ACK, SYN), exempt.concat()]),
+        // A late reply to a client must not get the label, because it stays exempt when egress ends.
+        rule(OUTGOING, [udp(), lacks(family, FLOWS, &FROM_POD), exempt.concat()]),
+        rule(OUTGOING, [tcp(), has_tcp_flags(SYN | ACK, SYN), exempt.concat()]),
         rule(
             FLOWS,
             [udp(), is_original(), is_untranslated(), is_in(UDP_RANGES, Destination), record(family, FLOWS, &TO_POD)],

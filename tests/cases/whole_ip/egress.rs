@@ -133,6 +133,12 @@ pub(super) fn upgrade(Masqueraded { cluster, outside }: &mut Masqueraded) -> any
 
 pub(super) fn annotation_changes(Masqueraded { cluster, outside }: &mut Masqueraded) -> anyhow::Result<()> {
     let vips = serve(cluster, "mail", json!({}))?;
+    // Other software may masquerade before the standard priority.
+    let node = &cluster.lab.node(2).namespace;
+    node.text(&format!(
+        "nft table ip early {{ chain out {{ type nat hook postrouting priority 90 ; ip daddr {} masquerade ; }} ; }}",
+        outside.servers[0].ip()
+    ))?;
     let (pod, node_ips) = (&cluster.pods[0].namespace, ips_of(cluster.lab.node(2)));
     outside.wait_sources(pod, node_ips)?;
     let earlier = Held::open(pod, outside.servers[0], 5, MESSAGE_INTERVAL)?;
@@ -169,8 +175,8 @@ pub(super) fn annotation_changes(Masqueraded { cluster, outside }: &mut Masquera
     stream.finish()?;
     let idle = idle.finish()?;
     ensure!(idle.whole.is_empty(), "connections outlived their egress: {idle:?}");
+    node.text("nft delete table ip early")?;
     // A backup of the ruleset must be usable.
-    let node = &cluster.lab.node(2).namespace;
     let saved = cluster.lab.run.directory().join("ruleset.nft");
     std::fs::write(&saved, node.text("nft list table inet announcer")?.replace("inet announcer", "inet copy"))?;
     node.text(&format!("nft --check -f {}", saved.display()))?;
