@@ -116,6 +116,15 @@ pub(super) fn refusals(Masqueraded { cluster, .. }: &mut Masqueraded) -> anyhow:
         let connection = cluster.lab.client().run(|| TcpStream::connect_timeout(&to, FETCH_TIMEOUT));
         ensure!(connection.is_err(), "{to} reaches the node");
     }
+    // So would the address of a pod bridge, even if the endpoint names another node. Only one node is the allocator.
+    for (owner, bridge_ip) in [(1, "10.244.1.254"), (3, "10.244.3.254")] {
+        let commands = ["link add cni0 up type bridge".to_owned(), format!("addr add {bridge_ip}/32 dev cni0")];
+        cluster.lab.node(owner).namespace.ip(&commands)?;
+        slice["endpoints"][1]["addresses"] = json!([bridge_ip]);
+        cluster.api().apply(&slice)?;
+        wait_ignored(cluster, "refused", Some(bridge_ip))?;
+        cluster.lab.node(owner).namespace.text("ip link del cni0")?;
+    }
     set_endpoints(cluster, "refused", State::Ready)?;
     wait_open(cluster, vips, POD_PORT, [true, true])?;
 

@@ -177,6 +177,8 @@ pub struct NodeReport {
     pub gateways: Vec<IpAddr>,
     /// The IP families in which the node has a default route. `None` if the agent is too old to report them.
     pub routed_families: Option<BTreeSet<Family>>,
+    /// Up to 16 routable addresses of the interfaces that are not in `links`, such as a pod bridge or a VPN.
+    pub other_addresses: BTreeSet<IpAddr>,
     /// Addresses that were recently removed from `links`, and may be floating IPs on their way to another node. Each
     /// maps to the time at which the node stops reporting it, in Unix seconds of the node's own clock.
     pub former_addresses: BTreeMap<IpAddr, i64>,

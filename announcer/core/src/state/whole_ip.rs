@@ -132,9 +132,10 @@ fn check_service(
     if state.objects.served_vip_lease(vip).is_some_and(|lease| lease.services.len() > 1) {
         return Err(Refusal::SharedIp(vip));
     }
-    // Only this node knows all of its addresses, such as that of its pod bridge.
     let published = state.objects.nodes.keys().flat_map(|node| state.addresses_of_node(node));
-    let mut of_nodes = published.chain(state.host.addresses.iter().copied());
+    let others = state.membership.heartbeats().values().flat_map(|heartbeat| &heartbeat.report.other_addresses);
+    // A report can omit addresses, so each node also checks all of its own.
+    let mut of_nodes = published.chain(others.chain(&state.host.addresses).copied());
     let endpoint = of_nodes.find(|ip| pods.endpoints.binary_search_by_key(ip, |pod| pod.ip).is_ok());
     endpoint.map_or(Ok(()), |ip| Err(Refusal::NodeEndpoint(ip)))
 }

@@ -479,6 +479,7 @@ impl Controller {
             links,
             routed_families,
             gateways,
+            other_addresses: report::other_addresses(&self.state),
             former_addresses: former_addresses::for_next_report(&self.state, unix_time),
             classless: self.settings.classless,
             classes: self.settings.classes.clone(),

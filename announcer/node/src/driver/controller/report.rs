@@ -1,5 +1,7 @@
 //! Builds this node's report for its heartbeat and its peers.
 
+use std::{collections::BTreeSet, net::IpAddr};
+
 use announcer_core::state::{
     AdvertisedPrefix, ClusterState, Kind, Link, LinkReport, NodeReport,
     prefixes::{MAX_PREFIXES_PER_LINK, PrefixFilter},
@@ -51,6 +53,15 @@ pub(super) fn report(state: &ClusterState, programmed: bool, leaving: bool, unix
         gateways: state.host.gateways.iter().copied().collect(),
         ..NodeReport::default()
     }
+}
+
+/// Returns [`NodeReport::other_addresses`].
+pub(super) fn other_addresses(state: &ClusterState) -> BTreeSet<IpAddr> {
+    const MAX_REPORTED: usize = 16;
+    let others = state.host.link_addresses.iter().filter(|(name, _)| !state.host.links.contains_key(*name));
+    // Some CNIs give the same address to each pod's interface.
+    let distinct: BTreeSet<IpAddr> = others.flat_map(|(_, addresses)| addresses).copied().collect();
+    distinct.into_iter().take(MAX_REPORTED).collect()
 }
 
 /// Returns the IPv6 prefixes that were learned from Router Advertisements on an interface.
