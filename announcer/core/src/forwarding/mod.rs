@@ -412,6 +412,8 @@ impl Planner {
             by_namespace.entry(&name.namespace).or_default().extend(pods);
         }
         let pods = by_namespace.into_values().flat_map(|pods| pods.into_iter().take(MAX_POD_SOURCES_PER_NAMESPACE));
+        // A gateway that counted as a pod would end the egress of every namespace.
+        let pods = pods.filter(|address| !state.host.gateways.contains(address));
         sources.extend(pods.map(|address| (IpNet::from(address), pod())));
         sources.extend(self.roles.pod_ranges.iter().map(|range| (range, pod())));
         let routers = plan.bfd_routers.iter().flatten();

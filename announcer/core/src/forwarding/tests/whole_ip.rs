@@ -172,3 +172,13 @@ fn routed_vip_behind_hypervisor_firewall_needs_single_next_hop() {
     service(&mut state).traffic_policy = TrafficPolicy::Cluster;
     assert!(is_reported(&state));
 }
+
+#[test]
+fn endpoint_cannot_make_default_gateway_part_of_cluster() {
+    let (mut state, election) = annotated();
+    state.host.gateways.insert(ip("10.25.255.254"));
+    let listed = vec![endpoint("n2", "10.25.255.254"), endpoint("n2", "172.16.0.5")];
+    state.objects.endpoints.insert(ObjectName { name: "other".into(), ..web() }, listed.into());
+    let sources = plan(&state, &election).sources;
+    assert_eq!(["10.25.255.254/32", "172.16.0.5/32"].map(|ip| sources.contains_key(&net(ip))), [false, true]);
+}
