@@ -145,7 +145,7 @@ pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeN
     let reports = state.membership.heartbeats().iter().map(|(name, heartbeat)| (name, &heartbeat.report));
     let is_alive = |name: &str| election.node_states.get(name).is_none_or(|state| state.is_responding());
     let living = reports.clone().filter(|(name, _)| is_alive(name));
-    let routed: BTreeSet<Family> = living.filter_map(|(_, report)| report.routed_families.clone()).flatten().collect();
+    let routed: BTreeSet<Family> = living.flat_map(|(_, report)| families_with_router(report)).collect();
     let entry_links = entry_links(state);
     let node = |name: &String, report: &NodeReport| {
         let me = *name == state.node_name;
@@ -172,6 +172,13 @@ pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeN
     let unreported = NodeReport::default();
     let own = (&state.node_name, state.membership.own_report().unwrap_or(&unreported));
     iter::once(own).chain(reports).map(|(name, report)| (NodeName::from(name.as_str()), node(name, report))).collect()
+}
+
+/// Returns the IP families in which a node's default route has a gateway. A route without one usually leads into a VPN,
+/// which does not show that the LAN has routed clients.
+fn families_with_router(report: &NodeReport) -> impl Iterator<Item = Family> {
+    let routed = report.routed_families.iter().flatten().copied();
+    routed.filter(|family| report.gateways.iter().any(|gateway| Family::of(*gateway) == *family))
 }
 
 /// Returns the interfaces on which packets to any VIP can arrive.

@@ -177,7 +177,7 @@ impl Selection {
                 .collect(),
             tunnels,
             gateways: snapshot.default_routes.iter().filter_map(|route| route.gateway).collect(),
-            routed_families: snapshot.default_routes.iter().map(DefaultRoute::family).collect(),
+            routed_families: routed_families(snapshot),
             default_hops: default_hops(snapshot),
             next_hops,
             peer_routes: BTreeMap::new(),
@@ -194,6 +194,14 @@ fn with_network(address: &RawAddress, networks: &[(u32, Ipv6Net)]) -> IpNet {
     let networks = networks.iter().filter(|(link, network)| *link == address.link && network.contains(&net.addr()));
     let length = networks.map(|(_, network)| network.prefix_len()).max().filter(|_| net.prefix_len() == 128);
     length.and_then(|length| Ipv6Net::new(net.addr(), length).ok()).unwrap_or(net).into()
+}
+
+/// Returns [`LinkTable::routed_families`]. Cilium's default routes lead to its proxy, and not to clients.
+fn routed_families(snapshot: &NetlinkSnapshot) -> BTreeSet<Family> {
+    let is_to_cilium = |route: &DefaultRoute| {
+        snapshot.links.iter().any(|link| Some(link.index) == route.link && is_ciliums(&link.name))
+    };
+    snapshot.default_routes.iter().filter(|route| !is_to_cilium(route)).map(DefaultRoute::family).collect()
 }
 
 /// Returns [`LinkTable::default_hops`].

@@ -227,3 +227,12 @@ fn default_hops_are_those_with_lowest_metric_in_main_table() {
     snapshot.default_routes[0].main = false;
     assert_eq!(links(&snapshot), ["eth1", "eth0"]);
 }
+
+#[test]
+fn default_route_of_cilium_does_not_make_family_routed() {
+    let mut snapshot = snapshot();
+    snapshot.default_routes[2].link = Some(3);
+    assert_eq!(routed_families(&snapshot), [Family::V4, Family::V6].into());
+    snapshot.links[2].name = "cilium_host".to_owned();
+    assert_eq!(routed_families(&snapshot), [Family::V4].into());
+}

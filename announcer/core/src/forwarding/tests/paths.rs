@@ -123,6 +123,8 @@ fn node_without_gateway_is_avoided_only_if_another_has_one() {
     assert!(nodes(&state, &election)["n2"].unrouted_families.is_empty());
     report(&mut state, "n2").routed_families = Some([Family::V4].into());
     report(&mut state, "n3").routed_families = Some([Family::V4, Family::V6].into());
+    assert!(nodes(&state, &election)["n2"].unrouted_families.is_empty(), "n3 only has a VPN");
+    report(&mut state, "n3").gateways.push(ip("fe80::1"));
     let nodes = nodes(&state, &election);
     assert_eq!(nodes["n2"].unrouted_families, [Family::V6].into());
     assert!(nodes["n3"].unrouted_families.is_empty());
