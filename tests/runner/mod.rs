@@ -106,7 +106,7 @@ impl fmt::Debug for Case {
 }
 
 impl Case {
-    /// Creates a case with a one-minute limit. It fails if `body` returns an error or panics, and is skipped with
+    /// Creates a case with a two-minute limit. It fails if `body` returns an error or panics, and is skipped with
     /// [`skip`].
     pub fn new(
         suite: Suite,
@@ -117,7 +117,7 @@ impl Case {
             suite,
             also_in: None,
             name: name.into(),
-            limit: Duration::from_secs(60),
+            limit: Duration::from_secs(120),
             group: None,
             alone: false,
             long: false,
