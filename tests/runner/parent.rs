@@ -390,7 +390,7 @@ mod tests {
 
     #[test]
     fn runner_schedules_longest_groups_first_and_exclusive_cases_last() {
-        let case = |name: &str| Case::new(Suite::Lab, name, |_| Ok(()));
+        let case = |name: &str| Case::new(Suite::Lab, name, |_| Ok(())).limit(60);
         let cases = [case("a").group("g"), case("b").alone(), case("c"), case("d").group("g"), case("e").limit(150)];
         let names = |repeat| -> Vec<String> {
             let all: Vec<&Case> = cases.iter().collect();
