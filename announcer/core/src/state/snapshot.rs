@@ -10,6 +10,10 @@ use super::{
 };
 use crate::names;
 
+/// Identifies the encoding, which has no field names. A build from source has the version of the previous release, so
+/// increment the suffix when a type in the snapshot changes.
+const FORMAT: &str = concat!(env!("CARGO_PKG_VERSION"), "/2");
+
 /// A point-in-time copy of all watched objects.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Snapshot {
@@ -114,15 +118,15 @@ impl Snapshot {
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         // Encoding plain data into memory cannot fail.
-        postcard::to_allocvec(&(env!("CARGO_PKG_VERSION"), self)).unwrap_or_default()
+        postcard::to_allocvec(&(FORMAT, self)).unwrap_or_default()
     }
 
-    /// Decodes the output of [`to_bytes`](Self::to_bytes). Returns `None` if the data is truncated or was written by
-    /// another version.
+    /// Decodes the output of [`to_bytes`](Self::to_bytes). Returns `None` if the data is truncated or has another
+    /// format.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let (version, rest) = postcard::take_from_bytes::<&str>(bytes).ok()?;
-        if version == env!("CARGO_PKG_VERSION") { postcard::from_bytes(rest).ok() } else { None }
+        let (format, rest) = postcard::take_from_bytes::<&str>(bytes).ok()?;
+        if format == FORMAT { postcard::from_bytes(rest).ok() } else { None }
     }
 }
 
@@ -243,7 +247,8 @@ mod tests {
     fn snapshot_is_rejected_if_truncated_or_from_another_version() {
         let bytes = Snapshot::of(&state()).unwrap().to_bytes();
         assert_eq!(Snapshot::from_bytes(&bytes[..bytes.len() / 2]), None);
-        assert_eq!(Snapshot::from_bytes(&postcard::to_allocvec(&("0.0.1", 7)).unwrap()), None);
+        let released = postcard::to_allocvec(&("0.3.0", Snapshot::of(&state()).unwrap())).unwrap();
+        assert_eq!(Snapshot::from_bytes(&released), None);
         assert_eq!(Snapshot::of(&ClusterState::new("n1")), None);
     }
 }
