@@ -252,7 +252,7 @@ impl UdpExchange {
     /// Waits until the node's conntrack entry has expired, then sends the pod's reply and checks that the client
     /// receives it from the VIP.
     fn answer_late(&self, fixture: &KubeProxyCluster) -> anyhow::Result<()> {
-        wait_forgotten(fixture.late_node(), self.client.port())?;
+        wait_forgotten(fixture.late_node(), [self.client.port(), LATE])?;
         self.pod.send_to(b"answer", self.client)?;
         receive(&self.client_socket)
             .map(drop)
@@ -276,7 +276,7 @@ fn late_replies(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
         let mut client_socket = client.run(|| TcpStream::connect_timeout(&(*vip, LATE).into(), FETCH_TIMEOUT))?;
         let (mut pod, seen) = listener.accept()?;
         ensure!(seen.ip().to_canonical() == client_of(*vip), "the pod saw {seen}");
-        wait_forgotten(fixture.late_node(), seen.port())?;
+        wait_forgotten(fixture.late_node(), [seen.port(), LATE])?;
         pod.write_all(b"late")?;
         client_socket.set_read_timeout(Some(FETCH_TIMEOUT))?;
         client_socket.read_exact(&mut [0; 4]).with_context(|| format!("reading the late TCP reply from {vip}"))?;
@@ -299,7 +299,7 @@ fn masqueraded(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
         let remote = SocketAddr::new(client_of(*vip), stranger.local_addr()?.port());
         stranger.send_to(b"welcome", seen)?;
         receive(&pod).context("the response to the pod's own datagram")?;
-        wait_forgotten(fixture.late_node(), remote.port())?;
+        wait_forgotten(fixture.late_node(), [remote.port(), LATE])?;
         pod.send_to(b"hello again", remote)?;
         let (_, seen) = receive(&stranger)?;
         ensure!(seen.ip() == node, "after conntrack expiry, the pod's own datagram came from {seen}");
@@ -456,13 +456,12 @@ fn wait_chain(node: &Node) -> anyhow::Result<()> {
     })
 }
 
-/// Waits until the node's conntrack entry for a flow has expired. The flow goes from the client's source port `port` to
-/// Service `late`.
-pub(super) fn wait_forgotten(node: &Node, port: u16) -> anyhow::Result<()> {
+/// Waits until the node has no conntrack entry with both of these ports.
+pub(super) fn wait_forgotten(node: &Node, ports: [u16; 2]) -> anyhow::Result<()> {
     wait_for("the conntrack entry expires", WAIT_TIMEOUT, || {
         let flows = node.namespace.run(|| std::fs::read_to_string("/proc/thread-self/net/nf_conntrack"))?;
         // The agents' own connections may have the same port.
-        let is_flow = |line: &str| [port, LATE].iter().all(|port| line.contains(&format!("port={port} ")));
+        let is_flow = |line: &str| ports.iter().all(|port| line.contains(&format!("port={port} ")));
         Ok(!flows.lines().any(is_flow))
     })
 }

@@ -159,8 +159,8 @@ pub(super) fn late_replies(scope: &mut Scope) -> anyhow::Result<()> {
         socket.send(b"?")?;
         let ((mut accepted, tcp_client), (_, udp_client)) = (listener.accept()?, responder.recv_from(&mut [0])?);
         let mut own = pod.run(|| TcpStream::connect_timeout(&server, REPLY_TIMEOUT))?;
-        for port in [tcp_client.port(), udp_client.port(), own.local_addr()?.port()] {
-            wait_forgotten(node, port)?;
+        for ports in [[tcp_client.port(), PORT], [udp_client.port(), PORT], [own.local_addr()?.port(), POD_PORT]] {
+            wait_forgotten(node, ports)?;
         }
         accepted.write_all(b"!")?;
         responder.send_to(b"!", udp_client)?;
