@@ -41,6 +41,9 @@ pub(super) struct Reconciler {
     checked: Arc<NatPlan>,
     /// The contents of the sets for port ranges and egress, or `None` if they are unknown.
     whole_ip: Option<WholeIpNat>,
+    /// The ruleset generation in which these sets were written. Any later transaction may have changed them, for
+    /// example by restoring a saved ruleset.
+    whole_ip_generation: Option<u32>,
     services: ServicesTable,
     udp_flows: UdpFlows,
     aggregates: AggregatesTable,
@@ -123,7 +126,10 @@ impl Reconciler {
             }
             transact(whole_ip::install())?;
         }
-        if self.whole_ip.as_ref() != Some(plan) {
+        let generation = || nftables::generation().map_err(|source| Error::Inspect { source });
+        let first_generation = generation()?;
+        let is_intact = self.whole_ip_generation == Some(first_generation);
+        if !is_intact || self.whole_ip.as_ref() != Some(plan) {
             let before = self.whole_ip.take();
             let conntrack_error = |source| Error::Conntrack { source };
             // A pod that gets another VIP must lose its old entries before they apply again.
@@ -131,7 +137,8 @@ impl Reconciler {
             if !regained.is_empty() {
                 conntrack::delete_exempt_flows(|pod| regained.contains(pod)).map_err(conntrack_error)?;
             }
-            transact(whole_ip::update(before.as_ref(), plan, monotonic()))?;
+            transact(whole_ip::update(before.as_ref().filter(|_| is_intact), plan, monotonic()))?;
+            self.whole_ip_generation = Some(generation()?).filter(|now| now.wrapping_sub(first_generation) <= 1);
             let is_removed = |pod: &IpAddr| !plan.egress.contains(pod) && !plan.ending.contains(pod);
             if before.is_none_or(|before| before.egress.union(&before.ending).any(is_removed)) {
                 conntrack::delete_exempt_flows(is_removed).map_err(conntrack_error)?;

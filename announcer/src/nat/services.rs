@@ -254,7 +254,6 @@ fn translated() -> SetMessage {
 /// Without this data, `nft` could not load the output of `nft list ruleset`. The constants are from libnftnl's udata.h
 /// and from nftables' expression.h and ct.c.
 fn typeof_ct_id() -> Vec<u8> {
-    const SET_KEY_BYTE_ORDER: u8 = 0;
     const BIG_ENDIAN: u32 = 2;
     const SET_KEY_TYPEOF: u8 = 3;
     const TYPEOF_EXPRESSION: u8 = 0;
@@ -267,7 +266,7 @@ fn typeof_ct_id() -> Vec<u8> {
     let number = |kind: u8, value: u32| tlv(kind, &value.to_ne_bytes());
     let ct = [number(CT_KEY, NFT_CT_ID), number(CT_DIRECTION, NO_DIRECTION)].concat();
     let expression = [number(TYPEOF_EXPRESSION, EXPRESSION_CT), tlv(TYPEOF_DATA, &ct)].concat();
-    [number(SET_KEY_BYTE_ORDER, BIG_ENDIAN), tlv(SET_KEY_TYPEOF, &expression)].concat()
+    [number(sets::SET_KEY_BYTE_ORDER, BIG_ENDIAN), tlv(SET_KEY_TYPEOF, &expression)].concat()
 }
 
 pub(super) fn with_id(mut set: SetMessage, id: u32) -> SetMessage {

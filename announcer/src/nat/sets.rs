@@ -21,6 +21,8 @@ pub(super) const INET_PROTO: u32 = 12;
 pub(super) const INET_SERVICE: u32 = 13;
 pub(super) const MARK: u32 = 19;
 pub(super) const IFINDEX: u32 = 20;
+/// The user data type for the byte order of a set's keys (`NFTNL_UDATA_SET_KEYBYTEORDER` in libnftnl).
+pub(super) const SET_KEY_BYTE_ORDER: u8 = 0;
 
 /// Maximum number of set elements to update in one group of netlink requests. The attribute that lists the elements is
 /// limited to 64 KiB.

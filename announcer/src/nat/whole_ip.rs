@@ -59,7 +59,7 @@ use super::{
     netlink::Request,
     rules::{FLOWS, FROM_POD, REPLIES, TABLE, TO_POD, batch, chain, dynamic_set, flow_set, inet, rule, set},
     services::{create, with_id},
-    sets::{FAMILIES, Family, MAX_GROUP_ELEMENTS, fields, octets},
+    sets::{FAMILIES, Family, MAX_GROUP_ELEMENTS, SET_KEY_BYTE_ORDER, fields, octets},
     statement::{
         End::{self, Destination, OriginalDestination, Source},
         Field::{self, Address, L4Protocol, NextHop, OutputInterface, Port},
@@ -97,6 +97,8 @@ const NFT_CT_ZONE: u32 = 17;
 const NFTA_DATA_VALUE: u16 = 1;
 const NFTA_LIST_ELEM: u16 = 1;
 const NFTA_SET_FIELD_LEN: u16 = 1;
+/// `BYTEORDER_HOST_ENDIAN` in nft.
+const HOST_ENDIAN: u32 = 1;
 
 type Requests = Vec<Request<NetfilterMessage>>;
 type Element = Vec<SetElementAttribute>;
@@ -108,13 +110,15 @@ fn flow(to: End) -> [Field; 5] {
 
 /// Builds the transaction that adds the rules, with empty sets, to the table.
 pub(super) fn install() -> Requests {
+    // Without this, `nft` lists and restores the interface indexes with their bytes swapped.
+    let host_order = || SetAttribute::UserData([&[SET_KEY_BYTE_ORDER, 4][..], &HOST_ENDIAN.to_ne_bytes()].concat());
     let sets = FAMILIES.iter().flat_map(|family| {
         [
             range_set(family, TCP_RANGES),
             range_set(family, UDP_RANGES),
             dynamic_set(family, LISTENERS, &[Address(Source), Port(Source)], TCP_TIMEOUT_MS),
             set(family, EGRESS, &[Address(Source)], vec![SetAttribute::Flags(SetFlags::Timeout)]),
-            set(family, UPLINKS, &[OutputInterface], Vec::new()),
+            set(family, UPLINKS, &[OutputInterface], vec![host_order()]),
             set(family, CLUSTER, &[Address(Destination)], vec![SetAttribute::Flags(SetFlags::Interval)]),
             flow_set(family, ENDED, &flow(Destination)),
         ]

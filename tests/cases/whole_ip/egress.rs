@@ -204,16 +204,52 @@ pub(super) fn ends_within_range(Masqueraded { cluster, outside }: &mut Masquerad
         flow.wait_sources(vips)?;
         annotate(cluster, service, EGRESS_ANNOTATION, None)?;
         outside.wait_sources(pod, next)?;
-        wait_for("the datapath has forgotten the UDP flows", WAIT_TIMEOUT, || {
-            let flows = cluster.agents["n2"].flows()?;
-            Ok(flows.iter().flatten().all(|(key, flow)| flow.vip != vips[0].into() || key.protocol != ip::UDP))
-        })?;
+        wait_udp_flows_removed(cluster, vips[0])?;
         flow.wait_sources(next)?;
         connections.into_iter().try_for_each(|held| held.finish().map(drop))?;
         outside.ensure_no_pod_ip_leaked().with_context(|| format!("after the egress of {service} ended"))?;
     }
     cluster.remove("first")?;
     cluster.remove("second")
+}
+
+/// An operator restores a saved ruleset, first while it is current, and then after egress has ended.
+pub(super) fn restored_ruleset(Masqueraded { cluster, outside }: &mut Masqueraded) -> anyhow::Result<()> {
+    let vips = serve_with_egress(cluster, outside)?;
+    let (node, pod) = (&cluster.lab.node(2).namespace, &cluster.pods[0].namespace);
+    let list = |set: &str| node.text(&format!("nft list set inet announcer {set}"));
+    let members = list("cluster4")?;
+    node.text("nft flush set inet announcer cluster4")?;
+    let member = cluster.lab.node(1).address.to_string();
+    ensure!(members.contains(&member), "{members}");
+    wait_for("the agent refills the set", WAIT_TIMEOUT, || Ok(list("cluster4")?.contains(&member)))?;
+    let uplinks = list("uplinks4")?;
+    ensure!(uplinks.contains("eth0"), "{uplinks}");
+
+    let saved = cluster.lab.run.directory().join("ruleset.nft");
+    std::fs::write(&saved, format!("flush ruleset\n{}\n", node.text("nft list ruleset")?))?;
+    let restore = || node.text(&format!("nft -f {}", saved.display()));
+    let outgoing = Outgoing::open(&cluster.pods, outside, 6)?;
+    restore()?;
+    outside.wait_sources(pod, vips)?;
+    outgoing.finish()?;
+
+    let node_ips = ips_of(cluster.lab.node(2));
+    annotate(cluster, "mail", EGRESS_ANNOTATION, None)?;
+    outside.wait_sources(pod, node_ips)?;
+    wait_udp_flows_removed(cluster, vips[0])?;
+    restore()?;
+    wait_for("the agent removes the stale exemption", WAIT_TIMEOUT, || Ok(!list("egress4")?.contains("elements")))?;
+    outside.wait_sources(pod, node_ips)?;
+    outside.ensure_no_pod_ip_leaked()?;
+    cluster.remove("mail")
+}
+
+fn wait_udp_flows_removed(cluster: &Cluster, vip: IpAddr) -> anyhow::Result<()> {
+    wait_for("n2's datapath has removed the UDP flows", WAIT_TIMEOUT, || {
+        let flows = cluster.agents["n2"].flows()?;
+        Ok(flows.iter().flatten().all(|(key, flow)| flow.vip != vip.into() || key.protocol != ip::UDP))
+    })
 }
 
 /// Each node in turn is disconnected briefly, while the agent of another node is absent.
