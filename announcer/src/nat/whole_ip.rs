@@ -36,7 +36,11 @@
 //!
 //! The rules are added when a node first has such a pod, and then stay for the flows that have ended.
 
-use std::{net::IpAddr, ops::RangeInclusive, time::Duration};
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    ops::RangeInclusive,
+    time::Duration,
+};
 
 use announcer_core::state::Protocol;
 use announcer_ebpf::{
@@ -91,6 +95,12 @@ const RAW: i32 = -300;
 const FIRST_NAT: i32 = -199;
 /// How long before the datapath's deadline the exemption ends. This covers the duration of the transaction.
 const MARGIN: Duration = Duration::from_millis(250);
+/// The routable destinations that fail the datapath's `Addr::is_unicast`. They are treated like those in the cluster.
+const NOT_UNICAST: [IpNet; 3] = [
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 8),
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(224, 0, 0, 0)), 3),
+    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xFF00, 0, 0, 0, 0, 0, 0, 0)), 8),
+];
 // From <linux/netfilter/nf_tables.h>.
 const NFT_CT_LABELS: u32 = 13;
 const NFT_CT_ZONE: u32 = 17;
@@ -231,7 +241,8 @@ pub(super) fn update(before: Option<&WholeIpNat>, plan: &WholeIpNat, now: Durati
         requests.extend(replace(family, UPLINKS, plan.interfaces.iter().map(|index| key(index.to_ne_bytes().into()))));
         if before.is_none_or(|before| before.cluster != plan.cluster) {
             let end = |ip| [key(octets(ip)), vec![SetElementAttribute::Flags(SetElementFlags::IntervalEnd)]].concat();
-            let nets = IpNet::aggregate(&plan.cluster).into_iter().filter(|net| is_own(&net.addr()));
+            let excluded = [&plan.cluster[..], &NOT_UNICAST].concat();
+            let nets = IpNet::aggregate(&excluded).into_iter().filter(|net| is_own(&net.addr()));
             let intervals = nets.flat_map(|net| [Some(key(octets(net.network()))), address_after(net).map(end)]);
             requests.extend(replace(family, CLUSTER, intervals.flatten()));
         }

@@ -23,7 +23,7 @@ use crate::{
     kube::{Kind, Rules, masquerade, objects::State},
     lab::{
         Far, Node, POD_PORT, Pod, Shape, lan_v6,
-        traffic::{Held, UdpStream, download, udp_request, upload},
+        traffic::{Held, UdpStream, download, fetch, udp_request, upload},
     },
     networks::set_up_cilium,
     runner::Scope,
@@ -241,6 +241,18 @@ pub(super) fn restored_ruleset(Masqueraded { cluster, outside }: &mut Masquerade
     restore()?;
     wait_for("the agent removes the stale exemption", WAIT_TIMEOUT, || Ok(!list("egress4")?.contains("elements")))?;
     outside.wait_sources(pod, node_ips)?;
+    outside.ensure_no_pod_ip_leaked()?;
+    cluster.remove("mail")
+}
+
+/// Some sites use 240.0.0.0/4 as private address space.
+pub(super) fn reserved_destination(Masqueraded { cluster, outside }: &mut Masqueraded) -> anyhow::Result<()> {
+    let (node, server) = (cluster.lab.node(2), SocketAddr::from(([240, 0, 0, 5], POD_PORT)));
+    outside.host.text(&format!("ip address add {} dev lo", server.ip()))?;
+    node.namespace.text(&format!("ip route add {} via {}", server.ip(), outside.servers[0].ip()))?;
+    serve_with_egress(cluster, outside)?;
+    let seen = fetch(&cluster.pods[0].namespace, server, FETCH_TIMEOUT)?.client;
+    ensure!(seen.ip() == node.address, "the server saw {seen}");
     outside.ensure_no_pod_ip_leaked()?;
     cluster.remove("mail")
 }

@@ -47,6 +47,7 @@ pub(super) fn cases() -> Vec<Case> {
         shared("whole_ip_egress_survives_repeated_and_overlapping_faults", egress::overlapping_faults).long(),
         shared("whole_ip_egress_survives_agent_restart_and_upgrade", egress::upgrade).long(),
         shared("whole_ip_sets_are_repaired_after_ruleset_restore", egress::restored_ruleset).long(),
+        shared("whole_ip_connection_to_reserved_address_is_masqueraded", egress::reserved_destination).long(),
         // This case powers off a node, so it is the last of its group.
         shared("whole_ip_egress_survives_leader_power_loss_with_nftables", egress::power_loss),
         own("whole_ip_egress_survives_leader_power_loss_with_cilium_and_xdp", egress::power_loss_with_cilium).long(),
