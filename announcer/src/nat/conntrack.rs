@@ -24,7 +24,10 @@ use rtnetlink::{
     sys::protocols::NETLINK_NETFILTER,
 };
 
-use super::{netlink::Netlink, whole_ip::LABEL};
+use super::{
+    netlink::Netlink,
+    whole_ip::{LABEL, REVERSED_LABEL},
+};
 
 // From <linux/netfilter/nfnetlink_conntrack.h>.
 const CTA_ID: u16 = 12;
@@ -97,20 +100,25 @@ impl UdpFlows {
 
 /// Deletes the entries of the outgoing flows that are exempt from masquerading, if their pod's IP matches `has_ended`.
 pub(super) fn delete_exempt_flows(has_ended: impl Fn(&IpAddr) -> bool) -> io::Result<()> {
-    delete(|entry| has_label(entry) && source(entry).is_some_and(|pod| has_ended(&pod)))
+    delete(|entry| exempt_pod(entry).is_some_and(|pod| has_ended(&pod)))
 }
 
-fn has_label(entry: &[ConntrackAttribute]) -> bool {
+fn labels(entry: &[ConntrackAttribute]) -> u128 {
     let mut bytes = [0; size_of::<u128>()];
     let labels = entry.iter().find(|attribute| attribute.kind() == CTA_LABELS && attribute.value_len() == bytes.len());
     labels.inspect(|labels| labels.emit_value(&mut bytes));
-    u128::from_ne_bytes(bytes) & LABEL != 0
+    u128::from_ne_bytes(bytes)
 }
 
-/// Returns the source IP of an entry's first packet.
-fn source(entry: &[ConntrackAttribute]) -> Option<IpAddr> {
+/// Returns the pod's IP, or `None` unless the entry is that of an exempt outgoing flow.
+fn exempt_pod(entry: &[ConntrackAttribute]) -> Option<IpAddr> {
+    let labels = labels(entry);
     entry.iter().find_map(|attribute| {
-        let ConntrackAttribute::CtaTupleOrig(tuple) = attribute else { return None };
+        let tuple = match attribute {
+            ConntrackAttribute::CtaTupleOrig(tuple) if labels & LABEL != 0 => tuple,
+            ConntrackAttribute::CtaTupleReply(tuple) if labels & REVERSED_LABEL != 0 => tuple,
+            _ => return None,
+        };
         let Some(Tuple::Ip(addresses)) = tuple.first() else { return None };
         let Some(IPTuple::SourceAddress(source)) = addresses.first() else { return None };
         Some(*source)

@@ -13,11 +13,15 @@
 //!     tcp flags ! syn SOURCE @tcp_ranges4 SOURCE @listeners4 snat ip to ip saddr
 //! }
 //! chain flows {
+//!     udp ct direction original ct status ! snat,dnat daddr @egress4 TO_POD @outgoing4 ct label set REVERSED_LABEL
+//!     udp INBOUND update @outgoing4 { TO_POD } return
 //!     …
 //!     udp ct direction original ct status ! snat,dnat DESTINATION @udp_ranges4 update @flows4 { DESTINATION . SOURCE }
 //!     tcp flags ! rst ct direction reply ct status ! snat,dnat SOURCE @tcp_ranges4 update @listeners4 { SOURCE }
 //!     tcp ct direction original SOURCE @listeners4 update @listeners4 { SOURCE }
-//!     ct direction original ct label LABEL saddr != @egress4 update @ended4 { FLOW } drop
+//!     ct direction original ct label LABEL saddr != @egress4 update @ended4 { FLOW }
+//!     OUTBOUND saddr != @egress4 drop
+//!     udp OUTBOUND update @outgoing4 { FROM_POD }
 //! }
 //! chain ended {
 //!     type filter hook prerouting priority raw;
@@ -33,6 +37,11 @@
 //! can delete the entry, so such a flow moves to another zone. There, it gets a new entry and is masqueraded. A running
 //! agent also deletes the entries, because they would apply again if the pod regained egress. It waits until the
 //! datapath has removed the pod. Until then, a response would re-create the entry, without the label and without NAT.
+//!
+//! conntrack can expire a UDP flow before the datapath does. If the remote host then sends first, the new entry is
+//! *reversed*, and looks like a client's. The set `outgoing4` identifies it, and it gets a label of its own. `OUTBOUND`
+//! and `INBOUND` stand for one rule for each label. The zone applies only to an entry's original direction, so a
+//! reversed flow whose egress has ended is dropped until the agent deletes its entry.
 //!
 //! The rules are added when a node first has such a pod, and then stay for the flows that have ended.
 
@@ -52,8 +61,9 @@ use ipnet::{IpAdd, IpNet};
 use netlink_packet_netfilter::{
     NetfilterMessage,
     nftables::{
-        DataAttribute, InetHookNumber, ListAttribute, NfTablesMessage, RuleMessage, SetAttribute, SetDescription,
-        SetElementAttribute, SetElementFlags, SetElementList, SetElementMessage, SetFlags, SetMessage, Verdict,
+        DataAttribute, Expressions, InetHookNumber, ListAttribute, NfTablesMessage, RuleMessage, SetAttribute,
+        SetDescription, SetElementAttribute, SetElementFlags, SetElementList, SetElementMessage, SetFlags, SetMessage,
+        Verdict,
     },
 };
 use rtnetlink::packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_REQUEST};
@@ -83,10 +93,12 @@ const UPLINKS: &str = "uplinks";
 const CLUSTER: &str = "cluster";
 /// Name of the chain and base name of the sets for exempt flows whose pod no longer has egress.
 const ENDED: &str = "ended";
-/// Name of the NAT chain that keeps the source of outgoing flows.
+/// Name of the NAT chain that keeps the source of outgoing flows, and base name of the sets of outgoing UDP flows.
 const OUTGOING: &str = "outgoing";
 /// The conntrack label of exempt outgoing flows. Unlike a mark, setting a label leaves the other bits unchanged.
 pub(super) const LABEL: u128 = 1 << 101;
+/// The conntrack label of outgoing UDP flows whose entry was re-created by a packet from the remote host.
+pub(super) const REVERSED_LABEL: u128 = 1 << 102;
 /// The conntrack zone of ended flows.
 const ZONE: u16 = 0xA4A4;
 /// The standard `raw` priority, which precedes conntrack.
@@ -130,6 +142,7 @@ pub(super) fn install() -> Requests {
             set(family, EGRESS, &[Address(Source)], vec![SetAttribute::Flags(SetFlags::Timeout)]),
             set(family, UPLINKS, &[OutputInterface], vec![host_order()]),
             set(family, CLUSTER, &[Address(Destination)], vec![SetAttribute::Flags(SetFlags::Interval)]),
+            flow_set(family, OUTGOING, &FROM_POD),
             flow_set(family, ENDED, &flow(Destination)),
         ]
     });
@@ -163,13 +176,36 @@ fn range_element(pod: IpAddr, range: &RangeInclusive<u16>) -> Element {
 pub(super) fn rules() -> Requests {
     let in_zone = vec![load_ct(NFT_CT_ZONE, register(0)), equals(register(0), &ZONE.to_ne_bytes())];
     let first = [OUTGOING, REPLIES].map(|chain| rule(chain, [in_zone.clone(), vec![verdict(Verdict::Return, None)]]));
+    // Each of these is inserted at the start of its chain.
+    let first = first.into_iter().chain(FAMILIES.iter().flat_map(inbound_rules).rev());
     let appended = FAMILIES.iter().flat_map(rules_of).map(NfTablesMessage::NewRule).map(create);
     appended.chain(first.map(|rule| (NLM_F_REQUEST | NLM_F_CREATE, inet(NfTablesMessage::NewRule(rule))))).collect()
 }
 
-fn rules_of(family: &Family) -> [RuleMessage; 11] {
+/// Builds the rules for datagrams from the remote host of an outgoing flow. Later rules would record that host as a
+/// client, and the pod's datagrams to it would stay exempt after egress has ended.
+fn inbound_rules(family: &Family) -> [RuleMessage; 3] {
+    let udp = || is_protocol(family, Protocol::Udp);
+    let is_outgoing = [contains(family, EGRESS, &[Address(Destination)]), contains(family, OUTGOING, &TO_POD)];
+    let refresh = [record(family, OUTGOING, &TO_POD), vec![verdict(Verdict::Return, None)]];
+    [
+        rule(FLOWS, [udp(), is_original(), is_untranslated(), is_outgoing.concat(), set_label(REVERSED_LABEL)]),
+        rule(FLOWS, [udp(), has_label(LABEL), is_reply(), refresh.concat()]),
+        rule(FLOWS, [udp(), has_label(REVERSED_LABEL), is_original(), refresh.concat()]),
+    ]
+}
+
+fn has_label(label: u128) -> Vec<Expressions> {
+    let (first, label) = (register(0), label.to_ne_bytes());
+    vec![load_ct(NFT_CT_LABELS, first), bits(first, &label), equals(first, &label)]
+}
+
+fn set_label(label: u128) -> Vec<Expressions> {
+    set_ct(NFT_CT_LABELS, &label.to_ne_bytes()).into()
+}
+
+fn rules_of(family: &Family) -> [RuleMessage; 14] {
     let (tcp, udp) = (|| is_protocol(family, Protocol::Tcp), || is_protocol(family, Protocol::Udp));
-    let (first, label) = (register(0), LABEL.to_ne_bytes());
     let is_in = |ranges, end| contains(family, ranges, &[Address(end), Port(end)]);
     let note_listener = || record(family, LISTENERS, &[Address(Source), Port(Source)]);
     // These conditions are those of `announcer_open_flow` in the datapath.
@@ -178,12 +214,11 @@ fn rules_of(family: &Family) -> [RuleMessage; 11] {
         contains(family, UPLINKS, &[OutputInterface]),
         lacks(family, CLUSTER, &[Address(Destination)]),
         lacks(family, CLUSTER, &[NextHop]),
-        set_ct(NFT_CT_LABELS, &label).into(),
+        set_label(LABEL),
         keep_source(family),
     ];
     let lacks_egress = || lacks(family, EGRESS, &[Address(Source)]);
-    let has_label = vec![load_ct(NFT_CT_LABELS, first), bits(first, &label), equals(first, &label)];
-    let has_ended = [has_label, is_original(), lacks_egress()];
+    let has_ended = [has_label(LABEL), is_original(), lacks_egress()];
     let note_ended = || record(family, ENDED, &flow(OriginalDestination));
     let [zone, set_zone] = set_ct(NFT_CT_ZONE, &ZONE.to_ne_bytes());
     let change_zone = [record(family, ENDED, &flow(Destination)), vec![zone, original(set_zone)]];
@@ -211,6 +246,9 @@ fn rules_of(family: &Family) -> [RuleMessage; 11] {
         rule(FLOWS, [tcp(), has_ended.concat(), note_ended()]),
         // This is a separate rule, because the previous ones stop if the set is full.
         rule(FLOWS, [is_family(family), has_ended.concat(), vec![verdict(DROP, None)]]),
+        rule(FLOWS, [udp(), has_label(REVERSED_LABEL), is_reply(), lacks_egress(), vec![verdict(DROP, None)]]),
+        rule(FLOWS, [udp(), has_label(LABEL), is_original(), record(family, OUTGOING, &FROM_POD)]),
+        rule(FLOWS, [udp(), has_label(REVERSED_LABEL), is_reply(), record(family, OUTGOING, &FROM_POD)]),
         rule(
             ENDED,
             [is_family(family), contains(family, ENDED, &flow(Destination)), lacks_egress(), change_zone.concat()],

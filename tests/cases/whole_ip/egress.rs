@@ -7,7 +7,10 @@ use std::{
     time::Duration,
 };
 
-use announcer_core::names::{EGRESS_ANNOTATION, PORTS_ANNOTATION};
+use announcer_core::{
+    names::{EGRESS_ANNOTATION, PORTS_ANNOTATION},
+    state::Family,
+};
 use announcer_ebpf::packet::ip;
 use anyhow::{Context, ensure};
 use serde_json::json;
@@ -16,13 +19,16 @@ use super::{Masqueraded, Outside, WAIT_TIMEOUT, allow_egress, annotate, serve, s
 use crate::{
     cases::{
         bgp::{self, Routed, router::Router},
-        kube_proxy::masquerade_like_cilium,
+        kube_proxy::{masquerade_like_cilium, wait_forgotten},
         shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT},
     },
     cluster::{Build, Carrier, Cluster},
-    kube::{Kind, Rules, masquerade, objects::State},
+    kube::{
+        Kind, Rules, masquerade,
+        objects::{self, State},
+    },
     lab::{
-        Far, Node, POD_PORT, Pod, Shape, lan_v6,
+        Far, Namespace, Node, POD_PORT, Pod, Shape, lan_v6,
         traffic::{Held, UdpStream, download, fetch, udp_request, upload},
     },
     networks::set_up_cilium,
@@ -211,6 +217,60 @@ pub(super) fn ends_within_range(Masqueraded { cluster, outside }: &mut Masquerad
     }
     cluster.remove("first")?;
     cluster.remove("second")
+}
+
+/// As with SIP, the remote host resumes a UDP flow that conntrack has expired. The pod's port is a declared target port,
+/// in a range, or neither. A further flow from each port is never idle.
+pub(super) fn ends_after_idle_flow(scope: &mut Scope) -> anyhow::Result<()> {
+    const PORTS: [u16; 3] = [5_060, 7_000, 7_100];
+    let Masqueraded { cluster, outside } = Masqueraded::of(scope)?;
+    cluster.pods.truncate(1);
+    let (node, pod) = (cluster.lab.node(2), &cluster.pods[0]);
+    let vips = serve(cluster, "sip", json!({PORTS_ANNOTATION: "7000-7010"}))?;
+    for family in [Family::V4, Family::V6] {
+        let mut slice = objects::slice_of("sip", &[(pod, State::Ready)], family);
+        let ports = slice["ports"].as_array_mut().context("the slice has no ports")?;
+        ports.iter_mut().find(|port| port["protocol"] == "UDP").context("no UDP port")?["port"] = PORTS[0].into();
+        cluster.api().apply(&slice)?;
+    }
+    annotate(cluster, "sip", EGRESS_ANNOTATION, Some("true"))?;
+    outside.wait_sources(&pod.namespace, vips)?;
+
+    let bind = |host: &Namespace, port| {
+        let socket = host.run(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)))?;
+        socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        anyhow::Ok(socket)
+    };
+    // Returns the source that the remote host sees.
+    let send = |socket: &UdpSocket, remote: &UdpSocket, family: usize| {
+        socket.send_to(b"?", (outside.servers[family].ip(), remote.local_addr()?.port()))?;
+        anyhow::Ok(remote.recv_from(&mut [0])?.1.ip().to_canonical())
+    };
+    let set_timeout = |seconds| node.namespace.sysctl("netfilter/nf_conntrack_udp_timeout", seconds);
+    let mut flows = Vec::new();
+    for port in PORTS {
+        let socket = bind(&pod.namespace, port)?;
+        for (family, is_idle) in [(0, true), (0, false), (1, true), (1, false)] {
+            let remote = bind(&outside.host, 0)?;
+            set_timeout(if is_idle { "1" } else { "120" })?;
+            ensure!(send(&socket, &remote, family)? == vips[family], "port {port} has no egress");
+            if is_idle {
+                wait_forgotten(node, [port, remote.local_addr()?.port()])?;
+                set_timeout("120")?;
+            }
+            remote.send_to(b"!", (vips[family], port))?;
+            socket.recv(&mut [0]).with_context(|| format!("reading the response on port {port}"))?;
+            ensure!(send(&socket, &remote, family)? == vips[family], "port {port} has lost its egress");
+            flows.push((socket.try_clone()?, remote, family));
+        }
+    }
+    annotate(cluster, "sip", EGRESS_ANNOTATION, None)?;
+    vips.into_iter().try_for_each(|vip| wait_udp_flows_removed(cluster, vip))?;
+    for (socket, remote, family) in flows {
+        let what = format!("the flow from {} is masqueraded", socket.local_addr()?);
+        wait_for(&what, WAIT_TIMEOUT, || Ok(send(&socket, &remote, family)? == ips_of(node)[family]))?;
+    }
+    outside.ensure_no_pod_ip_leaked()
 }
 
 /// An operator restores a saved ruleset, first while it is current, and then after egress has ended.
