@@ -66,7 +66,7 @@ const MAX_FLOWS: u32 = 1 << 17;
 /// Interval in milliseconds at which the kernel scans a set of flows to free expired elements. The default is 1 s.
 const GC_INTERVAL_MS: u32 = 10_000;
 /// Revision of the table's definition, which is recorded in each rule's comment. An agent adopts a table of the same
-/// revision and replaces any other, so increment this with every change to a chain, set or rule.
+/// revision and replaces any other, so increment this with every change to a chain, set or rule that a release has.
 const REVISION: u32 = 2;
 
 /// The netfilter subsystem ID of nf_tables (`NFNL_SUBSYS_NFTABLES`), used in the header of a batch.
