@@ -95,7 +95,8 @@ pub fn leftovers(run: RunId) -> Vec<String> {
 
 fn owner_lives(run: RunId) -> bool {
     // The PID may have been reused by another program.
-    fs::read_to_string(format!("/proc/{}/comm", run.owner())).is_ok_and(|comm| comm.starts_with("announcer-test"))
+    fs::read_to_string(format!("/proc/{}/comm", run.owner()))
+        .is_ok_and(|comm| matches!(comm.trim_end(), "announcer-tests" | "announcer-demo"))
 }
 
 fn namespaces(run: RunId) -> Vec<PathBuf> {
