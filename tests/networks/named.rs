@@ -1,7 +1,7 @@
 //! The combinations that have a name.
 
 use super::{
-    dimensions::{BGP, IPV6, Value, XDP, client, nics, node, pod, switch, topology},
+    dimensions::{BGP, IPV6, Value, XDP, client, mtu, nics, node, pod, switch, topology},
     oracle::Expectation::{self, Reported, Unobservable, Works},
 };
 
@@ -15,6 +15,8 @@ pub(super) const KNOWN_FAULTS: &[(&str, &[Value], Expectation)] = &[
     ("node in other subnet", &[topology::ROUTED_NODE], Works),
     ("node without IPv6 gateway", &[client::ROUTED, node::NO_IPV6_GATEWAY, IPV6], Works),
     ("Wi-Fi bridge", &[switch::WIFI_BRIDGE], Works),
+    ("pods with smaller MTU than LAN", &[mtu::JUMBO], Works),
+    ("IPv6 pods with smaller MTU than LAN", &[mtu::JUMBO, IPV6], Works),
     ("policy routing", &[client::POLICY_ROUTED, BGP], Reported),
     ("TFTP helper", &[node::TFTP_HELPER], Unobservable),
     ("VPN sidecar", &[pod::VPN_SIDECAR], Reported),

@@ -68,6 +68,9 @@ pub(super) fn check(twins: &Twins, combination: Combination, working: &[(Traffic
             ensure!((vips == [seen]) == (expected == Egress::FromVip), "the client saw {seen}");
             Ok(true)
         })?;
+        // The client must discover the path MTU to the VIP from the outgoing flows too.
+        client.text("ip -4 route flush cache")?;
+        client.text("ip -6 route flush cache")?;
         wait_working(*traffic, pod, outside).with_context(|| format!("egress of {}", pair.name))?;
     }
     if let (Egress::FromVip, Some((_, pair))) = (expected, working.last()) {

@@ -20,7 +20,7 @@
 //!     tcp flags ! rst ct direction reply ct status ! snat,dnat SOURCE @tcp_ranges4 update @listeners4 { SOURCE }
 //!     tcp ct direction original SOURCE @listeners4 update @listeners4 { SOURCE }
 //!     ct direction original ct label LABEL saddr != @egress4 update @ended4 { FLOW }
-//!     OUTBOUND saddr != @egress4 drop
+//!     (udp | tcp) OUTBOUND saddr != @egress4 drop
 //!     udp OUTBOUND update @outgoing4 { FROM_POD }
 //! }
 //! chain ended {
@@ -204,7 +204,7 @@ fn set_label(label: u128) -> Vec<Expressions> {
     set_ct(NFT_CT_LABELS, &label.to_ne_bytes()).into()
 }
 
-fn rules_of(family: &Family) -> [RuleMessage; 14] {
+fn rules_of(family: &Family) -> [RuleMessage; 15] {
     let (tcp, udp) = (|| is_protocol(family, Protocol::Tcp), || is_protocol(family, Protocol::Udp));
     let is_in = |ranges, end| contains(family, ranges, &[Address(end), Port(end)]);
     let note_listener = || record(family, LISTENERS, &[Address(Source), Port(Source)]);
@@ -244,8 +244,10 @@ fn rules_of(family: &Family) -> [RuleMessage; 14] {
         // `nft` can restore a rule that reads a port from conntrack only if the rule names its protocol.
         rule(FLOWS, [udp(), has_ended.concat(), note_ended()]),
         rule(FLOWS, [tcp(), has_ended.concat(), note_ended()]),
-        // This is a separate rule, because the previous ones stop if the set is full.
-        rule(FLOWS, [is_family(family), has_ended.concat(), vec![verdict(DROP, None)]]),
+        // These are separate rules, because the previous ones stop if the set is full. They must not match the node's
+        // ICMP errors, which have the flow's label and direction, but not the pod's IP.
+        rule(FLOWS, [udp(), has_ended.concat(), vec![verdict(DROP, None)]]),
+        rule(FLOWS, [tcp(), has_ended.concat(), vec![verdict(DROP, None)]]),
         rule(FLOWS, [udp(), has_label(REVERSED_LABEL), is_reply(), lacks_egress(), vec![verdict(DROP, None)]]),
         rule(FLOWS, [udp(), has_label(LABEL), is_original(), record(family, OUTGOING, &FROM_POD)]),
         rule(FLOWS, [udp(), has_label(REVERSED_LABEL), is_reply(), record(family, OUTGOING, &FROM_POD)]),

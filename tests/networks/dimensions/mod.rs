@@ -9,7 +9,7 @@ pub(super) mod client;
 pub(super) mod dedicated_vlan;
 pub(super) mod hypervisor_firewall;
 mod late_api_server;
-mod mtu;
+pub(super) mod mtu;
 mod multihomed;
 pub(super) mod nics;
 pub(super) mod node;

@@ -10,7 +10,7 @@ use crate::{
 pub(super) const VALUES: &[Value] = &[Value::new("mtu-1500"), SMALL, JUMBO, NARROW_UPLINK];
 
 const SMALL: Value = Value::new("mtu-1400").on_boot(|cluster, node| set_everywhere(cluster, node, 1_400));
-pub(super) const JUMBO: Value = Value::new("mtu-9000").on_boot(|cluster, node| set_everywhere(cluster, node, 9_000));
+pub(crate) const JUMBO: Value = Value::new("mtu-9000").on_boot(|cluster, node| set_everywhere(cluster, node, 9_000));
 const NARROW_UPLINK: Value = Value::new("narrow-uplink").once(narrow_route_to_client);
 
 fn set_everywhere(cluster: &Cluster, node: &Node, mtu: u32) -> anyhow::Result<Guard> {
