@@ -53,9 +53,7 @@ pub(super) fn check(twins: &Twins, combination: Combination, working: &[(Traffic
             wait_working(*traffic, client, pair.service).with_context(|| format!("port range of {}", pair.name))?;
         }
         let outside = client_ip(client, pair.service)?;
-        if let Egress::Bypassed | Egress::Filtered = expected {
-            let kind =
-                if expected == Egress::Bypassed { ProblemKind::EgressBypassed } else { ProblemKind::EgressFiltered };
+        if let Egress::Reported(kind) = expected {
             wait_for(&format!("health reports {kind:?} for {}", pair.name), WAIT_TIMEOUT, || {
                 has_finding(twins, kind, pair)
             })?;
@@ -87,18 +85,18 @@ enum Egress {
     FromVip,
     /// The client is in a subnet of another interface, which a VIP's packets must not use.
     FromNode,
-    /// Health reports [`ProblemKind::EgressBypassed`].
-    Bypassed,
-    /// Health reports [`ProblemKind::EgressFiltered`].
-    Filtered,
+    /// The network prevents egress, and health reports this problem for the Service.
+    Reported(ProblemKind),
 }
 
 impl Egress {
     fn of(combination: Combination) -> Self {
         if combination.has(topology::NAT_NODE) || combination.has(nics::DEDICATED_VLAN) {
-            Self::Bypassed
+            Self::Reported(ProblemKind::EgressBypassed)
         } else if combination.has(BGP) && switch::FIREWALLS.iter().any(|value| combination.has(*value)) {
-            Self::Filtered
+            Self::Reported(ProblemKind::EgressFiltered)
+        } else if combination.has(topology::FILTERED_ROUTE) && !combination.has(nics::STORAGE) {
+            Self::Reported(ProblemKind::PathFailed)
         } else if combination.has(nics::MULTIHOMED) {
             Self::FromNode
         } else {

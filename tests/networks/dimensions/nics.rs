@@ -16,7 +16,7 @@ pub(super) const VALUES: &[Value] =
 pub(crate) const NAT: Value = Value::new("nat-nic").on_boot(add_nat_nic);
 pub(crate) const MANAGEMENT: Value =
     Value::new("management-nic").once(add_management_switch).on_boot(add_management_nic);
-pub(super) const STORAGE: Value =
+pub(crate) const STORAGE: Value =
     Value::new("storage-nic").once(|cluster| add_switch(&cluster.lab, "storage")).on_boot(add_storage_nic);
 pub(super) const SAME_LAN: Value = Value::new("two-lan-nics").on_boot(add_lan_nic);
 pub(crate) const BRIDGED: Value = Value::new("bridged-nic").on_boot(bridge_nic);

@@ -19,7 +19,7 @@ pub(super) const VALUES: &[Value] =
 pub(super) const ROUTED: &[Value] = &[ROUTED_NODE, FILTERED_ROUTE, NARROW_ROUTE];
 
 pub(crate) const ROUTED_NODE: Value = Value::new("routed-node").once(move_n3_behind_router);
-const FILTERED_ROUTE: Value = Value::new("filtered-route").once(filter_route_to_n3);
+pub(crate) const FILTERED_ROUTE: Value = Value::new("filtered-route").once(filter_route_to_n3);
 const NARROW_ROUTE: Value = Value::new("narrow-route").once(narrow_route_to_n3);
 pub(crate) const NAT_NODE: Value = Value::new("nat-node").once(move_nodes_behind_n1);
 pub(super) const ISOLATED_PORTS: Value =
