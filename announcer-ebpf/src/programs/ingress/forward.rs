@@ -15,7 +15,7 @@ use crate::{
         counters::now,
         hook::Hook,
         lookup::{is_by_udp, link_to, node, own_mac, tables, tables_header},
-        packet_context::PacketContext,
+        packet_context::{FROM_CLIENT, PacketContext},
         packet_pointer::PacketPointer,
     },
 };
@@ -86,6 +86,10 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
                 && len <= u32::from((*link).mtu)
                 && (*tables).header.runtime.policy & POLICY_TUNNEL_ALL_REQUESTS == 0;
             if !may_bypass || !is_fragmentable && may_send_error(packet) {
+                if !H::TC && packet.origin != FROM_CLIENT && flags & NODE_BY_UDP == 0 {
+                    // XDP cannot route the error as `transmit` does, so the error goes to the tunnel's router.
+                    ethernet::set_addresses(frame, own_mac(link), Mac::new((*node).mac));
+                }
                 return reject_too_big(packet, tunnel_mtu(link, node), is_fragmentable);
             }
             tunnel = Tunnel::None;

@@ -1,11 +1,15 @@
 //! Selects the interface on which tc transmits a packet to another node, or a reply that this node relays.
 
-use announcer_ebpf::abi::{MAX_LINKS, Outcome, POLICY_DETOURS, Tables};
+use announcer_ebpf::{
+    abi::{MAX_LINKS, Outcome, POLICY_DETOURS, Tables},
+    packet::{Frame, ethernet},
+};
 use aya_ebpf::{
     bindings::{__sk_buff, TC_ACT_SHOT},
     helpers::bpf_redirect,
 };
 
+use super::handover_receive::find_peer;
 use crate::{
     maps::PACKET_CONTEXT,
     programs::{
@@ -13,12 +17,15 @@ use crate::{
         hook::Tc,
         lookup::{find_vip, link, link_of_flow, link_slot, node, node_on, tables},
         next_hop,
-        packet_context::PacketContext,
+        packet_context::{FROM_CLIENT, PacketContext},
+        packet_pointer::PacketPointer,
     },
 };
 
 /// Bit set of the slow path's outcomes that [`announcer_transmit`] handles.
-pub(super) const OUTCOMES: u64 = TO_NODE | 1 << Outcome::ReplyRelayed as u64;
+pub(super) const OUTCOMES: u64 = TO_NODE | TOO_BIG | 1 << Outcome::ReplyRelayed as u64;
+/// Bit set of the outcomes of ICMP errors that report a tunnel's MTU.
+const TOO_BIG: u64 = 1 << Outcome::RejectedTooBig as u64 | 1 << Outcome::RejectedFragmentable as u64;
 
 /// Redirects the packet that the slow path has just processed, and returns the tc action. This is a BPF global function;
 /// see [`crate::programs::hook`].
@@ -26,7 +33,10 @@ pub(super) const OUTCOMES: u64 = TO_NODE | 1 << Outcome::ReplyRelayed as u64;
 #[inline(never)]
 pub(super) extern "C" fn announcer_transmit(skb: *mut __sk_buff, outcome: u32) -> i32 {
     let (Some(tables), Some(packet)) = (tables(), PACKET_CONTEXT.get(0)) else { return TC_ACT_SHOT };
-    if outcome == Outcome::ReplyRelayed as u32 {
+    let is_error = TOO_BIG >> (outcome & 63) & 1 != 0;
+    // An error is addressed to the previous hop. If that is a node, its conntrack has not seen the flow, and kube-proxy's
+    // rules would drop the error as invalid.
+    if outcome == Outcome::ReplyRelayed as u32 || is_error && packet.origin != FROM_CLIENT && is_to_peer(skb) {
         return relay(skb, tables, packet);
     }
     // SAFETY: the pointers refer to valid map values, the kernel passes a valid context, and the helper only records the
@@ -35,12 +45,19 @@ pub(super) extern "C" fn announcer_transmit(skb: *mut __sk_buff, outcome: u32) -
         let link = (*node(tables, packet.to_node)).detour;
         // The verifier rejects one load instruction for both pointers, into which LLVM would merge plain reads.
         let own_index = (&raw const (*skb).ifindex).read_volatile();
-        let index = if link == 0 { own_index } else { (*link_of_flow(tables.cast(), link)).ifindex };
+        let index = if link == 0 || is_error { own_index } else { (*link_of_flow(tables.cast(), link)).ifindex };
         bpf_redirect(index, 0) as i32
     }
 }
 
-/// Sends another node's reply to the client, and returns the tc action.
+#[inline(always)]
+fn is_to_peer(skb: *mut __sk_buff) -> bool {
+    let frame = PacketPointer::of_skb(skb);
+    // SAFETY: the length is checked before the header is read.
+    frame.has(ethernet::LEN) && find_peer(unsafe { ethernet::destination(frame) }).is_some()
+}
+
+/// Sends another node's reply, or an ICMP error, to the client, and returns the tc action.
 #[inline(always)]
 fn relay(skb: *mut __sk_buff, tables: *const Tables, packet: &PacketContext) -> i32 {
     let Some(client) = super::destination(Tc(skb)) else { return TC_ACT_SHOT };
