@@ -1,6 +1,9 @@
 //! The snapshot file: decodes it, restores the cluster state from it, and runs the driver.
 
-use announcer_core::state::{StateEvent, snapshot::Snapshot};
+use announcer_core::state::{
+    StateEvent,
+    snapshot::{FORMAT, Snapshot},
+};
 use announcer_node::driver::Input;
 
 use crate::{Target, cluster};
@@ -20,7 +23,7 @@ fn run(input: &[u8]) -> bool {
 }
 
 fn version() -> Vec<u8> {
-    postcard::to_allocvec(env!("CARGO_PKG_VERSION")).expect("a string can be encoded")
+    postcard::to_allocvec(FORMAT).expect("a string can be encoded")
 }
 
 fn seeds() -> Vec<Vec<u8>> {
