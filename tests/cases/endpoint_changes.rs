@@ -1,13 +1,17 @@
 //! Tests adding and removing endpoints while traffic is flowing.
 
-use std::time::Duration;
+use std::{net::UdpSocket, time::Duration};
 
 use announcer_ebpf::abi::UDP_TIMEOUT_MS;
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 
-use super::shared_cluster::{Served, outcome};
+use super::shared_cluster::{FETCH_TIMEOUT, Served, outcome};
 use crate::{
-    lab::traffic::{Held, UdpStream},
+    cluster::Cluster,
+    lab::{
+        foreign::{Foreign, Place, tc_index_program},
+        traffic::{Held, UdpStream},
+    },
     runner::{Case, Scope, Suite},
     wait::wait_for,
 };
@@ -17,6 +21,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "new_connections_use_current_endpoints_after_scaling", add_and_remove),
         Case::new(Suite::Lab, "500_connections_survive_endpoint_changes_on_other_nodes", hold).limit(120),
         Case::new(Suite::Lab, "service_without_endpoints_recovers_when_pods_are_added", no_pods),
+        Case::new(Suite::Lab, "handed_over_packets_arrive_with_tc_index_0", tc_index).limit(120),
     ]
     .into_iter()
     .map(|case| case.group("serving"))
@@ -59,13 +64,59 @@ fn hold(scope: &mut Scope) -> anyhow::Result<()> {
         served.wait_pods(&names)?;
     }
     let report = held.finish()?;
-    let handed: u64 =
-        served.cluster.agents.values().map(|a| outcome(a, "handover_forwarded")).sum::<anyhow::Result<_>>()?;
+    let handed = handovers(&served.cluster)?;
     eprintln!("{:?} whole, {} exchanges, {handed} packets handed over", report.whole, report.exchanged);
     ensure!(handed > 0, "no packet was handed over, so the changes did not put the connections to the test");
     ensure!(report.broken.is_empty(), "{} of {CONNECTIONS} broken: {:#?}", report.broken.len(), report.broken);
     served.cluster.set_pods("web", &[0, 1, 2])?;
     served.cluster.pods.drain(added[0]..).try_for_each(crate::lab::Pod::stop)
+}
+
+/// Returns the number of packets that all nodes together have handed over.
+fn handovers(cluster: &Cluster) -> anyhow::Result<u64> {
+    cluster.agents.values().map(|agent| outcome(agent, "handover_forwarded")).sum()
+}
+
+/// Scales a Service from one node to three, so that the new nodes hand the datagrams of existing flows over to n1. A
+/// program in the place of Cilium's drops them there if they have a `tc_index`.
+///
+/// The lab's bridge leaves a kernel pointer in `skb->cb`, so an uninitialized `tc_classid` is never 0.
+fn tc_index(scope: &mut Scope) -> anyhow::Result<()> {
+    const FLOWS: usize = 30;
+    const TIMEOUT: Duration = Duration::from_secs(20);
+    let cluster = &Served::of(scope)?.cluster;
+    let receiver = &cluster.lab.node(1).namespace;
+    let _reader = Foreign::attach_program(receiver, "eth0", Place::TcxIngress, "tc_index", &tc_index_program())?;
+    let vip = cluster.serve("scaled", &[0])?;
+    cluster.wait_served(vip)?;
+    let mut sockets = Vec::new();
+    for _ in 0..FLOWS {
+        let socket = cluster.lab.client().run(|| UdpSocket::bind("0.0.0.0:0"))?;
+        socket.connect((vip, 53))?;
+        socket.set_read_timeout(Some(FETCH_TIMEOUT))?;
+        sockets.push(socket);
+    }
+    wait_for("all flows are open", TIMEOUT, || ensure_answered(&sockets).map(|()| true))?;
+
+    cluster.set_pods("scaled", &[0, 1, 2])?;
+    wait_for("handed-over datagrams are answered", TIMEOUT, || {
+        let before = handovers(cluster)?;
+        ensure_answered(&sockets)?;
+        Ok(handovers(cluster)? > before)
+    })?;
+    cluster.remove("scaled")
+}
+
+/// Sends one datagram from each socket, and checks that the pod on n1 answers.
+fn ensure_answered(sockets: &[UdpSocket]) -> anyhow::Result<()> {
+    for socket in sockets {
+        let mut answer = [0; 256];
+        socket.send(b"request")?;
+        let length = socket.recv(&mut answer).context("a datagram was not answered")?;
+        let answer = String::from_utf8_lossy(&answer[..length]);
+        ensure!(answer.starts_with("p1-1 "), "another pod answered: {answer}");
+    }
+    Ok(())
 }
 
 fn calls(scope: &mut Scope) -> anyhow::Result<()> {

@@ -16,6 +16,9 @@ const BPF_PROG_TYPE_SCHED_CLS: u32 = 3;
 const BPF_PROG_TYPE_XDP: u32 = 6;
 /// The tc verdict that accepts a packet and skips all later programs in the chain.
 const TC_ACT_OK: i32 = 0;
+const TC_ACT_SHOT: i32 = 2;
+/// The tc verdict that continues with the next program in the chain.
+const TC_ACT_UNSPEC: i32 = -1;
 const XDP_PASS: i32 = 2;
 
 /// The attach point of a simulated third-party program. The values are those of the kernel's `enum bpf_attach_type`.
@@ -154,7 +157,6 @@ fn op(code: u8, to: u8, from: u8, offset: i16, number: i32) -> u64 {
 /// Frames other than IP and ARP are dropped, and IPv4 packets are accepted for any destination MAC. Accepted frames
 /// skip later programs.
 pub fn cilium_program() -> [u64; 19] {
-    const TC_ACT_SHOT: i32 = 2;
     const PACKET_OTHERHOST: i32 = 3;
     const SKB_CHANGE_TYPE: i32 = 32;
     // Offsets in `struct __sk_buff`.
@@ -181,6 +183,21 @@ pub fn cilium_program() -> [u64; 19] {
         op(MOV, 0, 0, 0, TC_ACT_OK),
         op(EXIT, 0, 0, 0, 0),
         // Jump target for dropped frames.
+        op(MOV, 0, 0, 0, TC_ACT_SHOT),
+        op(EXIT, 0, 0, 0, 0),
+    ]
+}
+
+/// Returns a program that drops every packet whose `tc_index` is not 0, and leaves the others to later programs.
+///
+/// Cilium keeps its own flags in that field. With bit 0 (`TC_INDEX_F_FROM_INGRESS_PROXY`), it skips the network policy.
+pub fn tc_index_program() -> [u64; 5] {
+    // Offset in `struct __sk_buff`.
+    const TC_INDEX: i16 = 44;
+    [
+        op(LOAD_WORD, 2, 1, TC_INDEX, 0),
+        op(MOV, 0, 0, 0, TC_ACT_UNSPEC),
+        op(IF_EQUAL, 2, 0, 1, 0),
         op(MOV, 0, 0, 0, TC_ACT_SHOT),
         op(EXIT, 0, 0, 0, 0),
     ]

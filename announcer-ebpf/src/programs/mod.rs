@@ -39,7 +39,7 @@ mod responders;
 mod tc_hook;
 
 use aya_ebpf::{
-    bindings::{TC_ACT_OK, TC_ACT_UNSPEC, xdp_action::XDP_PASS},
+    bindings::{TC_ACT_UNSPEC, xdp_action::XDP_PASS},
     macros::{classifier, xdp},
     programs::{TcContext, XdpContext},
 };
@@ -84,7 +84,7 @@ fn announcer_ingress(ctx: TcContext) -> i32 {
     hook.pull();
     let action = ingress::frame(hook);
     // Ends the chain of programs, so that Cilium's do not see the frame.
-    if action == TC_ACT_UNSPEC && ingress::concerns_only_nodes(hook) { TC_ACT_OK } else { action }
+    if action == TC_ACT_UNSPEC && ingress::concerns_only_nodes(hook) { hook.end_chain() } else { action }
 }
 
 /// Entry point of the tc egress program, which restores the VIP as the source address of replies.

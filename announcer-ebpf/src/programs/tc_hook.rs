@@ -10,7 +10,9 @@ use announcer_ebpf::{
     },
 };
 use aya_ebpf::{
-    bindings::{__sk_buff, BPF_F_ADJ_ROOM_FIXED_GSO, BPF_F_INGRESS, TC_ACT_SHOT, TC_ACT_UNSPEC, bpf_adj_room_mode},
+    bindings::{
+        __sk_buff, BPF_F_ADJ_ROOM_FIXED_GSO, BPF_F_INGRESS, TC_ACT_OK, TC_ACT_SHOT, TC_ACT_UNSPEC, bpf_adj_room_mode,
+    },
     helpers::{
         bpf_l4_csum_replace, bpf_redirect, bpf_skb_adjust_room, bpf_skb_change_tail, bpf_skb_load_bytes,
         bpf_skb_pull_data, bpf_skb_store_bytes, bpf_skb_vlan_pop, bpf_skb_vlan_push,
@@ -45,6 +47,18 @@ impl Tc {
             let len = (*self.0).len;
             bpf_skb_pull_data(self.0, if len < PULL_LEN { len } else { PULL_LEN });
         }
+    }
+
+    /// Returns the action that accepts the packet and skips all later tc programs, at ingress or egress.
+    ///
+    /// For this action, the kernel copies `tc_classid` to `tc_index` (`tcx_action_code` in include/net/tcx.h). Unlike
+    /// clsact, tcx does not initialize `tc_classid`, so it holds whatever another layer has left in `skb->cb`. The
+    /// index survives a veth pair, and Cilium skips the network policy for a packet that has bit 0 set.
+    #[inline(always)]
+    pub(super) fn end_chain(self) -> i32 {
+        // SAFETY: the kernel passes a valid context, and every tc program may write this field.
+        unsafe { (*self.0).tc_classid = 0 };
+        TC_ACT_OK
     }
 }
 

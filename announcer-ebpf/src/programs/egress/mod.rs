@@ -18,7 +18,7 @@ use announcer_ebpf::{
     packet::{Frame, ethernet, ip, ipv4, ipv6, transport},
 };
 use aya_ebpf::{
-    bindings::{__sk_buff, TC_ACT_OK, TC_ACT_REDIRECT, TC_ACT_SHOT, TC_ACT_UNSPEC},
+    bindings::{__sk_buff, TC_ACT_REDIRECT, TC_ACT_SHOT, TC_ACT_UNSPEC},
     helpers::{bpf_check_mtu, bpf_skb_pull_data},
     programs::TcContext,
 };
@@ -87,7 +87,7 @@ pub(crate) fn reply(context: &TcContext) -> i32 {
     // Ends the chain of programs for a frame to another node: Cilium's host firewall drops unknown EtherTypes.
     // SAFETY: the length is checked before the header is read.
     if frame.has(ethernet::LEN) && ingress::is_between_nodes(unsafe { frame.load(ethernet::ETHER_TYPE) }) {
-        TC_ACT_OK
+        Tc(skb).end_chain()
     } else {
         TC_ACT_UNSPEC
     }
