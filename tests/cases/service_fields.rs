@@ -25,7 +25,9 @@ use crate::{
     lab::{
         POD_PORT, Process, client_address, lan_v6, node_address,
         traffic::{connect_as, fetch, fetch_as, udp_request},
+        wire,
     },
+    packets::frames::{PRIORITY_TAG, Packet, SERVICE_PRIORITY_TAG},
     runner::{Case, Scope, Suite},
     wait::{wait_for, wait_until},
 };
@@ -38,6 +40,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "envoy_gateway_service_is_served", envoy_gateway),
         Case::new(Suite::Lab, "session_affinity_survives_endpoint_changes_until_timeout", affinity),
         Case::new(Suite::Lab, "source_ranges_are_enforced_for_both_ip_families", ranges),
+        Case::new(Suite::Lab, "unusual_frames_do_not_bypass_source_ranges", unusual_frames),
         Case::new(Suite::Lab, "host_network_pod_receives_traffic", host_network),
         Case::new(Suite::Lab, "client_can_reach_same_pod_through_two_vips_from_one_source_port", one_port),
         Case::new(Suite::Lab, "unsupported_services_are_reported_as_forwarded_by_kube_proxy", passthrough),
@@ -281,6 +284,31 @@ fn ranges(scope: &mut Scope) -> anyhow::Result<()> {
 /// Returns the kind of the underlying I/O error, if there is one.
 fn kind(error: &anyhow::Error) -> Option<ErrorKind> {
     error.chain().find_map(|cause| cause.downcast_ref::<std::io::Error>()).map(std::io::Error::kind)
+}
+
+/// A client outside the source ranges sends frames that the kernel would hand to the service proxy.
+fn unusual_frames(scope: &mut Scope) -> anyhow::Result<()> {
+    let cluster = &DualStack::of(scope)?.cluster;
+    let (client, node) = (cluster.lab.client(), cluster.lab.node(1));
+    let vips = serve(cluster, "unusual", &[0], json!({"loadBalancerSourceRanges": ["192.0.2.0/24"]}))?;
+    let wait_dropped = |frame: Vec<u8>, counter: &str| {
+        let agent = &cluster.agents[&node.name];
+        let before = outcome(agent, counter)?;
+        wait_for(&format!("{frame:02x?} is counted as {counter}"), WAIT_TIMEOUT, || {
+            wire::send_all(client, std::iter::once(frame.clone()))?;
+            Ok(outcome(agent, counter)? > before)
+        })
+    };
+    let client_mac = wire::own_mac(client)?.0;
+    for vip in vips {
+        let source: IpAddr = if vip.is_ipv4() { client_address(1).into() } else { lan_v6(client_address(1)).into() };
+        let datagram = Packet::udp((client_mac, source, 40_000), (node.mac.0, vip, 53)).payload(*b"request");
+        wait_dropped(datagram.bytes(), "drop_source_range")?;
+        wait_dropped(datagram.bytes_with_tags(&[PRIORITY_TAG]), "drop_source_range")?;
+        wait_dropped(datagram.bytes_with_tags(&[PRIORITY_TAG; 2]), "drop_malformed")?;
+        wait_dropped(datagram.bytes_with_tags(&[SERVICE_PRIORITY_TAG; 3]), "drop_malformed")?;
+    }
+    remove(cluster, "unusual")
 }
 
 fn host_network(scope: &mut Scope) -> anyhow::Result<()> {

@@ -58,6 +58,11 @@ pub struct Packet {
     pub vlan: Option<u16>,
 }
 
+/// An IEEE 802.1Q tag with priority 3 and VLAN ID 0.
+pub const PRIORITY_TAG: [u8; 4] = [0x81, 0x00, 0x60, 0];
+/// An IEEE 802.1ad tag with VLAN ID 0.
+pub const SERVICE_PRIORITY_TAG: [u8; 4] = [0x88, 0xa8, 0, 0];
+
 const HOP_BY_HOP: u8 = 0;
 const FRAGMENT: u8 = 44;
 
@@ -353,6 +358,12 @@ impl Packet {
         frame.extend(layer4);
         frame.extend_from_slice(&self.payload);
         frame
+    }
+
+    /// Serializes the frame with these VLAN tags, the outermost first.
+    pub fn bytes_with_tags(&self, tags: &[[u8; 4]]) -> Vec<u8> {
+        let frame = self.bytes();
+        [&frame[..12], tags.as_flattened(), &frame[12..]].concat()
     }
 
     /// Returns up to `length` bytes from the start of the IP header, as quoted in an ICMP error.

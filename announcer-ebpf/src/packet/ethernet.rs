@@ -1,4 +1,4 @@
-//! Ethernet II. Frames with a VLAN tag have another EtherType and are ignored.
+//! Ethernet II, and the constants of VLAN tags.
 
 use super::Frame;
 
@@ -13,6 +13,15 @@ pub const IPV4: u16 = 0x0800_u16.to_be();
 pub const IPV6: u16 = 0x86DD_u16.to_be();
 /// EtherType of ARP, in network byte order.
 pub const ARP: u16 = 0x0806_u16.to_be();
+/// EtherType of an IEEE 802.1Q tag, in network byte order.
+pub const VLAN: u16 = 0x8100_u16.to_be();
+/// EtherType of an IEEE 802.1ad tag, in network byte order.
+pub const SERVICE_VLAN: u16 = 0x88A8_u16.to_be();
+
+/// Length of a VLAN tag in bytes.
+pub const TAG_LEN: usize = 4;
+/// Mask of the VLAN ID in a tag's control information, in host byte order. A tag with the ID 0 is a priority tag.
+pub const VLAN_ID: u16 = 0xFFF;
 
 /// A MAC address as one integer, which BPF can compare and copy in a single instruction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -38,6 +38,7 @@ mod packet_pointer;
 mod responders;
 mod tc_hook;
 
+use announcer_ebpf::packet::ethernet::VLAN_ID;
 use aya_ebpf::{
     bindings::{TC_ACT_UNSPEC, xdp_action::XDP_PASS},
     macros::{classifier, xdp},
@@ -74,10 +75,9 @@ fn announcer_slow_path(ctx: XdpContext) -> u32 {
 /// Entry point of the tc ingress program for the node's uplink interfaces. It runs instead of, or in addition to, XDP.
 #[classifier]
 fn announcer_ingress(ctx: TcContext) -> i32 {
-    const VLAN_ID: u32 = 0xFFF;
     // A VLAN frame belongs to another interface. VLAN 0 is only a priority tag (IEEE 802.1Q).
     // SAFETY: the kernel passes a valid context.
-    if unsafe { (*ctx.skb.skb).vlan_present != 0 && (*ctx.skb.skb).vlan_tci & VLAN_ID != 0 } {
+    if unsafe { (*ctx.skb.skb).vlan_present != 0 && (*ctx.skb.skb).vlan_tci & u32::from(VLAN_ID) != 0 } {
         return TC_ACT_UNSPEC;
     }
     let hook = Tc(ctx.skb.skb);

@@ -99,11 +99,10 @@ fn has_plain_headers(frame: PacketPointer) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn announcer_set_packet_type(skb: *mut __sk_buff) -> u32 {
-    const VLAN: u16 = 0x8100_u16.to_be();
     // SAFETY: the kernel passes a valid context.
     let done = unsafe {
-        bpf_skb_vlan_push(skb, VLAN, 1) == 0
-            && bpf_skb_vlan_push(skb, VLAN, 1) == 0
+        bpf_skb_vlan_push(skb, ethernet::VLAN, 1) == 0
+            && bpf_skb_vlan_push(skb, ethernet::VLAN, 1) == 0
             && bpf_skb_vlan_pop(skb) == 0
             && bpf_skb_vlan_pop(skb) == 0
     };

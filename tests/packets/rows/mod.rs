@@ -61,6 +61,7 @@ pub fn all() -> Vec<Row> {
             tunnels::replies(lan),
             udp_tunnels::replies(lan),
             offload::rows(lan),
+            service_options::stacked_tags(lan),
             vec![not_ours::cut_short(lan), vip_only::cut_short(lan)],
         ];
         all.extend(of_one.into_iter().flatten().map(|row| row.over(lan)));

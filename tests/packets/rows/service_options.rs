@@ -1,18 +1,18 @@
 //! Service options: source ranges and session affinity.
 
 use announcer_ebpf::abi::{
-    Outcome::{DeliveredKnown, DeliveredNew, DropMalformed, DropSourceRange, HandoverForwarded, Passthrough},
+    Outcome::{DeliveredKnown, DeliveredNew, DropMalformed, DropSourceRange, HandoverForwarded, NotOurs, Passthrough},
     RANGES_DENY, SERVICE_AFFINITY, SERVICE_PASSTHROUGH, SERVICE_SOURCE_RANGES, ServiceEntry, TableRef, ticks_of_ms,
 };
 use announcer_node::map_sync::Store;
 use anyhow::Result;
 use ipnet::IpNet;
 
-use super::{flows::accepts, select_endpoint::here, select_node::to_one};
+use super::{deadline::silent, flows::accepts, select_endpoint::here, select_node::to_one};
 use crate::packets::{
-    frames::Packet,
-    rig::Rig,
-    row::{Row, delivered, dropped, forwarded, handed, pass},
+    frames::{PRIORITY_TAG, Packet, SERVICE_PRIORITY_TAG},
+    rig::{Hook, Rig},
+    row::{Row, delivered, dropped, dropped_uncounted, forwarded, handed, pass},
     scene::{CLIENT_MAC, Lan, NODE_MACS, OWN, TERMINATING, one, served_by, with_list},
 };
 
@@ -133,6 +133,35 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             rig.services(ServiceEntry { flags: SERVICE_AFFINITY, newest, ..served_by(1, one(1)) })
         })
         .all_to_one(lan),
+    ]
+}
+
+/// Returns the tests of stacked priority tags. XDP leaves every tagged frame to tc.
+///
+/// A test run does not move the outermost tag to the metadata, as the kernel does. In a frame for tc, the first tag is
+/// therefore the second one on the wire.
+pub fn stacked_tags(lan: &'static Lan) -> Vec<Row> {
+    const VLAN_25: [u8; 4] = [0x81, 0x00, 0, 25];
+    let to_vip = |tags: &[[u8; 4]]| Packet::udp(lan.from(), lan.to()).bytes_with_tags(tags);
+    let to_node = |tags: &[[u8; 4]]| Packet::udp(lan.from(), (OWN, lan.nodes[0], 53)).bytes_with_tags(tags);
+    let from_vip = Packet::udp((CLIENT_MAC, lan.vip, 53), (OWN, lan.nodes[0], 53));
+    vec![
+        Row::new("frame to VIP with stacked priority tags is dropped", here)
+            .send(Hook::Xdp, to_vip(&[PRIORITY_TAG; 2]), pass(NotOurs))
+            .send(Hook::Xdp, to_vip(&[SERVICE_PRIORITY_TAG, PRIORITY_TAG]), pass(NotOurs))
+            .send(Hook::Ingress, to_vip(&[PRIORITY_TAG]), dropped(DropMalformed))
+            .send(Hook::Ingress, to_vip(&[SERVICE_PRIORITY_TAG]), dropped(DropMalformed))
+            .send(Hook::Ingress, to_vip(&[PRIORITY_TAG, SERVICE_PRIORITY_TAG, PRIORITY_TAG]), dropped(DropMalformed))
+            .send(Hook::Ingress, to_vip(&[PRIORITY_TAG; 8]), dropped(DropMalformed))
+            .send(Hook::Ingress, to_vip(&[PRIORITY_TAG; 9]), dropped_uncounted(DropMalformed))
+            .send(Hook::Ingress, to_vip(&[PRIORITY_TAG; 200]), dropped_uncounted(DropMalformed)),
+        Row::new("other frames with stacked tags are passed to the stack", here)
+            .send(Hook::Ingress, to_node(&[PRIORITY_TAG]), pass(NotOurs))
+            .send(Hook::Ingress, to_node(&[PRIORITY_TAG; 8]), pass(NotOurs))
+            .send(Hook::Ingress, to_vip(&[PRIORITY_TAG, VLAN_25]), pass(NotOurs))
+            .send(Hook::Ingress, from_vip.bytes_with_tags(&[VLAN_25]), pass(NotOurs))
+            .then("the hold time expires", silent)
+            .send(Hook::Ingress, to_vip(&[PRIORITY_TAG]), pass(NotOurs)),
     ]
 }
 

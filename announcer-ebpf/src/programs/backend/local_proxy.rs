@@ -71,7 +71,7 @@ pub(crate) fn delivery_mark() -> Mac {
 #[inline(always)]
 pub(crate) fn mark_delivered<H: Hook>(hook: H, packet: *const PacketContext) -> u32 {
     // SAFETY: callers pass a valid map value, and null is ruled out first.
-    if packet.is_null() || destination(hook) != Some(unsafe { (*packet).flow.vip }) {
+    if packet.is_null() || destination(hook.frame()) != Some(unsafe { (*packet).flow.vip }) {
         return 0;
     }
     let frame = hook.frame();

@@ -1,6 +1,7 @@
 //! The entry point for every incoming frame, and the slow path, which can handle every packet to a VIP.
 //!
-//! No frame is dropped or modified before its destination is known to be one of our VIPs.
+//! No frame is dropped or modified before its destination is known to be one of our VIPs, unless it has more priority
+//! tags than [`unserved`] examines.
 
 pub(super) mod fast_path;
 pub(super) mod flow_miss;
@@ -11,6 +12,7 @@ pub(super) mod select_node;
 mod steering_maps;
 mod transmit;
 pub(super) mod tunnel;
+pub(super) mod unserved;
 mod wildcard;
 
 use announcer_ebpf::{
@@ -28,6 +30,7 @@ use super::{
     hook::{GlobalFunctions, Hook, Tc},
     lookup::{link, maybe_peer, maybe_vip, own_mac, tables_header},
     packet_context::{FROM_CLIENT, FROM_PEER, PacketContext, is_restored, next, reason},
+    packet_pointer::PacketPointer,
     responders::{arp, bfd, liveness},
 };
 use crate::maps::PACKET_CONTEXT;
@@ -45,6 +48,10 @@ pub(crate) fn frame<H: Hook>(hook: H) -> i32 {
         ethernet::IPV4 => fast_path::packet::<H, false>(hook, frame),
         ethernet::IPV6 => fast_path::packet::<H, true>(hook, frame),
         ethernet::ARP => return hook.finish(observed(hook, arp::arp)),
+        // The kernel has moved the outermost tag to the metadata before tc runs, so this is a second one.
+        ethernet::VLAN | ethernet::SERVICE_VLAN if H::TC => {
+            return hook.finish(unserved::announcer_check_inner_tags(hook.context().cast()));
+        }
         _ if is_between_nodes(ether_type) => {
             let outcome = observed(hook, GlobalFunctions::slow_path);
             hook.count(outcome);
@@ -284,7 +291,7 @@ pub(crate) fn concerns_only_nodes(hook: Tc) -> bool {
     }
     // SAFETY: the header is there; the kernel passes a valid context.
     let (ether_type, kind) = unsafe { (frame.load::<u16>(ethernet::ETHER_TYPE), (*hook.0).pkt_type) };
-    is_between_nodes(ether_type) || kind == PACKET_OTHERHOST && destination(hook).is_some_and(maybe_led_vip)
+    is_between_nodes(ether_type) || kind == PACKET_OTHERHOST && destination(frame).is_some_and(maybe_led_vip)
 }
 
 /// Returns whether announcer's nodes send frames with this EtherType to each other.
@@ -314,24 +321,24 @@ fn is_icmpv6<H: Hook>(hook: H) -> bool {
 /// needed even if parsing fails.
 #[inline(always)]
 fn is_to_vip<H: Hook>(hook: H, packet: &mut PacketContext) -> bool {
-    let Some(addr) = destination(hook) else { return false };
+    let Some(addr) = destination(hook.frame()) else { return false };
     packet.flow.vip = addr;
     maybe_led_vip(addr)
 }
 
-/// Returns the packet's destination IP address, or `None` if the frame is too short.
+/// Returns the packet's destination IP address, or `None` if the frame has another EtherType or is too short.
 #[inline(always)]
-pub(super) fn destination<H: Hook>(hook: H) -> Option<Addr> {
-    let frame = hook.frame();
+pub(super) fn destination(frame: PacketPointer) -> Option<Addr> {
     if !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
         return None;
     }
     // SAFETY: each header's length is checked before it is read.
     unsafe {
         let ip = frame.part(ethernet::LEN);
-        if frame.load::<u16>(ethernet::ETHER_TYPE) != ethernet::IPV6 {
-            return Some(Addr::v4(ip.load(ipv4::DESTINATION)));
+        match frame.load::<u16>(ethernet::ETHER_TYPE) {
+            ethernet::IPV4 => Some(Addr::v4(ip.load(ipv4::DESTINATION))),
+            ethernet::IPV6 if frame.has(ethernet::LEN + ipv6::LEN) => Some(ipv6::addr(ip, ipv6::DESTINATION)),
+            _ => None,
         }
-        frame.has(ethernet::LEN + ipv6::LEN).then(|| ipv6::addr(ip, ipv6::DESTINATION))
     }
 }

@@ -14,7 +14,6 @@ use crate::{
     maps::PACKET_CONTEXT,
     programs::{
         capture::TO_NODE,
-        hook::Tc,
         lookup::{find_vip, link, link_of_flow, link_slot, node, node_on, tables},
         next_hop,
         packet_context::{FROM_CLIENT, PacketContext},
@@ -60,7 +59,7 @@ fn is_to_peer(skb: *mut __sk_buff) -> bool {
 /// Sends another node's reply, or an ICMP error, to the client, and returns the tc action.
 #[inline(always)]
 fn relay(skb: *mut __sk_buff, tables: *const Tables, packet: &PacketContext) -> i32 {
-    let Some(client) = super::destination(Tc(skb)) else { return TC_ACT_SHOT };
+    let Some(client) = super::destination(PacketPointer::of_skb(skb)) else { return TC_ACT_SHOT };
     let slot = link_of_requests(tables, packet).unwrap_or(link_slot());
     // SAFETY: the pointers refer to valid map values.
     let (requests, own) = unsafe { (&*link_of_flow(tables.cast(), slot as u16 + 1), &*link(tables.cast())) };

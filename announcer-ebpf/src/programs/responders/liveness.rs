@@ -67,7 +67,7 @@ pub(crate) fn answer<H: Hook>(hook: H) -> u32 {
     }
     // A routed probe is bound to one address, so that it cannot be replayed to another node.
     let is_addressed = |to| routed_term(to) == message.term && is_own_address(tables_header, to);
-    let is_misdirected = message.is_routed() && !(by_udp && destination(hook).is_some_and(is_addressed));
+    let is_misdirected = message.is_routed() && !(by_udp && destination(hook.frame()).is_some_and(is_addressed));
     let key = if is_misdirected { None } else { signing_key(tables_header, &message, tag, from, own) };
     let Some(key) = key else {
         // A datagram to this port may be unrelated or merely in transit, so pass it up. The agent's socket discards
