@@ -27,7 +27,7 @@ use crate::{
         traffic::{connect_as, fetch, fetch_as, udp_request},
         wire,
     },
-    packets::frames::{PRIORITY_TAG, Packet, SERVICE_PRIORITY_TAG},
+    packets::frames::{BROADCAST, PRIORITY_TAG, Packet, SERVICE_PRIORITY_TAG},
     runner::{Case, Scope, Suite},
     wait::{wait_for, wait_until},
 };
@@ -307,6 +307,7 @@ fn unusual_frames(scope: &mut Scope) -> anyhow::Result<()> {
         wait_dropped(datagram.bytes_with_tags(&[PRIORITY_TAG]), "drop_source_range")?;
         wait_dropped(datagram.bytes_with_tags(&[PRIORITY_TAG; 2]), "drop_malformed")?;
         wait_dropped(datagram.bytes_with_tags(&[SERVICE_PRIORITY_TAG; 3]), "drop_malformed")?;
+        wait_dropped(datagram.hop(client_mac, BROADCAST).bytes(), "drop_source_range")?;
     }
     remove(cluster, "unusual")
 }

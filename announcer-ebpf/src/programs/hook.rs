@@ -26,7 +26,7 @@ use super::{
     backend::{direct_request, local_proxy, new_flow, rewrite},
     capture,
     counters::count,
-    ingress::{self, flow_miss, forward, fragments},
+    ingress::{self, flow_miss, forward, fragments, unserved},
     packet_context,
     packet_context::PacketContext,
     packet_pointer::PacketPointer,
@@ -176,6 +176,9 @@ global_functions! {
     /// Handles a packet that matches no Service; see [`no_service::packet`].
     fn no_service(packet: *mut PacketContext, reason: u32) =
         no_service::packet as announcer_xdp_no_service, announcer_tc_no_service;
+    /// Checks the source ranges for a frame to another MAC; see [`unserved::check_source`].
+    fn check_source(packet: *mut PacketContext) =
+        unserved::check_source as announcer_xdp_check_source, announcer_tc_check_source;
     /// Handles a non-initial IP fragment; see [`fragments::later_fragment`].
     fn later_fragment(packet: *mut PacketContext) =
         fragments::later_fragment as announcer_xdp_later_fragment, announcer_tc_later_fragment;

@@ -120,6 +120,8 @@ pub(super) mod next {
     pub(in crate::programs) const BFD: u32 = 77;
     /// Slow path step: answer a Neighbor Solicitation.
     pub(in crate::programs) const NDP: u32 = 75;
+    /// Slow path step: check the source ranges for a frame that is not addressed to this interface's MAC.
+    pub(in crate::programs) const CHECK_SOURCE: u32 = 80;
     /// Slow path step on the leader: select the backend node.
     pub(in crate::programs) const SELECT_NODE: u32 = 65;
     /// Slow path step on the backend node: look up the flow in the flow table.

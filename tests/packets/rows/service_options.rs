@@ -10,7 +10,7 @@ use ipnet::IpNet;
 
 use super::{deadline::silent, flows::accepts, select_endpoint::here, select_node::to_one};
 use crate::packets::{
-    frames::{PRIORITY_TAG, Packet, SERVICE_PRIORITY_TAG},
+    frames::{BROADCAST, PRIORITY_TAG, Packet, SERVICE_PRIORITY_TAG},
     rig::{Hook, Rig},
     row::{Row, delivered, dropped, dropped_uncounted, forwarded, handed, pass},
     scene::{CLIENT_MAC, Lan, NODE_MACS, OWN, TERMINATING, one, served_by, with_list},
@@ -59,6 +59,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let syn = Packet::syn(lan.from(), lan.to());
     let begin = |port: u16| Packet::syn(lan.via_leader(), lan.to()).from_port(port);
     let segment_from = |port: u16| Packet::tcp(lan.via_leader(), lan.to()).from_port(port);
+    let to_mac = |mac: [u8; 6]| Packet::udp(lan.from(), lan.to()).hop(CLIENT_MAC, mac);
     let from_two = |port: u16| begin(port).hop(NODE_MACS[2], OWN);
     vec![
         Row::new("only clients within source ranges are served", only(subnet))
@@ -68,6 +69,14 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         Row::new("source ranges are enforced on frame with node's own source MAC", only(subnet))
             .then("its range is gone", gone(subnet))
             .ingress(syn.clone().hop(OWN, OWN), dropped(DropSourceRange)),
+        Row::new("source ranges are enforced on frames to other MACs", only(subnet))
+            .ingress(to_mac(BROADCAST), pass(NotOurs))
+            .then("its range is gone", gone(subnet))
+            .ingress(to_mac(BROADCAST), dropped(DropSourceRange))
+            .ingress(to_mac([0x33, 0x33, 0, 0, 0, 1]), dropped(DropSourceRange))
+            .ingress(to_mac(NODE_MACS[1]), dropped(DropSourceRange))
+            .then("the hold time expires", silent)
+            .ingress(to_mac(BROADCAST), pass(NotOurs)),
         Row::new("source ranges are enforced in passthrough mode", |rig| {
             only(subnet)(rig)?;
             let flags = SERVICE_PASSTHROUGH | SERVICE_SOURCE_RANGES;

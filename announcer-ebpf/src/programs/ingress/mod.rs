@@ -92,6 +92,7 @@ pub(crate) fn slow_path<H: Hook>(hook: H) -> u32 {
         }
         next::NDP => return hook.ndp(),
         next::BFD => return hook.answer_bfd(),
+        next::CHECK_SOURCE => return hook.check_source(packet),
         outcome => return outcome,
     }
     let reason = hook.parse(packet);
@@ -245,12 +246,8 @@ pub(crate) fn classify<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
         unsafe { (&mut *packet, frame.load::<u16>(ethernet::ETHER_TYPE), ethernet::destination(frame)) };
     *packet = PacketContext::new();
     if destination != own_mac(link(tables_header)) {
-        // The kernel handles multicast and broadcast, except neighbour solicitations for a VIP.
-        return if ether_type == ethernet::IPV6 && destination.is_group() {
-            next::NDP
-        } else {
-            Outcome::NotOurs as u32
-        };
+        // The only such frames that the datapath answers are neighbour solicitations for a VIP.
+        return if destination.is_group() && is_icmpv6(hook) { next::NDP } else { next::CHECK_SOURCE };
     }
     let next = if is_between_nodes(ether_type) {
         handover_receive::receive(hook, packet, ether_type)

@@ -7,15 +7,42 @@ use announcer_ebpf::{
 };
 use aya_ebpf::bindings::__sk_buff;
 
-use super::destination;
+use super::{destination, select_node::is_in_source_ranges, wildcard::find_service};
 use crate::programs::{
     counters::{count_vip, now},
+    hook::Hook,
     lookup::find_vip,
+    packet_context::{PacketContext, reason},
     packet_pointer::PacketPointer,
 };
 
 /// Maximum number of priority tags to skip in a frame's data.
 const MAX_INNER_TAGS: usize = 8;
+
+/// Returns the outcome for a frame that is not addressed to this interface's MAC. It is passed on only if the source
+/// ranges would admit it.
+///
+/// The kernel and Cilium also accept a unicast packet in a broadcast or multicast frame, and a bridge accepts frames to
+/// the MACs of its ports.
+#[inline(always)]
+pub(crate) fn check_source<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
+    const NOT_OURS: u32 = Outcome::NotOurs as u32;
+    let Some(vip) = destination_vip(hook.frame()) else { return NOT_OURS };
+    match hook.parse(packet) {
+        0 => {}
+        reason::MALFORMED => return count_drop(vip, Outcome::DropMalformed),
+        _ => return NOT_OURS,
+    }
+    // SAFETY: callers pass this CPU's map value.
+    let Some(packet) = (unsafe { packet.as_mut() }) else { return NOT_OURS };
+    let Some(service) = find_service(packet) else { return NOT_OURS };
+    // SAFETY: the pointer refers to a valid map value.
+    if is_in_source_ranges(unsafe { &*service }, packet.flow.client) {
+        NOT_OURS
+    } else {
+        count_drop(vip, Outcome::DropSourceRange)
+    }
+}
 
 /// Returns the outcome for a frame that has another VLAN tag inside a priority tag. This is a BPF global function; see
 /// [`crate::programs::hook`].
