@@ -65,6 +65,7 @@ pub const SERVICE_PRIORITY_TAG: [u8; 4] = [0x88, 0xa8, 0, 0];
 
 const HOP_BY_HOP: u8 = 0;
 const FRAGMENT: u8 = 44;
+const DESTINATION_OPTIONS: u8 = 60;
 
 impl Packet {
     fn new(from: (Mac, IpAddr), to: (Mac, IpAddr), protocol: IpNumber, layer4: Layer4) -> Self {
@@ -318,6 +319,15 @@ impl Packet {
         match &mut self.ip {
             Ip::V4(ip) => ip.options = Ipv4Options::try_from(&[0x94, 4, 0, 0, 1, 1, 1, 0][..]).expect("two words"),
             Ip::V6 { extensions, .. } => extensions.insert(0, (HOP_BY_HOP, vec![0, 0, 5, 2, 0, 0, 1, 0])),
+        }
+        self
+    }
+
+    /// Adds `count` IPv6 Destination Options headers that contain only padding.
+    #[must_use]
+    pub fn destination_options(mut self, count: usize) -> Self {
+        if let Ip::V6 { extensions, .. } = &mut self.ip {
+            extensions.extend(vec![(DESTINATION_OPTIONS, vec![0, 0, 1, 4, 0, 0, 0, 0]); count]);
         }
         self
     }

@@ -53,6 +53,14 @@ pub unsafe fn set_addr(ip: impl Frame, offset: usize, addr: Addr) {
     }
 }
 
+/// Returns whether a Next Header value is one of the extension headers that [`header`] skips. If a parsed header's
+/// protocol is one, the packet has more of them than the parser's limit, or is a later fragment.
+#[inline(always)]
+#[must_use]
+pub const fn is_extension(next_header: u8) -> bool {
+    matches!(next_header, HOP_BY_HOP | ROUTING | FRAGMENT | DESTINATION_OPTIONS)
+}
+
 /// Parses the header and its extensions. `None` if this is not IPv6, is truncated, or has unreasonably long extensions.
 #[inline(always)]
 pub fn header(ip: impl Frame) -> Option<Header> {
@@ -95,7 +103,7 @@ pub fn header_of(ip: impl Frame, big_tcp_len: u32) -> Option<Header> {
     };
     for _ in 0..MAX_EXTENSIONS {
         let is_fragment = header.protocol == FRAGMENT;
-        if !is_fragment && !matches!(header.protocol, HOP_BY_HOP | ROUTING | DESTINATION_OPTIONS) {
+        if !is_extension(header.protocol) {
             break;
         }
         let extension = ip.part_at(header.header_len as usize);

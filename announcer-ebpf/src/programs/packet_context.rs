@@ -360,6 +360,9 @@ pub(super) fn parse<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
         if header.protocol != ip::TCP && header.protocol != ip::UDP {
             return if header.protocol == if v6 { ip::ICMPV6 } else { ip::ICMP } {
                 parse_quoted(ip, l4, &header, packet)
+            } else if v6 && ipv6::is_extension(header.protocol) {
+                // The kernel parses longer chains than the datapath, and may find a Service's port behind this one.
+                reason::MALFORMED
             } else {
                 reason::UNKNOWN_PROTOCOL
             };

@@ -66,6 +66,7 @@ pub fn all() -> Vec<Row> {
         ];
         all.extend(of_one.into_iter().flatten().map(|row| row.over(lan)));
     }
+    all.extend([service_options::long_extension_chain(), service_options::long_extension_chain().by_tc()]);
     all.extend(arp::rows());
     all.extend(arp::rows().into_iter().map(Row::by_tc));
     all.extend(ndp::rows());

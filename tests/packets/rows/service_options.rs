@@ -2,7 +2,8 @@
 
 use announcer_ebpf::abi::{
     Outcome::{DeliveredKnown, DeliveredNew, DropMalformed, DropSourceRange, HandoverForwarded, NotOurs, Passthrough},
-    RANGES_DENY, SERVICE_AFFINITY, SERVICE_PASSTHROUGH, SERVICE_SOURCE_RANGES, ServiceEntry, TableRef, ticks_of_ms,
+    RANGES_DENY, SERVICE_AFFINITY, SERVICE_PASSTHROUGH, SERVICE_SOURCE_RANGES, ServiceEntry, TableRef, VIP_PASSTHROUGH,
+    ticks_of_ms,
 };
 use announcer_node::map_sync::Store;
 use anyhow::Result;
@@ -13,7 +14,7 @@ use crate::packets::{
     frames::{BROADCAST, PRIORITY_TAG, Packet, SERVICE_PRIORITY_TAG},
     rig::{Hook, Rig},
     row::{Row, delivered, dropped, dropped_uncounted, forwarded, handed, pass},
-    scene::{CLIENT_MAC, Lan, NODE_MACS, OWN, TERMINATING, one, served_by, with_list},
+    scene::{CLIENT_MAC, Lan, NODE_MACS, OWN, TERMINATING, V6, VIP_INDEX, one, served_by, with_list},
 };
 
 /// Sets up a Service whose `loadBalancerSourceRanges` are `range` and one unrelated prefix.
@@ -172,6 +173,21 @@ pub fn stacked_tags(lan: &'static Lan) -> Vec<Row> {
             .then("the hold time expires", silent)
             .send(Hook::Ingress, to_vip(&[PRIORITY_TAG]), pass(NotOurs)),
     ]
+}
+
+/// Returns a test of an IPv6 packet whose ports follow more extension headers than the datapath parses.
+pub fn long_extension_chain() -> Row {
+    let datagram = |headers: usize| Packet::udp(V6.from(), V6.to()).destination_options(headers);
+    let denying_all = |rig: &mut Rig| {
+        rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_PASSTHROUGH)?;
+        let flags = SERVICE_PASSTHROUGH | SERVICE_SOURCE_RANGES;
+        rig.services(ServiceEntry { flags, source_ranges: 7, ..served_by(1, one(1)) })
+    };
+    Row::new("extension headers do not hide packet from source ranges", denying_all)
+        .ingress(datagram(6), dropped(DropSourceRange))
+        .ingress(datagram(7), dropped(DropMalformed))
+        .ingress(datagram(7).hop(CLIENT_MAC, BROADCAST), dropped(DropMalformed))
+        .over(&V6)
 }
 
 impl Row {
