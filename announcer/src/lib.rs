@@ -16,3 +16,4 @@ pub mod peers;
 mod proxy_health;
 #[cfg(test)]
 mod reference;
+mod saved_file;

@@ -34,6 +34,7 @@ mod explain_plugin;
 mod explain_remedies;
 mod failure_detector;
 mod footprint;
+mod full_disk;
 mod gitops;
 mod handshakes;
 mod health_checks;
@@ -138,6 +139,7 @@ pub fn all() -> Vec<Case> {
         plugin_views::cases(),
         not_ours::cases(),
         agents::cases(),
+        full_disk::cases(),
         peers::cases(),
         attacker::cases(),
         drain_and_uninstall::cases(),

@@ -77,6 +77,10 @@ pub fn remove(run: &RunId) {
         let _ = umount2(path, MntFlags::MNT_DETACH);
         let _ = fs::remove_file(path);
     }
+    // A case that was killed may have left a file system mounted on a run directory.
+    for name in names(&run.directory()) {
+        let _ = umount2(&run.directory().join(name), MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
+    }
     remove_tree(&run.directory());
     // Succeeds only if this was the last lab.
     let _ = fs::remove_dir(STATE);

@@ -2,9 +2,11 @@
 
 use std::{
     fs::{File, OpenOptions, TryLockError},
-    io::{self, Read, Seek, Write},
+    io::{self, Read, Write},
     path::{Path, PathBuf},
 };
+
+use tracing::warn;
 
 /// An error locking the run directory.
 #[derive(Debug, thiserror::Error)]
@@ -31,7 +33,7 @@ impl RunDirLock {
     /// Creates the run directory if necessary, locks it, and writes this process's PID to `agent.pid`.
     ///
     /// # Errors
-    /// Fails if another process holds the lock, or if the directory cannot be created or written to.
+    /// Fails if another process holds the lock, or if the directory or the lock file cannot be created.
     pub fn take(run_dir: &Path) -> Result<Self, LockError> {
         let failed = |source| LockError::RunDir { run_dir: run_dir.to_owned(), source };
         std::fs::create_dir_all(run_dir).map_err(failed)?;
@@ -53,10 +55,10 @@ impl RunDirLock {
             }
             Err(TryLockError::Error(source)) => return Err(failed(source)),
         }
-        file.set_len(0)
-            .and_then(|()| file.rewind())
-            .and_then(|()| writeln!(file, "{}", std::process::id()))
-            .map_err(failed)?;
+        // Only the lock is required. The PID serves for the error message of a second agent.
+        if let Err(error) = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id())) {
+            warn!(run_dir = %run_dir.display(), %error, "cannot write the PID file; check the free space");
+        }
         Ok(Self { _file: file })
     }
 }

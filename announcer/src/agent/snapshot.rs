@@ -2,9 +2,6 @@
 //! server is unreachable.
 
 use std::{
-    fs::{File, Permissions},
-    io::{self, Write},
-    os::unix::fs::{OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
     sync::{Mutex, PoisonError},
     time::Duration,
@@ -12,12 +9,12 @@ use std::{
 
 use announcer_core::state::{ClusterState, Moment, StateEvent, snapshot::Snapshot};
 use tokio::sync::mpsc;
-use tracing::{debug, info};
+use tracing::info;
+
+use crate::saved_file;
 
 /// Name of the snapshot file in the run directory.
 pub(crate) const FILE: &str = "cluster";
-/// File mode of the snapshot, which lists the cluster's Services and endpoints.
-const MODE: u32 = 0o600;
 /// Time to wait after startup before loading the saved snapshot, so that peers can report more recent state first.
 const LOAD_DELAY: Duration = Duration::from_secs(3);
 
@@ -40,36 +37,12 @@ pub(super) fn save(run_dir: &Path, state: &ClusterState, at: Moment) {
         return;
     }
     *newest = at;
-    if let Some(snapshot) = Snapshot::of(state)
-        && let Err(error) = write(run_dir, &snapshot.to_bytes())
-    {
-        debug!("cannot save the cluster state snapshot: {error}");
+    if let Some(snapshot) = Snapshot::of(state) {
+        saved_file::replace(&run_dir.join(FILE), &snapshot.to_bytes());
     }
 }
 
 /// Reads the snapshot in `run_dir`. Returns `None` if it is missing or unusable.
 pub(crate) fn read(run_dir: &Path) -> Option<Snapshot> {
     Snapshot::from_bytes(&std::fs::read(run_dir.join(FILE)).ok()?)
-}
-
-/// Writes the snapshot file atomically, so that a crash never leaves a partial file. Only the owner can read it.
-pub(crate) fn write(run_dir: &Path, bytes: &[u8]) -> io::Result<()> {
-    let new = run_dir.join(format!("{FILE}.new"));
-    let mut file = File::options().write(true).create(true).truncate(true).mode(MODE).open(&new)?;
-    // A file that a crash left behind keeps its mode.
-    file.set_permissions(Permissions::from_mode(MODE))?;
-    file.write_all(bytes)?;
-    std::fs::rename(new, run_dir.join(FILE))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn snapshot_file_is_readable_only_by_owner() {
-        let dir = tempfile::tempdir().unwrap();
-        write(dir.path(), b"state").unwrap();
-        assert_eq!(dir.path().join(FILE).metadata().unwrap().permissions().mode() & 0o777, 0o600);
-    }
 }

@@ -274,7 +274,7 @@ mod tests {
     #[test]
     fn cleanup_removes_run_directory() {
         let dir = tempfile::tempdir().unwrap();
-        snapshot::write(dir.path(), b"{}").unwrap();
+        fs::write(dir.path().join(snapshot::FILE), "{}").unwrap();
         fs::write(dir.path().join(peers::addresses::FILE), "{}").unwrap();
         let paths =
             PathFlags { config: None, bpffs: Some(dir.path().join("bpf")), run_dir: Some(dir.path().to_owned()) };

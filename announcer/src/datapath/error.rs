@@ -71,7 +71,6 @@ impl From<map_sync::Error> for Error {
         match error {
             map_sync::Error::Map { map, source } => Self::Map { map, source: anyhow::Error::from_boxed(source) },
             map_sync::Error::Full { of } => Self::Full { of },
-            map_sync::Error::Journal { path, source } => Self::File { path, source },
         }
     }
 }

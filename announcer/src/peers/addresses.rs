@@ -1,8 +1,10 @@
 //! A saved copy of the peers' addresses, for an agent that starts while the API server is unavailable.
 
-use std::{collections::BTreeMap, io, net::IpAddr, path::Path};
+use std::{collections::BTreeMap, net::IpAddr, path::Path};
 
 use announcer_node::peers::addresses::PeerAddresses;
+
+use crate::saved_file;
 
 /// Name of the file in the run directory that stores the peer addresses.
 pub const FILE: &str = "peers.json";
@@ -16,15 +18,10 @@ pub fn load(run_dir: &Path) -> PeerAddresses {
 }
 
 /// Saves the peer addresses for the next agent start, replacing the file atomically.
-///
-/// # Errors
-/// Fails if the file cannot be written.
-pub fn save(run_dir: &Path, peer_addresses: &PeerAddresses) -> io::Result<()> {
+pub fn save(run_dir: &Path, peer_addresses: &PeerAddresses) {
     let nodes: BTreeMap<&str, &Vec<IpAddr>> =
         peer_addresses.iter().map(|(node, addresses)| (&**node, addresses)).collect();
-    let new = run_dir.join(format!("{FILE}.new"));
-    std::fs::write(&new, serde_json::to_vec(&nodes)?)?;
-    std::fs::rename(new, run_dir.join(FILE))
+    saved_file::replace(&run_dir.join(FILE), &serde_json::to_vec(&nodes).unwrap_or_default());
 }
 
 #[cfg(test)]
@@ -36,7 +33,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert!(load(dir.path()).is_empty());
         let peer_addresses: PeerAddresses = [("n2".into(), vec![[192, 0, 2, 2].into()])].into();
-        save(dir.path(), &peer_addresses).unwrap();
+        save(dir.path(), &peer_addresses);
         assert_eq!(load(dir.path()), peer_addresses);
         std::fs::write(dir.path().join(FILE), "{\"n2\":[").unwrap();
         assert!(load(dir.path()).is_empty(), "a truncated file");

@@ -362,9 +362,7 @@ impl Task {
 
     fn update_addresses(&mut self, protocol: &mut PeerProtocol) {
         let Some(addresses) = self.addresses.borrow_and_update().clone() else { return };
-        if let Err(error) = addresses::save(&self.settings.run_dir, &addresses) {
-            debug!("cannot save the other agents' addresses: {error}");
-        }
+        addresses::save(&self.settings.run_dir, &addresses);
         protocol.set_addresses(addresses, self.now());
     }
 

@@ -1,14 +1,10 @@
-use std::{io, path::PathBuf};
-
-/// Why the BPF maps or the index journal could not be read or written.
+/// Why the BPF maps could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("map {map}: {source}")]
     Map { map: &'static str, source: Box<dyn std::error::Error + Send + Sync> },
     #[error("cannot add more {of}: the BPF map is full")]
     Full { of: &'static str },
-    #[error("{path}: {source}")]
-    Journal { path: PathBuf, source: io::Error },
 }
 
 impl Error {

@@ -110,10 +110,10 @@ impl<S: Store> MapSync<S> {
     /// Maglev table each index refers to.
     ///
     /// # Errors
-    /// Fails if a map cannot be read, or the journal cannot be read or written.
+    /// Fails if a map cannot be read.
     pub fn open(store: S, journal: impl JournalStorage + 'static) -> Result<Self, Error> {
         let contents = store.contents()?;
-        let names = Names::read(&journal, contents.id)?;
+        let names = Names::read(&journal, contents.id);
         if names.is_none() && !contents.services.is_empty() {
             warn!(
                 "the run directory has no record of which node each BPF map index refers to; identifying nodes by \
@@ -130,7 +130,7 @@ impl<S: Store> MapSync<S> {
         contents.vips.iter().for_each(|(index, _)| _ = vip_indices.reserve(*index, 1));
         let Contents { filter, runtime, vips, id, .. } = &contents;
         Ok(Self {
-            journal: IndexJournal::create(journal, *id, &names)?,
+            journal: IndexJournal::create(journal, *id, &names),
             // An earlier run may have exited during a packet capture.
             runtime: Runtime { flags: runtime.flags & !RUNTIME_CAPTURING, ..*runtime },
             links: Links::adopt(&contents, &names.links),
@@ -157,7 +157,7 @@ impl<S: Store> MapSync<S> {
     /// Updates the BPF maps to match the forwarding plan.
     ///
     /// # Errors
-    /// Fails if a map or the index journal cannot be written. The next call resumes where this one stopped.
+    /// Fails if a map cannot be written. The next call resumes where this one stopped.
     pub fn apply(&mut self, plan: &Forwarding, now: Moment, ticks: Ticks) -> Result<Applied, Error> {
         let mut pass = SyncPass { now, ticks, applied: Applied::default() };
         let has_same_vips = self.written_generation.is_some() && self.written_generation == plan.generation;
@@ -178,7 +178,7 @@ impl<S: Store> MapSync<S> {
         self.endpoints.reclaim(ticks);
         self.vip_indices.reclaim(ticks);
         self.nodes.assign(plan, &mut self.journal, pass);
-        self.journal.flush()?;
+        self.journal.flush();
         pass.applied.writes += self.links.update(plan, &mut self.store)?;
         let local = plan.local_services();
         let egress = egress_sources(&local);
@@ -228,7 +228,8 @@ impl<S: Store> MapSync<S> {
         self.sources.remove(plan, &mut self.store, pass)?;
         // Update the filter again, because the MACs of departed peers have only just been removed.
         self.set_filter(self.with_peers(exact), pass)?;
-        self.compact_journal()
+        self.rewrite_journal();
+        Ok(())
     }
 
     fn set_runtime(&mut self, plan: &Forwarding, has_egress: bool, pass: &mut SyncPass) -> Result<(), Error> {
@@ -395,9 +396,10 @@ impl<S: Store> MapSync<S> {
         });
     }
 
-    fn compact_journal(&mut self) -> Result<(), Error> {
-        if !self.journal.has_outgrown(self.arena.len()) {
-            return Ok(());
+    /// Compacts the index journal, or tries to restore it after a failed write.
+    fn rewrite_journal(&mut self) {
+        if !self.journal.needs_rewrite(self.arena.len()) {
+            return;
         }
         let tables = self.arena.tables().filter_map(|(at, table)| match table {
             Table::Computed { weights, rows } => Some((at.base, (*rows, weights.clone()))),
@@ -408,7 +410,7 @@ impl<S: Store> MapSync<S> {
             nodes: self.nodes.named().map(|(index, name)| (index, name.to_string())).collect(),
             tables: tables.collect(),
         };
-        self.journal.rewrite(self.id, &names)
+        self.journal.rewrite(self.id, &names);
     }
 }
 

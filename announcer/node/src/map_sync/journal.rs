@@ -4,17 +4,19 @@
 //! Each line is a JSON value. A line is written before the maps use its index, and the last line for an index wins, so
 //! a crash in between is harmless. A truncated line can only be the last one, and is ignored. The first line identifies
 //! the maps, so the journal is discarded after a reboot or cleanup.
+//!
+//! An agent can adopt the maps without a journal, but not with an outdated one. A failed write therefore deletes the
+//! journal, and never holds up the maps.
 
 use std::{
     collections::BTreeMap,
     fmt::Debug,
+    io,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use announcer_core::forwarding::maglev::Weights;
 use serde::{Deserialize, Serialize};
-
-use super::Error;
 
 /// Maximum number of obsolete lines in the journal file before it is compacted.
 const SLACK: usize = 4_096;
@@ -24,21 +26,15 @@ const SLACK: usize = 4_096;
 pub trait JournalStorage: Debug + Send + Sync {
     /// Returns the kernel's boot ID. The journal records it because BPF map IDs are unique only within one boot.
     fn boot_id(&self) -> String;
-    /// Reads the whole journal, which is empty if there is none.
-    ///
-    /// # Errors
-    /// Fails if the journal exists but cannot be read.
-    fn read(&self) -> Result<Vec<u8>, Error>;
-    /// Replaces the whole journal atomically.
-    ///
-    /// # Errors
-    /// Fails if the journal cannot be written.
-    fn replace(&mut self, lines: &[u8]) -> Result<(), Error>;
+    /// Reads the whole journal. The result is empty if the journal is missing or unreadable.
+    fn read(&self) -> Vec<u8>;
+    /// Replaces the whole journal atomically. If that fails, no journal is left.
+    fn replace(&mut self, lines: &[u8]);
     /// Appends to the journal.
     ///
     /// # Errors
-    /// Fails if the journal cannot be written.
-    fn append(&mut self, lines: &[u8]) -> Result<(), Error>;
+    /// Fails if there is no journal, or if it cannot be written. No journal is left in either case.
+    fn append(&mut self, lines: &[u8]) -> io::Result<()>;
 }
 
 /// An index journal in memory, for simulations. Clones share their contents, so a clone survives an agent restart.
@@ -56,16 +52,15 @@ impl JournalStorage for MemoryJournal {
         String::new()
     }
 
-    fn read(&self) -> Result<Vec<u8>, Error> {
-        Ok(self.bytes().clone())
+    fn read(&self) -> Vec<u8> {
+        self.bytes().clone()
     }
 
-    fn replace(&mut self, lines: &[u8]) -> Result<(), Error> {
+    fn replace(&mut self, lines: &[u8]) {
         *self.bytes() = lines.to_vec();
-        Ok(())
     }
 
-    fn append(&mut self, lines: &[u8]) -> Result<(), Error> {
+    fn append(&mut self, lines: &[u8]) -> io::Result<()> {
         self.bytes().extend(lines);
         Ok(())
     }
@@ -108,11 +103,11 @@ pub(super) struct Names {
 impl Names {
     /// Reads the index journal for the maps with ID `id`. Returns `None` if the journal is missing or belongs to other
     /// maps.
-    pub(super) fn read(storage: &impl JournalStorage, id: u32) -> Result<Option<Self>, Error> {
-        let bytes = storage.read()?;
+    pub(super) fn read(storage: &impl JournalStorage, id: u32) -> Option<Self> {
+        let bytes = storage.read();
         let mut lines = bytes.split(|byte| *byte == b'\n').map_while(|line| serde_json::from_slice(line).ok());
         if !matches!(lines.next(), Some(Line::Maps { id: of, boot }) if of == id && boot == storage.boot_id()) {
-            return Ok(None);
+            return None;
         }
         let mut names = Self::default();
         for line in lines {
@@ -128,24 +123,18 @@ impl Names {
                 }
             }
         }
-        Ok(Some(names))
+        Some(names)
     }
 }
 
 /// Transfers the index journal from a previous set of BPF maps to the maps with ID `id`, which use the same indices.
 /// `others` lists the IDs of the previous maps.
 ///
-/// Does nothing if the journal already belongs to `id`, or if it belongs to none of `others`.
-///
-/// # Errors
-/// Fails if the journal cannot be read or written.
-pub fn inherit_journal(storage: impl JournalStorage + 'static, id: u32, others: &[u32]) -> Result<(), Error> {
-    for of in [id].iter().chain(others) {
-        if let Some(names) = Names::read(&storage, *of)? {
-            return if *of == id { Ok(()) } else { IndexJournal::create(storage, id, &names).map(drop) };
-        }
+/// Does nothing if the journal belongs to none of `others`, for example because it has been transferred already.
+pub fn inherit_journal(storage: impl JournalStorage + 'static, id: u32, others: &[u32]) {
+    if let Some(names) = others.iter().find_map(|other| Names::read(&storage, *other)) {
+        IndexJournal::create(storage, id, &names);
     }
-    Ok(())
 }
 
 /// The open index journal, which records which interface, node or Maglev table each BPF map index refers to.
@@ -155,20 +144,23 @@ pub(super) struct IndexJournal {
     pending: Vec<u8>,
     /// Number of lines in the journal.
     lines: usize,
+    /// Whether appending has failed since the last attempt to rewrite the journal.
+    has_failed: bool,
 }
 
 impl IndexJournal {
     /// Replaces the stored journal with a new one that contains `names`, and opens it.
-    pub(super) fn create(storage: impl JournalStorage + 'static, id: u32, names: &Names) -> Result<Self, Error> {
-        let mut journal = Self { storage: Box::new(storage), pending: Vec::new(), lines: 0 };
-        journal.rewrite(id, names)?;
-        Ok(journal)
+    pub(super) fn create(storage: impl JournalStorage + 'static, id: u32, names: &Names) -> Self {
+        let mut journal = Self { storage: Box::new(storage), pending: Vec::new(), lines: 0, has_failed: false };
+        journal.rewrite(id, names);
+        journal
     }
 
     /// Atomically replaces the journal's contents with `names`.
-    pub(super) fn rewrite(&mut self, id: u32, names: &Names) -> Result<(), Error> {
-        self.flush()?;
-        let obsolete = self.lines;
+    pub(super) fn rewrite(&mut self, id: u32, names: &Names) {
+        self.pending.clear();
+        self.lines = 0;
+        self.has_failed = false;
         self.add(&Line::Maps { id, boot: self.storage.boot_id() });
         for (slot, name) in &names.links {
             self.link(*slot, name);
@@ -179,9 +171,7 @@ impl IndexJournal {
         for (base, (rows, weights)) in &names.tables {
             self.table(*base, *rows, weights);
         }
-        self.storage.replace(&std::mem::take(&mut self.pending))?;
-        self.lines -= obsolete;
-        Ok(())
+        self.storage.replace(&std::mem::take(&mut self.pending));
     }
 
     pub(super) fn link(&mut self, slot: u32, name: &str) {
@@ -205,18 +195,19 @@ impl IndexJournal {
         }
     }
 
-    /// Whether the journal has enough obsolete lines to need compaction. `in_use` is the number of live entries.
-    pub(super) fn has_outgrown(&self, in_use: usize) -> bool {
-        self.lines > 2 * in_use + SLACK
+    /// Whether the journal has just failed to take new lines, or has enough obsolete lines to need compaction. `in_use`
+    /// is the number of live entries.
+    pub(super) fn needs_rewrite(&self, in_use: usize) -> bool {
+        self.has_failed || self.lines > 2 * in_use + SLACK
     }
 
     /// Writes the pending lines to the journal.
-    pub(super) fn flush(&mut self) -> Result<(), Error> {
+    pub(super) fn flush(&mut self) {
         if self.pending.is_empty() {
-            return Ok(());
+            return;
         }
         let pending = std::mem::take(&mut self.pending);
-        self.storage.append(&pending)
+        self.has_failed = self.storage.append(&pending).is_err();
     }
 }
 
@@ -236,51 +227,51 @@ mod tests {
     #[test]
     fn map_index_journal_is_read_back_unchanged() {
         let storage = MemoryJournal::default();
-        let mut journal = IndexJournal::create(storage.clone(), 7, &names()).unwrap();
+        let mut journal = IndexJournal::create(storage.clone(), 7, &names());
         journal.node(2, "n3");
-        journal.flush().unwrap();
+        journal.flush();
         let mut expected = names();
         expected.nodes.insert(2, "n3".to_owned());
-        assert_eq!(Names::read(&storage, 7).unwrap(), Some(expected));
+        assert_eq!(Names::read(&storage, 7), Some(expected));
     }
 
     #[test]
     fn journal_written_for_other_bpf_maps_is_ignored() {
         let storage = MemoryJournal::default();
-        assert_eq!(Names::read(&storage, 7).unwrap(), None);
-        IndexJournal::create(storage.clone(), 7, &names()).unwrap();
-        assert_eq!(Names::read(&storage, 8).unwrap(), None);
+        assert_eq!(Names::read(&storage, 7), None);
+        IndexJournal::create(storage.clone(), 7, &names());
+        assert_eq!(Names::read(&storage, 8), None);
     }
 
     #[test]
     fn journal_is_transferred_to_new_bpf_maps_that_replace_old_ones() {
         let storage = MemoryJournal::default();
-        inherit_journal(storage.clone(), 9, &[7]).unwrap();
-        assert_eq!(Names::read(&storage, 9).unwrap(), None);
-        IndexJournal::create(storage.clone(), 7, &names()).unwrap();
+        inherit_journal(storage.clone(), 9, &[7]);
+        assert_eq!(Names::read(&storage, 9), None);
+        IndexJournal::create(storage.clone(), 7, &names());
         // The second call finds the journal already transferred.
         for _ in 0..2 {
-            inherit_journal(storage.clone(), 9, &[8, 7]).unwrap();
-            assert_eq!(Names::read(&storage, 9).unwrap(), Some(names()));
+            inherit_journal(storage.clone(), 9, &[8, 7]);
+            assert_eq!(Names::read(&storage, 9), Some(names()));
         }
     }
 
     #[test]
     fn truncated_last_line_of_journal_file_is_ignored() {
         let storage = MemoryJournal::default();
-        IndexJournal::create(storage.clone(), 7, &names()).unwrap();
+        IndexJournal::create(storage.clone(), 7, &names());
         storage.clone().append(br#"{"node":{"index":5,"na"#).unwrap();
-        assert_eq!(Names::read(&storage, 7).unwrap(), Some(names()));
+        assert_eq!(Names::read(&storage, 7), Some(names()));
     }
 
     #[test]
     fn later_journal_line_overrides_earlier_line_for_same_node_or_index() {
         let storage = MemoryJournal::default();
-        let mut journal = IndexJournal::create(storage.clone(), 7, &names()).unwrap();
+        let mut journal = IndexJournal::create(storage.clone(), 7, &names());
         journal.node(1, "n9");
         journal.node(3, "n1");
-        journal.flush().unwrap();
-        let nodes = Names::read(&storage, 7).unwrap().unwrap().nodes;
+        journal.flush();
+        let nodes = Names::read(&storage, 7).unwrap().nodes;
         assert_eq!(nodes, [(1, "n9".to_owned()), (3, "n1".to_owned())].into());
     }
 }

@@ -20,7 +20,7 @@ impl<S: Store> MapSync<S> {
     /// `flags` are the `LINK_*` flags that the interface has in any attach mode.
     ///
     /// # Errors
-    /// Fails if the map or the index journal cannot be written.
+    /// Fails if the map cannot be written.
     pub fn add_link(&mut self, link: &Link, flags: u32) -> Result<Option<u32>, Error> {
         let entry = entry(&OwnLink::from(link), link.index, flags);
         self.links.slot(&link.name, entry, &mut self.store, &mut self.journal)
@@ -40,7 +40,7 @@ impl<S: Store> MapSync<S> {
     /// Records that the datapath is now attached to an interface that was registered with [`Self::add_link`].
     ///
     /// # Errors
-    /// Fails if the map or the index journal cannot be written.
+    /// Fails if the map cannot be written.
     pub fn set_attached(&mut self, name: &str, mode: AttachMode) -> Result<(), Error> {
         self.links.set_attached(name, mode, &mut self.store, &mut self.journal)
     }
@@ -177,7 +177,7 @@ impl Links {
         let link = self.links.entry(name.to_owned()).or_insert(new);
         if known.is_none() {
             journal.link(slot, name);
-            journal.flush()?;
+            journal.flush();
         }
         link.device_flags = entry.flags;
         if link.attached && link.entry.ifindex == entry.ifindex {
@@ -207,7 +207,8 @@ impl Links {
             link.attached = true;
             journal.link(link.slot, name);
         }
-        journal.flush()
+        journal.flush();
+        Ok(())
     }
 
     /// Frees the slot of a detached interface.

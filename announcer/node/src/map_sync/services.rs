@@ -132,7 +132,8 @@ pub(super) fn write<S: Store>(
             }
         }
     }
-    let mut written = access.journal.flush();
+    access.journal.flush();
+    let mut written = Ok(());
     reserve.advance(pass.ticks);
     for StagedService { frontend, name, service: next } in staged {
         let mut done = written.is_ok();

@@ -7,30 +7,24 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use announcer_node::map_sync::{Error, JournalStorage};
+use announcer_node::map_sync::JournalStorage;
 
-use crate::datapath::INDEX_JOURNAL;
+use crate::{datapath::INDEX_JOURNAL, saved_file};
 
 #[derive(Debug)]
 pub(super) struct JournalFile {
-    run_dir: PathBuf,
-    /// The open journal file, or `None` until the journal is first rewritten. It is kept open so that appending works
-    /// even if the file is deleted.
+    path: PathBuf,
+    /// The open journal file, or `None` before it is first written and after a failed write. It is kept open so that
+    /// appending works even if another process deletes the file.
     file: Option<File>,
 }
 
 impl JournalFile {
     pub(super) fn new(run_dir: &Path) -> Self {
-        Self { run_dir: run_dir.to_owned(), file: None }
+        // If the directory cannot be created, writing the journal fails too.
+        let _optional = fs::create_dir_all(run_dir);
+        Self { path: run_dir.join(INDEX_JOURNAL), file: None }
     }
-
-    fn path(&self) -> PathBuf {
-        self.run_dir.join(INDEX_JOURNAL)
-    }
-}
-
-fn failed(path: &Path) -> impl FnOnce(io::Error) -> Error {
-    move |source| Error::Journal { path: path.to_owned(), source }
 }
 
 impl JournalStorage for JournalFile {
@@ -38,26 +32,19 @@ impl JournalStorage for JournalFile {
         fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
     }
 
-    fn read(&self) -> Result<Vec<u8>, Error> {
-        match fs::read(self.path()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            read => read.map_err(failed(&self.path())),
-        }
+    fn read(&self) -> Vec<u8> {
+        fs::read(&self.path).unwrap_or_default()
     }
 
-    fn replace(&mut self, lines: &[u8]) -> Result<(), Error> {
-        fs::create_dir_all(&self.run_dir).map_err(failed(&self.run_dir))?;
-        let new = self.run_dir.join(format!("{INDEX_JOURNAL}.new"));
-        let mut file = File::create(&new).map_err(failed(&new))?;
-        file.write_all(lines).map_err(failed(&new))?;
-        fs::rename(&new, self.path()).map_err(failed(&self.path()))?;
+    fn replace(&mut self, lines: &[u8]) {
+        self.file = saved_file::replace(&self.path, lines);
+    }
+
+    fn append(&mut self, lines: &[u8]) -> io::Result<()> {
+        let mut file = self.file.take().ok_or(io::ErrorKind::NotFound)?;
+        file.write_all(lines).inspect_err(|error| saved_file::discard(&self.path, error))?;
         self.file = Some(file);
         Ok(())
-    }
-
-    fn append(&mut self, lines: &[u8]) -> Result<(), Error> {
-        let file = self.file.as_mut().ok_or_else(|| io::ErrorKind::NotFound.into());
-        file.and_then(|file| file.write_all(lines)).map_err(failed(&self.path()))
     }
 }
 
@@ -70,10 +57,25 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let run_dir = dir.path().join("missing");
         let mut journal = JournalFile::new(&run_dir);
-        assert_eq!(journal.read().unwrap(), b"");
-        journal.replace(b"old\n").unwrap();
-        journal.replace(b"first\n").unwrap();
+        assert_eq!(journal.read(), b"");
+        journal.replace(b"old\n");
+        journal.replace(b"first\n");
         journal.append(b"second\n").unwrap();
-        assert_eq!(JournalFile::new(&run_dir).read().unwrap(), b"first\nsecond\n");
+        assert_eq!(JournalFile::new(&run_dir).read(), b"first\nsecond\n");
+    }
+
+    #[test]
+    fn failed_append_deletes_journal_until_it_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut journal = JournalFile::new(dir.path());
+        journal.replace(b"first\n");
+        // Every write to this device fails with ENOSPC.
+        journal.file = Some(File::options().write(true).open("/dev/full").unwrap());
+        assert!(journal.append(b"second\n").is_err());
+        assert!(journal.append(b"third\n").is_err());
+        assert!(!journal.path.exists());
+        journal.replace(b"all\n");
+        journal.append(b"fourth\n").unwrap();
+        assert_eq!(journal.read(), b"all\nfourth\n");
     }
 }

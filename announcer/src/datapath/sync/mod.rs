@@ -46,7 +46,7 @@ impl Datapath {
         let maps = Maps::open(&pins, sizes(&settings))?;
         let mut upgraded_programs = BTreeMap::new();
         if let Some(previous) = previous {
-            map_sync::inherit_journal(JournalFile::new(&settings.run_dir), maps.id(), previous.ids())?;
+            map_sync::inherit_journal(JournalFile::new(&settings.run_dir), maps.id(), previous.ids());
             upgraded_programs = previous.finish()?;
         }
         let mut map_sync = MapSync::open(maps, JournalFile::new(&settings.run_dir))?;
@@ -93,8 +93,7 @@ impl Datapath {
     /// interfaces.
     ///
     /// # Errors
-    /// Fails if a map operation fails or the index journal cannot be written. The next call resumes where this one
-    /// stopped.
+    /// Fails if a map operation fails. The next call resumes where this one stopped.
     pub fn apply(&mut self, plan: &Forwarding, now: Moment) -> Result<Applied, Error> {
         Ok(self.map_sync.apply(plan, now, datapath::ticks())?)
     }

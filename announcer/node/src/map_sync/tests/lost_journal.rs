@@ -1,4 +1,12 @@
-//! Tests of an agent that restarts without the index journal, the file that records what each BPF map index refers to.
+//! Tests of an agent that loses the index journal, the file that records what each BPF map index refers to.
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use super::*;
 
@@ -39,4 +47,55 @@ fn endpoint_and_node_entries_are_preserved_when_journal_file_is_lost() {
     restart_without_journal(&mut agent);
     agent.settle(&plan);
     assert_eq!(entries(&agent), before);
+}
+
+/// A journal on a file system that can be full.
+#[derive(Debug, Clone, Default)]
+struct JournalOnDisk {
+    contents: MemoryJournal,
+    is_full: Arc<AtomicBool>,
+}
+
+impl JournalStorage for JournalOnDisk {
+    fn boot_id(&self) -> String {
+        self.contents.boot_id()
+    }
+
+    fn read(&self) -> Vec<u8> {
+        self.contents.read()
+    }
+
+    fn replace(&mut self, lines: &[u8]) {
+        self.contents.replace(if self.is_full.load(Ordering::Relaxed) { &[] } else { lines });
+    }
+
+    fn append(&mut self, lines: &[u8]) -> io::Result<()> {
+        if self.is_full.load(Ordering::Relaxed) || self.read().is_empty() {
+            self.contents.replace(&[]);
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        self.contents.append(lines)
+    }
+}
+
+#[test]
+fn full_disk_stops_no_map_update_and_journal_returns_afterwards() {
+    let mut agent = Agent::new();
+    let disk = JournalOnDisk { contents: agent.journal.clone(), ..JournalOnDisk::default() };
+    agent.map_sync = MapSync::open(agent.fake.clone(), disk.clone()).unwrap();
+    agent.map_sync.links.adopt_pinned("eth0", 7);
+    agent.settle(&plan(&[Pods(80, 1, 1)]));
+
+    disk.is_full.store(true, Ordering::Relaxed);
+    agent.settle(&plan(&[Pods(80, 1, 1), Pods(80, 2, 1)]));
+    assert_eq!(agent.rows(agent.entry(80).newest).into_keys().collect::<Vec<_>>(), ["n1", "n2"]);
+
+    disk.is_full.store(false, Ordering::Relaxed);
+    let last = plan(&[Pods(80, 1, 1), Pods(80, 2, 1), Pods(80, 3, 1)]);
+    agent.settle(&last);
+    // Without a complete journal, the restarted agent would not recognize the tables, and would write a new one.
+    let before = agent.entry(80);
+    agent.restart();
+    agent.settle(&last);
+    assert_eq!(agent.entry(80), before);
 }
