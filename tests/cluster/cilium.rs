@@ -6,8 +6,9 @@
 //! 2004, which delivers them locally (`pkg/datapath/iptables`). Envoy's sockets therefore have the VIP as their local
 //! address. The chart's `cilium-envoy` DaemonSet has its health endpoint on port 9878.
 //!
-//! Cilium starts in steps that are many seconds apart, so each is a separate call: its [`HealthPort`] opens, it
-//! [attaches](attach) its program, and it [redirects](redirect) the Gateway. Envoy [starts](start_envoy) independently.
+//! Cilium starts in steps that are many seconds apart, so each is a separate call: it [pins its maps](pin_maps), its
+//! [`HealthPort`] opens, it [attaches](attach) its program, and it [redirects](redirect) the Gateway. Envoy
+//! [starts](start_envoy) independently.
 //! Any update of the Service [interrupts](follow_service) the redirect. With L2 announcements, Cilium also
 //! [answers ARP](crate::lab::wire::answer_arp), including announcements.
 //!
@@ -31,8 +32,8 @@ use socket2::{Domain, Socket, Type};
 use crate::{
     kube::{Api, Kind, objects::NAMESPACE},
     lab::{
-        Node, Process, RunId,
-        foreign::{Foreign, Place},
+        Lab, Node, Process, RunId,
+        foreign::{Foreign, Place, pin_map},
         traffic::server,
     },
     wait::wait_for,
@@ -89,9 +90,15 @@ impl Drop for HealthPort {
     }
 }
 
-/// Attaches Cilium's program to its device.
-pub fn attach(node: &Node) -> anyhow::Result<Foreign> {
-    Foreign::named(&node.namespace, DEVICE, Place::TcxIngress, "cil_from_netdev")
+/// Pins one of Cilium's maps. The lab's nodes share one BPF file system, so a node's pin directory serves as its root.
+pub fn pin_maps(lab: &Lab, node: &Node) -> anyhow::Result<()> {
+    pin_map(&lab.bpffs(node).join("tc/globals/cilium_metrics"))
+}
+
+/// Attaches Cilium's program to its device, and pins the link (`pkg/datapath/loader/tcx.go`).
+pub fn attach(lab: &Lab, node: &Node) -> anyhow::Result<Foreign> {
+    let pin = lab.bpffs(node).join(format!("cilium/devices/{DEVICE}/links/cil_from_netdev"));
+    Foreign::named(&node.namespace, DEVICE, Place::TcxIngress, "cil_from_netdev")?.pinned_at(pin)
 }
 
 /// Redirects TCP connections to `port` to Envoy, if they arrive on Cilium's device or come from the node itself.

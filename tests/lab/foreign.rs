@@ -1,8 +1,13 @@
 //! Minimal BPF programs that simulate other software on an interface, loaded with the `bpf` system call.
 
 use std::{
-    io,
-    os::fd::{AsRawFd, FromRawFd, OwnedFd},
+    ffi::CString,
+    fs, io,
+    os::{
+        fd::{AsRawFd, FromRawFd, OwnedFd},
+        unix::ffi::OsStrExt,
+    },
+    path::{Path, PathBuf},
 };
 
 use anyhow::Context;
@@ -10,8 +15,11 @@ use anyhow::Context;
 use super::Namespace;
 
 // From <linux/bpf.h>.
+const BPF_MAP_CREATE: libc::c_long = 0;
 const BPF_PROG_LOAD: libc::c_long = 5;
+const BPF_OBJ_PIN: libc::c_long = 6;
 const BPF_LINK_CREATE: libc::c_long = 28;
+const BPF_MAP_TYPE_ARRAY: u32 = 2;
 const BPF_PROG_TYPE_SCHED_CLS: u32 = 3;
 const BPF_PROG_TYPE_XDP: u32 = 6;
 /// The tc verdict that accepts a packet and skips all later programs in the chain.
@@ -35,7 +43,16 @@ const FIRST: u32 = 1 << 3;
 /// A simulated third-party BPF program. Dropping this value detaches it.
 #[derive(Debug)]
 pub struct Foreign {
-    _link: OwnedFd,
+    link: OwnedFd,
+    pin: Option<PathBuf>,
+}
+
+impl Drop for Foreign {
+    fn drop(&mut self) {
+        if let Some(pin) = &self.pin {
+            let _ = fs::remove_file(pin);
+        }
+    }
 }
 
 /// The leading fields of `union bpf_attr` for `BPF_PROG_LOAD`.
@@ -79,6 +96,13 @@ impl Foreign {
     /// Attaches a program that accepts every packet, like [`Self::attach`], but at the head of the tcx chain.
     pub fn attach_first(namespace: &Namespace, link: &str, place: Place) -> anyhow::Result<Self> {
         Self::with_flags(namespace, link, place, "foreign", FIRST)
+    }
+
+    /// Pins the program's BPF link until this value is dropped.
+    pub fn pinned_at(mut self, path: PathBuf) -> anyhow::Result<Self> {
+        pin(&self.link, &path)?;
+        self.pin = Some(path);
+        Ok(self)
     }
 
     fn with_flags(namespace: &Namespace, link: &str, place: Place, called: &str, flags: u32) -> anyhow::Result<Self> {
@@ -125,9 +149,36 @@ impl Foreign {
                 ..Attach::default()
             };
             let link = bpf(BPF_LINK_CREATE, &attach).with_context(|| format!("attaching it to {link} at {place:?}"))?;
-            Ok(Self { _link: link })
+            Ok(Self { link, pin: None })
         })
     }
+}
+
+/// Creates an array with one element, and pins it.
+pub fn pin_map(path: &Path) -> anyhow::Result<()> {
+    // The leading fields of `union bpf_attr`: the type, the sizes of a key and a value, and the number of elements.
+    let map = bpf(BPF_MAP_CREATE, &[BPF_MAP_TYPE_ARRAY, 4, 4, 1]).context("creating a foreign map")?;
+    pin(&map, path)
+}
+
+/// The leading fields of `union bpf_attr` for `BPF_OBJ_PIN`.
+#[repr(C)]
+struct Pin {
+    path: u64,
+    object: u32,
+    flags: u32,
+}
+
+/// Pins a BPF object, and creates the directories above it.
+fn pin(object: &OwnedFd, path: &Path) -> anyhow::Result<()> {
+    fs::create_dir_all(path.parent().context("a pin needs a directory")?)?;
+    let name = CString::new(path.as_os_str().as_bytes())?;
+    let attr = Pin { path: name.as_ptr() as u64, object: object.as_raw_fd() as u32, flags: 0 };
+    // SAFETY: attr is a live structure of the size given, and the string that it points to outlives the call.
+    if unsafe { libc::syscall(libc::SYS_bpf, BPF_OBJ_PIN, &raw const attr, size_of::<Pin>()) } < 0 {
+        return Err(io::Error::last_os_error()).with_context(|| format!("pinning {}", path.display()));
+    }
+    Ok(())
 }
 
 // Opcodes from <linux/bpf.h>. The operand is an immediate, or a register for `_X`.

@@ -122,6 +122,16 @@ impl Pins {
         self.links().join(encoded(interface))
     }
 
+    /// The path at which Cilium pins its tcx link for an interface's ingress (`pkg/datapath/loader/paths.go`), or
+    /// `None` if no parent directory has pins of Cilium.
+    ///
+    /// Cilium creates its own directory only with its first link, so one of its maps counts as well.
+    pub(super) fn cilium_link(&self, interface: &str) -> Option<PathBuf> {
+        let has_cilium = |dir: &&Path| dir.join("cilium").exists() || dir.join("tc/globals/cilium_metrics").exists();
+        let mount = self.root.ancestors().find(has_cilium)?;
+        Some(mount.join(format!("cilium/devices/{}/links/cil_from_netdev", interface.replace('.', "-"))))
+    }
+
     /// The parent directory of the pins for interfaces that carry only replies to clients.
     pub(super) fn reply_links_dir(&self) -> PathBuf {
         self.root.join("reply-links")
@@ -206,6 +216,19 @@ mod tests {
         let pins = Pins::new(Path::new("/sys/fs/bpf/announcer"));
         assert_eq!(pins.link("eth0.100"), Path::new("/sys/fs/bpf/announcer/v12/links/eth0%2E100"));
         assert_eq!(decoded(&encoded("a%2E.b")), "a%2E.b");
+    }
+
+    #[test]
+    fn cilium_link_path_is_known_once_cilium_has_any_pin() {
+        for first_pin in ["tc/globals/cilium_metrics", "cilium/socketlb"] {
+            let mount = tempfile::tempdir().unwrap();
+            let pins = Pins::new(&mount.path().join("lb/announcer"));
+            fs::create_dir_all(mount.path().join("tc/globals/other_map")).unwrap();
+            assert_eq!(pins.cilium_link("eth0.100"), None);
+            fs::create_dir_all(mount.path().join(first_pin)).unwrap();
+            let expected = mount.path().join("cilium/devices/eth0-100/links/cil_from_netdev");
+            assert_eq!(pins.cilium_link("eth0.100"), Some(expected));
+        }
     }
 
     #[test]

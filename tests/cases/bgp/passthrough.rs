@@ -93,7 +93,8 @@ pub(super) fn advertised(scope: &mut Scope) -> anyhow::Result<()> {
     let cluster = &mut routed.cluster;
     advertise(cluster.api(), json!({"peerAddress": ROUTER.to_string()}), json!({}))?;
     cilium::configure(cluster.api())?;
-    let _programs = cluster.lab.nodes.iter().map(cilium::attach).collect::<anyhow::Result<Vec<_>>>()?;
+    let _programs =
+        cluster.lab.nodes.iter().map(|node| cilium::attach(&cluster.lab, node)).collect::<anyhow::Result<Vec<_>>>()?;
     cluster.pin_leader("n3")?;
     let (mut proxies, mut health) = (Vec::new(), Vec::new());
     for number in [1, 2] {

@@ -5,20 +5,27 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, bail, ensure};
 use serde_json::json;
 
 use super::{
-    TIMEOUT,
+    Slice, TIMEOUT,
     failover::{NAME, PORT, create_service, move_leader, wait_balanced},
+    gateway_labels,
 };
 use crate::{
+    cases::shared_cluster::Served,
     cluster::{
         Cluster, POOL_V6,
         cilium::{self, HealthPort},
     },
-    kube::objects,
-    lab::{Shape, traffic::Prober, wire::answer_arp},
+    kube::{Kind, objects},
+    lab::{
+        Shape,
+        foreign::{Foreign, Place},
+        traffic::Prober,
+        wire::answer_arp,
+    },
     runner::Scope,
     wait::wait_for,
 };
@@ -45,16 +52,18 @@ pub(super) fn startup(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.api().apply(&objects::pool("lan-v6", json!([{"cidr": POOL_V6}])))?;
     let (running, booting, client) = (cluster.lab.node(1), cluster.lab.node(2), cluster.lab.client());
     let _envoys = [cilium::start_envoy(scope.run, running)?, cilium::start_envoy(scope.run, booting)?];
-    let _cilium = (HealthPort::start(running)?, cilium::attach(running)?);
+    let _cilium = (HealthPort::start(running)?, cilium::attach(&cluster.lab, running)?);
     cilium::redirect(running, PORT)?;
     let vips = create_service(&cluster, json!({}))?;
     move_leader(&cluster, &vips, "n1")?;
     wait_balanced(client, &vips, &["n1"])?;
 
     cluster.pin_leader("n2")?;
+    cilium::pin_maps(&cluster.lab, booting)?;
+    let _monitor = Foreign::named(&booting.namespace, "eth0", Place::TcxIngress, "monitor")?;
     let health = HealthPort::start(booting)?;
     ensure_served_by(&cluster, vips[0], &["n1"])?;
-    let program = cilium::attach(booting)?;
+    let program = cilium::attach(&cluster.lab, booting)?;
     ensure_served_by(&cluster, vips[0], &["n1"])?;
     ensure!(cluster.leader(vips[0])? == "n1", "the VIP moved to a node without the redirect");
     cilium::redirect(booting, PORT)?;
@@ -75,6 +84,49 @@ pub(super) fn startup(scope: &mut Scope) -> anyhow::Result<()> {
 
     drop(program);
     wait_balanced(client, &vips, &["n1"])
+}
+
+/// A traffic monitor attaches its program before Cilium does.
+pub(super) fn foreign_program(scope: &mut Scope) -> anyhow::Result<()> {
+    let cluster = &Served::on_one_node(scope)?.cluster;
+    cilium::configure(cluster.api())?;
+    let mut service = objects::service(NAME);
+    service["metadata"]["labels"] = gateway_labels("home");
+    service["spec"]["ports"] = json!([{"name": "port-80", "protocol": "TCP", "port": PORT}]);
+    cluster.api().apply(&service)?;
+    Slice::Linked.write(cluster, NAME, gateway_labels("home"))?;
+    let result = attach_monitor_and_cilium(cluster);
+    cluster.api().delete(Kind::Service, Some(objects::NAMESPACE), NAME)?;
+    cluster.api().delete(Kind::EndpointSlice, Some(objects::NAMESPACE), NAME)?;
+    cluster.api().delete(Kind::ConfigMap, Some("kube-system"), "cilium-config")?;
+    result
+}
+
+/// Each step changes the agent's verdict, so that no wait can succeed because the agent has not looked yet.
+fn attach_monitor_and_cilium(cluster: &Cluster) -> anyhow::Result<()> {
+    let node = cluster.lab.node(1);
+    let _health = HealthPort::start(node)?;
+    wait_attached(cluster, false).context("the interface has no other program")?;
+    let _monitor = Foreign::named(&node.namespace, "eth0", Place::TcxIngress, "monitor")?;
+    wait_attached(cluster, true).context("Cilium's pins are not visible, so any program counts")?;
+    cilium::pin_maps(&cluster.lab, node)?;
+    wait_attached(cluster, false).context("Cilium is starting")?;
+    let program = cilium::attach(&cluster.lab, node)?;
+    wait_attached(cluster, true).context("Cilium has attached its program")?;
+    drop(program);
+    wait_attached(cluster, false).context("only the monitor's program is left")
+}
+
+/// Waits until `status` on n1 shows whether Cilium's program is attached.
+fn wait_attached(cluster: &Cluster, is_attached: bool) -> anyhow::Result<()> {
+    let what = if is_attached { "Cilium counts as attached" } else { "status reports CiliumNotAttached" };
+    wait_for(what, TIMEOUT, || {
+        let problems = cluster.agents["n1"].cluster_problems()?;
+        let is_reported =
+            problems.as_array().into_iter().flatten().any(|problem| problem["kind"] == "CiliumNotAttached");
+        ensure!(is_reported != is_attached, "the problems are {problems}");
+        Ok(true)
+    })
 }
 
 pub(super) fn failover_and_outage(scope: &mut Scope) -> anyhow::Result<()> {

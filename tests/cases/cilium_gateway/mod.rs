@@ -37,6 +37,9 @@ pub(super) fn cases() -> Vec<Case> {
     };
     vec![
         case.group("dual-stack").limit(120),
+        Case::new(Suite::Lab, "foreign_tcx_program_is_not_taken_for_ciliums", lifecycle::foreign_program)
+            .group("one-node")
+            .limit(120),
         survives("l2", |scope| failover::over_l2(scope, &[])),
         survives("l2_and_xdp", |scope| failover::over_l2(scope, crate::cluster::NATIVE_XDP)).long(),
         survives("l2_and_tunnels", |scope| failover::over_l2(scope, &["--tunnel", "always"])).long(),

@@ -105,12 +105,16 @@ pub fn is_in_place(pins: &Pins, link: &str, attached: &Attached) -> bool {
 
 /// Whether Cilium's program is on the interface's tc ingress hook.
 ///
-/// Reading the name of a tcx program needs `CAP_SYS_ADMIN`, so any program other than announcer's counts there.
+/// Reading the name of a tcx program needs `CAP_SYS_ADMIN`, so Cilium's is identified by its pinned link. If Cilium's
+/// pins are not visible, any program other than announcer's counts.
 #[must_use]
 pub fn has_cilium_program(pins: &Pins, link: &str, attached: &Attached) -> bool {
     let index = attached.ifindex();
-    tc::has_foreign_link(Hook::Ingress, index, &pins.link(link))
-        || tc::has_filter(Hook::Ingress, index, "cil_from_netdev")
+    let has_tcx_link = match pins.cilium_link(link) {
+        Some(pin) => is_attached_to(&pin, index),
+        None => tc::has_foreign_link(Hook::Ingress, index, &pins.link(link)),
+    };
+    has_tcx_link || tc::has_filter(Hook::Ingress, index, "cil_from_netdev")
 }
 
 /// Whether a pinned BPF link is attached to the interface with this index.
