@@ -21,10 +21,12 @@ pub(super) const VALUES: &[Value] = &[
     PROXMOX_IPFILTER,
     OPENSTACK,
     OPENSTACK_HYBRID,
+    CLUSTER_SOURCES,
 ];
 
 /// The values with a hypervisor firewall.
-pub(crate) const FIREWALLS: &[Value] = &[PROXMOX, PROXMOX_ALLOW_INVALID, PROXMOX_IPFILTER, OPENSTACK, OPENSTACK_HYBRID];
+pub(crate) const FIREWALLS: &[Value] =
+    &[PROXMOX, PROXMOX_ALLOW_INVALID, PROXMOX_IPFILTER, OPENSTACK, OPENSTACK_HYBRID, CLUSTER_SOURCES];
 
 pub(crate) const FLOODING: Value = Value::new("flooding").on_boot(flood);
 const MAC_FILTER: Value = Value::new("mac-filter").once(filter_source_macs);
@@ -42,6 +44,9 @@ pub(crate) const OPENSTACK: Value =
     Value::new("openstack").on_boot(|cluster, node| hypervisor_firewall::set_up(cluster, node, Rules::OPENSTACK));
 pub(crate) const OPENSTACK_HYBRID: Value = Value::new("openstack-hybrid")
     .on_boot(|cluster, node| hypervisor_firewall::set_up(cluster, node, Rules::OPENSTACK_HYBRID))
+    .unpaired();
+pub(crate) const CLUSTER_SOURCES: Value = Value::new("cluster-sources")
+    .on_boot(|cluster, node| hypervisor_firewall::set_up(cluster, node, Rules::CLUSTER_SOURCES))
     .unpaired();
 
 fn flood(cluster: &Cluster, node: &Node) -> anyhow::Result<Guard> {

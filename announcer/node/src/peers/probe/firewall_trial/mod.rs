@@ -7,7 +7,7 @@
 //! 1. A probe over UDP: the node is up and tunnels would reach it. (If only a raw frame is answered, they would not.)
 //! 2. A probe in a raw frame with announcer's EtherType.
 //! 3. A SYN to a Service: the firewall allows that port.
-//! 4. A SYN with another host's source address.
+//! 4. A SYN with a source address from outside the network.
 //! 5. The ACK that a client would send after a SYN-ACK that came through another node.
 //! 6. If any Service has egress, the SYN-ACK that answers a pod's SYN, which left through another node.
 //!
@@ -17,7 +17,7 @@
 
 use std::{
     collections::BTreeMap,
-    net::{IpAddr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     time::Duration,
 };
 
@@ -57,6 +57,9 @@ const MAX_FAST_RETRIES: usize = 16;
 const HOLD_DOWN: Duration = Duration::from_secs(25);
 /// A source port of a pod's outgoing connection. Linux chooses them from 32768 to 60999 by default.
 const EPHEMERAL_PORT: u16 = 37_962;
+/// The spoofed source IP for an IPv4 Service, from a documentation prefix (RFC 5737). The IP of another node would pass
+/// a firewall that admits all of the cluster's addresses, but no client's.
+const SPOOFED_IPV4_SOURCE: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
 /// The spoofed source IP for an IPv6 Service, from the documentation prefix (RFC 3849).
 const SPOOFED_IPV6_SOURCE: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 
@@ -248,13 +251,10 @@ impl LinkTrials {
         let peer = neighbour(targets, link, port, self.skipped)?;
         let service = targets.services.get(self.closed % targets.services.len().max(1)).copied();
         let service = service.filter(|service| service.is_ipv4() || port.link_local.is_some());
-        let (own, other) = if service.is_some_and(|service| service.is_ipv6()) {
-            (port.link_local?.into(), Some(SPOOFED_IPV6_SOURCE.into()))
+        let (own, other): (IpAddr, IpAddr) = if service.is_some_and(|service| service.is_ipv6()) {
+            (port.link_local?.into(), SPOOFED_IPV6_SOURCE.into())
         } else {
-            let own = IpAddr::V4(port.ipv4?);
-            let nodes = targets.nodes.values().filter_map(|links| links.get(link)).map(|address| address.ip);
-            let gateways = targets.gateways.get(link).into_iter().flatten().copied();
-            (own, nodes.chain(gateways).find(|ip| ip.is_ipv4() && *ip != own && *ip != peer.ip))
+            (port.ipv4?.into(), SPOOFED_IPV4_SOURCE.into())
         };
         // Stay below the kernel's ephemeral port range.
         let client = SocketAddr::new(own, 1_024 + (seed % 30_000) as u16);
@@ -263,7 +263,7 @@ impl LinkTrials {
             port: *port,
             peer: *peer,
             client,
-            other: other.filter(|_| now >= self.sources_at),
+            other: (now >= self.sources_at).then_some(other),
             service,
             has_egress: targets.has_egress,
             step: TrialStage::InUdp,

@@ -15,6 +15,7 @@ struct Firewall {
     port: bool,
     other_ports: bool,
     connections: bool,
+    /// Sources outside the nodes' subnet.
     sources: bool,
 }
 
@@ -26,9 +27,9 @@ impl Firewall {
         match (frame[12], frame[23]) {
             (8, 17) => self.udp,
             (8, 6) => {
-                let (is_syn, is_own) = (frame[47] == SYN, frame[26..30] == [10, 0, 0, 0]);
+                let (is_syn, is_from_subnet) = (frame[47] == SYN, frame[26..28] == [10, 0]);
                 let is_open = if frame[36..38] == [0, 80] { self.port } else { self.other_ports };
-                is_open && (is_syn || self.connections) && (is_own || self.sources)
+                is_open && (is_syn || self.connections) && (is_from_subnet || self.sources)
             }
             _ => self.frames,
         }
