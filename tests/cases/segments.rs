@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use announcer_core::problem::ProblemKind;
 use anyhow::{Context, ensure};
 
 use super::{
@@ -15,10 +16,12 @@ use super::{
 };
 use crate::{
     cluster::{Carrier, Cluster},
+    kube::{Kind, objects},
     lab::{
         PREFIX, Shape, client_address, lan_v6,
         traffic::{Prober, download, fetch, udp_request, upload},
     },
+    networks::vpn_site,
     runner::{Case, Scope, Suite},
     wait::wait_for,
 };
@@ -34,6 +37,7 @@ pub(super) fn cases() -> Vec<Case> {
     .into_iter()
     .map(|case| case.group("segments").limit(180))
     .chain([
+        Case::new(Suite::Lab, "node_behind_vpn_is_reported_and_gets_no_new_flows", behind_vpn).limit(120),
         Case::new(Suite::Lab, "node_failure_on_other_subnet_is_detected_before_lease_expiry", dead_node)
             .long()
             .limit(120),
@@ -123,6 +127,32 @@ fn half_seen(scope: &mut Scope) -> anyhow::Result<()> {
     let (sent, returned) = (routed.count("reply_to_leader")?, routed.count("reply_relayed")?);
     ensure!(sent > 0 && returned > 0, "{sent} replies were sent to the leader, {returned} returned by it");
     expect(&routed.cluster, asker, &[&to], WORKS, "connection/Connected")
+}
+
+/// The Nodes' IPs are those of a VPN, as with k3s and Tailscale. The kernel routes the IP of n3's own interface to the
+/// default gateway, so only probes can show that a tunnel to it leads nowhere.
+fn behind_vpn(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = Cluster::without_agents(scope.run, Shape::default())?;
+    vpn_site::prepare(&mut cluster)?;
+    let mut vpns = Vec::new();
+    for node in &cluster.lab.nodes {
+        vpns.push(vpn_site::join(&cluster.lab, node)?);
+        let status = objects::node_status(vpn_site::address(node), true);
+        cluster.api().merge(Kind::Node, (None, &node.name), status, true)?;
+    }
+    cluster.start()?;
+    let pods = cluster.add_pods(&[1, 2, 3])?;
+    let vip = cluster.serve("web", &pods)?;
+    let leader = &cluster.agents[&cluster.leader(vip)?];
+    wait_for("the leader reports the path to n3", 2 * WAIT_TIMEOUT, || {
+        leader.has_problem(ProblemKind::PathFailed, "n3")
+    })?;
+    let mut served_by = BTreeSet::new();
+    for _ in 0..30 {
+        served_by.insert(fetch(cluster.lab.client(), (vip, 80).into(), FETCH_TIMEOUT)?.pod);
+    }
+    ensure!(served_by.iter().eq(["p1-1", "p2-1"]), "the Service is served by {served_by:?}");
+    Ok(())
 }
 
 fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {

@@ -37,7 +37,7 @@ pub use process::Process;
 pub use programs::Programs;
 pub use router::{FAR_CLIENT, Far, ROUTER};
 pub use run_id::RunId;
-pub use vpn::RoadWarrior;
+pub use vpn::{RoadWarrior, Vpn};
 
 pub use self::addresses::{
     API_SERVER, GATEWAY, GATEWAY_V6, LAN, PREFIX, PREFIX_V6, client_address, lan_v6, node_address, node_mac,

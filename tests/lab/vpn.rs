@@ -22,16 +22,21 @@ const DEVICE: &str = "wg0";
 
 /// A VPN tunnel, which is torn down on drop.
 #[derive(Debug)]
-struct Vpn {
+pub struct Vpn {
     stop: Arc<AtomicBool>,
     carriers: Vec<JoinHandle<()>>,
 }
 
 impl Vpn {
+    /// Connects a machine's `wg0` to the interface `port` of a hub. Both are TUN devices, down and without addresses.
+    pub fn to_hub(machine: &Namespace, hub: &Namespace, port: &str) -> anyhow::Result<Self> {
+        Self::between(tunnel(machine, DEVICE, libc::IFF_TUN)?, tunnel(hub, port, libc::IFF_TUN)?)
+    }
+
     /// Connects a node (10.28.0.1, fd00:28::1) and a remote client (10.28.0.2, fd00:28::2), whose default routes use
     /// the VPN. `mode` is `IFF_TUN` or `IFF_TAP`.
     fn connect(node: &Namespace, client: &Namespace, mode: c_int) -> anyhow::Result<Self> {
-        let (near, far) = (tunnel(node, mode)?, tunnel(client, mode)?);
+        let (near, far) = (tunnel(node, DEVICE, mode)?, tunnel(client, DEVICE, mode)?);
         for (machine, number) in [(node, 1), (client, 2)] {
             machine.ip(&[
                 format!("addr add 10.28.0.{number}/24 dev {DEVICE}"),
@@ -40,6 +45,10 @@ impl Vpn {
             ])?;
         }
         client.ip(&["route add default via 10.28.0.1".to_owned(), "route add ::/0 via fd00:28::1".to_owned()])?;
+        Self::between(near, far)
+    }
+
+    fn between(near: File, far: File) -> anyhow::Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let ends = [(near.try_clone()?, far.try_clone()?), (far, near)];
         let carriers = ends.map(|(from, to)| {
@@ -90,12 +99,12 @@ impl Drop for RoadWarrior {
 }
 
 /// Creates the TUN or TAP device, which exists while the returned file is open.
-fn tunnel(machine: &Namespace, mode: c_int) -> anyhow::Result<File> {
+fn tunnel(machine: &Namespace, name: &str, mode: c_int) -> anyhow::Result<File> {
     let file = machine.run(|| -> anyhow::Result<File> {
         let file = File::options().read(true).write(true).open("/dev/net/tun").context("opening /dev/net/tun")?;
         // SAFETY: all zeros is a valid `ifreq`.
         let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-        for (to, from) in request.ifr_name.iter_mut().zip(DEVICE.bytes()) {
+        for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
             *to = from.cast_signed();
         }
         request.ifr_ifru.ifru_flags = (mode | libc::IFF_NO_PI) as c_short;
@@ -103,7 +112,7 @@ fn tunnel(machine: &Namespace, mode: c_int) -> anyhow::Result<File> {
         nix::errno::Errno::result(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })?;
         Ok(file)
     });
-    file.with_context(|| format!("creating {DEVICE} in {}", machine.name()))
+    file.with_context(|| format!("creating {name} in {}", machine.name()))
 }
 
 fn carry(mut from: File, mut to: File, stop: &AtomicBool) {

@@ -18,6 +18,7 @@ pub(crate) use dimensions::{
     cilium::set_up as set_up_cilium,
     dedicated_vlan::set_up as set_up_dedicated_vlan,
     hypervisor_firewall::{Hypervisor, Rules},
+    vpn_site,
 };
 
 use self::oracle::Expectation;

@@ -18,6 +18,7 @@ pub(super) const KNOWN_FAULTS: &[(&str, &[Value], Expectation)] = &[
     ("Wi-Fi bridge", &[switch::WIFI_BRIDGE], Works),
     ("pods with smaller MTU than LAN", &[mtu::JUMBO], Works),
     ("IPv6 pods with smaller MTU than LAN", &[mtu::JUMBO, IPV6], Works),
+    ("node behind VPN", &[topology::VPN_NODE], Reported),
     ("policy routing", &[client::POLICY_ROUTED, BGP], Reported),
     ("TFTP helper", &[node::TFTP_HELPER], Unobservable),
     ("VPN sidecar", &[pod::VPN_SIDECAR], Reported),

@@ -95,7 +95,7 @@ impl Egress {
             Self::Reported(ProblemKind::EgressBypassed)
         } else if combination.has(BGP) && switch::FIREWALLS.iter().any(|value| combination.has(*value)) {
             Self::Reported(ProblemKind::EgressFiltered)
-        } else if combination.has(topology::FILTERED_ROUTE) && !combination.has(nics::STORAGE) {
+        } else if has_no_path_to_n3(combination) {
             Self::Reported(ProblemKind::PathFailed)
         } else if combination.has(nics::MULTIHOMED) {
             Self::FromNode
@@ -103,6 +103,11 @@ impl Egress {
             Self::FromVip
         }
     }
+}
+
+fn has_no_path_to_n3(combination: Combination) -> bool {
+    let has_detour = combination.has(nics::STORAGE);
+    !has_detour && [topology::FILTERED_ROUTE, topology::VPN_NODE].into_iter().any(|value| combination.has(value))
 }
 
 fn has_finding(twins: &Twins, kind: ProblemKind, pair: &Pair) -> anyhow::Result<bool> {

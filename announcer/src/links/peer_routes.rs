@@ -29,13 +29,14 @@ pub(super) async fn look_up(
         // The kernel reports an unreachable destination as an error.
         let found = read::route_to(handle, destination).await.ok().flatten();
         let route = found.and_then(|(index, next_hop)| {
-            let link = snapshot.links.iter().find(|link| link.index == index && link.mac.is_some())?;
+            let link = snapshot.links.iter().find(|link| link.index == index)?;
             let before = known.peer_routes.get(&destination).and_then(Option::as_ref);
             let before = before.filter(|route| route.link == link.name && route.next_hop == next_hop);
             let entry = neighbours.get(&(index, next_hop));
             let mac = entry.and_then(|entry| entry.mac).or_else(|| before?.mac);
             // The datapath's packets do not refresh the entry of a gateway.
-            if mac.is_none() || next_hop != destination && !entry.is_some_and(|entry| entry.fresh) {
+            let is_unresolved = mac.is_none() || next_hop != destination && !entry.is_some_and(|entry| entry.fresh);
+            if is_unresolved && link.mac.is_some() {
                 unresolved.insert((index, next_hop));
             }
             Some(PeerRoute { link: link.name.clone(), next_hop, mac })

@@ -17,6 +17,7 @@ pub(super) mod pod;
 mod pod_network;
 pub(super) mod switch;
 pub(super) mod topology;
+pub(crate) mod vpn_site;
 
 use std::any::Any;
 
@@ -60,7 +61,7 @@ const CONFLICTS: &[(&[Value], &[Value])] = &[
     // The second NIC would bypass the other value.
     (&[nics::MANAGEMENT, nics::SAME_LAN], topology::ROUTED),
     (&[nics::SAME_LAN], &[switch::WIFI_BRIDGE]),
-    (&[nics::STORAGE], &[topology::ISOLATED_PORTS]),
+    (&[nics::STORAGE], &[topology::ISOLATED_PORTS, topology::VPN_NODE]),
     // The switch drops the EtherType.
     (&[switch::OPENSTACK, switch::WIFI_BRIDGE], &[client::PRIORITY_TAGS]),
     (&[switch::WIFI_BRIDGE], &[IPV6]),

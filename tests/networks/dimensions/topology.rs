@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use super::{Guard, Value};
+use super::{Guard, Value, vpn_site};
 use crate::{
     cluster::Cluster,
     kube::{Kind, objects},
@@ -14,13 +14,14 @@ use crate::{
 };
 
 pub(super) const VALUES: &[Value] =
-    &[Value::new("one-switch"), ROUTED_NODE, FILTERED_ROUTE, NARROW_ROUTE, NAT_NODE, ISOLATED_PORTS];
+    &[Value::new("one-switch"), ROUTED_NODE, FILTERED_ROUTE, NARROW_ROUTE, VPN_NODE, NAT_NODE, ISOLATED_PORTS];
 /// The values in which n3 is in another subnet.
-pub(super) const ROUTED: &[Value] = &[ROUTED_NODE, FILTERED_ROUTE, NARROW_ROUTE];
+pub(super) const ROUTED: &[Value] = &[ROUTED_NODE, FILTERED_ROUTE, NARROW_ROUTE, VPN_NODE];
 
 pub(crate) const ROUTED_NODE: Value = Value::new("routed-node").once(move_n3_behind_router);
 pub(crate) const FILTERED_ROUTE: Value = Value::new("filtered-route").once(filter_route_to_n3);
 const NARROW_ROUTE: Value = Value::new("narrow-route").once(narrow_route_to_n3);
+pub(crate) const VPN_NODE: Value = Value::new("vpn-node").once(vpn_site::prepare).on_boot(vpn_site::set_up);
 pub(crate) const NAT_NODE: Value = Value::new("nat-node").once(move_nodes_behind_n1);
 pub(super) const ISOLATED_PORTS: Value =
     Value::new("isolated-ports").once(isolate_ports).on_boot(route_peers_through_gateway);

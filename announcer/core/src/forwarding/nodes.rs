@@ -98,7 +98,7 @@ impl ForwardingNode {
         for own in state.host.links.values() {
             let with_result = |reach| {
                 let path = Path { link: own.name.clone(), reach };
-                let result = state.host.paths.get(&path).copied().unwrap_or_default();
+                let result = result_of(state, &path);
                 (path, result)
             };
             let paths: Vec<_> = candidates(state, own, peer).into_iter().map(with_result).collect();
@@ -122,6 +122,17 @@ impl ForwardingNode {
             }
         }
     }
+}
+
+/// Returns what is known about a path. One without a probe result is assumed to work, unless it is a tunnel to an
+/// address that the kernel routes into a VPN. Such a tunnel bypasses the VPN, and usually leads nowhere.
+fn result_of(state: &ClusterState, path: &Path) -> PathResult {
+    if let Some(result) = state.host.paths.get(path) {
+        return *result;
+    }
+    let route = state.host.route_to(path.reach.address);
+    let bypasses_vpn = path.reach.remote && route.is_some_and(|route| state.host.tunnels.contains(&route.link));
+    PathResult { state: if bypasses_vpn { PathState::Failed } else { PathState::Unverified }, ..PathResult::default() }
 }
 
 /// Chooses among the [`candidates`] of one interface.

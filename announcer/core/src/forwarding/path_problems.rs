@@ -40,7 +40,7 @@ fn message(own_name: &str, link: &str, name: &str, node: &ForwardingNode) -> Str
     let cause = match node.links.get(link) {
         None => "it has no working interface in that network, and no route through an Ethernet interface leads to it",
         Some(reach) if reach.remote => {
-            "probes in IP-in-IP are lost; allow the IP protocols 4, 41, 253 and 254 without NAT"
+            "probes in IP-in-IP are lost; allow the IP protocols 4, 41, 253 and 254 without NAT or a VPN"
         }
         Some(_) => "probes through that interface are lost; check the switch ports and VLANs",
     };

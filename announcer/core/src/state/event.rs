@@ -258,7 +258,7 @@ pub struct LinkTable {
     /// The IP and MAC addresses of the gateways on each used or selectable interface, by interface name. Gateways
     /// whose MAC address is unresolved are omitted.
     pub next_hops: BTreeMap<String, BTreeMap<IpAddr, Mac>>,
-    /// The route to each address of a peer that was looked up. `None` if the address is unreachable or local.
+    /// The route to each address of a peer that was looked up. `None` if the address is unreachable.
     pub peer_routes: BTreeMap<IpAddr, Option<PeerRoute>>,
 }
 

@@ -45,7 +45,7 @@ pub struct Path {
 
 /// Whether a path delivers probes. The variants are in order of preference.
 ///
-/// A path fails only while the peer answers other probes, so the failure of a whole node changes no path.
+/// A path fails only while the peer is known to be running, so the failure of a whole node changes no path.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize, strum::Display,
 )]

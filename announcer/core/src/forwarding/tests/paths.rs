@@ -49,6 +49,20 @@ fn kernel_route_takes_precedence_over_default_gateway() {
 }
 
 #[test]
+fn tunnel_that_bypasses_vpn_is_last_resort_until_it_delivers_probe() {
+    let (mut state, election) = cluster();
+    report(&mut state, "n2").links[0].addresses = vec![net("10.26.0.2/16")];
+    state.host.next_hops.insert("eth0".into(), [(ip("10.25.255.254"), mac(9))].into());
+    let guess = Reach { mac: mac(9), ..route(&mut state, "10.26.0.2", "wg0", mac(8)) };
+    assert!(nodes(&state, &election)["n2"].is_reached_through("eth0"), "wg0 may be another NIC");
+    state.host.tunnels.insert("wg0".to_owned());
+    let behind_vpn = &nodes(&state, &election)["n2"];
+    assert_eq!((behind_vpn.links["eth0"], behind_vpn.result("eth0").state), (guess, PathState::Failed));
+    probed(&mut state, guess, PathState::Verified);
+    assert!(nodes(&state, &election)["n2"].is_reached_through("eth0"));
+}
+
+#[test]
 fn mac_from_neighbour_table_is_used_only_if_it_alone_delivers_probes() {
     let (mut state, election) = cluster();
     let tunnel = route(&mut state, "10.25.0.2", "eth0", mac(8));

@@ -173,7 +173,9 @@ impl FailureDetector {
         });
         self.path_checks.retain(|node, _| targets.paths.contains_key(node));
         for (node, paths) in &targets.paths {
-            self.path_checks.entry(node.clone()).or_default().set_paths(paths, now);
+            let check = self.path_checks.entry(node.clone()).or_default();
+            check.is_peer_running = targets.running.contains(node);
+            check.set_paths(paths, now);
         }
         self.yield_requests.set(&targets.failovers, now);
         self.changed.get_or_insert(now);

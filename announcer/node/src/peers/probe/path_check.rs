@@ -2,7 +2,8 @@
 //! address, or in IP-in-IP.
 //!
 //! A round probes all paths at once. A path *misses* a round only if the peer has answered another probe of it, so an
-//! outage of either node proves nothing about the paths.
+//! outage of either node proves nothing about the paths. A tunnel also misses a round without any reply, if the peer
+//! is known to be running. A direct path does not, because a LAN that filters its probes may still pass IP packets.
 //!
 //! | From | To | When |
 //! | --- | --- | --- |
@@ -42,6 +43,8 @@ const RAISE_MTU_ROUNDS: u32 = 30;
 /// The probes and results of all paths to one peer.
 #[derive(Debug, Default)]
 pub(super) struct PathCheck {
+    /// See [`ProbeTargets::running`](super::targets::ProbeTargets::running).
+    pub(super) is_peer_running: bool,
     paths: BTreeMap<Path, CheckedPath>,
     /// The unanswered probes, oldest first.
     pending: VecDeque<Probe>,
@@ -140,10 +143,14 @@ impl PathCheck {
         }
         let mut has_changed = false;
         if let Some(has_answered) = self.has_answered.take() {
-            for (path, checked) in self.paths.iter_mut().filter(|_| has_answered) {
-                has_changed |= checked.end_round(path.reach.remote);
+            let mut is_in_doubt = false;
+            for (path, checked) in &mut self.paths {
+                if has_answered || self.is_peer_running && path.reach.remote {
+                    has_changed |= checked.end_round(path.reach.remote);
+                    is_in_doubt |= checked.is_in_doubt();
+                }
             }
-            if !has_answered || !self.paths.values().any(CheckedPath::is_in_doubt) {
+            if !is_in_doubt {
                 self.due = Moment(now.0 + if has_answered { interval } else { interval.saturating_sub(MAX_RTT) });
                 return has_changed;
             }
@@ -272,6 +279,18 @@ mod tests {
         assert_eq!(network.run(60, |_| false), [(Unverified, None); 2]);
         network.run(3, |_| true);
         assert_eq!(network.run(60, |_| false), [(Verified, None); 2]);
+    }
+
+    #[test]
+    fn silent_tunnel_fails_while_peer_is_running_but_direct_path_does_not() {
+        let mut network = Network::default();
+        network.check.is_peer_running = true;
+        assert_eq!(network.run(9, |_| false), [(Unverified, None); 2]);
+        assert_eq!(network.run(2, |_| false), [(Unverified, None), (Failed, None)]);
+        let before = network.sent;
+        network.run(100, |_| false);
+        assert!(network.sent - before <= 7 * 51, "a silent tunnel must be probed at the long interval");
+        assert_eq!(network.run(3, |_| true), [(Verified, None); 2]);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::{
 
 use announcer_core::{
     forwarding::{Forwarding, Frontend},
-    state::{ClusterState, NodeName, NodeReport, Path, PathState, Protocol, Reach},
+    state::{ClusterState, Liveness, NodeName, NodeReport, NodeState, Path, PathState, Protocol, Reach},
 };
 use announcer_ebpf::packet::{ip, transport::SYN};
 
@@ -36,6 +36,7 @@ impl ProbeTargets {
         let services = if cilium_first { Vec::new() } else { services_to_try(forwarding.services.keys()) };
         let tunnel_protocol = |vip: &IpAddr| if vip.is_ipv4() { ip::IPV4_IN_IP } else { ip::IPV6_IN_IP };
         let mut wildcards = forwarding.services.iter().filter(|(frontend, _)| frontend.is_wildcard());
+        let paths = paths_to_verify(state, forwarding, &links);
         Self {
             services,
             has_egress: wildcards
@@ -47,7 +48,8 @@ impl ProbeTargets {
             tunnel_port: forwarding.tunnel_port,
             uses_tunnels: forwarding.uses_tunnels,
             nodes,
-            paths: paths_to_verify(state, forwarding, &links),
+            running: paths.keys().filter(|node| is_running(state, forwarding, node)).cloned().collect(),
+            paths,
             tunnel_protocols: forwarding.vips.keys().map(tunnel_protocol).collect(),
             states: Self::states_of(state, forwarding),
             gateways: gateways.collect(),
@@ -93,6 +95,22 @@ fn paths_to_verify(
         nodes.insert(name.clone(), node.candidates.keys().filter_map(with_mtu).collect());
     }
     nodes
+}
+
+/// Whether a peer belongs in [`ProbeTargets::running`].
+///
+/// A renewed Lease is not enough. If a firewall drops the agents' UDP port, the replies to all probes in IP-in-IP are
+/// lost, although the tunnel may work.
+fn is_running(state: &ClusterState, forwarding: &Forwarding, node: &str) -> bool {
+    if forwarding.nodes[node].state != Some(NodeState::Up) || state.host.has_packet_loss {
+        return false;
+    }
+    match state.membership.datapath_of(node).liveness {
+        Liveness::Alive => true,
+        // A neighbour that is Up without answering probes answers ARP. Without a verdict, this node may be isolated.
+        liveness if forwarding.is_on_segment(node) => liveness == Liveness::Dead,
+        _ => state.membership.is_connected(node),
+    }
 }
 
 /// The kinds of paths, in the order in which they are used to decide whether a node is alive.
@@ -156,7 +174,7 @@ fn peer_addresses(
 mod tests {
     use announcer_core::{
         forwarding::ForwardingNode,
-        state::{Mac, PathResult},
+        state::{DatapathHealth, Mac, Moment, PathResult, Peer, Peering, StateEvent},
     };
 
     use super::*;
@@ -199,6 +217,64 @@ mod tests {
         assert_eq!(probed(&[by_name]), ["vlan50"]);
         assert_eq!(probed(&[by_name, ("eth0", "192.0.2.2", false, PathState::Verified)]), ["eth0"]);
         assert_eq!(probed(&[by_name, ("eth0", "198.51.100.2", true, PathState::Verified)]), ["eth0 by router"]);
+    }
+
+    /// What this node knows about its peer n2.
+    #[derive(Clone, Copy)]
+    struct Evidence {
+        state: NodeState,
+        datapath: Liveness,
+        agent: Liveness,
+        is_routed: bool,
+        has_own_loss: bool,
+    }
+
+    const BEHIND_VPN: Evidence = Evidence {
+        state: NodeState::Up,
+        datapath: Liveness::Unknown,
+        agent: Liveness::Alive,
+        is_routed: true,
+        has_own_loss: false,
+    };
+
+    impl Evidence {
+        fn shows_running_peer(self) -> bool {
+            let mut state = ClusterState::new("n1");
+            let datapath = DatapathHealth { liveness: self.datapath, ..DatapathHealth::default() };
+            let peers = [("n2".to_owned(), Peer { agent: self.agent, ..Peer::default() })].into();
+            state.apply(StateEvent::Datapaths([("n2".to_owned(), datapath)].into()), Moment::default());
+            state.apply(StateEvent::Peers(Peering { error: None, peers }), Moment::default());
+            state.host.has_packet_loss = self.has_own_loss;
+            let reach = Reach { mac: Mac::default(), address: [192, 0, 2, 2].into(), remote: self.is_routed };
+            let links = [("eth0".to_owned(), reach)].into();
+            let mut forwarding = Forwarding::default();
+            forwarding
+                .nodes
+                .insert("n2".into(), ForwardingNode { state: Some(self.state), links, ..Default::default() });
+            is_running(&state, &forwarding, "n2")
+        }
+    }
+
+    #[test]
+    fn routed_peer_is_running_if_its_agent_or_datapath_answers() {
+        assert!(BEHIND_VPN.shows_running_peer());
+        let only_renews_lease = Evidence { agent: Liveness::Unknown, ..BEHIND_VPN };
+        assert!(!only_renews_lease.shows_running_peer());
+        assert!(!Evidence { datapath: Liveness::Dead, ..only_renews_lease }.shows_running_peer());
+        assert!(Evidence { datapath: Liveness::Alive, ..only_renews_lease }.shows_running_peer());
+    }
+
+    #[test]
+    fn neighbour_is_running_only_with_verdict_of_failure_detector() {
+        let neighbour = Evidence { is_routed: false, ..BEHIND_VPN };
+        assert!(!neighbour.shows_running_peer());
+        assert!(Evidence { datapath: Liveness::Dead, agent: Liveness::Unknown, ..neighbour }.shows_running_peer());
+    }
+
+    #[test]
+    fn fault_of_either_node_is_not_blamed_on_path() {
+        assert!(!Evidence { state: NodeState::Suspect, ..BEHIND_VPN }.shows_running_peer());
+        assert!(!Evidence { has_own_loss: true, ..BEHIND_VPN }.shows_running_peer());
     }
 
     #[test]

@@ -42,6 +42,9 @@ pub struct ProbeTargets {
     pub nodes: BTreeMap<NodeName, BTreeMap<String, PeerAddress>>,
     /// The paths to verify for each node, each with the MTU of its interface in bytes.
     pub paths: BTreeMap<NodeName, BTreeMap<Path, u16>>,
+    /// The nodes in [`Self::paths`] that are known to be running, even if none of their paths answers. Lost probes to
+    /// them are the fault of the path.
+    pub running: BTreeSet<NodeName>,
     /// The IP protocols with which requests to the current VIPs are tunnelled.
     pub tunnel_protocols: BTreeSet<u8>,
     /// The gateways on each local interface. A reply from one shows that the interface works.
@@ -87,6 +90,7 @@ impl fmt::Debug for ProbeTargets {
             .field("links", &self.links)
             .field("nodes", &self.nodes)
             .field("paths", &self.paths)
+            .field("running", &self.running)
             .field("tunnel_protocols", &self.tunnel_protocols)
             .field("gateways", &self.gateways)
             .field("failovers", &self.failovers)
