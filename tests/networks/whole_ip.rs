@@ -107,7 +107,8 @@ impl Egress {
 
 fn has_no_path_to_n3(combination: Combination) -> bool {
     let has_detour = combination.has(nics::STORAGE);
-    !has_detour && [topology::FILTERED_ROUTE, topology::VPN_NODE].into_iter().any(|value| combination.has(value))
+    let faults = [topology::FILTERED_ROUTE, topology::VPN_NODE, switch::BLOCKED_TUNNEL];
+    !has_detour && faults.into_iter().any(|value| combination.has(value))
 }
 
 fn has_finding(twins: &Twins, kind: ProblemKind, pair: &Pair) -> anyhow::Result<bool> {

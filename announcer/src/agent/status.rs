@@ -77,6 +77,7 @@ impl Inspector<'_> {
         let mut paths = Vec::new();
         for (name, node) in self.driver.forwarding().nodes.iter().filter(|(_, node)| !node.me) {
             let is_alive = self.driver.state().membership.datapath_of(name).liveness == Liveness::Alive;
+            let is_verified = is_alive && !node.needs_path_probes(self.driver.forwarding().uses_tunnels);
             for (link, reach) in &node.links {
                 let detours = node.detours.iter().filter(|(_, detour)| detour.link == *link);
                 let result = node.result(link);
@@ -85,7 +86,7 @@ impl Inspector<'_> {
                     interface: link.clone(),
                     next_hop: reach.mac,
                     ip_in_ip: reach.remote,
-                    state: if is_alive && !node.needs_path_probes() { PathState::Verified } else { result.state },
+                    state: if is_verified { PathState::Verified } else { result.state },
                     mtu: result.mtu,
                     unrouted_families: node.unrouted_families.clone(),
                     detour_for: detours.map(|(from, _)| from.clone()).collect(),

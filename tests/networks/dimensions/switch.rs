@@ -15,6 +15,7 @@ pub(super) const VALUES: &[Value] = &[
     FLOODING,
     MAC_FILTER,
     WIFI_BRIDGE,
+    BLOCKED_TUNNEL,
     BRIDGE_NETFILTER,
     PROXMOX,
     PROXMOX_ALLOW_INVALID,
@@ -31,6 +32,8 @@ pub(crate) const FIREWALLS: &[Value] =
 pub(crate) const FLOODING: Value = Value::new("flooding").on_boot(flood);
 const MAC_FILTER: Value = Value::new("mac-filter").once(filter_source_macs);
 pub(crate) const WIFI_BRIDGE: Value = Value::new("wifi-bridge").once(translate_mac_of_n3);
+pub(crate) const BLOCKED_TUNNEL: Value =
+    Value::new("blocked-tunnel").flags(&["--tunnel", "always"]).once(block_peer_port_of_n3).unpaired();
 pub(crate) const BRIDGE_NETFILTER: Value = Value::new("br-netfilter").once(track_bridged_packets);
 pub(crate) const PROXMOX: Value =
     Value::new("proxmox").on_boot(|cluster, node| hypervisor_firewall::set_up(cluster, node, Rules::PROXMOX));
@@ -76,6 +79,10 @@ fn translate_mac_of_n3(cluster: &mut Cluster) -> anyhow::Result<()> {
     ];
     filter(lan, "bridge", "prerouting", &from_node)?;
     filter(lan, "bridge", "postrouting", &to_node)
+}
+
+fn block_peer_port_of_n3(cluster: &mut Cluster) -> anyhow::Result<()> {
+    filter(&cluster.lab.lan, "bridge", "postrouting", &["oifname n3 udp dport 7962 drop"])
 }
 
 fn track_bridged_packets(cluster: &mut Cluster) -> anyhow::Result<()> {

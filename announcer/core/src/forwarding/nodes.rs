@@ -48,7 +48,8 @@ pub struct ForwardingNode {
 pub struct Detour {
     /// The name of the outgoing interface.
     pub link: String,
-    /// Whether the node's own interface in the clients' network has failed. Its kernel may still route replies there.
+    /// Whether the detour loses its probes, or the node's own interface in the clients' network has failed. Its kernel
+    /// may still route replies there.
     pub is_last_resort: bool,
 }
 
@@ -56,7 +57,8 @@ impl ForwardingNode {
     /// Returns the probe result of the best path through the interface `link`.
     #[must_use]
     pub fn result(&self, link: &str) -> PathResult {
-        let is_best = |path: &Path| path.link == link && self.links.get(link) == Some(&path.reach);
+        let is_best =
+            |path: &Path| path.link == link && !path.is_udp_detour && self.links.get(link) == Some(&path.reach);
         self.candidates.iter().find(|(path, _)| is_best(path)).map(|(_, result)| *result).unwrap_or_default()
     }
 
@@ -85,10 +87,11 @@ impl ForwardingNode {
             && self.links.iter().any(|(link, best)| best.remote && !self.result(link).is_bridged)
     }
 
-    /// Whether the node is verified by more than the failure detector's probes. These cover a sole direct path.
+    /// Whether the node is verified by more than the failure detector's probes. These cover a sole direct path, but not
+    /// a tunnel on it, because they fall back to raw frames.
     #[must_use]
-    pub fn needs_path_probes(&self) -> bool {
-        self.candidates.len() > 1 || self.candidates.keys().any(|path| path.reach.remote)
+    pub fn needs_path_probes(&self, uses_tunnels: bool) -> bool {
+        self.candidates.len() > 1 || self.candidates.keys().any(|path| path.is_tunnel(uses_tunnels))
     }
 
     /// Lists the paths to a peer, and chooses among them. `entry_links` are the interfaces that receive client packets.
@@ -97,7 +100,7 @@ impl ForwardingNode {
         let was_tunnelled = reported.is_some_and(|paths| paths.tunnelled.contains(name));
         for own in state.host.links.values() {
             let with_result = |reach| {
-                let path = Path { link: own.name.clone(), reach };
+                let path = Path { link: own.name.clone(), reach, is_udp_detour: false };
                 let result = result_of(state, &path);
                 (path, result)
             };
@@ -115,10 +118,14 @@ impl ForwardingNode {
         let Some(best) = usable.min_by_key(|own| (self.result(&own.name).state, self.links[&own.name].remote)) else {
             return;
         };
+        let reach = self.links[&best.name];
+        let detour = Path { link: best.name.clone(), reach, is_udp_detour: !reach.remote && reach.address.is_ipv4() };
+        let result = result_of(state, &detour);
         for own in entry_links {
             if !self.is_reached_through(&own.name) {
-                let is_last_resort = is_configured_on_segment(state, own, peer);
+                let is_last_resort = is_configured_on_segment(state, own, peer) || !result.state.is_usable();
                 self.detours.insert(own.name.clone(), Detour { link: best.name.clone(), is_last_resort });
+                self.candidates.insert(detour.clone(), result);
             }
         }
     }

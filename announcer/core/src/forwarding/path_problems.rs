@@ -38,11 +38,11 @@ pub fn path_problems(state: &ClusterState, plan: &Forwarding) -> Vec<Problem> {
 
 fn message(own_name: &str, link: &str, name: &str, node: &ForwardingNode) -> String {
     let cause = match node.links.get(link) {
-        None => "it has no working interface in that network, and no route through an Ethernet interface leads to it",
+        None => "it has no working interface in that network, and no tunnel through an Ethernet interface reaches it",
         Some(reach) if reach.remote => {
             "probes in IP-in-IP are lost; allow the IP protocols 4, 41, 253 and 254 without NAT or a VPN"
         }
-        Some(_) => "probes through that interface are lost; check the switch ports and VLANs",
+        Some(_) => "probes through that interface are lost; check the switch ports, VLANs and the agents' UDP port",
     };
     format!(
         "{own_name} cannot forward packets that arrive on {link} to the pods on {name}, because {cause}. To use the pod \

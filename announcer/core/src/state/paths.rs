@@ -41,6 +41,16 @@ pub struct Path {
     /// The name of the outgoing interface.
     pub link: String,
     pub reach: Reach,
+    /// Whether this is the UDP tunnel in which packets from other interfaces take a direct path.
+    pub is_udp_detour: bool,
+}
+
+impl Path {
+    /// Whether packets on the path are encapsulated. `uses_tunnels` is whether the cluster is in tunnel mode.
+    #[must_use]
+    pub fn is_tunnel(&self, uses_tunnels: bool) -> bool {
+        self.reach.remote || self.is_udp_detour || uses_tunnels && self.reach.address.is_ipv4()
+    }
 }
 
 /// Whether a path delivers probes. The variants are in order of preference.

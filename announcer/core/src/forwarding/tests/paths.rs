@@ -22,7 +22,10 @@ fn route(state: &mut ClusterState, to: &str, link: &str, mac: Mac) -> Reach {
 }
 
 fn probed(cluster: &mut ClusterState, reach: Reach, state: PathState) {
-    cluster.host.paths.insert(Path { link: "eth0".to_owned(), reach }, PathResult { state, ..PathResult::default() });
+    cluster.host.paths.insert(
+        Path { link: "eth0".to_owned(), reach, is_udp_detour: false },
+        PathResult { state, ..PathResult::default() },
+    );
 }
 
 fn direct(node: u8) -> Reach {
@@ -105,7 +108,7 @@ fn detour_of_leader_leaves_replies_in_shared_subnet_direct() {
 fn tunnel_to_reported_mac_is_tried_only_if_peer_needs_one() {
     let (mut state, election) = cluster();
     route(&mut state, "10.25.0.2", "eth0", mac(2));
-    assert!(!nodes(&state, &election)["n2"].needs_path_probes());
+    assert!(!nodes(&state, &election)["n2"].needs_path_probes(false));
     report(&mut state, "n2").paths = Some(ReportedPaths { tunnelled: ["n1".to_owned()].into(), ..Default::default() });
     assert_eq!(nodes(&state, &election)["n2"].candidates.len(), 2);
 }
@@ -120,6 +123,28 @@ fn peer_in_private_network_is_reached_by_detour_instead_of_gateway() {
     let detour = &plan.nodes["n2"].detours["eth0"];
     assert_eq!((detour.link.as_str(), detour.is_last_resort), ("eth1", false));
     assert_eq!(Vec::from_iter(plan.reported_paths().detoured), ["n2"], "no VIP is in the subnet of eth1");
+}
+
+#[test]
+fn sole_direct_path_needs_path_probes_only_in_tunnel_mode() {
+    let (state, election) = cluster();
+    let nodes = nodes(&state, &election);
+    assert!(!nodes["n2"].needs_path_probes(false) && nodes["n2"].needs_path_probes(true));
+}
+
+#[test]
+fn detour_is_probed_over_udp_and_is_last_resort_if_that_fails() {
+    let (mut state, election) = cluster();
+    add_private_network(&mut state);
+    report(&mut state, "n2").links.remove(0);
+    let working = &nodes(&state, &election)["n2"];
+    assert!(working.needs_path_probes(false));
+    let tunnel = working.candidates.keys().find(|path| path.is_tunnel(false)).unwrap();
+    state.host.paths.insert(tunnel.clone(), PathResult { state: PathState::Failed, ..PathResult::default() });
+    let blocked = &nodes(&state, &election)["n2"];
+    assert!(blocked.detours["eth0"].is_last_resort);
+    assert!(blocked.is_reached_through("eth1"), "packets that arrive on eth1 need no tunnel");
+    assert!(blocked.candidates.contains_key(tunnel), "the tunnel must still be probed");
 }
 
 #[test]

@@ -19,7 +19,7 @@ use super::{
     gateway_check::GatewayCheck,
     kernel_probe,
     loss::OwnLoss,
-    outbox::{Outbox, Outgoing, Transport},
+    outbox::{Outbox, Outgoing},
     path::ProbePhase,
     path_check::PathCheck,
     peer::{ProbedPeer, Segments},
@@ -336,13 +336,12 @@ impl FailureDetector {
             |node: &NodeName| self.peers.get(node).is_some_and(|peer| peer.health.liveness == Liveness::Alive);
         self.translation_probe.tick(&self.targets, is_alive, &mut self.outbox);
         let interval = PATH_CHECK_INTERVAL * self.path_checks.len().div_ceil(FULL_MESH_NODES) as u32;
-        let direct = if self.targets.uses_tunnels { Transport::Udp } else { Transport::Frame };
         for check in self.path_checks.values_mut() {
             let send = |path: &Path, transport| {
                 let port = self.targets.links.get(&path.link)?;
                 Some(self.outbox.send_probe(&path.link, port, &(&path.reach).into(), transport))
             };
-            if check.tick(self.now, interval, direct, &self.targets.tunnel_protocols, send) {
+            if check.tick(self.now, interval, self.targets.uses_tunnels, &self.targets.tunnel_protocols, send) {
                 self.changed.get_or_insert(self.now);
             }
         }
@@ -419,7 +418,7 @@ impl FailureDetector {
         let is_recent = |at: Option<Moment>| at.is_some_and(|at| self.now.since(at) < KERNEL_LISTEN);
         let has_ipv6_tunnel = |port: &OwnPort| {
             let mut paths = self.targets.paths.values().flat_map(BTreeMap::keys);
-            paths.any(|Path { link, reach }| {
+            paths.any(|Path { link, reach, .. }| {
                 reach.remote && reach.address.is_ipv6() && self.targets.links.get(link) == Some(port)
             })
         };
@@ -427,7 +426,7 @@ impl FailureDetector {
             let mut paths = self.targets.paths.values().flat_map(BTreeMap::keys);
             let is_tried = self.firewall_trials.run_on(name)
                 || self.translation_probe.is_waiting()
-                || paths.any(|path| path.reach.remote && path.link == *name);
+                || paths.any(|path| path.is_tunnel(self.targets.uses_tunnels) && path.link == *name);
             [
                 (FrameKind::Datapath, !segment.is_routed),
                 (FrameKind::DatapathByUdp, segment.is_routed || self.targets.uses_tunnels || is_tried),

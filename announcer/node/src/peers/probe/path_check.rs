@@ -1,5 +1,5 @@
 //! Verifies each path to one peer with probes that travel exactly as forwarded packets do: in a frame to the peer's MAC
-//! address, or in IP-in-IP.
+//! address, over UDP, or in IP-in-IP.
 //!
 //! A round probes all paths at once. A path *misses* a round only if the peer has answered another probe of it, so an
 //! outage of either node proves nothing about the paths. A tunnel also misses a round without any reply, if the peer
@@ -12,7 +12,7 @@
 //! | Unverified | Failed | The path misses [`MAX_MISSES`] rounds in a row. |
 //! | Verified | Interrupted | The path misses [`MAX_MISSES`] rounds in a row. |
 //!
-//! A tunnel delivers only if it passes every IP protocol that the datapath would use. Because both nodes send all of
+//! IP-in-IP delivers only if it passes every IP protocol that the datapath would use. Because both nodes send all of
 //! them, the probes also open stateful firewalls. Padded probes measure the path MTU of a tunnel in the same
 //! rounds, without depending on ICMP (RFC 8899).
 
@@ -123,13 +123,13 @@ impl PathCheck {
 
     /// Ends the current round or starts the next, if either is due. Returns whether a result has changed.
     ///
-    /// `direct` is the transport of packets to a node on the same segment, and `protocols` are the IP protocols of
-    /// tunnelled requests. `send` returns the nonce of the probe.
+    /// `uses_tunnels` is whether the cluster is in tunnel mode, and `protocols` are the IP protocols of requests in
+    /// IP-in-IP. `send` returns the nonce of the probe.
     pub(super) fn tick(
         &mut self,
         now: Moment,
         interval: Duration,
-        direct: Transport,
+        uses_tunnels: bool,
         protocols: &BTreeSet<u8>,
         mut send: impl FnMut(&Path, Transport) -> Option<u64>,
     ) -> bool {
@@ -145,7 +145,7 @@ impl PathCheck {
         if let Some(has_answered) = self.has_answered.take() {
             let mut is_in_doubt = false;
             for (path, checked) in &mut self.paths {
-                if has_answered || self.is_peer_running && path.reach.remote {
+                if has_answered || self.is_peer_running && path.is_tunnel(uses_tunnels) {
                     has_changed |= checked.end_round(path.reach.remote);
                     is_in_doubt |= checked.is_in_doubt();
                 }
@@ -159,6 +159,7 @@ impl PathCheck {
         self.rounds = self.rounds.wrapping_add(1);
         for (path, checked) in &mut self.paths {
             (checked.largest, checked.has_delivered) = (0, false);
+            let direct = if path.is_tunnel(uses_tunnels) { Transport::Udp } else { Transport::Frame };
             for transport in
                 if path.reach.remote { checked.start_tunnel_round(self.rounds, protocols) } else { vec![direct] }
             {
@@ -210,8 +211,8 @@ impl CheckedPath {
         self.result != before
     }
 
-    /// Evaluates a round in which the peer has answered. Returns whether the result has changed.
-    fn end_round(&mut self, is_tunnel: bool) -> bool {
+    /// Evaluates a round during which the peer was running. Returns whether the result has changed.
+    fn end_round(&mut self, is_ip_in_ip: bool) -> bool {
         let before = self.result;
         match self.has_delivered.then_some(self.largest) {
             None => {
@@ -221,7 +222,7 @@ impl CheckedPath {
                         if before.state.has_delivered() { PathState::Interrupted } else { PathState::Failed };
                 }
             }
-            Some(len) if is_tunnel && len < self.mtu() => {
+            Some(len) if is_ip_in_ip && len < self.mtu() => {
                 self.mtu_misses = self.mtu_misses.saturating_add(1);
                 if self.mtu_misses >= MAX_MISSES && len > 0 {
                     (self.result.mtu, self.mtu_misses) = (Some(len), 0);
@@ -246,6 +247,7 @@ mod tests {
         now: Moment,
         sent: u64,
         rtt: Duration,
+        uses_tunnels: bool,
         /// The nonces of the replies in flight, with their arrival times.
         answers: Vec<(Duration, u64)>,
     }
@@ -255,15 +257,21 @@ mod tests {
         fn run(&mut self, seconds: u64, delivers: impl Fn(Transport) -> bool) -> Vec<(PathState, Option<u16>)> {
             let path = |link: &str, remote| {
                 let reach = Reach { mac: Mac::default(), address: [192, 0, 2, 2].into(), remote };
-                (Path { link: link.to_owned(), reach }, 1_500)
+                (Path { link: link.to_owned(), reach, is_udp_detour: false }, 1_500)
             };
             self.check.set_paths(&[path("eth0", false), path("eth1", true)].into(), self.now);
             for _ in 0..seconds * 10 {
-                self.check.tick(self.now, Duration::from_secs(2), Transport::Frame, &[4, 41].into(), |_, transport| {
-                    self.sent += 1;
-                    self.answers.extend(delivers(transport).then_some((self.now.0 + self.rtt, self.sent)));
-                    Some(self.sent)
-                });
+                self.check.tick(
+                    self.now,
+                    Duration::from_secs(2),
+                    self.uses_tunnels,
+                    &[4, 41].into(),
+                    |_, transport| {
+                        self.sent += 1;
+                        self.answers.extend(delivers(transport).then_some((self.now.0 + self.rtt, self.sent)));
+                        Some(self.sent)
+                    },
+                );
                 for (_, nonce) in self.answers.extract_if(.., |(arrival, _)| *arrival <= self.now.0) {
                     self.check.on_answer(nonce, false);
                 }
@@ -291,6 +299,14 @@ mod tests {
         network.run(100, |_| false);
         assert!(network.sent - before <= 7 * 51, "a silent tunnel must be probed at the long interval");
         assert_eq!(network.run(3, |_| true), [(Verified, None); 2]);
+    }
+
+    #[test]
+    fn direct_path_in_tunnel_mode_fails_if_only_raw_frames_pass() {
+        let mut network = Network { uses_tunnels: true, ..Network::default() };
+        network.check.is_peer_running = true;
+        assert_eq!(network.run(3, |_| true), [(Verified, None); 2]);
+        assert_eq!(network.run(13, |transport| matches!(transport, Transport::Frame)), [(Interrupted, None); 2]);
     }
 
     #[test]

@@ -85,7 +85,7 @@ fn paths_to_verify(
     links: &BTreeMap<String, OwnPort>,
 ) -> BTreeMap<NodeName, BTreeMap<Path, u16>> {
     let mut nodes = BTreeMap::new();
-    for (name, node) in forwarding.nodes.iter().filter(|(_, node)| node.needs_path_probes()) {
+    for (name, node) in forwarding.nodes.iter().filter(|(_, node)| node.needs_path_probes(forwarding.uses_tunnels)) {
         let answers_in_tunnel = answers_path_probes(state, name);
         let with_mtu = |path: &Path| {
             let has_source = links.get(&path.link)?.source_for(path.reach.address).is_some();
@@ -189,7 +189,7 @@ mod tests {
             links.insert((*link).to_owned(), port);
             let reach = Reach { mac: Mac::default(), address: address.parse().unwrap(), remote: *remote };
             node.candidates.insert(
-                Path { link: (*link).to_owned(), reach },
+                Path { link: (*link).to_owned(), reach, is_udp_detour: false },
                 PathResult { state: *state, ..PathResult::default() },
             );
             node.links.insert((*link).to_owned(), reach);
