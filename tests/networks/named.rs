@@ -20,6 +20,7 @@ pub(super) const KNOWN_FAULTS: &[(&str, &[Value], Expectation)] = &[
     ("IPv6 pods with smaller MTU than LAN", &[mtu::JUMBO, IPV6], Works),
     ("node behind VPN", &[topology::VPN_NODE], Reported),
     ("blocked tunnel port", &[switch::BLOCKED_TUNNEL], Reported),
+    ("flapping route", &[topology::FLAPPING_ROUTE], Reported),
     ("policy routing", &[client::POLICY_ROUTED, BGP], Reported),
     ("TFTP helper", &[node::TFTP_HELPER], Unobservable),
     ("VPN sidecar", &[pod::VPN_SIDECAR], Reported),

@@ -24,7 +24,7 @@ use anyhow::{Context, bail, ensure};
 
 use super::{
     Combination,
-    dimensions::node::TFTP_HELPER,
+    dimensions::{node::TFTP_HELPER, topology::FLAPPING_ROUTE},
     traffic::{IdleConnections, TCP_TIMEOUT, Traffic},
     twins::{Pair, Twins},
     whole_ip,
@@ -86,7 +86,9 @@ pub(super) fn check(scope: &mut Scope, combination: Combination, expectation: Ex
         remedies: BTreeMap::new(),
         failed_twins: BTreeSet::new(),
     };
-    let result = test.run(Traffic::USUAL.into_iter().chain(combination.has(TFTP_HELPER).then_some(Traffic::Tftp)));
+    let kinds = Traffic::USUAL.into_iter().chain(combination.has(TFTP_HELPER).then_some(Traffic::Tftp));
+    let result = if combination.has(FLAPPING_ROUTE) { test.wait_for_remedy("remote") } else { Ok(()) };
+    let result = result.and_then(|()| test.run(kinds));
     let result = result.and_then(|()| whole_ip::check(twins, combination, &test.working_in_dsr_mode()));
     if result.is_err() {
         for node in twins.cluster.agents.keys() {
@@ -193,6 +195,17 @@ impl TwinTest<'_> {
         self.remedies.insert(service, reason);
         *deadline = Instant::now() + START_TIMEOUT;
         self.twins.select_passthrough(service)
+    }
+
+    /// Waits for the finding of a Service that fails only some of the time, and applies its remedy. A trial could pass by
+    /// chance, and so would not demand one.
+    fn wait_for_remedy(&mut self, service: &'static str) -> anyhow::Result<()> {
+        let mut deadline = Instant::now() + REPORT_TIMEOUT;
+        while !self.remedies.contains_key(service) {
+            self.remedy(service, Traffic::ShortTcp, &mut deadline)?;
+            sleep(TRIAL_INTERVAL);
+        }
+        Ok(())
     }
 
     /// Returns each kind of traffic with each Service for which it has worked without a remedy.

@@ -107,7 +107,7 @@ impl Egress {
 
 fn has_no_path_to_n3(combination: Combination) -> bool {
     let has_detour = combination.has(nics::STORAGE);
-    let faults = [topology::FILTERED_ROUTE, topology::VPN_NODE, switch::BLOCKED_TUNNEL];
+    let faults = [topology::FILTERED_ROUTE, topology::FLAPPING_ROUTE, topology::VPN_NODE, switch::BLOCKED_TUNNEL];
     !has_detour && faults.into_iter().any(|value| combination.has(value))
 }
 

@@ -61,7 +61,7 @@ const CONFLICTS: &[(&[Value], &[Value])] = &[
     // The second NIC would bypass the other value.
     (&[nics::MANAGEMENT, nics::SAME_LAN], topology::ROUTED),
     (&[nics::SAME_LAN], &[switch::WIFI_BRIDGE]),
-    (&[nics::STORAGE], &[topology::ISOLATED_PORTS, topology::VPN_NODE]),
+    (&[nics::STORAGE], &[topology::ISOLATED_PORTS, topology::FLAPPING_ROUTE, topology::VPN_NODE]),
     // The switch drops the EtherType.
     (&[switch::OPENSTACK, switch::WIFI_BRIDGE], &[client::PRIORITY_TAGS]),
     (&[switch::WIFI_BRIDGE], &[IPV6]),

@@ -9,17 +9,26 @@ use crate::{
     lab::{GATEWAY, Node, PREFIX, PREFIX_V6, lan_v6},
     networks::{
         Combination,
-        commands::{add_nic, add_switch, both, filter, nat, peers, pod_cidrs, route, route_node},
+        commands::{add_nic, add_switch, both, filter, nat, nft, peers, pod_cidrs, route, route_node},
     },
 };
 
-pub(super) const VALUES: &[Value] =
-    &[Value::new("one-switch"), ROUTED_NODE, FILTERED_ROUTE, NARROW_ROUTE, VPN_NODE, NAT_NODE, ISOLATED_PORTS];
+pub(super) const VALUES: &[Value] = &[
+    Value::new("one-switch"),
+    ROUTED_NODE,
+    FILTERED_ROUTE,
+    FLAPPING_ROUTE,
+    NARROW_ROUTE,
+    VPN_NODE,
+    NAT_NODE,
+    ISOLATED_PORTS,
+];
 /// The values in which n3 is in another subnet.
-pub(super) const ROUTED: &[Value] = &[ROUTED_NODE, FILTERED_ROUTE, NARROW_ROUTE, VPN_NODE];
+pub(super) const ROUTED: &[Value] = &[ROUTED_NODE, FILTERED_ROUTE, FLAPPING_ROUTE, NARROW_ROUTE, VPN_NODE];
 
 pub(crate) const ROUTED_NODE: Value = Value::new("routed-node").once(move_n3_behind_router);
 pub(crate) const FILTERED_ROUTE: Value = Value::new("filtered-route").once(filter_route_to_n3);
+pub(crate) const FLAPPING_ROUTE: Value = Value::new("flapping-route").once(flap_route_to_n3).unpaired();
 const NARROW_ROUTE: Value = Value::new("narrow-route").once(narrow_route_to_n3);
 pub(crate) const VPN_NODE: Value = Value::new("vpn-node").once(vpn_site::prepare).on_boot(vpn_site::set_up);
 pub(crate) const NAT_NODE: Value = Value::new("nat-node").once(move_nodes_behind_n1);
@@ -47,6 +56,22 @@ fn filter_route_to_n3(cluster: &mut Cluster) -> anyhow::Result<()> {
     let rules = ["iifname", "oifname"]
         .map(|side| format!("{side} leg-n3 meta l4proto != {{ tcp, udp, icmp, ipv6-icmp }} drop"));
     filter(&cluster.lab.lan, "inet", "forward", &rules)
+}
+
+/// Drops IP-in-IP to n3 for 1.5 s of every 3, which is too short for ten lost probes in a row. The first packet after a
+/// period has ended starts the next one.
+fn flap_route_to_n3(cluster: &mut Cluster) -> anyhow::Result<()> {
+    move_n3_behind_router(cluster)?;
+    let router = &cluster.lab.lan;
+    for (name, timeout_ms) in [("period", 3_000), ("outage", 1_500)] {
+        let set = format!("{name} {{ type nf_proto; flags dynamic, timeout; timeout {timeout_ms}ms; }}");
+        nft(router, &format!("add table inet lab; add set inet lab {set}"))?;
+    }
+    let rules = [
+        "meta nfproto != @period add @period { meta nfproto } add @outage { meta nfproto }",
+        "oifname leg-n3 meta l4proto != { tcp, udp, icmp, ipv6-icmp } meta nfproto @outage drop",
+    ];
+    filter(router, "inet", "forward", &rules)
 }
 
 fn narrow_route_to_n3(cluster: &mut Cluster) -> anyhow::Result<()> {

@@ -17,6 +17,8 @@ const DOUBTFUL: usize = LOST_PROBE_COST * MAX_GAP;
 /// Score from which a path is lossy, until the score is 0 again.
 const LOSSY: usize = 48;
 const MAX_SCORE: usize = 64;
+/// The lowest score that two outages do not explain. Path probes are too rare to wait for [`LOSSY`].
+const INTERMITTENT: usize = 2 * DOUBTFUL;
 
 /// A leaky bucket of the probes to one host that were lost although a later one was answered.
 #[derive(Debug, Clone, Copy, Default)]
@@ -30,6 +32,11 @@ impl LossScore {
     pub(super) fn on_answer(&mut self, lost: usize, sent_at: Moment) {
         self.score = (self.score + LOST_PROBE_COST * lost.min(MAX_GAP)).saturating_sub(1).min(MAX_SCORE);
         self.answered_at = Some(sent_at);
+    }
+
+    /// Whether probes keep getting lost, at random or in repeated outages.
+    pub(super) fn is_intermittent(self) -> bool {
+        self.score >= INTERMITTENT
     }
 
     /// Returns the score, or `None` if the host has not answered within `max_age`.

@@ -11,6 +11,7 @@
 //! | Interrupted | Verified | The path delivers probes in [`RECOVERY_ROUNDS`] rounds in a row. |
 //! | Unverified | Failed | The path misses [`MAX_MISSES`] rounds in a row. |
 //! | Verified | Interrupted | The path misses [`MAX_MISSES`] rounds in a row. |
+//! | any | Interrupted | The path's [`LossScore`] is high, and it has not passed [`LOSSY_RECOVERY_ROUNDS`] rounds in a row. |
 //!
 //! IP-in-IP delivers only if it passes every IP protocol that the datapath would use. Because both nodes send all of
 //! them, the probes also open stateful firewalls. Padded probes measure the path MTU of a tunnel in the same
@@ -24,7 +25,7 @@ use std::{
 use announcer_core::state::{Moment, Path, PathResult, PathState};
 use announcer_ebpf::handover::wire;
 
-use super::outbox::Transport;
+use super::{loss::LossScore, outbox::Transport};
 
 /// Time to wait for the replies of a round. While a result is in doubt, the next round follows immediately.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(200);
@@ -34,6 +35,8 @@ const MAX_RTT: Duration = Duration::from_secs(1);
 const MAX_MISSES: u32 = 10;
 /// Number of consecutive rounds that an interrupted path must pass, so that an intermittent link does not flap.
 const RECOVERY_ROUNDS: u32 = 3;
+/// Number of consecutive rounds that a path must pass while its loss score is high.
+const LOSSY_RECOVERY_ROUNDS: u32 = 10;
 /// The path MTUs to try, in bytes: room for a whole Ethernet packet, Ethernet, PPPoE, common tunnels and VPNs, and the
 /// minimums of IPv6 and IPv4.
 const MTU_PLATEAUS: [u16; 11] = [1_520, 1_500, 1_492, 1_476, 1_450, 1_420, 1_400, 1_360, 1_320, 1_280, 576];
@@ -77,6 +80,9 @@ struct CheckedPath {
     hits: u32,
     /// Number of consecutive rounds in which the path has delivered only probes below its MTU.
     mtu_misses: u32,
+    loss: LossScore,
+    /// Number of consecutive lost probes that are not in `loss` yet.
+    lost: usize,
 }
 
 impl PathCheck {
@@ -145,8 +151,12 @@ impl PathCheck {
         if let Some(has_answered) = self.has_answered.take() {
             let mut is_in_doubt = false;
             for (path, checked) in &mut self.paths {
+                // A node that flaps or loses frames is avoided anyway, and must not stay so after it has recovered.
+                if !self.is_peer_running {
+                    checked.loss = LossScore::default();
+                }
                 if has_answered || self.is_peer_running && path.is_tunnel(uses_tunnels) {
-                    has_changed |= checked.end_round(path.reach.remote);
+                    has_changed |= checked.end_round(path.reach.remote, now);
                     is_in_doubt |= checked.is_in_doubt();
                 }
             }
@@ -201,9 +211,12 @@ impl CheckedPath {
         let (before, len) = (self.result, self.largest);
         (self.misses, self.result.is_bridged) = (0, is_bridged);
         self.hits = self.hits.saturating_add((!self.has_delivered).into());
-        if before.state != PathState::Interrupted || self.hits >= RECOVERY_ROUNDS {
-            self.result.state = PathState::Verified;
-        }
+        let required_hits = match before.state {
+            _ if self.loss.is_intermittent() => LOSSY_RECOVERY_ROUNDS,
+            PathState::Interrupted => RECOVERY_ROUNDS,
+            _ => 1,
+        };
+        self.result.state = if self.hits >= required_hits { PathState::Verified } else { PathState::Interrupted };
         self.has_delivered = true;
         if len >= self.mtu() {
             (self.result.mtu, self.mtu_misses) = ((len < self.link_mtu).then_some(len), 0);
@@ -212,7 +225,14 @@ impl CheckedPath {
     }
 
     /// Evaluates a round during which the peer was running. Returns whether the result has changed.
-    fn end_round(&mut self, is_ip_in_ip: bool) -> bool {
+    fn end_round(&mut self, is_ip_in_ip: bool, now: Moment) -> bool {
+        // Only one probe of the round is a sample. Requiring all of them would multiply the loss rate.
+        let is_lost = if is_ip_in_ip { self.missing.contains(&wire::PROTOCOL_NEW_FLOW) } else { !self.has_delivered };
+        if is_lost {
+            self.lost += 1;
+        } else {
+            self.loss.on_answer(std::mem::take(&mut self.lost), now);
+        }
         let before = self.result;
         match self.has_delivered.then_some(self.largest) {
             None => {
@@ -236,6 +256,8 @@ impl CheckedPath {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use announcer_core::state::{Mac, Reach};
 
     use super::{PathState::*, *};
@@ -322,6 +344,66 @@ mod tests {
         assert!(network.sent - before <= 7 * 50, "failed paths must be probed at the long interval");
         assert_eq!(network.run(3, |_| true), [(Interrupted, None); 2]);
         assert_eq!(network.run(5, |_| true), [(Verified, None); 2]);
+    }
+
+    impl Network {
+        /// Returns a network whose peer is running, and whose paths are verified.
+        fn settled() -> Self {
+            let mut network = Self::default();
+            network.check.is_peer_running = true;
+            network.run(2, |_| true);
+            network
+        }
+
+        /// Runs `count` outages of 3 s, each followed by 3 s without loss. `delivers` applies during the outages.
+        fn flap(&mut self, count: usize, delivers: fn(Transport) -> bool) -> Vec<(PathState, Option<u16>)> {
+            let mut results = Vec::new();
+            for _ in 0..count {
+                self.run(3, delivers);
+                results = self.run(3, |_| true);
+            }
+            results
+        }
+    }
+
+    /// Loses every probe except the one that shows whether the peer is alive.
+    fn only_control(transport: Transport) -> bool {
+        matches!(transport, Transport::Udp)
+    }
+
+    #[test]
+    fn path_with_repeated_short_outages_stays_interrupted_until_they_end() {
+        let mut network = Network::settled();
+        network.run(1, |_| true);
+        assert_eq!(network.flap(2, only_control), [(Verified, None); 2]);
+        network.flap(1, only_control);
+        for _ in 0..20 {
+            assert_eq!(network.flap(1, only_control), [(Interrupted, None); 2]);
+        }
+        assert_eq!(network.run(10, |_| true), [(Interrupted, None); 2]);
+        assert_eq!(network.run(12, |_| true), [(Verified, None); 2]);
+    }
+
+    #[test]
+    fn tunnel_is_interrupted_by_repeated_outages_of_all_probes() {
+        assert_eq!(Network::settled().flap(6, |_| false), [(Verified, None), (Interrupted, None)]);
+    }
+
+    #[test]
+    fn loss_score_is_discarded_when_peer_itself_is_at_fault() {
+        let mut network = Network::settled();
+        assert_eq!(network.flap(10, only_control), [(Interrupted, None); 2]);
+        network.check.is_peer_running = false;
+        assert_eq!(network.run(7, |_| true), [(Verified, None); 2]);
+    }
+
+    #[test]
+    fn tunnel_that_loses_every_eleventh_probe_stays_verified() {
+        let (mut network, sent) = (Network::settled(), Cell::new(0_u32));
+        for _ in 0..300 {
+            let results = network.run(1, |_| !sent.replace(sent.get() + 1).is_multiple_of(11));
+            assert_eq!(results, [(Verified, None); 2]);
+        }
     }
 
     #[test]
