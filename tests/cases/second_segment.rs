@@ -8,6 +8,7 @@ use std::{
 };
 
 use announcer::datapath::Pins;
+use announcer_core::problem::ProblemKind;
 use anyhow::{Context, ensure};
 use serde_json::json;
 
@@ -35,6 +36,7 @@ const CLIENT: u8 = 101;
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
+        Case::new(Suite::Lab, "vips_leave_leader_whose_second_interface_drops_all_frames", dead_port).limit(150),
         Case::new(Suite::Lab, "second_segment_without_node_ips_carries_traffic_and_fails_over", without_addresses)
             .long()
             .limit(180),
@@ -203,6 +205,33 @@ fn by_subnet(scope: &mut Scope) -> anyhow::Result<()> {
     let vips = serve(&cluster)?;
     wait_pods(&cluster, vips, &["p1-1", "p2-1", "p3-1"], WAIT_TIMEOUT)?;
     fails_over(&mut cluster, vips)
+}
+
+/// The leader's switch port leaves the second segment's VLAN. Its interface keeps carrier, and its peers still reach it
+/// through the LAN.
+fn dead_port(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = cluster_with_segment(scope)?;
+    for node in &cluster.lab.nodes {
+        connect(&cluster, &node.namespace, &node.name, Some(10 + node.number))?;
+    }
+    cluster.pin_leader("n1")?;
+    cluster.restart_agents(&[])?;
+    cluster.add_pods(&[1, 2, 3])?;
+    let vips = serve(&cluster)?;
+    let wait_for_n1 = || {
+        wait_for("n1 is the leader", WAIT_TIMEOUT, || {
+            Ok(cluster.leader(vips[0])? == "n1" && cluster.leader(vips[1])? == "n1")
+        })?;
+        wait_pods(&cluster, vips, &["p1-1", "p2-1", "p3-1"], WAIT_TIMEOUT)
+    };
+    wait_for_n1()?;
+    cluster.lab.lan.ip(&[format!("link set {} nomaster", port_of("n1"))])?;
+    wait_pods(&cluster, vips, &["p2-1", "p3-1"], FAILOVER_TIMEOUT)?;
+    wait_for("n1 reports its interface", WAIT_TIMEOUT, || {
+        cluster.agents["n1"].has_problem(ProblemKind::ProbesUnanswered, "eth1")
+    })?;
+    cluster.lab.add_port("br1", &port_of("n1"))?;
+    wait_for_n1()
 }
 
 /// Only a policy names the interface, which has no IP address. Node n3 lacks the interface.

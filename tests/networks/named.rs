@@ -13,6 +13,7 @@ pub(super) const KNOWN_FAULTS: &[(&str, &[Value], Expectation)] = &[
     ("IPv6 port forward on hypervisor", &[switch::BRIDGE_NETFILTER, client::PORT_FORWARD, IPV6], Works),
     ("IPv6 behind hypervisor firewall", &[switch::PROXMOX, IPV6], Works),
     ("hypervisor firewall that admits only cluster sources", &[switch::CLUSTER_SOURCES], Works),
+    ("dead switch port of leader", &[nics::DEAD_PORT], Works),
     ("node in other subnet", &[topology::ROUTED_NODE], Works),
     ("node without IPv6 gateway", &[client::ROUTED, node::NO_IPV6_GATEWAY, IPV6], Works),
     ("Wi-Fi bridge", &[switch::WIFI_BRIDGE], Works),

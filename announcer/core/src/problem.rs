@@ -158,7 +158,7 @@ pub enum ProblemKind {
     FailoverBrokeConnections,
     /// The agents' UDP port is blocked between nodes.
     PeerPortBlocked,
-    /// No other node answers liveness probes.
+    /// No other node answers liveness probes, or none does on one interface.
     ProbesUnanswered,
     /// The agents cannot communicate with each other.
     PeeringFailed,

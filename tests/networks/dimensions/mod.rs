@@ -51,17 +51,25 @@ const CLSACT: Value = Value::new("clsact").flags(&["--attach-mode", "clsact"]);
 /// works in neither mode. A fault in announcer is no reason for an entry. Defaults have no conflicts.
 const CONFLICTS: &[(&[Value], &[Value])] = &[
     // The private switch determines the nodes' interfaces and default routes, and n1 sends with two addresses.
-    (&[topology::NAT_NODE], &[nics::NAT, nics::MANAGEMENT, nics::STORAGE, nics::SAME_LAN, nics::BRIDGED]),
+    (
+        &[topology::NAT_NODE],
+        &[nics::NAT, nics::MANAGEMENT, nics::DEAD_PORT, nics::STORAGE, nics::SAME_LAN, nics::BRIDGED],
+    ),
     (&[topology::NAT_NODE], &[switch::PROXMOX, switch::OPENSTACK]),
     // The NAT network leads to no other subnet, and has no IPv6 gateway to remove.
     (&[nics::NAT], topology::ROUTED),
     (&[nics::NAT], &[client::ROUTED, client::FIREWALLED, client::PORT_FORWARD, node::NO_IPV6_GATEWAY]),
     // Requests and replies use different NICs.
-    (&[nics::MANAGEMENT, nics::SAME_LAN], &[node::STRICT_RP_FILTER, switch::PROXMOX, switch::OPENSTACK]),
+    (
+        &[nics::MANAGEMENT, nics::DEAD_PORT, nics::SAME_LAN],
+        &[node::STRICT_RP_FILTER, switch::PROXMOX, switch::OPENSTACK],
+    ),
     // The second NIC would bypass the other value.
-    (&[nics::MANAGEMENT, nics::SAME_LAN], topology::ROUTED),
+    (&[nics::MANAGEMENT, nics::DEAD_PORT, nics::SAME_LAN], topology::ROUTED),
     (&[nics::SAME_LAN], &[switch::WIFI_BRIDGE]),
     (&[nics::STORAGE], &[topology::ISOLATED_PORTS, topology::FLAPPING_ROUTE, topology::VPN_NODE]),
+    // The gateway does not reach n1.
+    (&[nics::DEAD_PORT], &[topology::ISOLATED_PORTS]),
     // The switch drops the EtherType.
     (&[switch::OPENSTACK, switch::WIFI_BRIDGE], &[client::PRIORITY_TAGS]),
     (&[switch::WIFI_BRIDGE], &[IPV6]),

@@ -6,16 +6,17 @@ use super::{Guard, Value, dedicated_vlan, multihomed};
 use crate::{
     cluster::Cluster,
     faults::nat_network,
-    lab::{Node, node_address},
-    networks::commands::{add_nic, add_switch, assign, peers, route_default, route_node, set_bridge_netfilter},
+    lab::{API_SERVER, Node, node_address},
+    networks::commands::{add_nic, add_switch, assign, filter, peers, route_default, route_node, set_bridge_netfilter},
 };
 
 pub(super) const VALUES: &[Value] =
-    &[Value::new("one-nic"), NAT, MANAGEMENT, STORAGE, SAME_LAN, BRIDGED, MULTIHOMED, DEDICATED_VLAN];
+    &[Value::new("one-nic"), NAT, MANAGEMENT, DEAD_PORT, STORAGE, SAME_LAN, BRIDGED, MULTIHOMED, DEDICATED_VLAN];
 
 pub(crate) const NAT: Value = Value::new("nat-nic").on_boot(add_nat_nic);
 pub(crate) const MANAGEMENT: Value =
     Value::new("management-nic").once(add_management_switch).on_boot(add_management_nic);
+pub(crate) const DEAD_PORT: Value = Value::new("dead-port").once(block_lan_port_of_n1).on_boot(route_around_dead_port);
 pub(crate) const STORAGE: Value =
     Value::new("storage-nic").once(|cluster| add_switch(&cluster.lab, "storage")).on_boot(add_storage_nic);
 pub(super) const SAME_LAN: Value = Value::new("two-lan-nics").on_boot(add_lan_nic);
@@ -45,6 +46,24 @@ fn add_management_nic(cluster: &Cluster, node: &Node) -> anyhow::Result<Guard> {
     add_nic(&cluster.lab, &node.namespace, "management", second_address(node))?;
     route_default(&node.namespace, MANAGEMENT_GATEWAY)?;
     Ok(Box::new(()))
+}
+
+fn block_lan_port_of_n1(cluster: &mut Cluster) -> anyhow::Result<()> {
+    add_management_switch(cluster)?;
+    filter(&cluster.lab.lan, "bridge", "prerouting", &["iifname n1 drop"])?;
+    filter(&cluster.lab.lan, "bridge", "postrouting", &["oifname n1 drop"])
+}
+
+/// Connects n1 to the other nodes and the API server through the management network.
+fn route_around_dead_port(cluster: &Cluster, node: &Node) -> anyhow::Result<Guard> {
+    let guard = add_management_nic(cluster, node)?;
+    for peer in peers(&cluster.lab, node).filter(|peer| node.number == 1 || peer.number == 1) {
+        route_node(&node.namespace, peer, second_address(peer))?;
+    }
+    if node.number == 1 {
+        node.namespace.ip(&[format!("route add {API_SERVER} via {MANAGEMENT_GATEWAY}")])?;
+    }
+    Ok(guard)
 }
 
 fn add_storage_nic(cluster: &Cluster, node: &Node) -> anyhow::Result<Guard> {

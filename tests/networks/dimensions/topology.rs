@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use super::{Guard, Value, vpn_site};
+use super::{Guard, Value, nics, vpn_site};
 use crate::{
     cluster::Cluster,
     kube::{Kind, objects},
@@ -35,12 +35,14 @@ pub(crate) const NAT_NODE: Value = Value::new("nat-node").once(move_nodes_behind
 pub(super) const ISOLATED_PORTS: Value =
     Value::new("isolated-ports").once(isolate_ports).on_boot(route_peers_through_gateway);
 
-/// Returns the nodes that have an address on the LAN.
+/// Returns the nodes that have a working interface on the LAN.
 pub(crate) fn nodes_on_lan(combination: Combination) -> &'static [&'static str] {
     if combination.has(NAT_NODE) {
         &["n1"]
     } else if ROUTED.iter().any(|value| combination.has(*value)) {
         &["n1", "n2"]
+    } else if combination.has(nics::DEAD_PORT) {
+        &["n2", "n3"]
     } else {
         &["n1", "n2", "n3"]
     }

@@ -250,7 +250,9 @@ impl<'a> CandidateIndex<'a> {
             preferences.push((node.as_str(), preference));
             if !links.is_empty() {
                 let selectors = selecting.iter().map(|compiled| &compiled.policy.node_selector);
-                let fitness = Fitness::of(self.state, node, needs, is_last_resort(object, selectors));
+                let connectivity = links.iter().map(|link| heartbeat.report.connectivity_of(link)).min();
+                let fitness = Fitness::of(self.state, node, needs, is_last_resort(object, selectors))
+                    .as_leader(connectivity.unwrap_or_default());
                 let agent = self.state.membership.agent_state(node);
                 candidates.nodes.insert(node, Candidate { links, preference, agent, fitness });
             }
@@ -339,8 +341,10 @@ impl<'a> CandidateIndex<'a> {
     /// returns true: its claim to be the leader is accepted as evidence.
     pub(super) fn reports_it_can_lead(&self, node: &str, vip: IpAddr) -> bool {
         let networks = self.networks_of(vip);
-        let is_usable = |link: &LinkReport| link.up && self.is_in_networks(link.networks(), &networks);
         self.state.membership.heartbeats().get(node).is_none_or(|heartbeat| {
+            let is_usable = |link: &LinkReport| {
+                heartbeat.report.is_working(link) && self.is_in_networks(link.networks(), &networks)
+            };
             heartbeat.report.ready
                 && !heartbeat.report.leaving
                 && !self.state.membership.is_impaired(node)

@@ -114,13 +114,16 @@ impl<'d, 'a> Decisions<'d, 'a> {
     ///
     /// This node does not preempt a leader that took over recently. That failover may be based on state that this node
     /// has not received yet, and reverting it would make the VIP flap until the nodes converge. This node also does not
-    /// preempt any leader while it is impaired, or its watches may have missed changes. Nor does it preempt one that
-    /// still reports it as unreachable, as after a reboot, because that leader would take the VIP back.
+    /// preempt any leader while it is impaired, its interface is isolated, or its watches may have missed changes. Nor
+    /// does it preempt one that still reports it as unreachable, as after a reboot, because that leader would take the
+    /// VIP back.
     ///
     /// No restriction applies if the leader reports that it is ineligible or partitioned, because the agents send
     /// those reports directly to each other.
     fn may_take_from(&self, current_leader: &str, vip: IpAddr) -> bool {
-        let may_be_behind = self.is_in_doubt || self.state.claims.has_recent_failover(vip);
+        let may_be_behind = self.is_in_doubt
+            || self.state.claims.has_recent_failover(vip)
+            || !self.index.reports_it_can_lead(&self.state.node_name, vip);
         let membership = &self.state.membership;
         let is_suspected = membership.agent_state(current_leader).is_running()
             && membership

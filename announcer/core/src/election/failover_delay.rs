@@ -17,7 +17,7 @@ pub(super) enum Fault {
     Silent(Moment),
     /// The leader reaches none of the VIP's endpoints. Nodes report this only after [`PARTITION_DELAY`].
     Partitioned,
-    /// The leader reports that its interface is down.
+    /// The leader reports that its interface is down or isolated.
     NoCarrier,
 }
 

@@ -19,6 +19,7 @@
 //! | The leader of a passthrough VIP is Suspect, partitioned or without carrier | It keeps the VIP for 3 s. | `failover_delay` |
 //! | The leader of a passthrough VIP has no agent | It keeps the VIP until the Service changes, for most of the hold time. | `agentless_leader` |
 //! | A node's service proxy is not ready | It takes over no passthrough VIP if another node can. | `ranking` |
+//! | A node reports that its interface for the VIP is isolated | It loses the VIP if another node's is connected, in passthrough mode after 3 s. | `ranking` |
 //! | A node reports that it is impaired | It takes over no VIP, and keeps no `dsr` VIP, if another node can. | `ranking` |
 //! | This node reaches no peer and no gateway | It announces the `dsr` VIPs of its own endpoints, without a claim. | `decide` |
 //! | A partition separates a node from endpoints | It is not a candidate if another reaches more of them. | `reachability` |

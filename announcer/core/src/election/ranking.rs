@@ -4,13 +4,15 @@
 //! order, each to the nodes that remain:
 //!
 //! 1. The VIP needs kube-proxy or Cilium, and that has not been ready since the node booted.
-//! 2. The node is [impaired](crate::state::Membership::is_impaired). A passthrough VIP ignores this, because moving it
+//! 2. The interfaces on which the node would announce the VIP are [isolated](Connectivity::Isolated). Only a node that
+//!    is known to be connected replaces it, because a switch may filter the probes of all nodes.
+//! 3. The node is [impaired](crate::state::Membership::is_impaired). A passthrough VIP ignores this, because moving it
 //!    would reset its connections.
-//! 3. The node is a [last resort](super::eligibility::is_last_resort).
+//! 4. The node is a [last resort](super::eligibility::is_last_resort).
 
 use std::net::IpAddr;
 
-use crate::state::{ClusterState, ProxyState};
+use crate::state::{ClusterState, Connectivity, ProxyState};
 
 /// What a VIP's traffic needs from a node.
 #[derive(Debug, Clone, Copy)]
@@ -27,6 +29,8 @@ pub(crate) struct Needs {
 pub(crate) struct Fitness {
     /// The state of the node's service proxy. Always `Ready` if the VIP needs none.
     proxy: ProxyState,
+    /// Always unknown for a BGP next hop, whose session shows whether it reaches the router.
+    connectivity: Connectivity,
     is_impaired: bool,
     is_last_resort: bool,
     /// Whether the node can attract the VIP's traffic now.
@@ -47,11 +51,17 @@ impl Fitness {
         let has_agent = state.membership.agent_state(node).is_running();
         Self {
             proxy,
+            connectivity: Connectivity::Unknown,
             is_impaired: state.membership.is_impaired(node),
             is_last_resort,
             is_available: has_agent,
             is_dependable: has_agent,
         }
+    }
+
+    /// Returns the fitness as a leader whose best interface for the VIP has this `connectivity`.
+    pub(super) fn as_leader(self, connectivity: Connectivity) -> Self {
+        Self { connectivity, ..self }
     }
 
     /// Returns the fitness as a BGP next hop. Unlike a leader, that needs no running agent, because the router retains
@@ -75,6 +85,7 @@ impl Fitness {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Ranking {
     drops_starting: bool,
+    drops_isolated: bool,
     drops_impaired: bool,
     drops_last_resorts: bool,
 }
@@ -82,12 +93,19 @@ pub(crate) struct Ranking {
 impl Ranking {
     /// Ranks the `nodes` that can serve a VIP.
     pub(crate) fn of(nodes: impl Iterator<Item = Fitness>, needs: Needs) -> Self {
-        let replacements: Vec<Fitness> = nodes.filter(|node| node.is_available).collect();
+        let mut replacements: Vec<Fitness> = nodes.filter(|node| node.is_available).collect();
+        let drops_isolated = replacements
+            .iter()
+            .any(|node| node.connectivity == Connectivity::Connected && node.proxy != ProxyState::Starting);
+        if drops_isolated {
+            replacements.retain(|node| node.connectivity != Connectivity::Isolated);
+        }
         let Some((best_proxy, is_best_impaired)) = replacements.iter().map(|node| node.faults()).min() else {
             return Self::default();
         };
         let by_faults = Self {
             drops_starting: best_proxy != ProxyState::Starting,
+            drops_isolated,
             drops_impaired: !is_best_impaired && !needs.is_passthrough,
             drops_last_resorts: false,
         };
@@ -99,6 +117,9 @@ impl Ranking {
     /// Whether `node` may announce or advertise the VIP.
     pub(crate) fn admits(self, node: Fitness) -> bool {
         if self.drops_starting && node.proxy == ProxyState::Starting {
+            return false;
+        }
+        if self.drops_isolated && node.connectivity == Connectivity::Isolated {
             return false;
         }
         if self.drops_impaired && node.is_impaired {
@@ -114,12 +135,14 @@ mod tests {
 
     const FIT: Fitness = Fitness {
         proxy: ProxyState::Ready,
+        connectivity: Connectivity::Connected,
         is_impaired: false,
         is_last_resort: false,
         is_available: true,
         is_dependable: true,
     };
     const STARTING: Fitness = Fitness { proxy: ProxyState::Starting, ..FIT };
+    const ISOLATED: Fitness = Fitness { connectivity: Connectivity::Isolated, ..FIT };
     const IMPAIRED: Fitness = Fitness { is_impaired: true, ..FIT };
     const LAST_RESORT: Fitness = Fitness { is_last_resort: true, ..FIT };
     const AGENTLESS: Fitness = Fitness { is_available: false, is_dependable: false, ..FIT };
@@ -132,7 +155,7 @@ mod tests {
 
     #[test]
     fn node_with_least_serious_drawback_is_kept() {
-        let all = [STARTING, IMPAIRED, LAST_RESORT, FIT];
+        let all = [STARTING, ISOLATED, IMPAIRED, LAST_RESORT, FIT];
         for count in 1..=all.len() {
             assert_eq!(admitted(&all[..count], false), [all[count - 1]]);
         }
@@ -142,6 +165,15 @@ mod tests {
     fn node_without_agent_replaces_no_other_node() {
         assert_eq!(admitted(&[IMPAIRED, AGENTLESS], false), [IMPAIRED, AGENTLESS]);
         assert_eq!(admitted(&[LAST_RESORT, AGENTLESS], false), [LAST_RESORT, AGENTLESS]);
+    }
+
+    #[test]
+    fn isolated_node_is_replaced_only_by_running_node_that_is_connected() {
+        let untested = Fitness { connectivity: Connectivity::Unknown, ..FIT };
+        for other in [ISOLATED, untested, AGENTLESS] {
+            assert_eq!(admitted(&[ISOLATED, other], false), [ISOLATED, other]);
+        }
+        assert_eq!(admitted(&[ISOLATED, untested, FIT], true), [untested, FIT]);
     }
 
     #[test]

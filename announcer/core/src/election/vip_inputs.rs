@@ -136,14 +136,18 @@ impl<'a> VipInputsBuilder<'a> {
         self.state.leader(vip).0.filter(|leader| !self.state.membership.may_be_alive(leader, self.now))
     }
 
-    /// Whether `node` reports that all of its interfaces are down, or that an interface in the subnet of `vip` is down.
+    /// Whether `node` reports that all of its interfaces are down, or that an interface in the subnet of `vip` is down
+    /// or isolated.
     ///
     /// Such a report can still reach this node, either through another interface or after a brief loss of carrier has
     /// ended.
     fn has_lost_carrier(&self, node: &str, vip: IpAddr) -> bool {
-        let links = self.state.membership.heartbeats().get(node).map_or(&[][..], |heartbeat| &heartbeat.report.links);
-        links.iter().all(|link| !link.up)
-            || links.iter().any(|link| !link.up && link.networks().any(|network| network.contains(&vip)))
+        let Some(report) = self.state.membership.report_of(node) else { return true };
+        report.links.iter().all(|link| !link.up)
+            || report
+                .links
+                .iter()
+                .any(|link| !report.is_working(link) && link.networks().any(|network| network.contains(&vip)))
     }
 
     /// Whether this node reaches none of the VIP's endpoints, while another candidate may reach one.

@@ -5,6 +5,7 @@ mod addresses;
 mod backends;
 pub mod bypassed_rules;
 mod candidate_paths;
+pub mod connectivity;
 mod incremental;
 pub(crate) mod local_proxy;
 pub mod maglev;

@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{
-    AdvertisedPrefix, AllocatorLease, BgpAdvertisement, BgpClusterConfig, BgpPeerConfig, CiliumSettings,
+    AdvertisedPrefix, AllocatorLease, BgpAdvertisement, BgpClusterConfig, BgpPeerConfig, CiliumSettings, Connectivity,
     DatapathHealth, DefaultHop, DhcpAnswer, Family, HypervisorFirewall, Link, Mac, Node, NodeReport, ObjectName, Path,
     PathResult, PeerRoute, Peering, Policy, Pool, Service, VipLease, endpoint_slices::SliceEndpoints,
     snapshot::Snapshot,
@@ -58,8 +58,8 @@ pub enum StateEvent {
     SourceTranslated,
     /// Whether this node's probes show that it loses frames.
     PacketLoss(bool),
-    /// Whether this node has lost its gateways in addition to its BGP sessions.
-    GatewayLost(bool),
+    /// Whether a gateway answers on each interface whose gateways are being checked.
+    Gateways(BTreeMap<String, Connectivity>),
     /// The result of this node's test for a hypervisor firewall that drops traffic between nodes.
     HypervisorFirewall(HypervisorFirewall),
     /// `node` claims leadership of `vip` with the election term `term`.

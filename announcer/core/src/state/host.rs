@@ -6,8 +6,8 @@ use std::{
 };
 
 use super::{
-    AdvertisedPrefix, ChangeSet, DhcpAnswer, ForwardingSettings, HypervisorFirewall, Link, Mac, Path, PathResult,
-    PeerRoute, ProxyState, event::LinkTable,
+    AdvertisedPrefix, ChangeSet, Connectivity, DhcpAnswer, ForwardingSettings, HypervisorFirewall, Link, Mac, Path,
+    PathResult, PeerRoute, ProxyState, event::LinkTable,
 };
 
 /// The local state of the node on which the agent runs. It is empty outside an agent.
@@ -46,8 +46,9 @@ pub struct Host {
     pub has_seen_translation: bool,
     /// Whether this node's probes show that it loses frames.
     pub has_packet_loss: bool,
-    /// Whether no gateway answers this node's probes. They are sent only while all BGP sessions are down.
-    pub has_lost_gateway: bool,
+    /// Whether a gateway answers, by interface name. Gateways are probed only while all BGP sessions are down, or an
+    /// interface reaches no peer.
+    pub gateway_results: BTreeMap<String, Connectivity>,
     /// This agent's forwarding settings, or `None` outside an agent. Read them with
     /// [`super::ClusterState::forwarding_settings`].
     pub forwarding: Option<ForwardingSettings>,
@@ -68,6 +69,12 @@ impl Host {
     /// that the creation of a Service does not change the result.
     pub fn links_by_preference(&self) -> impl Iterator<Item = &Link> {
         self.default_links().chain(self.additional_links.iter().filter_map(|name| self.links.get(name)))
+    }
+
+    /// Whether gateways are being probed, and none answers.
+    #[must_use]
+    pub fn has_lost_gateway(&self) -> bool {
+        self.gateway_results.values().min() == Some(&Connectivity::Isolated)
     }
 
     /// Returns the kernel's route to an address of a peer, or `None` if there is none or it is not known yet.

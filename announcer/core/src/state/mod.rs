@@ -89,7 +89,7 @@ pub use self::{
         ReportedSession, SessionStatistics, VipLease,
     },
     objects::{DeletedVipLease, Objects},
-    paths::{Path, PathResult, PathState, PeerRoute, Reach},
+    paths::{Connectivity, Path, PathResult, PathState, PeerRoute, Reach},
     pool_selection::PoolSelection,
     pools::{
         AllowedPrefixes, Block, DhcpServer, Operator, Policy, Pool, PoolCounts, Preferred, Requirement, Selector,

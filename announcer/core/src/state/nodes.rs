@@ -10,8 +10,9 @@ use std::{
 use ipnet::IpNet;
 
 use super::{
-    AdvertisedPrefix, Classless, DhcpLease, FailingHandshakes, Family, ForwardingSettings, LoneClient, Mac, Moment,
-    ObjectName, ProxyState, lost_endpoints::LostEndpoints, service_versions::Digests, timers::HEARTBEAT_TIMEOUT,
+    AdvertisedPrefix, Classless, Connectivity, DhcpLease, FailingHandshakes, Family, ForwardingSettings, LoneClient,
+    Mac, Moment, ObjectName, ProxyState, lost_endpoints::LostEndpoints, service_versions::Digests,
+    timers::HEARTBEAT_TIMEOUT,
 };
 use crate::problem::{Object, Problem, ProblemKind};
 
@@ -222,6 +223,8 @@ pub struct NodeReport {
     pub supports_ipv6_decap: bool,
     /// What the peers must know about this node's paths to them. `None` if the datapath answers no probes in tunnels.
     pub paths: Option<ReportedPaths>,
+    /// The connectivity of each interface in `links`, by name, unless it is unknown.
+    pub connectivity: BTreeMap<String, Connectivity>,
     /// The state of each configured BGP session, by name.
     pub bgp_sessions: BTreeMap<String, ReportedSession>,
     /// The statistics of each Established session. They are added when the Lease is written, so that a route change
@@ -344,6 +347,17 @@ impl NodeReport {
     #[must_use]
     pub fn has_established_session(&self) -> bool {
         self.bgp_sessions.values().any(|session| *session == ReportedSession::Established)
+    }
+
+    /// Returns the connectivity of the interface with the name `link`.
+    #[must_use]
+    pub fn connectivity_of(&self, link: &str) -> Connectivity {
+        self.connectivity.get(link).copied().unwrap_or_default()
+    }
+
+    /// Whether `link` is up, and not isolated.
+    pub(crate) fn is_working(&self, link: &LinkReport) -> bool {
+        link.up && self.connectivity_of(&link.name) != Connectivity::Isolated
     }
 
     /// Whether Cilium's program is missing from all interfaces on which packets for `vip` can arrive.

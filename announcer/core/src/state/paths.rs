@@ -95,4 +95,18 @@ pub struct PathResult {
     pub mtu: Option<u16>,
     /// Whether the path is a tunnel whose packets pass no router.
     pub is_bridged: bool,
+    /// Whether the path is interrupted, but delivers probes again and is about to be verified.
+    pub is_recovering: bool,
+}
+
+/// Whether an interface with carrier reaches other hosts. The variants are in order of preference.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Connectivity {
+    /// A peer or a gateway answers probes.
+    Connected,
+    #[default]
+    Unknown,
+    /// No peer and no gateway answers, although a peer on that segment answers through another interface.
+    Isolated,
 }

@@ -8,7 +8,7 @@ use announcer_core::{
     forwarding::{bypassed_rules, entry_links, path_problems::path_problems, tunnels},
     health::{drops::DropMonitor, egress::egress_problems},
     problem::{Object, ObjectKind, Problem, ProblemKind},
-    state::{ClusterState, Family, HypervisorFirewall, Link, Liveness, Moment, limits::CLUSTER_PORTS},
+    state::{ClusterState, Connectivity, Family, HypervisorFirewall, Link, Liveness, Moment, limits::CLUSTER_PORTS},
 };
 use announcer_ebpf::abi::{self, Outcome};
 
@@ -127,6 +127,12 @@ fn peer_problems(controller: &Controller, node: &Object, now: Moment) -> Vec<Pro
     let tunnel = hypervisor_firewall_problem(tunnels::refused(state, now), controller.forwarding().uses_tunnels);
     let mut problems = Problem::each(ProblemKind::TunnelRequired, node, tunnel);
     problems.extend(path_problems(state, controller.forwarding()));
+    for (link, connectivity) in state.membership.own_report().into_iter().flat_map(|own| &own.connectivity) {
+        if *connectivity == Connectivity::Isolated {
+            let message = format!("no other node and no gateway answers on {link}; check the switch ports and VLANs");
+            problems.push(Problem::new(ProblemKind::ProbesUnanswered, ObjectKind::Interface.named(link), message));
+        }
+    }
     problems.extend(tunnels::firewall_warning(state, now));
     // A responding agent proves that the port is open, whatever the last firewall trial found.
     if !state.membership.peering().peers.values().any(|peer| peer.agent == Liveness::Alive) {

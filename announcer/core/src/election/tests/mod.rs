@@ -3,6 +3,7 @@ mod announceable;
 mod balance;
 mod candidates;
 mod claims;
+mod connectivity;
 mod partition;
 mod passthrough;
 mod placement;

@@ -2,11 +2,12 @@
 
 use super::{cluster, endpoint, ip, mac, net, plan, web};
 use crate::{
-    forwarding::{nodes::nodes, path_problems::path_problems},
+    election::Election,
+    forwarding::{connectivity, nodes::nodes, path_problems::path_problems},
     problem::ProblemKind,
     state::{
-        AttachMode, ClusterState, Family, Link, LinkReport, Mac, NodeReport, Path, PathResult, PathState, PeerRoute,
-        Reach, ReportedPaths,
+        AttachMode, ClusterState, Connectivity, Family, Link, LinkReport, Mac, NodeReport, NodeState, Path, PathResult,
+        PathState, PeerRoute, Reach, ReportedPaths,
     },
 };
 use announcer_ebpf::abi::SourceKind;
@@ -154,6 +155,66 @@ fn detour_around_interrupted_path_is_last_resort() {
     assert!(nodes(&state, &election)["n2"].detours.is_empty());
     probed(&mut state, direct(2), PathState::Interrupted);
     assert!(nodes(&state, &election)["n2"].detours["eth0"].is_last_resort);
+}
+
+/// Returns a cluster in which n1 reaches n2 through `eth1`, but has lost it on `eth0`. n3 has failed since its path
+/// was verified.
+fn without_peers_on_eth0() -> (ClusterState, Election) {
+    let (mut state, mut election) = cluster();
+    add_private_network(&mut state);
+    let links = &mut report(&mut state, "n3").links;
+    links.push(LinkReport { name: "eth1".to_owned(), addresses: vec![net("10.99.0.3/24")], ..links[0].clone() });
+    probed(&mut state, direct(2), PathState::Interrupted);
+    probed(&mut state, direct(3), PathState::Verified);
+    election.node_states.insert("n3".to_owned(), NodeState::Suspect);
+    (state, election)
+}
+
+fn connectivity_of_eth0(state: &ClusterState, election: &Election) -> Option<Connectivity> {
+    connectivity::for_report(state, &plan(state, election)).remove("eth0")
+}
+
+#[test]
+fn interface_is_isolated_unless_path_to_live_peer_answers() {
+    let (mut state, mut election) = without_peers_on_eth0();
+    assert_eq!(connectivity_of_eth0(&state, &election), Some(Connectivity::Isolated));
+    election.node_states.insert("n3".to_owned(), NodeState::Up);
+    assert_eq!(connectivity_of_eth0(&state, &election), Some(Connectivity::Connected));
+    probed(&mut state, direct(3), PathState::Interrupted);
+    assert_eq!(connectivity_of_eth0(&state, &election), Some(Connectivity::Isolated));
+    state.host.paths.values_mut().for_each(|result| result.is_recovering = true);
+    assert_eq!(connectivity_of_eth0(&state, &election), Some(Connectivity::Connected));
+}
+
+#[test]
+fn gateway_decides_connectivity_of_interface_that_reaches_no_peer() {
+    let (mut state, election) = without_peers_on_eth0();
+    state.host.next_hops.insert("eth0".into(), [(ip("10.25.255.254"), mac(9))].into());
+    assert!(connectivity::needs_gateway_probes(&state, &plan(&state, &election)));
+    assert_eq!(connectivity_of_eth0(&state, &election), None);
+    for result in [Connectivity::Connected, Connectivity::Isolated] {
+        state.host.gateway_results.insert("eth0".to_owned(), result);
+        assert_eq!(connectivity_of_eth0(&state, &election), Some(result));
+    }
+}
+
+#[test]
+fn restarted_agent_reports_previous_connectivity_until_paths_have_results() {
+    let (mut state, election) = without_peers_on_eth0();
+    state.host.paths.clear();
+    assert_eq!(connectivity_of_eth0(&state, &election), None);
+    report(&mut state, "n1").connectivity.insert("eth0".to_owned(), Connectivity::Isolated);
+    assert_eq!(connectivity_of_eth0(&state, &election), Some(Connectivity::Isolated));
+    probed(&mut state, direct(2), PathState::Verified);
+    assert_eq!(connectivity_of_eth0(&state, &election), Some(Connectivity::Connected));
+}
+
+#[test]
+fn plain_switch_needs_no_gateway_probes_and_reports_no_connectivity() {
+    let (mut state, election) = cluster();
+    report(&mut state, "n1").connectivity.insert("eth0".to_owned(), Connectivity::Isolated);
+    assert_eq!(connectivity_of_eth0(&state, &election), None);
+    assert!(!connectivity::needs_gateway_probes(&state, &plan(&state, &election)));
 }
 
 #[test]

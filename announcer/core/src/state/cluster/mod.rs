@@ -376,8 +376,8 @@ impl ClusterState {
                 let peers = std::mem::replace(&mut self.host.has_packet_loss, new) != new;
                 ChangeSet { peers, loss: peers, ..ChangeSet::default() }
             }
-            StateEvent::GatewayLost(new) => {
-                let peers = std::mem::replace(&mut self.host.has_lost_gateway, new) != new;
+            StateEvent::Gateways(new) => {
+                let peers = std::mem::replace(&mut self.host.gateway_results, new) != self.host.gateway_results;
                 ChangeSet { peers, loss: peers, ..ChangeSet::default() }
             }
             StateEvent::HypervisorFirewall(new) => {

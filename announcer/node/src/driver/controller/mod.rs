@@ -27,7 +27,7 @@ use std::{
 use announcer_core::{
     election::{Election, ElectionCache, ElectionSettings, additional_links::additional_links},
     forwarding::{
-        DatapathOptions, Forwarding, Planner,
+        DatapathOptions, Forwarding, Planner, connectivity,
         table_sync::{self, NodeTables},
         tunnels,
     },
@@ -490,8 +490,9 @@ impl Controller {
             has_seen_translation: self.state.host.has_seen_translation || had_seen_translation,
             tunnels: self.forwarding.uses_tunnels,
             paths: Some(self.forwarding.reported_paths()),
+            connectivity: connectivity::for_report(&self.state, &self.forwarding),
             has_packet_loss: self.state.host.has_packet_loss,
-            has_lost_gateway: self.state.host.has_lost_gateway && from_driver.has_lost_sessions(),
+            has_lost_gateway: self.state.host.has_lost_gateway() && from_driver.has_lost_sessions(),
             is_outdated: self.watches.health.is_outdated,
             reachability: self.election.reachability.clone(),
             dead_nodes: health::dead_nodes(&self.state, &self.election.reachability, now),

@@ -118,7 +118,7 @@ impl FailureDetector {
                 reported,
                 reported_paths: std::mem::take(&mut self.reported_paths),
                 own_loss: self.own_loss,
-                gateway_check: self.gateway_check,
+                gateway_check: std::mem::take(&mut self.gateway_check),
                 ..Self::new(nonce, self.timing)
             };
             self.changed = Some(self.now);
@@ -348,10 +348,10 @@ impl FailureDetector {
     }
 
     fn check_gateways(&mut self) {
-        let was_lost = self.gateway_check.is_lost;
+        let before = self.gateway_check.results.clone();
         self.gateway_check.tick(self.targets.checks_gateways, &mut self.segments, self.now, &mut self.outbox);
-        if self.gateway_check.is_lost != was_lost {
-            self.events.push(StateEvent::GatewayLost(self.gateway_check.is_lost));
+        if self.gateway_check.results != before {
+            self.events.push(StateEvent::Gateways(self.gateway_check.results.clone()));
         }
     }
 

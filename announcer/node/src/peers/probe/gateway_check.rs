@@ -1,11 +1,11 @@
-//! Checks whether a node that has lost its BGP sessions has lost its gateways too.
+//! Checks whether a node that has lost its BGP sessions, or all peers on one interface, has lost its gateways too.
 //!
-//! Such a node still answers its peers' probes, but its replies to clients are lost. Down sessions alone do not show
-//! that, because they may be misconfigured.
+//! Such a node still answers its peers' probes, but cannot reach clients. Down sessions alone do not show that, because
+//! they may be misconfigured. Neither do failed paths, because the fault may be at their other end.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
-use announcer_core::state::Moment;
+use announcer_core::state::{Connectivity, Moment};
 
 use super::{outbox::Outbox, peer::Segments};
 
@@ -14,13 +14,14 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive unanswered probes after which a gateway is lost.
 const MAX_MISSED: usize = 3;
 
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Default)]
 pub(super) struct GatewayCheck {
     /// When to probe next. `None` while the check does not run.
     pub(super) due: Option<Moment>,
     /// Number of probes since the check began.
     sent: usize,
-    pub(super) is_lost: bool,
+    /// The verdict for each interface that has a gateway. Empty until [`MAX_MISSED`] probes have been sent.
+    pub(super) results: BTreeMap<String, Connectivity>,
 }
 
 impl GatewayCheck {
@@ -33,12 +34,50 @@ impl GatewayCheck {
         if self.due.is_some_and(|due| now < due) {
             return;
         }
-        let missed = segments.values().filter_map(|segment| segment.missed_gateway_probes()).min();
-        self.is_lost = missed.is_some_and(|missed| missed.min(self.sent) >= MAX_MISSED);
+        self.results.clear();
         for (name, segment) in segments {
+            if let Some(missed) = segment.missed_gateway_probes().filter(|_| self.sent >= MAX_MISSED) {
+                let result = if missed < MAX_MISSED { Connectivity::Connected } else { Connectivity::Isolated };
+                self.results.insert(name.clone(), result);
+            }
             segment.check_gateways(name, now, outbox);
         }
         self.sent = self.sent.saturating_add(1);
         self.due = Some(Moment(now.0 + PROBE_INTERVAL));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use super::*;
+    use crate::peers::probe::{
+        segment::Segment,
+        simulation::{LINK, SECOND_LINK, address, mac_of, targets},
+        timing::Timing,
+    };
+
+    #[test]
+    fn each_interface_with_gateway_gets_its_own_verdict() {
+        let (port, gateway) = (targets(0, 1).links[LINK], IpAddr::from(address(9)));
+        let mut segments = Segments::new();
+        for name in [LINK, SECOND_LINK, "without-gateway"] {
+            segments.insert(name.to_owned(), Segment::new(port, Timing::default()));
+        }
+        for name in [LINK, SECOND_LINK] {
+            segments.get_mut(name).unwrap().set_gateways(Some(&[gateway].into()));
+        }
+        let (mut check, mut outbox) = (GatewayCheck::default(), Outbox::new(0));
+        for round in 0..4 {
+            assert!(check.results.is_empty(), "verdict after {round} probes");
+            check.tick(true, &mut segments, Moment(PROBE_INTERVAL * round), &mut outbox);
+            segments.get_mut(LINK).unwrap().on_kernel_answer(gateway, mac_of(9));
+        }
+        assert_eq!(check.results.keys().collect::<Vec<_>>(), [LINK, SECOND_LINK]);
+        assert_eq!(check.results[LINK], Connectivity::Connected);
+        assert_eq!(check.results[SECOND_LINK], Connectivity::Isolated);
+        check.tick(false, &mut segments, Moment(PROBE_INTERVAL * 4), &mut outbox);
+        assert!(check.results.is_empty());
     }
 }

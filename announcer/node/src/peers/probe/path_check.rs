@@ -217,6 +217,7 @@ impl CheckedPath {
             _ => 1,
         };
         self.result.state = if self.hits >= required_hits { PathState::Verified } else { PathState::Interrupted };
+        self.result.is_recovering = self.hits < required_hits && !self.loss.is_intermittent();
         self.has_delivered = true;
         if len >= self.mtu() {
             (self.result.mtu, self.mtu_misses) = ((len < self.link_mtu).then_some(len), 0);
@@ -237,6 +238,7 @@ impl CheckedPath {
         match self.has_delivered.then_some(self.largest) {
             None => {
                 (self.misses, self.hits, self.mtu_misses) = (self.misses.saturating_add(1), 0, 0);
+                self.result.is_recovering = false;
                 if self.misses == MAX_MISSES {
                     self.result.state =
                         if before.state.has_delivered() { PathState::Interrupted } else { PathState::Failed };
@@ -387,6 +389,20 @@ mod tests {
     #[test]
     fn tunnel_is_interrupted_by_repeated_outages_of_all_probes() {
         assert_eq!(Network::settled().flap(6, |_| false), [(Verified, None), (Interrupted, None)]);
+    }
+
+    #[test]
+    fn interrupted_path_is_recovering_while_it_answers_unless_outages_repeat() {
+        let is_recovering = |network: &Network| network.check.results().all(|(_, result)| result.is_recovering);
+        let mut network = Network::settled();
+        network.run(5, only_control);
+        assert!(!is_recovering(&network));
+        assert_eq!(network.run(2, |_| true), [(Interrupted, None); 2]);
+        assert!(is_recovering(&network));
+        network.run(3, only_control);
+        assert!(!is_recovering(&network));
+        assert_eq!(network.flap(5, only_control), [(Interrupted, None); 2]);
+        assert!(!is_recovering(&network));
     }
 
     #[test]

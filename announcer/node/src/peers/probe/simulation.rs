@@ -256,7 +256,7 @@ impl Lan {
                 }
                 StateEvent::LeaderClaimed { vip, node, term } => machine.claims.push((vip, node, term)),
                 // The cluster simulator checks this verdict by its effects.
-                StateEvent::PacketLoss(_) | StateEvent::GatewayLost(_) => {}
+                StateEvent::PacketLoss(_) | StateEvent::Gateways(_) => {}
                 other => panic!("{other:?}"),
             }
         }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use announcer_core::{
-    forwarding::{Forwarding, Frontend},
+    forwarding::{Forwarding, Frontend, connectivity},
     state::{ClusterState, Liveness, NodeName, NodeReport, NodeState, Path, PathState, Protocol, Reach},
 };
 use announcer_ebpf::packet::{ip, transport::SYN};
@@ -53,7 +53,8 @@ impl ProbeTargets {
             tunnel_protocols: forwarding.vips.keys().map(tunnel_protocol).collect(),
             states: Self::states_of(state, forwarding),
             gateways: gateways.collect(),
-            checks_gateways: state.membership.own_report().is_some_and(NodeReport::has_lost_sessions),
+            checks_gateways: state.membership.own_report().is_some_and(NodeReport::has_lost_sessions)
+                || connectivity::needs_gateway_probes(state, forwarding),
             failovers,
             links,
         }
