@@ -1,12 +1,14 @@
 //! Decides which ports keep failing on this node.
 //!
-//! A client is *failing* or *working*, according to its latest sample, and is forgotten after [`CLIENT_TIMEOUT`].
+//! A client is *failing* or *working*, according to its latest sample, and is forgotten after [`CLIENT_TIMEOUT`]. A
+//! failing client is *persistent* once its own failures span [`MIN_FAILURE_DURATION`]. The others do not count, because
+//! a port on the internet always has sources that send a SYN or two and disappear.
 //!
 //! | A port is | When |
 //! | --- | --- |
-//! | suspected | Failing clients outnumber working ones, and failures span [`MIN_FAILURE_DURATION`] and continue. |
+//! | suspected | Persistent clients outnumber working ones, and one of them has just failed again. |
 //! | reported | It is suspected. With a [`LoneClient`], after [`RESPONSE_TIMEOUT`], unless only others work elsewhere. |
-//! | cleared | Failing clients no longer outnumber working ones, or the port is no longer checked. |
+//! | cleared | Persistent clients no longer outnumber working ones, or the port is no longer checked. |
 
 use std::{
     cell::LazyCell,
@@ -22,7 +24,7 @@ use crate::{
     state::{ClientResult, ClusterState, FailingHandshakes, LoneClient, Moment, ObjectName, Progress, Protocol},
 };
 
-/// Minimum time from a port's first failure to its latest. A failover or the restart of a container takes less.
+/// Minimum time from a client's first failure to its latest. A failover or the restart of a container takes less.
 const MIN_FAILURE_DURATION: Duration = Duration::from_secs(15);
 /// How long a client counts after its last packet. A client that worked before a fault delays the report by this much.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(40);
@@ -136,32 +138,42 @@ impl Port {
             }
             return;
         }
-        // On a busy port, no client may return. The new one then continues the series of the client that it replaces.
-        if self.failing.len() == MAX_CLIENTS
-            && let Some((_, replaced)) = self.failing.pop_last()
-        {
-            first = replaced.first;
+        if self.failing.len() == MAX_CLIENTS {
+            // Any scanner can leave an answered handshake incomplete, so such a client must wait for room.
+            if progress == Progress::Answered {
+                return;
+            }
+            // A busy port can have so many new clients that none is sampled twice. If the pods refuse or ignore them
+            // all, each new client continues the series of the one that it replaces.
+            let replaced = self.failing.pop_last().filter(|(_, old)| old.progress == progress);
+            first = replaced.map_or(last, |(_, old)| old.first);
         }
         self.failing.insert(client, Failures { progress, first, last });
     }
 
+    fn persistent(&self) -> impl Iterator<Item = (&IpAddr, &Failures)> {
+        self.failing.iter().filter(|(_, failures)| failures.last.since(failures.first) >= MIN_FAILURE_DURATION)
+    }
+
     fn lone_client(&self) -> Option<LoneClient> {
-        let (failure, _) = self.suspected.filter(|_| self.failing.len() == 1)?;
-        Some(LoneClient { to: failure.to, client: *self.failing.keys().next()?, result: ClientResult::Fails })
+        // If the list is full, one series may consist of many clients.
+        let is_alone = self.persistent().count() == 1 && self.failing.len() < MAX_CLIENTS;
+        let (failure, _) = self.suspected.filter(|_| is_alone)?;
+        Some(LoneClient { to: failure.to, client: *self.persistent().next()?.0, result: ClientResult::Fails })
     }
 
     fn failure(&self, state: &ClusterState, to: SocketAddr, now: Moment) -> Option<FailingHandshakes> {
-        if self.failing.len() <= self.working.len() {
+        if self.persistent().count() <= self.working.len() {
             return None;
         }
         // The example stays the same, because each change is written to the heartbeat Lease.
-        let is_current = |old: &FailingHandshakes| self.failing.values().any(|one| one.progress == old.progress);
-        self.suspected.map(|(old, _)| old).filter(is_current).or_else(|| {
-            let first = self.failing.values().map(|failures| failures.first).min()?;
-            let (client, latest) = self.failing.iter().max_by_key(|(_, failures)| failures.last)?;
-            let bypasses_router = bypasses_router(state, &state.node_name, to.ip(), *client);
-            (latest.last.since(first) >= MIN_FAILURE_DURATION && now.since(latest.last) <= Sample::WINDOW)
-                .then_some(FailingHandshakes { to, client: *client, progress: latest.progress, bypasses_router })
-        })
+        if let Some((old, _)) = self.suspected
+            && self.persistent().any(|(_, failures)| failures.progress == old.progress)
+        {
+            return Some(old);
+        }
+        let (&client, failures) = self.persistent().find(|(_, failures)| now.since(failures.last) <= Sample::WINDOW)?;
+        let bypasses_router = bypasses_router(state, &state.node_name, to.ip(), client);
+        Some(FailingHandshakes { to, client, progress: failures.progress, bypasses_router })
     }
 }

@@ -86,6 +86,36 @@ fn harmless_traffic_is_never_reported() {
     assert!(is_quiet(&flood), "a flood of a busy port");
 }
 
+/// Returns the attempts of `count` sources that repeat their SYN once, and appear at no other `second`.
+fn scanners(second: u32, count: usize) -> Vec<Attempt> {
+    crowd(second, Answered, true)[..count].to_vec()
+}
+
+#[test]
+fn sources_that_fail_once_are_never_reported() {
+    for count in [1, 5, 1_000] {
+        for others in [vec![], vec![(NEIGHBOUR, Completed, false)]] {
+            let traffic = |second| [scanners(second, count), others.clone()].concat();
+            assert_eq!(changes(&cluster(), traffic), [], "{count} sources in each scan, and {others:?}");
+        }
+    }
+}
+
+#[test]
+fn single_refusal_does_not_continue_series_of_scanner() {
+    let refused = |second| vec![(NEIGHBOUR, Refused, false); usize::from(second == 30)];
+    let traffic = |second| [refused(second), scanners(second, 20)].concat();
+    assert_eq!(changes(&cluster(), traffic), []);
+}
+
+#[test]
+fn scanners_neither_hide_failing_client_nor_count_against_working_one() {
+    let (failing, working) = ((REMOTE, Answered, true), (NEIGHBOUR, Completed, false));
+    let with = |clients: &[Attempt]| changes(&cluster(), |second| [clients.to_vec(), scanners(second, 20)].concat());
+    assert_eq!(with(&[failing]), [(15, Some(Answered))]);
+    assert_eq!(with(&[failing, working]), []);
+}
+
 #[test]
 fn failure_is_reported_despite_syn_flood_or_older_connection() {
     let failing = vec![(REMOTE, Delivered, true); 2];
