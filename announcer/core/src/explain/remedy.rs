@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Path, Reason};
-use crate::{health::handshakes::POD_ROUTE_REMEDY, problem::ProblemKind};
+use crate::problem::ProblemKind;
 
 /// A change that fixes a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::VariantArray)]
@@ -64,8 +64,10 @@ impl Remedy {
             }
             Self::LoosenRpFilter => "On that node, set the interface's `rp_filter` sysctl to 2.".into(),
             Self::DeleteNeighbourEntry => "Delete the entry.".into(),
+            // Passthrough mode does not help Multus if the service proxy masquerades to an IP in the second subnet.
             Self::ReplyThroughNode => format!(
-                "In the pod, {POD_ROUTE_REMEDY}. With a VPN sidecar, you can instead use externalTrafficPolicy Cluster \
+                "In the pod, route packets from the pod's IP through eth0 (Multus: add the `sbr` plugin to the \
+                 NetworkAttachmentDefinition). With a VPN sidecar, you can instead use externalTrafficPolicy Cluster \
                  and {passthrough}."
             ),
             Self::ReplyThroughLeader => "Run the agents with `--reply leader`.".into(),

@@ -153,6 +153,7 @@ impl ServiceCheck<'_, '_> {
         }
         let is_idle = subject.absence == Some(Absence::Idle) && !published.is_empty();
         let mut is_unreachable = is_refused || !published.is_empty();
+        self.check_handshakes(&mut subject, &published);
         for vip in published {
             is_unreachable &= !self.check_vip(&mut subject, vip);
         }
@@ -236,7 +237,6 @@ impl ServiceCheck<'_, '_> {
         for problem in self.vips.mtu_mismatches(vip, &health, &resolved) {
             subject.add_shared(problem, Verdict::Degraded);
         }
-        self.check_handshakes(subject, &resolved, vip);
         let has_endpoint = if subject.service.is_cilium_proxy() {
             self.check_envoys(subject, &resolved, vip, entry)
         } else {
@@ -249,13 +249,20 @@ impl ServiceCheck<'_, '_> {
         self.check_announcement(subject, &resolved, vip, health) && has_endpoint
     }
 
-    /// Adds the failures that nodes have observed. Clients can spoof them, so they only ever degrade a Service.
-    fn check_handshakes(&self, subject: &mut Subject<'_>, resolved: &ResolvedService<'_>, vip: IpAddr) {
-        for (node, failing) in self.nodes.failing_handshakes(vip) {
-            let mut ports = resolved.groups.iter().flat_map(|group| &group.ports);
-            if ports.any(|port| (port.spec.protocol, port.spec.port) == (Protocol::Tcp, failing.to.port())) {
-                subject.add_shared(handshakes::describe(self.state, subject.name, node, failing), Verdict::Degraded);
+    /// Adds one finding for each kind of failure that nodes have observed on `vips`. Clients can spoof these failures,
+    /// so they only ever degrade a Service.
+    fn check_handshakes(&self, subject: &mut Subject<'_>, vips: &[IpAddr]) {
+        let mut by_progress = BTreeMap::new();
+        for (node, failing) in vips.iter().flat_map(|vip| self.nodes.failing_handshakes(*vip)) {
+            let number = failing.to.port();
+            let is_own = subject.service.ports.iter().any(|port| port.protocol == Protocol::Tcp && port.port == number);
+            if is_own && self.port.is_none_or(|assessed| assessed == number) {
+                let (_, nodes) = by_progress.entry(failing.progress).or_insert((failing, Vec::new()));
+                nodes.push(*node);
             }
+        }
+        for (example, nodes) in by_progress.values() {
+            subject.add_shared(handshakes::describe(self.state, subject.name, nodes, example), Verdict::Degraded);
         }
     }
 

@@ -54,7 +54,7 @@ impl Handshakes {
             let is_due = self.recent_events.len() < MAX_EVENTS && !self.recent_events.contains_key(name);
             let Some(service) = state.objects.services.get(name).filter(|_| is_due) else { continue };
             self.recent_events.insert(name.clone(), now);
-            let problem = describe(state, name, &state.node_name, failing);
+            let problem = describe(state, name, &[state.node_name.as_str()], failing);
             events.push(ObjectEvent {
                 subject: EventSubject::Service { name: name.clone(), uid: service.uid.clone() },
                 severity: EventSeverity::Warning,

@@ -1,7 +1,7 @@
 //! Judges Services by the TCP handshakes of their real clients.
 //!
 //! Each scan of a node's flow tables yields a [`Sample`] for each port. The node's [`HandshakeMonitor`] decides which
-//! ports keep failing, the node's report lists them, and [`describe`] turns each into a finding.
+//! ports keep failing, the node's report lists them, and [`describe`] words the finding.
 
 mod monitor;
 mod sample;
@@ -14,8 +14,8 @@ pub use self::{
     monitor::HandshakeMonitor,
     sample::{Connection, Sample},
 };
+use super::findings::name_some;
 use crate::{
-    names::TRAFFIC_CHECK_ANNOTATION,
     problem::{ObjectKind, Problem, ProblemKind},
     state::{ClusterState, FailingHandshakes, LinkReport, ObjectName, Progress},
 };
@@ -23,45 +23,31 @@ use crate::{
 /// Maximum number of failing clients, and of working clients, that are compared for one port.
 const MAX_CLIENTS: usize = 16;
 
-/// The remedy for a pod that replies through another interface. Passthrough mode does not help if the service proxy
-/// masquerades to a node IP in that interface's subnet.
-pub(crate) const POD_ROUTE_REMEDY: &str =
-    "route packets from the pod's IP through eth0 (Multus: add the `sbr` plugin to the NetworkAttachmentDefinition)";
-
-/// Describes what `node` has observed, and what to do about it.
+/// Describes what `nodes` have observed. `example` is the report of one of them.
+///
+/// The message suggests no cause, because only `explain` has the evidence to rank them.
 #[must_use]
-pub fn describe(state: &ClusterState, service: &ObjectName, node: &str, failing: &FailingHandshakes) -> Problem {
-    let FailingHandshakes { to, client, progress, bypasses_router } = *failing;
-    let passthrough = state.forwarding_settings().passthrough_remedy(Some(service));
-    let (kind, observed) = match progress {
+pub fn describe(state: &ClusterState, service: &ObjectName, nodes: &[&str], example: &FailingHandshakes) -> Problem {
+    let (nodes, port, client) = (name_some(nodes.iter()), example.to.port(), example.client);
+    let explain = format!("for the likely causes, run `kubectl announcer explain {service}:{port} --from {client}`");
+    let passthrough = state.forwarding_settings().passthrough_remedy(None);
+    let (kind, message) = match example.progress {
         Progress::Delivered => (
             ProblemKind::HandshakesUnanswered,
             format!(
-                "requests to {to} reach {node}, but no reply leaves it; if the pod has a second interface, \
-                 {POD_ROUTE_REMEDY}; with a VPN sidecar or firewalld, use externalTrafficPolicy Cluster and \
-                 {passthrough}; if a policy denies the clients, annotate with {TRAFFIC_CHECK_ANNOTATION}=disabled"
+                "TCP requests reach {nodes}, but no reply leaves; {explain}; as a workaround, use \
+                 externalTrafficPolicy Cluster and {passthrough}"
             ),
         ),
-        Progress::Refused => (
-            ProblemKind::HandshakesRefused,
-            format!("pods on {node} refuse connections to {to}; check that they listen on the Service's targetPort"),
+        Progress::Refused => (ProblemKind::HandshakesRefused, format!("pods on {nodes} refuse connections; {explain}")),
+        Progress::Answered | Progress::Completed => (
+            ProblemKind::HandshakesIncomplete,
+            format!(
+                "replies leave {nodes}, but clients keep retrying; {explain}; as a workaround, try `--tunnel always`, \
+                 or use externalTrafficPolicy Cluster and {passthrough}"
+            ),
         ),
-        Progress::Answered | Progress::Completed => {
-            let remedy = if bypasses_router {
-                "the replies bypass the router that forwards the requests, so route them through it with an `ip rule` \
-                 for the pod CIDR; if the node does that with a conntrack rule for the VIP"
-            } else {
-                "if a route or filter on the way back depends on the source IP"
-            };
-            let observed = format!("replies from {to} leave {node}, but clients keep retrying");
-            (
-                ProblemKind::HandshakesIncomplete,
-                format!("{observed}; {remedy}, use externalTrafficPolicy Cluster and {passthrough}"),
-            )
-        }
     };
-    let message =
-        format!("{observed}; for details, run `kubectl announcer explain {service}:{} --from {client}`", to.port());
     Problem::new(kind, ObjectKind::Service.named(service), message)
 }
 

@@ -3,6 +3,7 @@ use std::time::Duration;
 use super::*;
 use crate::{
     forwarding::Frontend,
+    names::TRAFFIC_CHECK_ANNOTATION,
     state::{
         Heartbeat, Link, Mac, Moment, NodeReport,
         Progress::{Answered, Completed, Delivered, Refused},

@@ -86,6 +86,23 @@ fn failing_handshakes_only_degrade_service_that_has_port() {
 }
 
 #[test]
+fn failing_handshakes_of_several_nodes_are_one_finding_without_guesses() {
+    use crate::state::{FailingHandshakes, Progress};
+    let mut state = cluster(3, 1, LAN);
+    for (node, host) in [("n2", 7), ("n3", 8)] {
+        let (to, client) = ((vip(LAN, 0), 80).into(), [192, 0, 2, host].into());
+        let failing = FailingHandshakes { to, client, progress: Progress::Delivered, bypasses_router: false };
+        report(&mut state, node).failing_handshakes = vec![failing];
+    }
+    let health = expect(&state, NOW, Verdict::Degraded, &[(HandshakesUnanswered, 1)]);
+    let message = &health.findings[0].problem.message;
+    for fact in ["n2", "n3", "explain shop/s0:80 --from 192.0.2.7", names::FORWARDING_ANNOTATION] {
+        assert!(message.contains(fact), "{fact}: {message}");
+    }
+    assert!(!message.contains("Multus"), "{message}");
+}
+
+#[test]
 fn bgp_vip_has_leader_only_in_node_subnet_or_with_policy() {
     for (network, is_selected, has_policy, has_leader) in [
         (ELSEWHERE, true, false, false),
