@@ -48,6 +48,7 @@ mod monitor;
 mod node_failure;
 mod not_ours;
 mod offloads;
+mod ordinary_day;
 mod passthrough;
 mod path_mtu_and_icmp;
 mod peers;
@@ -122,6 +123,7 @@ pub fn all() -> Vec<Case> {
         traffic::cases(),
         through_node::cases(),
         handshakes::cases(),
+        ordinary_day::cases(),
         health_checks::cases(),
         endpoint_changes::cases(),
         udp_flows::cases(),

@@ -148,7 +148,10 @@ fn unreachable_service(cluster: &Cluster, plugin: &Plugin, pods: &[usize]) -> an
     };
     wait_verdict("idle")?;
     ensure!(plugin.json(&["status", "--check"])?["health"] == "healthy");
-    cluster.api().apply(&objects::slice("empty", &[(&cluster.pods[pods[0]], State::Unready)]))?;
+    // The Service is new, so an unready pod is an error only if its node is out of service, such as this deleted one.
+    let mut slice = objects::slice("empty", &[(&cluster.pods[pods[0]], State::Unready)]);
+    slice["endpoints"][0]["nodeName"] = "deleted".into();
+    cluster.api().apply(&slice)?;
     wait_verdict("unreachable")?;
     ensure_fails(plugin, &["status", "--check"], "/empty")?;
     ensure_fails(plugin, &["status", "--wait", "--timeout", "1s"], "")?;

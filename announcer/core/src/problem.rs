@@ -184,7 +184,7 @@ pub enum ProblemKind {
     ListenFailed,
     /// The node's clock differs from the API server's.
     ClockSkew,
-    /// A Service has no endpoints at all, so it is idle. Only `explain` reports this.
+    /// A Service has no endpoints, or only ones that have stopped, so it is idle. Only `explain` reports this.
     NoEndpoints,
     /// A Service lost its last endpoints with a node that failed or was drained.
     EndpointsLost,

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     problem::{ObjectKind, Problem, ProblemKind},
-    state::{ClusterState, Moment, ObjectName, Service},
+    state::{ClusterState, Moment, ObjectName, Resolver, Service},
 };
 
 /// A finding, and what it means for the IPs and ports that were assessed.
@@ -44,7 +44,9 @@ pub(crate) fn diagnose(
         managed.values_mut().for_each(|leased| leased.retain(|vip| ips.contains(vip)));
     }
     let mut impacts = collect_findings(state, &managed, port, VipFindings::Separate, now).impacts_on(name);
-    if !ips.is_empty() && is_idle(state, name, now) {
+    // The terminating pods of an idle Service may still serve clients.
+    let is_served = Resolver::new(state).endpoints(name).iter().any(|pod| pod.is_usable());
+    if !ips.is_empty() && !is_served && is_idle(state, name, now) {
         let message = endpoints::without_endpoints(name, service);
         let problem = Problem::new(ProblemKind::NoEndpoints, ObjectKind::Service.named(name), message);
         impacts.insert(0, Impact { problem, verdict: Verdict::Unreachable });

@@ -1,29 +1,36 @@
-//! Distinguishes a Service that was scaled to zero from one that lost its endpoints with a node.
+//! Distinguishes a Service that is starting, or was scaled to zero, from one that lost its endpoints with a node.
 
 use super::settings::is_silenced;
 use crate::{
     names,
     problem::ProblemKind,
-    state::{ClusterState, Moment, ObjectName, Service, lost_endpoints::is_out_of_service},
+    state::{ClusterState, Moment, ObjectName, Resolver, Service, lost_endpoints::is_out_of_service},
 };
+
+/// How long the first pods of a new Service may take to become ready.
+const STARTUP_TIMEOUT_SECS: u64 = 300;
 
 /// The reasons of an `Unreachable` condition that blame a node.
 const NODE_FAULTS: &[ProblemKind] =
     &[ProblemKind::EndpointsLost, ProblemKind::NodeDown, ProblemKind::NodeInMaintenance];
 
-/// Why a Service has no endpoints at all, ready or not.
+/// Why a Service has no endpoints to check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Absence {
+    /// See [`Verdict::Idle`](super::Verdict::Idle).
     Idle,
     /// The endpoints were lost with a node. The message gives the cause and the remedy.
     Lost(String),
 }
 
 impl Absence {
-    /// Returns `None` if the Service has endpoints, or needs none.
+    /// Returns `None` if the Service has endpoints that should be ready, or needs none.
     pub(super) fn of(state: &ClusterState, (name, service): (&ObjectName, &Service), now: Moment) -> Option<Self> {
-        if service.is_cilium_proxy() || state.objects.endpoint_addresses(name).next().is_some() {
+        if service.is_cilium_proxy() {
             return None;
+        }
+        if state.objects.endpoint_addresses(name).next().is_some() {
+            return is_starting_or_stopping(state, name, service, now).then_some(Self::Idle);
         }
         if is_silenced(state, name) {
             return Some(Self::Idle);
@@ -48,6 +55,19 @@ impl Absence {
 #[must_use]
 pub fn is_idle(state: &ClusterState, name: &ObjectName, now: Moment) -> bool {
     state.objects.services.get(name).and_then(|service| Absence::of(state, (name, service), now)) == Some(Absence::Idle)
+}
+
+/// Whether each of the Service's pods is terminating, or is not ready yet because the Service is new.
+///
+/// The pods of a failed or drained node have the same conditions, so all nodes of the pods must be in service.
+fn is_starting_or_stopping(state: &ClusterState, name: &ObjectName, service: &Service, now: Moment) -> bool {
+    // A clock that is far behind must not keep every Service new.
+    let is_new = state.unix_time.is_some_and(|time| time.abs_diff(service.created) < STARTUP_TIMEOUT_SECS);
+    let pods = Resolver::new(state).endpoints(name);
+    let mut nodes = pods.iter().filter_map(|pod| pod.node);
+    !pods.is_empty()
+        && pods.iter().all(|pod| pod.is_terminating() || is_new && !pod.is_ready())
+        && !nodes.any(|node| is_out_of_service(&state.objects, &state.membership, node, now))
 }
 
 /// Whether the Service's condition records a loss that this process has not observed.

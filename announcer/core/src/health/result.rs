@@ -30,7 +30,8 @@ use crate::{
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub enum Verdict {
-    /// The Service has no endpoints at all, and did not lose them with a node. Usually, it is scaled to zero.
+    /// The Service has no ready endpoints, and did not lose them with a node. It has no endpoints at all or only
+    /// terminating ones, usually because it is scaled to zero, or it is new and its pods are starting.
     Idle,
     /// No known fault affects the Service.
     Healthy,

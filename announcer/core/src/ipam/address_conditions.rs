@@ -7,11 +7,12 @@ use crate::{
     election::announceable::{Announceable, AnnounceableCheck},
     health::{
         conditions::{ConditionChange, HealthConditions},
+        is_idle,
         vips::{Layer2, Route, VipCheck},
     },
     names,
     problem::ProblemKind,
-    state::{ClusterState, Condition, Service},
+    state::{ClusterState, Condition, Service, TrafficPolicy},
     status_reason::StatusReason,
 };
 
@@ -107,6 +108,13 @@ impl<'a, 's> AddressConditions<'a, 's> {
             observed_generation: (service.generation > 0).then_some(service.generation),
             last_transition: current.and_then(|old| old.last_transition),
         })
+    }
+
+    /// Whether the Service is idle and has `externalTrafficPolicy: Local`. In passthrough mode, it is then normal that
+    /// no node announces its addresses.
+    pub(super) fn awaits_local_pod(&self, (name, service): NamedService<'_>) -> bool {
+        service.traffic_policy == TrafficPolicy::Local
+            && self.announceable.is_some_and(|check| is_idle(self.state, name, check.now()))
     }
 
     /// Returns the `Announced` condition, which reports the nodes that announce the addresses, or why no node does.
@@ -270,6 +278,18 @@ mod tests {
         assert_eq!((*reason, *severity), ("NotAnnounced", EventSeverity::Warning));
         assert!(note.contains("L2AnnouncementPolicy"), "{note}");
         assert_eq!(announced(&state), Some((false, note.clone())));
+    }
+
+    #[test]
+    fn idle_local_service_in_passthrough_mode_gets_no_warning() {
+        let mut state = with_node("10.0.0.1/32");
+        let mut web = service();
+        web.traffic_policy = super::TrafficPolicy::Local;
+        web.annotations.insert(names::FORWARDING_ANNOTATION.to_owned(), "passthrough".to_owned());
+        state.objects.services.insert(name("web"), web);
+        let events = allocate(&mut state, &SETTINGS);
+        assert!(matches!(announced(&state), Some((false, _))), "{:?}", announced(&state));
+        assert!(events.iter().all(|(_, severity, _)| *severity == EventSeverity::Normal), "{events:?}");
     }
 
     #[test]

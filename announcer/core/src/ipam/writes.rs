@@ -181,7 +181,9 @@ impl Steps {
         let is_changed = !is_shown(named, &status) && (!service.deleting || !released.is_empty());
         let warnings: Vec<ObjectEvent> = refused_event(claim, &status.condition)
             .into_iter()
-            .chain(not_announced_event(claim.named, status.announced.as_ref()))
+            .chain(
+                not_announced_event(named, status.announced.as_ref()).filter(|_| !conditions.awaits_local_pod(named)),
+            )
             .chain(unreachable_event(claim.named, status.unreachable.as_ref()))
             .chain(ignored_event(claim.named, status.ignored.as_ref()))
             .collect();

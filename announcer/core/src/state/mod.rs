@@ -11,7 +11,7 @@
 //! | [`Claims`] | The leadership claims that the VIP Leases may not record yet. |
 //!
 //! All times are [`Moment`]s of this agent's own monotonic clock. Timestamps of other machines are never compared with
-//! it.
+//! it. Only health reads [`ClusterState::unix_time`].
 
 pub mod admission;
 mod bgp;

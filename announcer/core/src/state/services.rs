@@ -97,8 +97,8 @@ pub struct Service {
     pub uid: String,
     pub resource_version: String,
     pub generation: i64,
-    /// The creation timestamp in Unix seconds. It is used only to order Services, and is never compared with the local
-    /// clock.
+    /// The creation timestamp in Unix seconds. Only health compares it with the local clock; the planners use it to
+    /// order Services.
     pub created: i64,
     pub deleting: bool,
     pub labels: BTreeMap<String, String>,

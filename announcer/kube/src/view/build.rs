@@ -40,6 +40,7 @@ impl ClusterView {
     /// Builds the view of a `state` that was read from the API server at `read_at`, by that server's clock.
     #[must_use]
     pub fn new(mut state: ClusterState, pods: &[PodView], read_at: Timestamp) -> Self {
+        state.unix_time = Some(read_at.as_second());
         let now = set_lease_ages(&mut state, read_at);
         Source::new(&state, now, health::assess(&state, now), None).view(pods, read_at)
     }

@@ -176,7 +176,7 @@ impl<P: Platform> Driver<P> {
         if self.maps.set_probe_keys(self.platform.probe_keys()) {
             self.update_probe_targets();
         }
-        let is_reconcile_due = self.controller.tick(&self.maps.at(self.platform.uptime()), now);
+        let is_reconcile_due = self.controller.tick(&self.maps.at(self.platform.uptime()), self.unix_seconds(), now);
         if is_reconcile_due {
             self.reconcile(now);
         } else if self.controller.is_allocation_due(now) {

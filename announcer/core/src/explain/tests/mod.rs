@@ -548,3 +548,13 @@ fn fault_of_another_port_does_not_fail_explain() {
     assert_eq!(run_explain(&state, &query()).paths.len(), 1);
     assert!(broken(&state, &Query { port: Some(443), ..query() }).is("NoEndpointForPort 443"));
 }
+
+#[test]
+fn terminating_pod_is_tested_while_it_serves() {
+    let with_pod = |serving| {
+        let pod = Endpoint { ready: false, serving, terminating: true, ..endpoint(2) };
+        edited(working(), |state| state.objects.endpoints = [(web(), vec![pod].into())].into())
+    };
+    assert_eq!(run_explain(&with_pod(true), &query()).paths.len(), 1);
+    assert!(broken(&with_pod(false), &query()).is("NoEndpoints shop/web"));
+}

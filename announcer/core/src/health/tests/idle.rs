@@ -1,4 +1,4 @@
-//! Tests of Services that have no endpoints at all.
+//! Tests of Services that are starting, or have no endpoints at all.
 
 use super::*;
 use crate::state::{Kind, SliceEndpoints, StateEvent, WatchUpdate};
@@ -86,4 +86,49 @@ fn report_of_allocator_shows_loss_before_condition_does() {
     report(&mut state, "n1").lost_endpoints =
         std::mem::take(&mut state.lost_endpoints).for_report(&state.objects, true);
     expect(&state, NOW, Verdict::Unreachable, &[(EndpointsLost, 1)]);
+}
+
+#[test]
+fn unready_pod_is_error_only_once_service_is_five_minutes_old() {
+    let (mut state, mut now) = (cluster(3, 1, LAN), NOW);
+    first_service(&mut state).created = 5_000;
+    state.unix_time = Some(5_299);
+    expect(&state, NOW, Verdict::Healthy, &[]);
+    fail_readiness_probe(&mut state, 0);
+    expect(&state, NOW, Verdict::Idle, &[]);
+    assert_eq!(run(&mut HealthConditions::default(), &mut state, &mut now, 60), 0);
+    // The second time is that of a node whose clock has not been set.
+    for time in [5_300, 0] {
+        state.unix_time = Some(time);
+        expect(&state, now, Verdict::Unreachable, &[(NoReadyEndpoints, 1)]);
+    }
+}
+
+#[test]
+fn new_service_that_loses_pod_with_its_node_is_unreachable() {
+    let mut state = cluster(3, 1, LAN);
+    state.unix_time = Some(first_service(&mut state).created);
+    let now = age(&mut state, &[("n2", 60)]);
+    set_node(&mut state, "n2", false, false);
+    expect(&state, now, Verdict::Unreachable, &[(NodeDown, 1)]);
+    fail_readiness_probe(&mut state, 0);
+    expect(&state, now, Verdict::Unreachable, &[(NodeDown, 1)]);
+}
+
+#[test]
+fn service_with_only_terminating_pods_is_idle_unless_node_is_out_of_service() {
+    let terminating = |serving| Endpoint { ready: false, serving, terminating: true, ..endpoint("n2") };
+    let mut state = cluster(3, 1, LAN);
+    for serving in [true, false] {
+        state.objects.endpoints.insert(name(0), vec![terminating(serving)].into());
+        expect(&state, NOW, Verdict::Idle, &[]);
+    }
+    for (ready, unschedulable) in [(true, true), (false, false)] {
+        set_node(&mut state, "n2", ready, unschedulable);
+        expect(&state, NOW, Verdict::Unreachable, &[(NoReadyEndpoints, 1)]);
+    }
+    set_node(&mut state, "n2", true, false);
+    let crashing = Endpoint { ready: false, serving: false, ..endpoint("n3") };
+    state.objects.endpoints.insert(name(0), vec![terminating(false), crashing].into());
+    expect(&state, NOW, Verdict::Unreachable, &[(NoReadyEndpoints, 1)]);
 }

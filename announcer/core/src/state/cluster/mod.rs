@@ -30,6 +30,9 @@ pub struct ClusterState {
     pub membership: Membership,
     pub claims: Claims,
     pub lost_endpoints: LostEndpoints,
+    /// The current time in Unix seconds, from which health derives the age of a Service. If it is `None`, no Service
+    /// counts as new. That suits `explain`, which must report a pod that is still starting.
+    pub unix_time: Option<i64>,
     /// Which Services the datapath has room for, as of the last [`Self::admit`].
     pub admission: Arc<Admission>,
     pub revisions: Revisions,

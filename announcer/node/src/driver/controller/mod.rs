@@ -172,8 +172,9 @@ impl Controller {
         announced.any(|(vip, _)| self.state.leader(*vip).0.is_some_and(|leader| leader != self.state.node_name))
     }
 
-    /// Runs the timers, and returns whether the caller must call [`Self::reconcile`] now.
-    pub(super) fn tick(&mut self, maps: &MapsAt<'_, impl Store>, now: Moment) -> bool {
+    /// Runs the timers, and returns whether the caller must call [`Self::reconcile`] now. `unix_time` is in seconds.
+    pub(super) fn tick(&mut self, maps: &MapsAt<'_, impl Store>, unix_time: i64, now: Moment) -> bool {
+        self.state.unix_time = Some(unix_time);
         self.renew_heartbeat(maps, now);
         if self.timers.next_hold_timer_restart() <= now {
             self.timers.restart_hold_timer(self.is_programmed, maps, &mut self.effects, now);
