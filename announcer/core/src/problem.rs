@@ -174,7 +174,7 @@ pub enum ProblemKind {
     BFDUnused,
     /// kube-proxy or Cilium is not ready on a node, which therefore takes over no VIP in passthrough mode.
     ProxyNotReady,
-    /// Cilium's Envoy is down on a node that receives the connections of a Gateway or Ingress.
+    /// Cilium's Envoy is down on a node, which therefore cannot serve the connections of a Gateway or Ingress.
     EnvoyDown,
     /// Cilium's program is not on the interface that receives the connections of a Gateway or Ingress.
     CiliumNotAttached,

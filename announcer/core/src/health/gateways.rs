@@ -1,11 +1,11 @@
-//! Checks the nodes that receive the connections of a Cilium Gateway or Ingress.
+//! Checks the nodes that can receive the connections of a Cilium Gateway or Ingress.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use super::{Verdict, findings::name_some};
+use super::findings::name_some;
 use crate::{
     problem::{ObjectKind, Problem, ProblemKind},
-    state::{ClusterState, NodeReport, ProxyState},
+    state::{ClusterState, ProxyState},
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,7 +17,8 @@ enum Fault {
 }
 
 impl Fault {
-    fn of(report: &NodeReport, vip: IpAddr) -> Option<Self> {
+    fn of(state: &ClusterState, node: &str, vip: IpAddr) -> Option<Self> {
+        let report = state.membership.report_of(node)?;
         if report.lacks_cilium_for(vip) {
             Some(Self::NotAttached)
         } else if report.is_envoy_ready == Some(false) {
@@ -49,17 +50,18 @@ impl Fault {
     }
 }
 
-/// Returns the faults of `nodes`, which receive the connections to `vip`, and the effect that they have together.
-pub(super) fn faults(state: &ClusterState, vip: IpAddr, nodes: &[&str]) -> (Vec<Problem>, Verdict) {
+/// Returns the faults of `nodes` that affect `vip`.
+pub(super) fn faults(state: &ClusterState, vip: IpAddr, nodes: &[&str]) -> Vec<Problem> {
     let mut faults = BTreeMap::<Fault, Vec<&str>>::new();
-    let mut is_served = nodes.is_empty();
     for &node in nodes {
-        let fault = state.membership.report_of(node).and_then(|report| Fault::of(report, vip));
-        is_served |= fault.is_none_or(|fault| fault == Fault::AgentUnready);
-        if let Some(fault) = fault {
+        if let Some(fault) = Fault::of(state, node, vip) {
             faults.entry(fault).or_default().push(node);
         }
     }
-    let problems = faults.iter().map(|(fault, nodes)| fault.problem(nodes)).collect();
-    (problems, if is_served { Verdict::Degraded } else { Verdict::Unreachable })
+    faults.iter().map(|(fault, nodes)| fault.problem(nodes)).collect()
+}
+
+/// Whether `node` may serve the connections to `vip` that it receives.
+pub(super) fn may_serve(state: &ClusterState, node: &str, vip: IpAddr) -> bool {
+    matches!(Fault::of(state, node, vip), None | Some(Fault::AgentUnready))
 }

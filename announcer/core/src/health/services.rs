@@ -315,17 +315,20 @@ impl ServiceCheck<'_, '_> {
         if !resolved.groups.iter().any(|group| group.is_envoy) {
             return true;
         }
-        let mut nodes = match (resolved.passthrough, entry) {
+        // Connections avoid a node whose Envoy is down, so the receiving nodes alone would not show that fault.
+        let all = self.state.membership.heartbeats().keys().map(String::as_str);
+        let running: Vec<&str> = all.filter(|node| !self.nodes.is_off(node)).collect();
+        let mut receiving = match (resolved.passthrough, entry) {
             (None, _) => local_proxy::serving_nodes(self.state, vip),
             (Some(_), Some(entry)) => vec![entry],
-            (Some(_), None) => self.state.membership.heartbeats().keys().map(String::as_str).collect(),
+            (Some(_), None) => running.clone(),
         };
-        nodes.retain(|node| !self.nodes.is_off(node));
-        let (problems, effect) = gateways::faults(self.state, vip, &nodes);
-        for problem in problems {
-            subject.add_shared(problem, effect);
+        receiving.retain(|node| !self.nodes.is_off(node));
+        let is_served = receiving.is_empty() || receiving.iter().any(|node| gateways::may_serve(self.state, node, vip));
+        for problem in gateways::faults(self.state, vip, &running) {
+            subject.add_shared(problem, if is_served { Verdict::Degraded } else { Verdict::Unreachable });
         }
-        effect != Verdict::Unreachable || resolved.groups.iter().any(|group| !group.is_envoy)
+        is_served || resolved.groups.iter().any(|group| !group.is_envoy)
     }
 
     /// Returns false if no port has an endpoint of `family` that packets can reach. `entry` is the node that receives

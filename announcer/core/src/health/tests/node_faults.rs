@@ -116,8 +116,10 @@ fn gateway_is_unreachable_only_if_no_receiving_node_serves_it() {
         state.objects.endpoints.clear();
         first_service(&mut state).labels.insert(names::CILIUM_GATEWAY_LABEL.to_owned(), "web".to_owned());
         report(&mut state, "n1").is_envoy_ready = Some(true);
-        fault(report(&mut state, "n2"));
         expect(&state, NOW, Verdict::Healthy, &[]);
+        fault(report(&mut state, "n2"));
+        let health = expect(&state, NOW, Verdict::Degraded, &[(kind, 1)]);
+        assert!(health.findings[0].problem.message.contains("n2") && !health.has_errors());
         fault(report(&mut state, "n1"));
         expect(&state, NOW, Verdict::Unreachable, &[(kind, 1)]);
     }
