@@ -18,7 +18,7 @@ pub(super) fn reserved_addresses(state: &ClusterState) -> BTreeMap<IpAddr, Strin
         let addresses = heartbeat.report.links.iter().flat_map(|link| &link.addresses);
         addresses.map(move |net| (net.addr(), format!("an address of node {name}")))
     });
-    let own = state.host.addresses.iter().map(|address| (*address, "an address of this node".to_owned()));
+    let own = state.host.addresses.iter().map(|address| (*address, format!("an address of node {}", state.node_name)));
     let gateways = state.host.gateways.iter().map(|address| (*address, "the default gateway".to_owned()));
     let api = state.objects.api_endpoints.iter().map(|address| (*address, "the API server".to_owned()));
     own.chain(nodes).chain(links).chain(gateways).chain(api).collect()

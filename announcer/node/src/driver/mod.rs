@@ -35,7 +35,7 @@ use std::{
 use announcer_core::{
     bgp::{self, BgpPlan, RouteEpoch, Standing},
     election::Election,
-    forwarding::Forwarding,
+    forwarding::{Forwarding, ServiceRefusal},
     health_check_node_port,
     problem::{ObjectKind, Problem, ProblemKind},
     state::{CiliumXdp, ClusterState, ConflictingHost, Moment, NodeReport, ProxyProbes, StateEvent},
@@ -591,7 +591,7 @@ impl<P: Platform> Driver<P> {
         problems.extend(self.maps.problems(&node));
         problems.extend(self.interfaces.problems(self.state()));
         problems.extend(self.reply_path.problems(&node));
-        problems.extend(Problem::each(ProblemKind::ForwardingRefused, &node, &self.forwarding().refused));
+        problems.extend(self.forwarding().refused.iter().map(ServiceRefusal::problem));
         problems.extend(Problem::each(ProblemKind::BGPConfigInvalid, &node, &self.bgp_problems));
         problems.extend(Problem::each(ProblemKind::AllocatorFailed, &node, self.platform.allocation_error()));
         problems.extend(Problem::each(ProblemKind::WatchStalled, &node, self.controller.watch_problem()));

@@ -124,3 +124,16 @@ fn gateway_is_unreachable_only_if_no_receiving_node_serves_it() {
         expect(&state, NOW, Verdict::Unreachable, &[(kind, 1)]);
     }
 }
+
+#[test]
+fn vip_on_interface_of_node_degrades_only_its_service() {
+    use crate::forwarding::{DatapathOptions, Planner, ServiceRefusal};
+    let mut state = cluster(3, 2, LAN);
+    report(&mut state, "n2").links[0].addresses.push(vip(LAN, 0).into());
+    let plan = Planner::default().plan(&state, &Default::default(), DatapathOptions::default());
+    for node in ["n1", "n2", "n3"] {
+        report(&mut state, node).problems = plan.refused.iter().map(ServiceRefusal::problem).collect();
+    }
+    let health = expect(&state, NOW, Verdict::Degraded, &[(ForwardingRefused, 1)]);
+    assert!(health.findings[0].problem.message.contains("n2"));
+}
