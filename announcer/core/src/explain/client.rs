@@ -74,21 +74,14 @@ impl Chain<'_> {
     }
 }
 
-/// Describes the node or pod that has the IP address `client`. Returns `None` if the address is outside the
-/// cluster.
+/// Describes the node or pod that has the IP address `client`. Returns `None` if it is neither a node nor an endpoint.
+///
+/// A Node's `podCIDR` is no evidence. Many CNIs ignore it, so it can overlap the clients' network in a working cluster.
 pub(super) fn inside(state: &ClusterState, client: IpAddr) -> Option<String> {
-    let node = state.objects.nodes.iter().find(|(_, node)| node.addresses.contains(&client));
     let objects = &state.objects;
-    // Many CNIs ignore `podCIDR`, so it can overlap the LAN in a working cluster.
-    let links = state.membership.heartbeats().values().flat_map(|heartbeat| &heartbeat.report.links);
-    let overlaps_lan = |cidr: &IpNet| {
-        links.clone().flat_map(|link| link.networks()).any(|lan| lan.contains(cidr) || cidr.contains(&lan))
-    };
-    let is_pod = || {
-        let mut cidrs = objects.nodes.values().flat_map(|node| &node.pod_cidrs);
-        let mut endpoints = objects.services_with_endpoints().flat_map(|name| objects.endpoint_addresses(name));
-        cidrs.any(|cidr| cidr.contains(&client) && !overlaps_lan(cidr))
-            || endpoints.any(|(ip, node)| ip == client && node.is_some())
-    };
-    node.map(|(name, _)| format!("node {name}")).or_else(|| is_pod().then(|| "a pod".to_owned()))
+    if let Some((name, _)) = objects.nodes.iter().find(|(_, node)| node.addresses.contains(&client)) {
+        return Some(format!("node {name}"));
+    }
+    let mut endpoints = objects.services_with_endpoints().flat_map(|name| objects.endpoint_addresses(name));
+    endpoints.any(|(ip, node)| ip == client && node.is_some()).then(|| "a pod".to_owned())
 }

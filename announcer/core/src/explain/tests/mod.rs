@@ -250,7 +250,7 @@ fn explain_names_failed_check_and_reason_for_each_misconfiguration() {
             "AddressUnassigned 192.0.2.205 lan",
         ),
         (working(), from("192.0.2.3"), Step::Client, "InClusterClient 192.0.2.3 n3"),
-        (working(), from("10.244.2.9"), Step::Client, "InClusterClient 10.244.2.9 pod"),
+        (working(), from("10.244.2.5"), Step::Client, "InClusterClient 10.244.2.5 pod"),
         (working(), from("fd00::7"), Step::Client, "ClientFamilyMismatch fd00::7 IPv6 IPv4"),
         (
             with(|service| service.cluster_ips = vec![ip("10.96.0.9")]),
@@ -480,11 +480,14 @@ fn unknown_named_target_port_is_not_blamed_on_selector() {
 }
 
 #[test]
-fn client_in_pod_cidr_that_overlaps_lan_is_not_pod() {
-    for cidr in ["192.0.2.64/26", "192.0.0.0/16"] {
+fn client_in_pod_cidr_is_not_pod() {
+    // The last network is a VLAN behind the router.
+    for (cidr, client) in
+        [("192.0.2.64/26", "192.0.2.77"), ("192.0.0.0/16", "192.0.2.77"), ("10.0.20.0/24", "10.0.20.7")]
+    {
         let mut state = working();
         state.objects.nodes.get_mut("n3").unwrap().pod_cidrs = vec![cidr.parse().unwrap()];
-        assert_eq!(run_explain(&state, &Query { client: Some(ip("192.0.2.77")), ..query() }).paths.len(), 1);
+        assert_eq!(run_explain(&state, &Query { client: Some(ip(client)), ..query() }).paths.len(), 1);
     }
 }
 
