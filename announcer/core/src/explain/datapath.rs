@@ -86,12 +86,7 @@ pub fn fate(state: &ClusterState, outcome: &str, frame: &[u8]) -> TraceResult {
 }
 
 fn node_with(state: &ClusterState, address: IpAddr) -> Option<String> {
-    let of_link = |node: &str| {
-        let links = state.membership.heartbeats().get(node).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
-        links.flat_map(|link| &link.addresses).any(|net| net.addr() == address)
-    };
-    let has = |(name, node): &(&String, &crate::state::Node)| node.addresses.contains(&address) || of_link(name);
-    state.objects.nodes.iter().find(has).map(|(name, _)| name.clone())
+    state.objects.nodes.keys().find(|node| state.addresses_of_node(node).any(|ip| ip == address)).cloned()
 }
 
 /// Parses the destination IP and port from an Ethernet frame. IPv6 extension headers are not supported.
