@@ -46,7 +46,10 @@ pub(super) fn without_endpoints(name: &ObjectName, service: &Service) -> String 
     if let Some(gateway) = service.labels.get(GATEWAY_LABEL) {
         format!("Gateway {gateway} has no endpoints; see `{kubectl} describe gateway {gateway}`")
     } else if service.has_selector {
-        format!("Service has no endpoints; compare its selector with `{kubectl} get pods --show-labels`")
+        format!(
+            "Service is idle, because it has no running pods; unless it is scaled to zero, compare its selector with \
+             `{kubectl} get pods --show-labels`"
+        )
     } else {
         "Service has no endpoints; add a selector or an EndpointSlice".to_owned()
     }

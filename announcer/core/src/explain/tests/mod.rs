@@ -407,7 +407,7 @@ fn explain_names_failed_check_and_reason_for_each_misconfiguration() {
             Step::Client,
             "ClientDenied 203.0.113.7 spec.loadBalancerSourceRanges",
         ),
-        (endpoints(vec![]), query(), Step::Endpoints, "NoEndpoints selector shop/web"),
+        (endpoints(vec![]), query(), Step::Endpoints, "NoEndpoints idle scaled selector shop/web"),
         (
             endpoints(vec![Endpoint { ready: false, serving: false, ..endpoint(2) }]),
             query(),
