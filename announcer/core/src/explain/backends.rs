@@ -99,7 +99,7 @@ pub fn pods(path: &Path, probes: &NodeProbes) -> Option<Check> {
         if tested > 1 {
             text.text += &format!(" Of {tested} tested pods, {refusing} refused.");
         }
-        return Some(Check::broken(Step::Pods, text));
+        return Some(Check::new(Step::Pods, text.result(path), text));
     }
     if let Some((node, pod, _)) = with(ConnectResult::NoRoute) {
         let text = cause!(NoRouteToPod, "{node} has no usable route to {}, its own pod of {service}.", pod.ip());

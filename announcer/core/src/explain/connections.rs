@@ -121,11 +121,10 @@ pub fn judge(
     let port = path.port.port;
     let of =
         |wanted: ConnectResult| endings.iter().filter(move |(_, ending)| *ending == wanted).map(|(trial, _)| trial);
-    let broken = |text| Some(Check::broken(Step::Connection, text));
     let place = |node| Place { path, node, client: Some(client), pod: None };
     if let Some((_, target)) = of(ConnectResult::Refused).next() {
         let node = node_of(state, path, target);
-        return broken(match target {
+        let text = match target {
             _ if state.objects.services.get(service).is_some_and(Service::is_cilium_proxy) => symptom!(
                 ProxyRefused,
                 place(node),
@@ -134,7 +133,8 @@ pub fn judge(
             ),
             Target::Pod(pod) => backends::refused(place(node), &format!("Pod {pod}")),
             _ => backends::refused(place(node), "A pod or the proxy"),
-        });
+        };
+        return Some(Check::new(Step::Connection, text.result(path), text));
     }
     let answered = || of(ConnectResult::Accepted).chain(of(ConnectResult::Late));
     let responds = |target: &Target| answered().any(|(_, other)| other == target);
@@ -204,8 +204,7 @@ pub fn judge(
                 }
             },
         };
-        let is_excused = is_only_client_served || text.is_explained_by_policy(path);
-        Check::new(Step::Connection, if is_excused { CheckResult::Unknown } else { CheckResult::Failed }, text)
+        Check::new(Step::Connection, if is_only_client_served { CheckResult::Unknown } else { text.result(path) }, text)
     });
     if let Some(first) = timeouts.next() {
         let is_failed = |finding: &Check| finding.verdict == CheckResult::Failed;

@@ -84,8 +84,6 @@ pub fn judge(state: &ClusterState, path: &Path, attempt: &Attempt, observed: &Ob
             (text, failed == results.len())
         }
     };
-    check(
-        if is_certain && !text.is_explained_by_policy(path) { CheckResult::Failed } else { CheckResult::Unknown },
-        text,
-    )
+    let verdict = if is_certain { text.result(path) } else { CheckResult::Unknown };
+    check(verdict, text)
 }

@@ -119,6 +119,9 @@ pub struct Path {
     pub accepts_nodes: bool,
     /// Whether the Service has no UDP port, although the pods do not refuse datagrams to this port's target.
     pub has_unexposed_udp: bool,
+    /// Whether the pods need not listen on the port. A Service with port ranges must still declare a port, so this is
+    /// true for its declared ports, unless the user has named one.
+    pub may_be_placeholder: bool,
 }
 
 impl Path {
@@ -258,6 +261,8 @@ impl<'a> Chain<'a> {
         ports.sort_by_key(|port| port.protocol != Protocol::Tcp);
         let pods: Arc<[_]> =
             self.state.objects.endpoints.get(name).into_iter().flat_map(|all| all.all()).cloned().collect();
+        let may_be_placeholder =
+            self.query.port.is_none() && whole_ip::open_ranges(self.state, (name, service)).is_some();
         let mut paths = Vec::new();
         for vip in &addresses {
             let (leader, is_routed) = self.announced(*vip, now)?;
@@ -278,6 +283,7 @@ impl<'a> Chain<'a> {
                 serving_nodes: BTreeSet::new(),
                 accepts_nodes: false,
                 has_unexposed_udp: false,
+                may_be_placeholder,
                 pods: Arc::clone(&pods),
             };
             paths.extend(ports.iter().map(path));

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Candidate, Hypothesis, Path};
+use super::{Candidate, CheckResult, Hypothesis, Path};
 use crate::problem::ProblemKind;
 
 /// Formats a [`Message`] that states only what was observed: `cause!(DnsNotFound, "Cannot resolve {host}.")`.
@@ -42,9 +42,15 @@ pub(crate) struct Message {
 }
 
 impl Message {
-    /// Whether a NetworkPolicy exists that may cause this symptom on purpose.
-    pub(super) fn is_explained_by_policy(&self, path: &Path) -> bool {
-        path.has_policy() && self.candidates.iter().any(|one| one.hypothesis == Hypothesis::NetworkPolicy)
+    /// Returns the result of a check with this symptom. It is inconclusive if a network policy or a placeholder port
+    /// may cause the symptom on purpose.
+    pub(super) fn result(&self, path: &Path) -> CheckResult {
+        let may_be_intended = self.candidates.iter().any(|candidate| match candidate.hypothesis {
+            Hypothesis::NetworkPolicy => path.has_policy(),
+            Hypothesis::NotListening => path.may_be_placeholder,
+            _ => false,
+        });
+        if may_be_intended { CheckResult::Unknown } else { CheckResult::Failed }
     }
 
     pub(super) fn of_problem(kind: ProblemKind, text: String) -> Self {

@@ -349,3 +349,32 @@ fn firewall_is_first_candidate_for_unseen_client_behind_router() {
     let Some(Diagnosis::Suspected { candidates }) = check.diagnosis else { panic!("{check:?}") };
     assert_eq!(candidates[0].hypothesis, Hypothesis::ClientPath);
 }
+
+#[test]
+fn refusal_on_declared_port_of_service_with_ranges_fails_only_if_port_is_named() {
+    use crate::explain::{
+        Query,
+        backends::{self, NodeProbe},
+    };
+    let state = super::with(|service| {
+        service.annotations.insert(crate::names::PORTS_ANNOTATION.to_owned(), "all".to_owned());
+        service.affinity = Some(Duration::from_secs(60));
+    });
+    let refused = ConnectResult::Refused;
+    for (port, verdict) in [(None, CheckResult::Unknown), (Some(80), CheckResult::Failed)] {
+        let path = run_explain(&state, &Query { port, ..query() }).paths.remove(0);
+        let pods = Ok(vec![((ip("10.244.2.5"), 8080).into(), refused)]);
+        let probes = BTreeMap::from([("n2".to_owned(), NodeProbe { pods, answers: None, answers_full_size: None })]);
+        let observed = seen_on(&[("n2", Progress::Refused)]);
+        let (source, results) = (Some(ip("192.0.2.77")), [(8, refused)].into());
+        let attempt = Attempt { to: path.address(), source, results, reaches_node: true };
+        let endings = [((8, pod(2, 5)), refused)];
+        for check in [
+            backends::pods(&path, &probes).unwrap(),
+            judge(&state, &path, ("n3", ip("192.0.2.3")), &endings, (&observed, &probes)).unwrap(),
+            local_machine::judge(&state, &path, &attempt, &observed),
+        ] {
+            assert!(check.verdict == verdict && check.is("ConnectionRefused"), "{port:?}: {check:?}");
+        }
+    }
+}
