@@ -60,6 +60,8 @@ pub enum Request {
 
 /// The well-known DNS port.
 const DNS_PORT: u16 = 53;
+/// Offset of the DNS flags in a UDP datagram, in bytes.
+const DNS_FLAGS: usize = 10;
 
 impl Request {
     /// Returns the test request for a Service port, or `None` if the port is neither TCP nor DNS over UDP.
@@ -170,14 +172,13 @@ pub fn connect(
             socket.send(&first_packet(request, (interface.mac, own, *own_port), (leader, vip, port)))?;
         }
         receive(&socket, REPLY_TIMEOUT, |frame| {
-            if let Some((own_port, is_refused)) = answer(request, vip, port, frame)
+            if let Some((own_port, result)) = answer(request, vip, port, frame)
                 && own_ports.contains(&own_port)
             {
-                answers.entry(own_port).or_insert(match request {
-                    _ if is_refused => ConnectResult::Refused,
+                answers.entry(own_port).or_insert(match (request, result) {
                     // A DNS server may take longer, to query its upstream servers.
-                    Request::Tcp if begun.elapsed() > LATE_REPLY => ConnectResult::Late,
-                    _ => ConnectResult::Accepted,
+                    (Request::Tcp, ConnectResult::Accepted) if begun.elapsed() > LATE_REPLY => ConnectResult::Late,
+                    _ => result,
                 });
             }
             if answers.len() == own_ports.len() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -189,29 +190,27 @@ pub fn connect(
     Ok(answers)
 }
 
-/// Parses a reply from the VIP's port. Returns the local port and whether the connection was refused.
-fn answer(request: Request, vip: IpAddr, port: u16, frame: &[u8]) -> Option<(u16, bool)> {
+/// Parses a reply from the VIP's port. Returns the local port and the result.
+fn answer(request: Request, vip: IpAddr, port: u16, frame: &[u8]) -> Option<(u16, ConnectResult)> {
     let (protocol, segment) = payload(vip, frame.get(ETHERNET..)?)?;
     // ICMP port unreachable (RFC 792, RFC 4443 section 3.1): an 8-byte header, then the start of the request.
     if matches!((protocol, segment), (1, [3, 3, ..]) | (58, [1, 4, ..])) {
         let (protocol, quoted) = payload(vip, segment.get(8..)?)?;
         let quoted = UdpPacket::new(quoted).filter(|_| protocol == Request::Dns.protocol().0)?;
-        return (quoted.get_destination() == port).then_some((quoted.get_source(), true));
+        return (quoted.get_destination() == port).then_some((quoted.get_source(), ConnectResult::Refused));
     }
     if protocol != request.protocol().0 {
         return None;
     }
-    let (source, answer) = match request {
-        Request::Tcp => {
-            let tcp = TcpPacket::new(segment)?;
-            (tcp.get_source(), (tcp.get_destination(), tcp.get_flags() & TcpFlags::RST != 0))
-        }
-        Request::Dns => {
-            let udp = UdpPacket::new(segment)?;
-            (udp.get_source(), (udp.get_destination(), false))
-        }
+    let result = match (request, segment.get(DNS_FLAGS..)) {
+        (Request::Tcp, _) if TcpPacket::new(segment)?.get_flags() & TcpFlags::RST != 0 => ConnectResult::Refused,
+        // A response (the first bit) with RCODE 5 (RFC 1035 section 4.1.1).
+        (Request::Dns, Some([0x80..=0xff, second, ..])) if second & 0x0f == 5 => ConnectResult::QueryRefused,
+        _ => ConnectResult::Accepted,
     };
-    (source == port).then_some(answer)
+    // TCP has its ports at the same offsets as UDP.
+    let ports = UdpPacket::new(segment)?;
+    (ports.get_source() == port).then_some((ports.get_destination(), result))
 }
 
 /// Returns the protocol number and payload of an IP packet that has the same IP version as `vip`.
@@ -397,10 +396,25 @@ mod tests {
                 let sent = first_packet(request, (CLIENT, own, FIRST_PORT), (LEADER, vip, 80));
                 assert_eq!((&sent[..6], &sent[6..12]), (&LEADER.0[..], &CLIENT.0[..]));
                 let back = first_packet(request, (LEADER, vip, 80), (CLIENT, own, FIRST_PORT));
-                assert_eq!(answer(request, vip, 80, &back), Some((FIRST_PORT, false)));
+                assert_eq!(answer(request, vip, 80, &back), Some((FIRST_PORT, ConnectResult::Accepted)));
                 assert_eq!(answer(request, vip, 81, &back), None);
                 assert_eq!(answer(other, vip, 80, &back), None);
             }
+        }
+    }
+
+    #[test]
+    fn dns_response_is_refusal_only_with_rcode_refused() {
+        let (own, vip) = (ip("192.0.2.7"), ip("192.0.2.9"));
+        for (flags, result) in [
+            ([0x81, 0x85], ConnectResult::QueryRefused),
+            ([0x81, 0x80], ConnectResult::Accepted),
+            // Another protocol on the DNS port.
+            (*b"de", ConnectResult::Accepted),
+        ] {
+            let mut reply = first_packet(Request::Dns, (LEADER, vip, DNS_PORT), (CLIENT, own, FIRST_PORT));
+            reply[ETHERNET + 20 + DNS_FLAGS..][..2].copy_from_slice(&flags);
+            assert_eq!(answer(Request::Dns, vip, DNS_PORT, &reply), Some((FIRST_PORT, result)));
         }
     }
 }

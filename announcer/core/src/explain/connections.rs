@@ -62,6 +62,8 @@ pub enum ConnectResult {
     /// The kernel has no usable route to the destination.
     NoRoute,
     Refused,
+    /// A DNS server has responded with REFUSED.
+    QueryRefused,
     TimedOut,
 }
 
@@ -136,7 +138,7 @@ pub fn judge(
         };
         return Some(Check::new(Step::Connection, text.result(path), text));
     }
-    let answered = || of(ConnectResult::Accepted).chain(of(ConnectResult::Late));
+    let answered = || of(ConnectResult::Accepted).chain(of(ConnectResult::Late)).chain(of(ConnectResult::QueryRefused));
     let responds = |target: &Target| answered().any(|(_, other)| other == target);
     let has_own_pods = path.backend_nodes(state).contains(&Some(local_node));
     let is_known = |target: &Target| !matches!(target, Target::Unknown(_) | Target::Passthrough);
@@ -230,6 +232,13 @@ pub fn judge(
         );
         // The loss may be at the probing node's own port, which clients do not use.
         return Some(Check::new(Step::Connection, CheckResult::Unknown, text));
+    }
+    if of(ConnectResult::QueryRefused).next().is_some() {
+        return Some(unseen(cause!(
+            QueryRefused,
+            "Pods of {service} answer a DNS query from {client} with REFUSED. That is normal for an authoritative \
+             server; a resolver must allow its clients' source IPs, and needs an upstream server."
+        )));
     }
     let accepting = answered().filter(|(_, target)| is_known(target)).map(|(_, target)| node_of(state, path, target));
     let verb = if path.port.protocol == Protocol::Tcp { "accept connections" } else { "answer DNS requests" };

@@ -198,6 +198,8 @@ pub enum Reason {
     AllPortsConnected,
     /// Pods refuse connections.
     ConnectionRefused,
+    /// Pods answer the DNS query for the root name servers with REFUSED.
+    QueryRefused,
     /// Cilium's proxy refuses connections.
     ProxyRefused,
     /// Requests reach a node, but Cilium's Envoy on that node does not reply.

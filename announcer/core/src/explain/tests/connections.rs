@@ -378,3 +378,12 @@ fn refusal_on_declared_port_of_service_with_ranges_fails_only_if_port_is_named()
         }
     }
 }
+
+#[test]
+fn refused_dns_query_is_inconclusive() {
+    let state = working();
+    let endings = [((7, pod(1, 5)), ConnectResult::Accepted), ((8, pod(2, 5)), ConnectResult::QueryRefused)];
+    let evidence = (&BTreeMap::new(), &BTreeMap::new());
+    let check = judge(&state, &path(&state), ("n3", ip("192.0.2.3")), &endings, evidence).unwrap();
+    assert!(check.verdict == CheckResult::Unknown && check.is("QueryRefused shop/web 192.0.2.3"), "{check:?}");
+}
