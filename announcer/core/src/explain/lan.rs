@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Check, CheckResult, Hypothesis, Message, Path, Place, Step, join};
-use crate::state::{ClusterState, Mac};
+use super::{Check, CheckResult, Hypothesis, Message, Path, Place, Step, join, vantage::link_of};
+use crate::state::{ClusterState, LinkReport, Mac};
 
 /// Replies to ARP or NDP probes for a VIP.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -65,6 +65,12 @@ pub fn neighbours(state: &ClusterState, path: &Path, answers: &NeighbourReplies)
             "{vip} is also in use by {}, which is not a cluster node.",
             join(strangers)
         ));
+    }
+    // `owner` returns the first node with a MAC address, which would make the leader's replies look like that node's.
+    if let Some(LinkReport { mac, .. }) = link_of(state, leader, *vip)
+        && let Some(other) = node_of(mac).filter(|node| node != leader)
+    {
+        return broken(cause!(DuplicateMac, "{leader} and {other} have the same MAC address, {mac}."));
     }
     let others = |macs: &BTreeSet<Mac>| -> BTreeSet<&str> {
         macs.iter().filter_map(node_of).filter(|node| node != leader).collect()

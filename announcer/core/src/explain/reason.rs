@@ -178,6 +178,8 @@ pub enum Reason {
     NoNeighbourReply,
     /// A node other than the leader also answers ARP or NDP for the IP.
     OtherNodeAnswers,
+    /// Another node has the MAC address of the leader.
+    DuplicateMac,
     /// kube-proxy in IPVS mode answers ARP for the IP.
     StrictArpDisabled,
     /// The leader answers ARP or NDP on several interfaces in the same L2 segment.

@@ -47,6 +47,16 @@ fn explain_derives_failure_reason_from_arp_replies() {
 }
 
 #[test]
+fn node_with_mac_of_leader_is_not_another_load_balancer() {
+    let mut state = working();
+    state.objects.vip_leases.get_mut(&ip(VIP)).unwrap().holder = Some("n2".to_owned());
+    state.membership.heartbeats_mut().get_mut("n2").unwrap().report.links[0].mac = mac(1);
+    let path = run_explain(&state, &query()).paths.remove(0);
+    let check = lan::neighbours(&state, &path, &NeighbourReplies { broadcast: [mac(1)].into(), ..Default::default() });
+    assert!(check.verdict == CheckResult::Failed && check.is("DuplicateMac n1 n2 02:00:00:00:00:01"), "{check:?}");
+}
+
+#[test]
 fn address_conflict_on_announced_vip_is_reported_by_arp_check() {
     let mut state = working();
     let host = ConflictingHost { mac: mac(99), node: "n1".to_owned(), link: "eth0".to_owned() };
