@@ -51,7 +51,7 @@ fn wait_printed(
 }
 
 fn remedies(scope: &mut Scope) -> anyhow::Result<()> {
-    let served = Served::on(Cluster::new(scope.run, Shape { nodes: 3, clients: 2 })?)?;
+    let mut served = Served::on(Cluster::new(scope.run, Shape { nodes: 3, clients: 2 })?)?;
     let [leader, _, backend] = &roles(&served.cluster, served.vip)?;
     served.cluster.pin_leader(leader)?;
     let pod = served.cluster.pods.iter().position(|pod| pod.node == *backend).context("no pod on that node")?;
@@ -60,7 +60,20 @@ fn remedies(scope: &mut Scope) -> anyhow::Result<()> {
     for remedy in Remedy::VARIANTS {
         apply(&served, (leader, backend, pod), *remedy).with_context(|| format!("{remedy:?}"))?;
     }
-    Ok(())
+    use_tunnels(&mut served, leader, backend)
+}
+
+/// Checks [`Remedy::UseTunnels`] behind a switch with IP source guard. It restarts the agents, so it runs last.
+fn use_tunnels(served: &mut Served, leader: &str, backend: &str) -> anyhow::Result<()> {
+    // The rule stays until the lab is removed.
+    Dropping::new(&served.cluster.lab.lan, "bridge", &format!("iifname {backend} ip saddr {}", served.vip))?;
+    let arguments = ["default/web:80", "--from", &client_address(1).to_string()];
+    wait_printed((&served.cluster, leader), &arguments, Remedy::UseTunnels, || {
+        ensure!(served.fetch().is_err(), "the fault does not affect the client");
+        Ok(())
+    })?;
+    served.cluster.restart_agents(&["--tunnel", "always"])?;
+    wait_for("the client succeeds", TIMEOUT, || served.fetch().map(|_| true))
 }
 
 /// Injects the fault for `remedy`, and checks that a client fails, that `explain` prints the remedy, and that the
@@ -159,7 +172,7 @@ fn apply(served: &Served, (leader, backend, pod): (&str, &str, usize), remedy: R
             ip(pod, "link del net1")
         }
         // These need their own environment. `stateful_router_is_explained_and_replies_through_leader_cross_it` applies
-        // the first, and `explain_in_plugin_finds_faults_of_bgp_router` the second.
-        Remedy::ReplyThroughLeader | Remedy::ReplyThroughRouter => Ok(()),
+        // the first, `explain_in_plugin_finds_faults_of_bgp_router` the second, and `use_tunnels` the third.
+        Remedy::ReplyThroughLeader | Remedy::ReplyThroughRouter | Remedy::UseTunnels => Ok(()),
     }
 }

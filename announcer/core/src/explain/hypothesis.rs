@@ -107,6 +107,8 @@ impl Hypothesis {
             Self::PodRoute => Some(Remedy::ReplyThroughNode),
             Self::ForwardingBlocked => Some(Remedy::AllowForwarding),
             Self::StatefulFirewall => Some(Remedy::ReplyThroughLeader),
+            // In tunnel mode, only the leader sends packets from the VIP, so that cannot help the leader itself.
+            Self::SourceFilter if place.node != place.path.leader => Some(Remedy::UseTunnels),
             Self::RouterBypassed => Some(Remedy::ReplyThroughRouter),
             Self::ClientNeighbourEntry => Some(Remedy::DeleteNeighbourEntry),
             _ => None,

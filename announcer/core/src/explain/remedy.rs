@@ -33,6 +33,8 @@ pub enum Remedy {
     AllowForwarding,
     /// Send the pods' replies through the router, even to clients in the node's subnet.
     ReplyThroughRouter,
+    /// Tunnel all traffic between nodes, so that only the leader sends packets from the VIP.
+    UseTunnels,
 }
 
 impl Remedy {
@@ -71,6 +73,7 @@ impl Remedy {
                  and {passthrough}."
             ),
             Self::ReplyThroughLeader => "Run the agents with `--reply leader`.".into(),
+            Self::UseTunnels => "Run the agents with `--tunnel always`.".into(),
             Self::AllowForwarding => {
                 format!("Allow forwarding from the clients to the pod IPs. With firewalld, {passthrough}.")
             }

@@ -93,7 +93,7 @@ fn explain_derives_failure_reason_from_test_connection_state() {
             judged(&state, [yes, no, no], Observation { no_route: true, ..observed(Progress::Delivered) }),
             "NoRouteToClient n2 RestoreRoute",
         ),
-        (judged(&state, [yes, no, no], observed(Progress::Answered)), "ReplyDropped n2 192.0.2.200"),
+        (judged(&state, [yes, no, no], observed(Progress::Answered)), "ReplyDropped n2 192.0.2.200 UseTunnels"),
         (judged(&state, [yes, no, no], by_storage(Progress::Answered)), "AsymmetricReturnPath n2 192.0.2.3 storage"),
         (
             judged(&with_router, [yes, no, no], by_storage(Progress::Delivered)),
