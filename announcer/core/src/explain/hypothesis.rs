@@ -28,6 +28,7 @@ pub enum Hypothesis {
     IgnoresHalfClose,
     PodFirewall,
     PodRoute,
+    ExternalEndpoint,
     NetworkPolicy,
     NodeFirewall,
     ForwardingBlocked,
@@ -193,6 +194,10 @@ impl Hypothesis {
             Self::PodRoute => pair!(
                 "The pod replies to {client} through another interface (Multus, a VPN sidecar), or has no route.",
                 "`{in_pod} {ip} route show table all` shows that the route to {client} does not use eth0."
+            ),
+            Self::ExternalEndpoint => pair!(
+                "The endpoint is a host outside the cluster, but has a `nodeName`, so its replies bypass {node}.",
+                "The Service works after you remove `nodeName` from its EndpointSlice."
             ),
             Self::NetworkPolicy if path.has_policy() => {
                 let names = path.network_policies.join(" ");

@@ -56,7 +56,8 @@ pub(super) fn stalled(
             );
         }
     }
-    if is_delivered && state.objects.services.get(service).is_some_and(Service::is_cilium_proxy) {
+    let spec = state.objects.services.get(service);
+    if is_delivered && spec.is_some_and(Service::is_cilium_proxy) {
         return symptom!(
             ProxyUnresponsive,
             place,
@@ -70,7 +71,10 @@ pub(super) fn stalled(
             (Hypothesis::NetworkPolicy, Hypothesis::PodRoute, Hypothesis::ForwardingBlocked);
         // A wrong route would affect the client's whole subnet.
         let is_filtered = path.accepts_nodes && place.client.is_some_and(|client| is_on_link(state, path, client));
+        let is_hand_written =
+            spec.is_some_and(|spec| !spec.has_selector) && path.pods.iter().all(|one| one.pod.is_none());
         let ranked = match (path.port.protocol, suspects_node, path.has_policy() || is_filtered) {
+            _ if is_hand_written => [Hypothesis::ExternalEndpoint, on_node, policy],
             (Protocol::Tcp, true, _) => [on_node, in_pod, policy],
             (Protocol::Tcp, false, true) => [policy, in_pod, on_node],
             (Protocol::Tcp, false, false) => [in_pod, on_node, policy],

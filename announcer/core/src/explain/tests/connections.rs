@@ -387,3 +387,12 @@ fn refused_dns_query_is_inconclusive() {
     let check = judge(&state, &path(&state), ("n3", ip("192.0.2.3")), &endings, evidence).unwrap();
     assert!(check.verdict == CheckResult::Unknown && check.is("QueryRefused shop/web 192.0.2.3"), "{check:?}");
 }
+
+#[test]
+fn node_name_is_first_candidate_for_hand_written_endpoint_without_pod() {
+    let mut state = super::with(|service| service.has_selector = false);
+    for (pod, first) in [(None, Hypothesis::ExternalEndpoint), (Some("web-7".into()), Hypothesis::PodRoute)] {
+        state.objects.endpoints.insert(web(), vec![Endpoint { pod, ..endpoint(2) }].into());
+        assert_eq!(candidates(&state, &path(&state), &[("n2", Progress::Delivered)])[0].hypothesis, first);
+    }
+}
