@@ -125,8 +125,8 @@ impl<'c, 's> VipCheck<'c, 's> {
     pub(super) fn outside_subnets(&self, vip: IpAddr) -> Problem {
         let subnets: Vec<&IpNet> = self.subnets_like(vip).collect();
         let message = format!(
-            "{vip} is outside the node subnets ({}) and is not advertised over BGP, so clients reach it only if their \
-             router has a static route to it; use a pool within these subnets, or select the Service in a \
+            "{vip} is outside the node subnets ({}) and is not advertised over BGP, so clients, and the responses to \
+             any egress from it, need a static route; use a pool within these subnets, or select the Service in a \
              BGPServiceAdvertisement",
             name_some(subnets.iter())
         );

@@ -194,7 +194,7 @@ fn vip_that_only_endpoint_nodes_advertise_needs_their_session() {
 #[test]
 fn pool_outside_node_subnets_is_one_finding() {
     let health = expect(&cluster(3, 5, ELSEWHERE), NOW, Verdict::Unknown, &[(OutsideNodeSubnets, 5)]);
-    assert!(health.findings[0].problem.message.contains("10.0.0.0/16"));
+    assert!(["10.0.0.0/16", "egress"].iter().all(|fact| health.findings[0].problem.message.contains(fact)));
 }
 
 #[test]
