@@ -208,6 +208,11 @@ impl Assignments<'_, '_> {
             Refusal::all_kept(&names(&open), family, until)
         } else if let Some(i) = open.iter().find(|i| family == Family::V6 && pools.list[**i].awaits_prefix()) {
             Refusal::no_prefix(pools.list[*i].name)
+        } else if let [only] = open[..]
+            && pools.list[only].first_free(family, 0, |ip| self.reserved.holder(ip).is_none()).is_none()
+        {
+            let why = "its addresses are reserved, for example as a node's own IP; use unused addresses in spec.blocks";
+            Refusal::closed(StatusReason::ForbiddenAddress, pools.list[only].name, why)
         } else if !open.is_empty() {
             Refusal::out_of_ips(&names(&open), family)
         } else if !on_request.is_empty() {

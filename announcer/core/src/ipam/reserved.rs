@@ -145,6 +145,17 @@ mod tests {
     }
 
     #[test]
+    fn pool_of_only_node_addresses_is_not_reported_as_exhausted() {
+        let mut state = state([("lan", pool(&["10.0.0.1/32"]))]);
+        let node = crate::state::Node { addresses: vec![ip("10.0.0.1")], ..Default::default() };
+        state.objects.nodes.insert("n1".into(), node);
+        state.objects.services.insert(name("web"), service());
+        settle(&mut state);
+        let (reason, message) = condition(&state, "web");
+        assert!(reason == "ForbiddenAddress" && message.contains("pool lan"), "{reason}: {message}");
+    }
+
+    #[test]
     fn former_node_address_is_not_reused_as_released_address() {
         let mut state = state([("lan", pool(&["10.0.0.1/32"]))]);
         state
