@@ -292,8 +292,8 @@ impl Client {
                     "no DHCP server responded to the renewal of {address}; check that the server is running and \
                      reachable"
                 ),
-                (None, None) => "no DHCP server responded; check that a DHCP server is running on the LAN, or use a \
-                                 pool with static ranges (spec.blocks)"
+                (None, None) => "no DHCP server responded; check that the LAN has one, and that DHCP snooping on the \
+                                 switch does not verify MAC addresses, or use a pool with static ranges (spec.blocks)"
                     .to_owned(),
             });
         }

@@ -165,6 +165,16 @@ fn unanswered_renewal_is_repeated_with_server_identifier() {
 }
 
 #[test]
+fn unanswered_discovery_names_dhcp_snooping() {
+    let mut clients = DhcpClients::default();
+    clients.set(vec![desired()], at(0));
+    for second in 0..60 {
+        clients.due(at(second));
+    }
+    assert!(held(&clients).1.is_some_and(|problem| problem.contains("snooping")));
+}
+
+#[test]
 fn nak_from_another_server_is_ignored() {
     let nak = |to: &DhcpMessage| DhcpReply { server: OTHER_SERVER, ..reply(ReplyKind::Nak, to, Ipv4Addr::UNSPECIFIED) };
     let mut clients = DhcpClients::default();
