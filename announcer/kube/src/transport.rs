@@ -37,7 +37,7 @@ use tower::{
 ///
 /// The timeout is short because SYN retransmissions back off exponentially. After an outage, a new attempt therefore
 /// connects sooner than one that is still pending.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a connection is idle before the first keepalive probe.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(4);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);

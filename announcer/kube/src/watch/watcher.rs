@@ -29,8 +29,9 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// been silently dropped.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a failed watch must run without errors to be considered recovered. A timer is needed because a healthy
-/// watch is silent until an object changes.
-const RECOVERED_AFTER: Duration = Duration::from_secs(30);
+/// watch is silent until an object changes. If the API server is still unreachable, the next attempt fails within
+/// [`MAX_RETRY_DELAY`] and the 5 s for which the client tries to connect.
+const RECOVERED_AFTER: Duration = Duration::from_secs(16);
 
 /// A counter that all watches share. Incrementing it restarts the watches that have no idle timeout, because they
 /// cannot detect a hanging API server themselves.
@@ -184,5 +185,17 @@ impl EventSender {
             Some(at) => sleep_until(at).await,
             None => std::future::pending().await,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transport::CONNECT_TIMEOUT;
+
+    #[test]
+    fn error_outlasts_next_attempt_by_at_most_one_second() {
+        let next_error = RetryDelays::default().take(20).max().unwrap() + CONNECT_TIMEOUT;
+        assert!(next_error < RECOVERED_AFTER && RECOVERED_AFTER <= next_error + Duration::from_secs(1));
     }
 }
