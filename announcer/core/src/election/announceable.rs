@@ -14,8 +14,10 @@ use super::{
 };
 use crate::state::{ClusterState, Moment, ObjectName, Policy, VipLease};
 
-/// How long a node may be starting or down before its state is reported as the reason why a VIP is not announced.
+/// How long a node may be starting before its state is reported as the reason why a VIP is not announced.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
+/// How long a node may be Suspect before that is reported as the reason why a VIP is not announced.
+const SUSPECT_GRACE_PERIOD: Duration = Duration::from_secs(4);
 /// Maximum number of nodes listed by name in a message. Further nodes are only counted.
 const MAX_NAMED: usize = 10;
 
@@ -137,10 +139,12 @@ impl<'a> AnnounceableCheck<'a> {
                 heartbeat.is_none_or(|heartbeat| self.now.since(heartbeat.first_seen) < GRACE_PERIOD)
             }
             Obstacle::Ineligible(Ineligible::Leaving) => true,
-            // The failure detector reacts immediately, but the node may recover soon from a reboot or a link flap.
-            Obstacle::Ineligible(Ineligible::Dead) => {
-                heartbeat.is_some_and(|heartbeat| self.now.since(heartbeat.observed) < GRACE_PERIOD)
-            }
+            // The node may recover from a link flap. Its Lease is no evidence, because it may use another interface.
+            Obstacle::Ineligible(Ineligible::Dead) => self
+                .state
+                .membership
+                .suspected_since(node)
+                .is_some_and(|since| self.now.since(since) < SUSPECT_GRACE_PERIOD),
             _ => false,
         }
     }
@@ -254,6 +258,17 @@ mod tests {
         assert_eq!(check(&state, NOW + 5), Announceable::Unknown);
         let text = text(&state, NOW + 31);
         assert!(text.contains("n0: datapath is not ready") && text.ends_with("(eth0 is a port of bridge br0)"));
+    }
+
+    #[test]
+    fn suspect_node_is_reported_after_four_seconds_despite_recent_heartbeat() {
+        use crate::state::{DatapathHealth, Liveness};
+        let mut state = state(2, &[Some(1)], at(NOW));
+        state.objects.nodes.get_mut(&node(0)).unwrap().network_unavailable = true;
+        let silent = DatapathHealth { liveness: Liveness::Dead, silent_since: Some(at(NOW)), ..Default::default() };
+        state.membership.datapaths_mut().insert(node(1), silent);
+        assert_eq!(check(&state, NOW + 3), Announceable::Unknown);
+        assert!(text(&state, NOW + 4).contains(&node(1)));
     }
 
     #[test]
