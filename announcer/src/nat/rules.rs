@@ -181,11 +181,16 @@ pub(super) fn chain(name: &str, kind: &str, hook: InetHookNumber, priority: u32)
 
 /// Builds the definition of a set whose key consists of `key`.
 pub(super) fn set(family: &Family, name: &str, key: &[Field], options: Vec<SetAttribute>) -> SetMessage {
+    let length = match key {
+        // Only the fields of a concatenation are padded.
+        [Port(_)] => 2,
+        _ => key.iter().map(|field| field.len(family)).sum(),
+    };
     let mut attributes = vec![
         SetAttribute::Table(TABLE.to_owned()),
         SetAttribute::Name(family.set(name)),
         SetAttribute::KeyType(key.iter().fold(0, |types, field| types << 6 | field.data_type(family))),
-        SetAttribute::KeyLen(key.iter().map(|field| field.len(family)).sum()),
+        SetAttribute::KeyLen(length),
     ];
     attributes.extend(options);
     SetMessage { attributes }

@@ -9,15 +9,15 @@
 //! chain replies {
 //!     ct zone ZONE return
 //!     …
-//!     udp SOURCE @udp_ranges4 SOURCE . DESTINATION @flows4 snat ip to ip saddr
-//!     tcp flags ! syn SOURCE @tcp_ranges4 SOURCE @listeners4 snat ip to ip saddr
+//!     udp SOURCE in RANGES SOURCE . DESTINATION @flows4 snat ip to ip saddr
+//!     tcp flags ! syn SOURCE in RANGES SOURCE @listeners4 snat ip to ip saddr
 //! }
 //! chain flows {
 //!     udp ct direction original ct status ! snat,dnat daddr @egress4 TO_POD @outgoing4 ct label set REVERSED_LABEL
 //!     udp INBOUND update @outgoing4 { TO_POD } return
 //!     …
-//!     udp ct direction original ct status ! snat,dnat DESTINATION @udp_ranges4 update @flows4 { DESTINATION . SOURCE }
-//!     tcp flags ! rst ct direction reply ct status ! snat,dnat SOURCE @tcp_ranges4 update @listeners4 { SOURCE }
+//!     udp ct direction original ct status ! snat,dnat DESTINATION in RANGES update @flows4 { DESTINATION . SOURCE }
+//!     tcp flags ! rst ct direction reply ct status ! snat,dnat SOURCE in RANGES update @listeners4 { SOURCE }
 //!     tcp ct direction original SOURCE @listeners4 update @listeners4 { SOURCE }
 //!     ct direction original ct label LABEL saddr != @egress4 update @ended4 { FLOW }
 //!     (udp | tcp) OUTBOUND saddr != @egress4 drop
@@ -28,6 +28,10 @@
 //!     FLOW @ended4 saddr != @egress4 update @ended4 { FLOW } ct original zone set ZONE
 //! }
 //! ```
+//!
+//! `in RANGES` looks up the IP in `ranged4`, and the port in the union of the node's ranges, such as `udp_ranges4`. One
+//! set of IPs with their own ranges would hold the product of both. The kernel needs quadratic time to flush such a set
+//! (nft_set_pipapo.c), and blocks all nftables updates on the node meanwhile.
 //!
 //! A range can include the source ports of the pod's own connections, so a TCP segment is exempt only if the pod has
 //! accepted a connection on its port.
@@ -47,7 +51,6 @@
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
-    ops::RangeInclusive,
     time::Duration,
 };
 
@@ -62,18 +65,17 @@ use netlink_packet_netfilter::{
     NetfilterMessage,
     nftables::{
         DataAttribute, Expressions, InetHookNumber, ListAttribute, NfTablesMessage, RuleMessage, SetAttribute,
-        SetDescription, SetElementAttribute, SetElementFlags, SetElementList, SetElementMessage, SetFlags, SetMessage,
-        Verdict,
+        SetElementAttribute, SetElementFlags, SetElementList, SetElementMessage, SetFlags, SetMessage, Verdict,
     },
 };
-use rtnetlink::packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_REQUEST};
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REQUEST};
 
 use super::{
     expression::{DROP, bits, equals, load_ct, register, set_ct, verdict},
     netlink::Request,
     rules::{FLOWS, FROM_POD, REPLIES, TABLE, TO_POD, batch, chain, dynamic_set, flow_set, inet, rule, set},
     services::{create, with_id},
-    sets::{FAMILIES, Family, MAX_GROUP_ELEMENTS, SET_KEY_BYTE_ORDER, fields, octets},
+    sets::{FAMILIES, Family, MAX_GROUP_ELEMENTS, SET_KEY_BYTE_ORDER, octets},
     statement::{
         End::{self, Destination, OriginalDestination, Source},
         Field::{self, Address, L4Protocol, NextHop, OutputInterface, Port},
@@ -83,7 +85,7 @@ use super::{
 };
 
 // The base names of the sets; see `WholeIpNat`.
-// nft 1.0.6 cannot restore a rule that looks up the protocol in an interval set, so each protocol has its own.
+const RANGED: &str = "ranged";
 const TCP_RANGES: &str = "tcp_ranges";
 const UDP_RANGES: &str = "udp_ranges";
 /// The TCP ports in a range on which pods have accepted connections.
@@ -116,9 +118,6 @@ const NOT_UNICAST: [IpNet; 3] = [
 // From <linux/netfilter/nf_tables.h>.
 const NFT_CT_LABELS: u32 = 13;
 const NFT_CT_ZONE: u32 = 17;
-const NFTA_DATA_VALUE: u16 = 1;
-const NFTA_LIST_ELEM: u16 = 1;
-const NFTA_SET_FIELD_LEN: u16 = 1;
 /// `BYTEORDER_HOST_ENDIAN` in nft.
 const HOST_ENDIAN: u32 = 1;
 
@@ -136,12 +135,13 @@ pub(super) fn install() -> Requests {
     let host_order = || SetAttribute::UserData([&[SET_KEY_BYTE_ORDER, 4][..], &HOST_ENDIAN.to_ne_bytes()].concat());
     let sets = FAMILIES.iter().flat_map(|family| {
         [
-            range_set(family, TCP_RANGES),
-            range_set(family, UDP_RANGES),
+            set(family, RANGED, &[Address(Source)], Vec::new()),
+            interval_set(family, TCP_RANGES, Port(Source)),
+            interval_set(family, UDP_RANGES, Port(Source)),
             dynamic_set(family, LISTENERS, &[Address(Source), Port(Source)], TCP_TIMEOUT_MS),
             set(family, EGRESS, &[Address(Source)], vec![SetAttribute::Flags(SetFlags::Timeout)]),
             set(family, UPLINKS, &[OutputInterface], vec![host_order()]),
-            set(family, CLUSTER, &[Address(Destination)], vec![SetAttribute::Flags(SetFlags::Interval)]),
+            interval_set(family, CLUSTER, Address(Destination)),
             flow_set(family, OUTGOING, &FROM_POD),
             flow_set(family, ENDED, &flow(Destination)),
         ]
@@ -152,24 +152,18 @@ pub(super) fn install() -> Requests {
     batch(sets.chain([ended, outgoing].map(NfTablesMessage::NewChain)).map(create).chain(rules()).collect())
 }
 
-/// Builds the definition of a set whose elements are a pod's IP and a range of ports.
-fn range_set(family: &Family, name: &str) -> SetMessage {
-    // Each list element has one attribute: its length (8 bytes), its type, and the field's length in bytes.
-    let field = |bytes: u32| {
-        let attribute = [&8_u16.to_ne_bytes()[..], &NFTA_SET_FIELD_LEN.to_ne_bytes(), &bytes.to_be_bytes()].concat();
-        DefaultNla::new(NFTA_LIST_ELEM, attribute)
-    };
-    let options = vec![
-        SetAttribute::Flags(SetFlags::Interval | SetFlags::Concat),
-        SetAttribute::Description(vec![SetDescription::Concat([family.length, 2].map(field).into())]),
-    ];
-    set(family, name, &[Address(Source), Port(Source)], options)
+fn interval_set(family: &Family, name: &str, key: Field) -> SetMessage {
+    set(family, name, &[key], vec![SetAttribute::Flags(SetFlags::Interval)])
 }
 
-fn range_element(pod: IpAddr, range: &RangeInclusive<u16>) -> Element {
-    let [first, last] = [range.start(), range.end()].map(|port| fields(&[&octets(pod), &port.to_be_bytes()]));
-    let last = vec![DefaultNla::new(NFTA_DATA_VALUE, last)];
-    vec![SetElementAttribute::Key(DataAttribute::Value(first)), SetElementAttribute::KeyEnd(last)]
+fn key(bytes: Vec<u8>) -> Element {
+    vec![SetElementAttribute::Key(DataAttribute::Value(bytes))]
+}
+
+/// Builds the elements of an interval. `after` is the first key after it, or `None` if it includes the highest key.
+fn interval(first: Vec<u8>, after: Option<Vec<u8>>) -> impl Iterator<Item = Element> {
+    let end = |after| [key(after), vec![SetElementAttribute::Flags(SetElementFlags::IntervalEnd)]].concat();
+    std::iter::once(key(first)).chain(after.map(end))
 }
 
 /// Builds one request for each rule.
@@ -206,7 +200,9 @@ fn set_label(label: u128) -> Vec<Expressions> {
 
 fn rules_of(family: &Family) -> [RuleMessage; 15] {
     let (tcp, udp) = (|| is_protocol(family, Protocol::Tcp), || is_protocol(family, Protocol::Udp));
-    let is_in = |ranges, end| contains(family, ranges, &[Address(end), Port(end)]);
+    let is_in =
+        |ranges, end| [contains(family, RANGED, &[Address(end)]), contains(family, ranges, &[Port(end)])].concat();
+    let is_listener = || contains(family, LISTENERS, &[Address(Source), Port(Source)]);
     let note_listener = || record(family, LISTENERS, &[Address(Source), Port(Source)]);
     // These conditions are those of `announcer_open_flow` in the datapath.
     let exempt = [
@@ -224,10 +220,7 @@ fn rules_of(family: &Family) -> [RuleMessage; 15] {
     let change_zone = [record(family, ENDED, &flow(Destination)), vec![zone, original(set_zone)]];
     [
         rule(REPLIES, [udp(), is_in(UDP_RANGES, Source), contains(family, FLOWS, &FROM_POD), keep_source(family)]),
-        rule(
-            REPLIES,
-            [tcp(), has_tcp_flags(SYN, 0), is_in(TCP_RANGES, Source), is_in(LISTENERS, Source), keep_source(family)],
-        ),
+        rule(REPLIES, [tcp(), has_tcp_flags(SYN, 0), is_in(TCP_RANGES, Source), is_listener(), keep_source(family)]),
         // A late reply to a client must not get the label, because it stays exempt when egress ends.
         rule(OUTGOING, [udp(), lacks(family, FLOWS, &FROM_POD), exempt.concat()]),
         rule(OUTGOING, [tcp(), has_tcp_flags(SYN | ACK, SYN), exempt.concat()]),
@@ -240,7 +233,7 @@ fn rules_of(family: &Family) -> [RuleMessage; 15] {
             [tcp(), has_tcp_flags(RST, 0), is_reply(), is_untranslated(), is_in(TCP_RANGES, Source), note_listener()],
         ),
         // If conntrack has lost a client's connection, the pod's next segment starts the new entry.
-        rule(FLOWS, [tcp(), is_original(), is_in(LISTENERS, Source), note_listener()]),
+        rule(FLOWS, [tcp(), is_original(), is_listener(), note_listener()]),
         // `nft` can restore a rule that reads a port from conntrack only if the rule names its protocol.
         rule(FLOWS, [udp(), has_ended.concat(), note_ended()]),
         rule(FLOWS, [tcp(), has_ended.concat(), note_ended()]),
@@ -261,18 +254,19 @@ fn rules_of(family: &Family) -> [RuleMessage; 15] {
 /// Builds the transaction that fills the sets for `plan`. `before` is their current contents, if known. `now` is
 /// CLOCK_MONOTONIC.
 pub(super) fn update(before: Option<&WholeIpNat>, plan: &WholeIpNat, now: Duration) -> Requests {
-    let key = |bytes| vec![SetElementAttribute::Key(DataAttribute::Value(bytes))];
     let timeout = plan.deadline.saturating_sub(now + MARGIN);
     let expiring = |pod| [key(octets(pod)), vec![SetElementAttribute::Timeout(timeout.as_millis() as u64)]].concat();
     let mut requests = Vec::new();
     for family in &FAMILIES {
         let is_own = |ip: &IpAddr| Family::of(*ip).number == family.number;
-        if before.is_none_or(|before| before.ranged != plan.ranged) {
+        if before.is_none_or(|before| before.ranged != plan.ranged || before.ranges != plan.ranges) {
+            requests.extend(replace(family, RANGED, plan.ranged.iter().copied().filter(is_own).map(octets).map(key)));
             for (set, protocol) in [(TCP_RANGES, Protocol::Tcp), (UDP_RANGES, Protocol::Udp)] {
-                let pods = plan.ranged.iter().filter(|(pod, _)| is_own(pod));
-                let elements =
-                    pods.flat_map(|(pod, ranges)| ranges.of(protocol).map(|range| range_element(*pod, range)));
-                requests.extend(replace(family, set, elements));
+                let bytes = |port: u16| port.to_be_bytes().to_vec();
+                let ranges = plan.ranges.of(protocol);
+                let intervals =
+                    ranges.flat_map(|range| interval(bytes(*range.start()), range.end().checked_add(1).map(bytes)));
+                requests.extend(replace(family, set, intervals));
             }
         }
         // The kernel rounds a timeout down to jiffies, and 0 means that the element never expires.
@@ -280,11 +274,10 @@ pub(super) fn update(before: Option<&WholeIpNat>, plan: &WholeIpNat, now: Durati
         requests.extend(replace(family, EGRESS, pods.map(expiring)));
         requests.extend(replace(family, UPLINKS, plan.interfaces.iter().map(|index| key(index.to_ne_bytes().into()))));
         if before.is_none_or(|before| before.cluster != plan.cluster) {
-            let end = |ip| [key(octets(ip)), vec![SetElementAttribute::Flags(SetElementFlags::IntervalEnd)]].concat();
             let excluded = [&plan.cluster[..], &NOT_UNICAST].concat();
             let nets = IpNet::aggregate(&excluded).into_iter().filter(|net| is_own(&net.addr()));
-            let intervals = nets.flat_map(|net| [Some(key(octets(net.network()))), address_after(net).map(end)]);
-            requests.extend(replace(family, CLUSTER, intervals.flatten()));
+            let intervals = nets.flat_map(|net| interval(octets(net.network()), address_after(net).map(octets)));
+            requests.extend(replace(family, CLUSTER, intervals));
         }
     }
     batch(requests)

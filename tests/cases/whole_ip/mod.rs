@@ -41,6 +41,7 @@ pub(super) fn cases() -> Vec<Case> {
         shared("whole_ip_ftp_recipe_serves_passive_transfers_from_three_pods", recipes::ftp),
         shared("whole_ip_turn_recipe_relays_through_10000_ports", recipes::turn),
         shared("whole_ip_ranges_open_only_listed_ports_to_allowed_clients", port_ranges::listed_ports),
+        shared("whole_ip_many_ranges_neither_block_nftables_nor_leak_pod_ip", port_ranges::many_ranges),
         shared("whole_ip_refusal_sets_condition_and_keeps_declared_ports", port_ranges::refusals),
         shared("whole_ip_egress_follows_annotation_and_unready_pods", egress::annotation_changes),
         shared("whole_ip_end_of_egress_leaks_no_pod_ip_from_range", egress::ends_within_range).long(),

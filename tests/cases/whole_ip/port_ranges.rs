@@ -3,6 +3,8 @@
 use std::{
     io::{ErrorKind, Read, Write},
     net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
+    thread,
+    time::{Duration, Instant},
 };
 
 use announcer_core::{
@@ -12,7 +14,7 @@ use announcer_core::{
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::{Masqueraded, WAIT_TIMEOUT, allow_egress, annotate, edit, serve, set_endpoints, wait_ignored};
+use super::{Masqueraded, Outside, WAIT_TIMEOUT, allow_egress, annotate, edit, serve, set_endpoints, wait_ignored};
 use crate::{
     cases::{
         explain,
@@ -25,8 +27,8 @@ use crate::{
         objects::{self, State},
     },
     lab::{
-        POD_PORT,
-        traffic::{fetch, udp_request},
+        POD_PORT, pod_address,
+        traffic::{connect_as, fetch, udp_request},
     },
     runner::Scope,
     wait::wait_for,
@@ -85,6 +87,80 @@ pub(super) fn listed_ports(Masqueraded { cluster, outside }: &mut Masqueraded) -
     wait_open(cluster, vips, POD_PORT, [false, false])?;
     outside.ensure_no_pod_ip_leaked()?;
     cluster.remove("ranges")
+}
+
+/// Ten Services with 12 ranges each select 100 pods on n2. Only one of the pods exists, and the others are not ready.
+pub(super) fn many_ranges(Masqueraded { cluster, outside }: &mut Masqueraded) -> anyhow::Result<()> {
+    /// The agent rewrites its sets within 2 s after each transaction of another program.
+    const OBSERVATION_TIME: Duration = Duration::from_secs(5);
+    const MAX_TRANSACTION_TIME: Duration = Duration::from_secs(4);
+    let node = cluster.lab.node(2);
+    let names: Vec<String> = (0..10).map(|number| format!("many-{number}")).collect();
+    for (name, first) in names.iter().zip((POD_PORT..).step_by(1_000)) {
+        let ranges: Vec<_> = (first..).step_by(10).take(12).map(|start| format!("{start}-{}", start + 5)).collect();
+        let mut service = objects::service(name);
+        service["metadata"]["annotations"] = json!({PORTS_ANNOTATION: ranges.join(",")});
+        let mut slice = objects::slice(name, &[(&cluster.pods[0], State::Ready)]);
+        let absent = (100..199).map(|number| {
+            json!({"addresses": [pod_address(2, number)], "nodeName": node.name, "conditions": {"ready": false}})
+        });
+        slice["endpoints"].as_array_mut().context("the slice has no endpoints")?.extend(absent);
+        cluster.api().apply(&slice)?;
+        cluster.api().apply(&service)?;
+    }
+    for name in &names {
+        cluster.address(name, WAIT_TIMEOUT)?;
+    }
+    let vip = IpAddr::from(cluster.address(&names[0], WAIT_TIMEOUT)?);
+    wait_for("the first range is open", WAIT_TIMEOUT, || {
+        fetch(&outside.host, (vip, POD_PORT).into(), FETCH_TIMEOUT).map(|_| true)
+    })?;
+    // Without the rules, other programs would not have to wait either.
+    wait_for("the last range is in nftables", WAIT_TIMEOUT, || {
+        let last = POD_PORT + 9_110;
+        Ok(node.namespace.text("nft list set inet announcer tcp_ranges4")?.contains(&format!("{last}-{}", last + 5)))
+    })?;
+
+    let end = Instant::now() + OBSERVATION_TIME;
+    while Instant::now() < end {
+        let start = Instant::now();
+        node.namespace.text("nft add table ip other ; delete table ip other")?;
+        ensure!(start.elapsed() < MAX_TRANSACTION_TIME, "another program's transaction took {:?}", start.elapsed());
+        thread::sleep(Duration::from_millis(250));
+    }
+    ensure_port_is_masqueraded(cluster, outside, (vip, POD_PORT + 7).into())?;
+    outside.ensure_no_pod_ip_leaked()?;
+    names.iter().try_for_each(|name| cluster.remove(name))
+}
+
+/// Checks that the first pod's own flows from the port of `closed`, which is in no range, are masqueraded. Each flow is
+/// made to resemble a late reply to a client.
+fn ensure_port_is_masqueraded(cluster: &Cluster, outside: &Outside, closed: SocketAddr) -> anyhow::Result<()> {
+    const TIMEOUT_SYSCTL: &str = "netfilter/nf_conntrack_tcp_timeout_established";
+    let (node, pod) = (cluster.lab.node(2), &cluster.pods[0]);
+    let source = SocketAddr::from((pod.address, closed.port()));
+
+    let listener = pod.namespace.run(|| TcpListener::bind(source))?;
+    let direct_client = cluster.pods[1].namespace.run(|| TcpStream::connect_timeout(&source, REPLY_TIMEOUT))?;
+    drop(listener.accept()?);
+    drop((listener, direct_client));
+    node.namespace.sysctl(TIMEOUT_SYSCTL, "1")?;
+    let mut own = pod.namespace.run(|| connect_as(source, outside.servers[0], REPLY_TIMEOUT))?;
+    wait_forgotten(node, [source.port(), POD_PORT])?;
+    node.namespace.sysctl(TIMEOUT_SYSCTL, "432000")?;
+    // The segment is masqueraded again, so the server responds, if only with a reset.
+    own.write_all(b"ECHO\n")?;
+    own.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    ensure!(!own.read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock), "no response");
+
+    let socket = pod.namespace.run(|| UdpSocket::bind(source))?;
+    let remote = outside.host.run(|| UdpSocket::bind((outside.servers[0].ip(), 0)))?;
+    remote.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    remote.send_to(b"?", closed)?;
+    socket.send_to(b"!", remote.local_addr()?)?;
+    let (_, seen) = remote.recv_from(&mut [0])?;
+    ensure!(seen.ip() == node.address, "the remote host saw {seen}");
+    Ok(())
 }
 
 pub(super) fn refusals(Masqueraded { cluster, .. }: &mut Masqueraded) -> anyhow::Result<()> {

@@ -40,8 +40,10 @@ pub struct NatPlan {
 /// The inputs of the masquerade exemptions for port ranges and egress. Empty on a node without such pods.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WholeIpNat {
-    /// The port ranges of each local pod that has any.
-    pub ranged: BTreeMap<IpAddr, PortRanges>,
+    /// The local pods that have port ranges.
+    pub ranged: BTreeSet<IpAddr>,
+    /// The union of their ranges.
+    pub ranges: PortRanges,
     /// The pods whose outgoing flows the datapath translates.
     pub egress: BTreeSet<IpAddr>,
     /// When the datapath stops doing so, unless the agent restarts its hold timer, in CLOCK_MONOTONIC.
@@ -63,7 +65,8 @@ impl WholeIpNat {
         };
         for (_, backend) in local.iter().filter(|(frontend, _)| frontend.is_wildcard()) {
             if let Some(whole) = backend.whole_ip.as_ref().filter(|whole| !whole.ranges.is_empty()) {
-                backend.local.keys().for_each(|pod| plan.ranged.entry(pod.ip()).or_default().merge(&whole.ranges));
+                plan.ranged.extend(backend.local.keys().map(SocketAddr::ip));
+                plan.ranges.merge(&whole.ranges);
             }
         }
         if !plan.egress.is_empty() {
