@@ -83,7 +83,7 @@ pub(super) fn check(twins: &Twins, combination: Combination, working: &[(Traffic
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Egress {
     FromVip,
-    /// The client is in a subnet of another interface, which a VIP's packets must not use.
+    /// The client is in a subnet of n3 that does not contain the VIP.
     FromNode,
     /// The network prevents egress, and health reports this problem for the Service.
     Reported(ProblemKind),
@@ -97,7 +97,7 @@ impl Egress {
             Self::Reported(ProblemKind::EgressFiltered)
         } else if has_no_path_to_n3(combination) {
             Self::Reported(ProblemKind::PathFailed)
-        } else if combination.has(nics::MULTIHOMED) {
+        } else if combination.has(nics::MULTIHOMED) || (combination.has(BGP) && is_client_on_link_of_n3(combination)) {
             Self::FromNode
         } else {
             Self::FromVip
@@ -109,6 +109,11 @@ fn has_no_path_to_n3(combination: Combination) -> bool {
     let has_detour = combination.has(nics::STORAGE);
     let faults = [topology::FILTERED_ROUTE, topology::FLAPPING_ROUTE, topology::VPN_NODE, switch::BLOCKED_TUNNEL];
     !has_detour && faults.into_iter().any(|value| combination.has(value))
+}
+
+fn is_client_on_link_of_n3(combination: Combination) -> bool {
+    let behind_router = [client::ROUTED, client::FIREWALLED, client::PORT_FORWARD];
+    topology::nodes_on_lan(combination).contains(&"n3") && !behind_router.iter().any(|value| combination.has(*value))
 }
 
 fn has_finding(twins: &Twins, kind: ProblemKind, pair: &Pair) -> anyhow::Result<bool> {

@@ -6,6 +6,27 @@ pub const MAX_EGRESS_PODS: u32 = 1_024;
 pub const MAX_NODE_PORTS: u32 = 4_096;
 /// Capacity of the `DIRECT_SENDERS` map.
 pub const MAX_DIRECT_SENDERS: u32 = 4_096;
+/// Maximum number of subnets in [`EgressPod::other_subnets`].
+pub const MAX_OTHER_SUBNETS: usize = 8;
+
+/// An IP prefix. If all bytes are zero, it contains no address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[repr(C)]
+pub struct Subnet {
+    pub network: Addr,
+    pub netmask: Addr,
+}
+
+impl Subnet {
+    /// Returns whether `addr`, which must have the subnet's IP family, is in the subnet.
+    #[inline(always)]
+    #[must_use]
+    pub const fn contains(&self, addr: Addr) -> bool {
+        addr.high & self.netmask.high == self.network.high
+            && addr.low & self.netmask.low == self.network.low
+            && !self.network.is_unspecified()
+    }
+}
 
 /// Value of the `EGRESS_PODS` map: how a local pod's outgoing flows begin. Fields that [`super::FlowEntry`] also has
 /// are copied to it.
@@ -23,6 +44,8 @@ pub struct EgressPod {
     /// Slot of the interface in the VIP's subnet, plus 1. 0 if there is none.
     pub link: u16,
     pub _pad: u16,
+    /// The node's connected subnets that do not contain the VIP. Packets to them open no flow.
+    pub other_subnets: [Subnet; MAX_OTHER_SUBNETS],
 }
 
-plain!(EgressPod = 32);
+plain!(Subnet = 32, EgressPod = 288);

@@ -9,7 +9,8 @@ use core::mem::offset_of;
 use super::{
     Addr, AffinityEntry, BUCKETS, CaptureFilter, EarlierTable, EgressPod, EndpointEntry, FlowEntry, FlowKey,
     FlowTableKey, FragmentEntry, FragmentKey, HalfOpenFlow, HalfOpenPlaces, LinkEntry, MAX_NODES, NodeEntry, PeerEntry,
-    PeerKey, RangeKey, Runtime, ServiceEntry, ServiceKey, SourceEntry, TableRef, Tables, TablesHeader, VipEntry,
+    PeerKey, RangeKey, Runtime, ServiceEntry, ServiceKey, SourceEntry, Subnet, TableRef, Tables, TablesHeader,
+    VipEntry,
 };
 
 /// The format version of the BPF map keys and values, which defines what their fields mean. An agent reads only maps
@@ -104,7 +105,8 @@ records! {
     VipEntry { addr, leader_links, flags, term }
     NodeEntry { mac, flags, rank, #[cfg(feature = "next-layout")] _spare, addr, detour, mtu, _pad }
     EndpointEntry { addr, port, flags, generation }
-    EgressPod { vip, budget, endpoint, vip_index, link, _pad }
+    EgressPod { vip, budget, endpoint, vip_index, link, _pad, other_subnets: Subnet }
+    Subnet { network, netmask }
     PeerKey { mac, link }
     PeerEntry { node, _pad }
     SourceEntry { kind, node }

@@ -104,7 +104,7 @@ fn install(filter: &AggregateFilter) -> Vec<Request<NetfilterMessage>> {
 }
 
 /// Builds the expressions that match packets whose destination is in `net`.
-fn addressed_to(net: &IpNet) -> Vec<Expressions> {
+pub(super) fn addressed_to(net: &IpNet) -> Vec<Expressions> {
     let (family, first) = (Family::of(net.addr()), register(0));
     vec![
         load_meta(MetaKey::Nfproto, first),

@@ -17,6 +17,8 @@ pub(super) const IPS_DST_NAT: u32 = 1 << 5;
 
 /// The verdict `NF_DROP`, from <linux/netfilter.h>.
 pub(super) const DROP: Verdict = Verdict::Other(0);
+/// The verdict `NF_ACCEPT`. It ends only the current base chain.
+pub(super) const ACCEPT: Verdict = Verdict::Other(1);
 
 /// The packet header from which an nftables payload expression reads. The values are the kernel's
 /// `NFT_PAYLOAD_LL_HEADER`, `NFT_PAYLOAD_NETWORK_HEADER` and `NFT_PAYLOAD_TRANSPORT_HEADER`.

@@ -270,7 +270,9 @@ pub(super) fn installed(answers: &[Message]) -> Option<Installed> {
     let is_own = |message: &&Message| {
         let NetfilterMessageInner::NfTables(NfTablesMessage::NewRule(rule)) = &message.inner else { return false };
         let has = |wanted: &RuleAttribute| rule.attributes.contains(wanted);
-        has(&RuleAttribute::Table(TABLE.to_owned())) && has(&RuleAttribute::UserData(comment(REVISION)))
+        has(&RuleAttribute::Table(TABLE.to_owned()))
+            && has(&RuleAttribute::UserData(comment(REVISION)))
+            && !has(&RuleAttribute::Chain(whole_ip::SUBNETS.to_owned()))
     };
     match answers.iter().filter(is_own).count().checked_sub(FAMILIES.iter().flat_map(rules).count())? {
         0 => Some(Installed::Base),

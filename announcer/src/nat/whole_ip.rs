@@ -4,7 +4,11 @@
 //! chain outgoing {
 //!     type nat hook postrouting priority -199;
 //!     ct zone ZONE return
+//!     jump subnets
 //!     (udp | tcp syn) saddr @egress4 oif @uplinks4 (daddr, rt nexthop) != @cluster4 ct label set LABEL snat ip to ip saddr
+//! }
+//! chain subnets {
+//!     daddr SUBNET saddr . daddr & NETMASK @subnets4 accept    # one rule for each connected subnet that lacks a VIP
 //! }
 //! chain replies {
 //!     ct zone ZONE return
@@ -64,14 +68,16 @@ use ipnet::{IpAdd, IpNet};
 use netlink_packet_netfilter::{
     NetfilterMessage,
     nftables::{
-        DataAttribute, Expressions, InetHookNumber, ListAttribute, NfTablesMessage, RuleMessage, SetAttribute,
-        SetElementAttribute, SetElementFlags, SetElementList, SetElementMessage, SetFlags, SetMessage, Verdict,
+        ChainAttribute, ChainMessage, DataAttribute, Expressions, InetHookNumber, ListAttribute, NfTablesMessage,
+        RuleAttribute, RuleMessage, SetAttribute, SetElementAttribute, SetElementFlags, SetElementList,
+        SetElementMessage, SetFlags, SetMessage, Verdict,
     },
 };
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REQUEST};
 
 use super::{
-    expression::{DROP, bits, equals, load_ct, register, set_ct, verdict},
+    aggregates::addressed_to,
+    expression::{ACCEPT, DROP, Header, bits, equals, load, load_ct, look_up, register, set_ct, verdict},
     netlink::Request,
     rules::{FLOWS, FROM_POD, REPLIES, TABLE, TO_POD, batch, chain, dynamic_set, flow_set, inet, rule, set},
     services::{create, with_id},
@@ -93,6 +99,8 @@ const LISTENERS: &str = "listeners";
 const EGRESS: &str = "egress";
 const UPLINKS: &str = "uplinks";
 const CLUSTER: &str = "cluster";
+/// Name of the chain and base name of the sets for [`WholeIpNat::other_subnets`]. The number of its rules varies.
+pub(super) const SUBNETS: &str = "subnets";
 /// Name of the chain and base name of the sets for exempt flows whose pod no longer has egress.
 const ENDED: &str = "ended";
 /// Name of the NAT chain that keeps the source of outgoing flows, and base name of the sets of outgoing UDP flows.
@@ -142,14 +150,17 @@ pub(super) fn install() -> Requests {
             set(family, EGRESS, &[Address(Source)], vec![SetAttribute::Flags(SetFlags::Timeout)]),
             set(family, UPLINKS, &[OutputInterface], vec![host_order()]),
             interval_set(family, CLUSTER, Address(Destination)),
+            set(family, SUBNETS, &[Address(Source), Address(Destination)], Vec::new()),
             flow_set(family, OUTGOING, &FROM_POD),
             flow_set(family, ENDED, &flow(Destination)),
         ]
     });
     let ended = chain(ENDED, "filter", InetHookNumber::PreRouting, RAW.cast_unsigned());
     let outgoing = chain(OUTGOING, "nat", InetHookNumber::PostRouting, FIRST_NAT.cast_unsigned());
+    let attributes = vec![ChainAttribute::Table(TABLE.to_owned()), ChainAttribute::Name(SUBNETS.to_owned())];
+    let chains = [ended, outgoing, ChainMessage { attributes }];
     let sets = sets.zip(1..).map(|(set, id)| NfTablesMessage::NewSet(with_id(set, id)));
-    batch(sets.chain([ended, outgoing].map(NfTablesMessage::NewChain)).map(create).chain(rules()).collect())
+    batch(sets.chain(chains.map(NfTablesMessage::NewChain)).map(create).chain(rules()).collect())
 }
 
 fn interval_set(family: &Family, name: &str, key: Field) -> SetMessage {
@@ -172,7 +183,9 @@ pub(super) fn rules() -> Requests {
     let first = [OUTGOING, REPLIES].map(|chain| rule(chain, [in_zone.clone(), vec![verdict(Verdict::Return, None)]]));
     // Each of these is inserted at the start of its chain.
     let first = first.into_iter().chain(FAMILIES.iter().flat_map(inbound_rules).rev());
-    let appended = FAMILIES.iter().flat_map(rules_of).map(NfTablesMessage::NewRule).map(create);
+    let jump = rule(OUTGOING, [vec![verdict(Verdict::Jump, Some(SUBNETS))]]);
+    let appended =
+        std::iter::once(jump).chain(FAMILIES.iter().flat_map(rules_of)).map(NfTablesMessage::NewRule).map(create);
     appended.chain(first.map(|rule| (NLM_F_REQUEST | NLM_F_CREATE, inet(NfTablesMessage::NewRule(rule))))).collect()
 }
 
@@ -280,7 +293,36 @@ pub(super) fn update(before: Option<&WholeIpNat>, plan: &WholeIpNat, now: Durati
             requests.extend(replace(family, CLUSTER, intervals));
         }
     }
+    if before.is_none_or(|before| before.other_subnets != plan.other_subnets) {
+        requests.extend(replace_subnets(plan));
+    }
     batch(requests)
+}
+
+/// Builds the requests that replace the rules and elements for [`WholeIpNat::other_subnets`].
+///
+/// A rule for each subnet applies its netmask, so that the pods fit in a hash set.
+fn replace_subnets(plan: &WholeIpNat) -> Requests {
+    // A request that names no rule flushes the chain.
+    let attributes = vec![RuleAttribute::Table(TABLE.to_owned()), RuleAttribute::Chain(SUBNETS.to_owned())];
+    let mut requests = vec![(NLM_F_REQUEST, inet(NfTablesMessage::DeleteRule(RuleMessage { attributes })))];
+    for family in &FAMILIES {
+        let mut elements = Vec::new();
+        for (net, pods) in plan.other_subnets.iter().filter(|(net, _)| Family::of(net.addr()).number == family.number) {
+            let (source, network) = (register(0), register(family.length / 4));
+            let accept_listed_pod = vec![
+                load(Header::Network, family.source, family.length, source),
+                load(Header::Network, family.destination, family.length, network),
+                bits(network, &octets(net.netmask())),
+                look_up(&family.set(SUBNETS), source, None),
+                verdict(ACCEPT, None),
+            ];
+            requests.push(create(NfTablesMessage::NewRule(rule(SUBNETS, [addressed_to(net), accept_listed_pod]))));
+            elements.extend(pods.iter().map(|pod| key([octets(*pod), octets(net.network())].concat())));
+        }
+        requests.extend(replace(family, SUBNETS, elements.into_iter()));
+    }
+    requests
 }
 
 /// Builds the transaction that returns the ended flows to the default zone. Those that still have an exempt conntrack

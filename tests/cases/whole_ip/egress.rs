@@ -2,7 +2,7 @@
 
 use std::{
     io::ErrorKind,
-    net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket},
     thread,
     time::Duration,
 };
@@ -15,7 +15,7 @@ use announcer_ebpf::packet::ip;
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::{Masqueraded, Outside, WAIT_TIMEOUT, allow_egress, annotate, serve, set_endpoints};
+use super::{Masqueraded, Outside, WAIT_TIMEOUT, allow_egress, annotate, serve, set_endpoints, wait_source};
 use crate::{
     cases::{
         bgp::{self, Routed, router::Router},
@@ -182,10 +182,7 @@ pub(super) fn annotation_changes(Masqueraded { cluster, outside }: &mut Masquera
     let idle = idle.finish()?;
     ensure!(idle.whole.is_empty(), "connections outlived their egress: {idle:?}");
     node.text("nft delete table ip early")?;
-    // A backup of the ruleset must be usable.
-    let saved = cluster.lab.run.directory().join("ruleset.nft");
-    std::fs::write(&saved, node.text("nft list table inet announcer")?.replace("inet announcer", "inet copy"))?;
-    node.text(&format!("nft --check -f {}", saved.display()))?;
+    ensure_ruleset_can_be_restored(cluster, node)?;
     let earlier = earlier.finish()?;
     ensure!(earlier.broken.is_empty(), "connections from before the annotation broke: {earlier:?}");
     outside.ensure_no_pod_ip_leaked()?;
@@ -315,6 +312,44 @@ pub(super) fn reserved_destination(Masqueraded { cluster, outside }: &mut Masque
     ensure!(seen.ip() == node.address, "the server saw {seen}");
     outside.ensure_no_pod_ip_leaked()?;
     cluster.remove("mail")
+}
+
+/// n2 and the outside host share a second subnet, which contains no VIP.
+pub(super) fn other_subnet(Masqueraded { cluster, outside }: &mut Masqueraded) -> anyhow::Result<()> {
+    const NODE: Ipv4Addr = Ipv4Addr::new(10, 25, 190, 12);
+    const HOST: Ipv4Addr = Ipv4Addr::new(10, 25, 190, 101);
+    const BEHIND_HOST: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 5);
+    let (node, pod) = (&cluster.lab.node(2).namespace, &cluster.pods[0].namespace);
+    let change_addresses = |verb: &str| {
+        for (machine, address) in [(node, NODE), (&outside.host, HOST)] {
+            machine.text(&format!("ip address {verb} {address}/24 dev eth0"))?;
+            machine.text(&format!("ip address {verb} {}/64 dev eth0 nodad", lan_v6(address)))?;
+        }
+        outside.host.text(&format!("ip address {verb} {BEHIND_HOST}/32 dev lo"))
+    };
+    change_addresses("add")?;
+    node.text(&format!("ip route add {BEHIND_HOST} via {HOST}"))?;
+    let vips = serve_with_egress(cluster, outside)?;
+    for (host, source) in [(IpAddr::V4(HOST), IpAddr::V4(NODE)), (lan_v6(HOST).into(), lan_v6(NODE).into())] {
+        wait_source(pod, (host, POD_PORT).into(), source)?;
+        let (seen, _) = udp_request(pod, (host, POD_PORT).into(), b"?", REPLY_TIMEOUT)?;
+        ensure!(seen.client.ip() == source, "{host} saw a datagram from {}", seen.client);
+    }
+    // A next hop in the subnet is no reason to use the node's IP.
+    wait_source(pod, (BEHIND_HOST, POD_PORT).into(), vips[0])?;
+    outside.wait_sources(pod, vips)?;
+    ensure_ruleset_can_be_restored(cluster, node)?;
+    outside.ensure_no_pod_ip_leaked()?;
+    cluster.remove("mail")?;
+    node.text(&format!("ip route del {BEHIND_HOST}"))?;
+    change_addresses("del").map(drop)
+}
+
+/// Checks that `nft` accepts its own listing of announcer's table, as it must for a backup of the ruleset.
+fn ensure_ruleset_can_be_restored(cluster: &Cluster, node: &Namespace) -> anyhow::Result<()> {
+    let saved = cluster.lab.run.directory().join("ruleset.nft");
+    std::fs::write(&saved, node.text("nft list table inet announcer")?.replace("inet announcer", "inet copy"))?;
+    node.text(&format!("nft --check -f {}", saved.display())).map(drop)
 }
 
 fn wait_udp_flows_removed(cluster: &Cluster, vip: IpAddr) -> anyhow::Result<()> {

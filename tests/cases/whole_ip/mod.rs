@@ -44,6 +44,7 @@ pub(super) fn cases() -> Vec<Case> {
         shared("whole_ip_many_ranges_neither_block_nftables_nor_leak_pod_ip", port_ranges::many_ranges),
         shared("whole_ip_refusal_sets_condition_and_keeps_declared_ports", port_ranges::refusals),
         shared("whole_ip_egress_follows_annotation_and_unready_pods", egress::annotation_changes),
+        shared("whole_ip_host_in_connected_subnet_without_vip_sees_node_ip", egress::other_subnet),
         shared("whole_ip_end_of_egress_leaks_no_pod_ip_from_range", egress::ends_within_range).long(),
         shared("whole_ip_egress_survives_repeated_and_overlapping_faults", egress::overlapping_faults).long(),
         shared("whole_ip_egress_survives_agent_restart_and_upgrade", egress::upgrade).long(),
@@ -114,13 +115,7 @@ impl Outside {
 
     /// Waits until new connections from `pod` have these IPv4 and IPv6 source addresses.
     fn wait_sources(&self, pod: &Namespace, sources: [IpAddr; 2]) -> anyhow::Result<()> {
-        self.servers.into_iter().zip(sources).try_for_each(|(server, source)| {
-            wait_for(&format!("{} connects from {source}", pod.name()), WAIT_TIMEOUT, || {
-                let seen = fetch(pod, server, FETCH_TIMEOUT)?.client.ip();
-                ensure!(seen == source, "the server saw {seen}");
-                Ok(true)
-            })
-        })
+        self.servers.into_iter().zip(sources).try_for_each(|(server, source)| wait_source(pod, server, source))
     }
 
     fn ensure_no_pod_ip_leaked(&self) -> anyhow::Result<()> {
@@ -128,6 +123,15 @@ impl Outside {
         ensure!(counter.contains("packets 0 "), "packets left the cluster with a pod's IP: {counter}");
         Ok(())
     }
+}
+
+/// Waits until `server` sees `source` as the source address of new connections from `pod`.
+fn wait_source(pod: &Namespace, server: SocketAddr, source: IpAddr) -> anyhow::Result<()> {
+    wait_for(&format!("{} connects from {source}", pod.name()), WAIT_TIMEOUT, || {
+        let seen = fetch(pod, server, FETCH_TIMEOUT)?.client.ip();
+        ensure!(seen == source, "the server saw {seen}");
+        Ok(true)
+    })
 }
 
 fn allow_egress(cluster: &Cluster, pool: &str, is_allowed: bool) -> anyhow::Result<()> {

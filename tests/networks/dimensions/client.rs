@@ -18,7 +18,7 @@ pub(super) const VALUES: &[Value] =
     &[Value::new("lan-client"), ROUTED, FIREWALLED, PORT_FORWARD, POLICY_ROUTED, PRIORITY_TAGS, VPN];
 
 pub(crate) const ROUTED: Value = Value::new("routed-client").once(move_behind_router);
-pub(super) const FIREWALLED: Value = Value::new("firewalled-client").once(move_behind_firewall);
+pub(crate) const FIREWALLED: Value = Value::new("firewalled-client").once(move_behind_firewall);
 pub(crate) const PORT_FORWARD: Value = Value::new("port-forward").once(move_behind_router);
 pub(crate) const POLICY_ROUTED: Value = Value::new("policy-routing")
     .once(|cluster| make_router_stateful(&cluster.lab))

@@ -8,10 +8,11 @@ use announcer_ebpf::abi::{
         DeliveredKnown, DeliveredNew, DropEgressFlowLimit, DropEgressPortTaken, DropNoService, HandoverForwarded,
         NotOurs, ReplyNotOurs,
     },
-    POLICY_EGRESS, Runtime, SERVICE_EGRESS, SERVICE_NO_ENDPOINTS, ServiceEntry, TableRef, VipEntry, hash_end,
+    POLICY_EGRESS, Runtime, SERVICE_EGRESS, SERVICE_NO_ENDPOINTS, ServiceEntry, Subnet, TableRef, VipEntry, hash_end,
 };
 use announcer_node::map_sync::{EgressMaps, Store};
 use anyhow::{Result, ensure};
+use ipnet::IpNet;
 
 use super::{
     handover::{FIRST_SWEEP, HANDED, on_to},
@@ -38,10 +39,20 @@ fn set_pods(rig: &mut Rig, budget: i64) -> Result<()> {
 
 fn set_pods_of(rig: &mut Rig, vip: IpAddr, budget: i64) -> Result<()> {
     let (vip, vip_index) = (vip.into(), VIP_INDEX as u16);
-    let entry = |endpoint| EgressPod { vip, budget, endpoint, vip_index, link: 0, _pad: 0 };
+    let entry = |endpoint| EgressPod { vip, budget, endpoint, vip_index, ..EgressPod::default() };
     let pods = rig.lan.pods[..2].iter().zip(EGRESS_ENDPOINT..).map(|(pod, index)| ((*pod).into(), entry(index)));
     let node_ports = [(NODE_PORT.to_be().into(), hash_end(vip, POD_PORT.to_be()))].into();
     Ok(rig.maps.set_egress(&EgressMaps { pods: pods.collect(), node_ports })?)
+}
+
+/// Makes a subnet that has the client, but not [`Lan::stranger`], the last of pod 0's other subnets.
+fn exclude_client_subnet(rig: &mut Rig) -> Result<()> {
+    let net = IpNet::new(rig.lan.client, if rig.lan.client.is_ipv4() { 28 } else { 124 })?;
+    let mut egress = rig.maps.contents()?.egress;
+    let pod = egress.pods.entry(rig.lan.pods[0].into()).or_default();
+    let [.., last] = &mut pod.other_subnets;
+    *last = Subnet { network: net.network().into(), netmask: net.netmask().into() };
+    Ok(rig.maps.set_egress(&egress)?)
 }
 
 /// Writes the wildcard entries for pods on the nodes `nodes`, none of which is ready.
@@ -177,6 +188,12 @@ fn untranslated(first: Ends) -> Vec<Row> {
     let direct = |to, port| Packet::udp(lan.from(), (OWN, to, port));
     vec![
         internal.egress(first.syn().hop(OWN, NODE_MACS[1]), pass(ReplyNotOurs)),
+        Row::new("destination in connected subnet without VIP keeps pod IP", with_egress)
+            .then("the client is in such a subnet", exclude_client_subnet)
+            .egress(first.syn(), pass(ReplyNotOurs))
+            .egress(first.datagram(), pass(ReplyNotOurs))
+            .leaves(first, |ends| ends.datagram().destination(ends.lan.stranger, CLIENT_PORT))
+            .leaves(Ends { pod: 1, ..first }, Ends::syn),
         Row::new("pod without egress and connection from before annotation keep source", with_egress)
             .egress(Ends { pod: 2, ..first }.syn(), pass(ReplyNotOurs))
             .egress(first.segment(), pass(ReplyNotOurs))

@@ -88,7 +88,7 @@ pub(super) extern "C" fn announcer_open_flow(skb: *mut __sk_buff) -> u32 {
     let Some(pod) = EGRESS_PODS.get_ptr(key.pod) else { return CONTINUE };
     // SAFETY: the pointer refers to a valid map value.
     let new = Outgoing::new(tables, unsafe { &*pod }, &key, opened);
-    if announcer_is_new_flow(&new) == 0 || announcer_leaves_cluster(skb, &new.flow.client) == 0 {
+    if announcer_is_new_flow(&new) == 0 || announcer_needs_vip(skb, &new) == 0 {
         return CONTINUE;
     }
     let outcome = if announcer_claim_port(&new) == 0 {
@@ -137,13 +137,21 @@ extern "C" fn announcer_is_new_flow(new: *const Outgoing) -> u32 {
     u32::from(key.protocol == ip::TCP || !direct_sender::is_reply(&new.flow, now))
 }
 
-/// Returns 1 if the packet leaves through an interface that receives traffic for VIPs, and neither its destination nor
-/// its next hop is in the cluster. The next hop identifies the pods that are in no pod CIDR and in no Service.
+/// Returns 1 if the packet leaves through an interface that receives traffic for VIPs, neither its destination nor its
+/// next hop is in the cluster, and its destination is not in [`EgressPod::other_subnets`]. The next hop identifies the
+/// pods that are in no pod CIDR and in no Service.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn announcer_leaves_cluster(skb: *mut __sk_buff, destination: *const Addr) -> u32 {
+extern "C" fn announcer_needs_vip(skb: *mut __sk_buff, new: *const Outgoing) -> u32 {
     // SAFETY: the caller passes a value on its stack.
-    let (Some(to), Some(tables)) = (unsafe { destination.as_ref() }, tables()) else { return 0 };
+    let (Some(new), Some(tables)) = (unsafe { new.as_ref() }, tables()) else { return 0 };
+    // Linux 6.1 does not accept a global function's argument as the key of a map operation.
+    let (pod, to) = (new.pod, new.flow.client);
+    let Some(pod) = EGRESS_PODS.get_ptr(&pod) else { return 0 };
+    // SAFETY: the pointer refers to a valid map value.
+    if unsafe { &(*pod).other_subnets }.iter().any(|subnet| subnet.contains(to)) {
+        return 0;
+    }
     let frame = PacketPointer::of_skb(skb);
     // SAFETY: a map value and a valid context. The length is checked before the header is read.
     let is_to_lan = unsafe {
@@ -152,8 +160,8 @@ extern "C" fn announcer_leaves_cluster(skb: *mut __sk_buff, destination: *const 
             && frame.has(ethernet::LEN)
             && find_peer(ethernet::destination(frame)).is_none()
     };
-    let is_member = || find_source(*to).is_some_and(|source| source.kind != SourceKind::Router as u16);
-    u32::from(is_to_lan && to.is_unicast() && !is_member() && find_vip(*to).is_none())
+    let is_member = || find_source(to).is_some_and(|source| source.kind != SourceKind::Router as u16);
+    u32::from(is_to_lan && to.is_unicast() && !is_member() && find_vip(to).is_none())
 }
 
 /// Returns 0 if the remote host's replies would match another socket's open flow. Otherwise, removes any entry that they

@@ -6,7 +6,8 @@ use std::{
     sync::Arc,
 };
 
-use announcer_ebpf::abi::{ANY_PORT, MAX_POD_NODES};
+use announcer_ebpf::abi::{ANY_PORT, MAX_OTHER_SUBNETS, MAX_POD_NODES};
+use ipnet::IpNet;
 
 use super::{
     Backend, Forwarding, Frontend,
@@ -14,7 +15,8 @@ use super::{
     incremental::frontends_of,
 };
 use crate::state::{
-    ClusterState, Family, Forwarder, NodeName, ObjectName, PortRanges, ResolvedEndpoint, Resolver, Service,
+    ClusterState, Family, Forwarder, LinkReport, NodeName, ObjectName, PortRanges, ResolvedEndpoint, Resolver, Service,
+    segments::is_link_local,
     whole_ip::{WholeIp, pod_nodes},
 };
 
@@ -37,6 +39,11 @@ pub struct Egress {
     pub created: i64,
     /// The local interface in the VIP's subnet, if there is one.
     pub link: Option<String>,
+    /// This node's connected subnets in the VIP's IP family that do not contain the VIP. Their hosts see the node's IP.
+    ///
+    /// Such a host gets the pod's packets directly, but would respond to the VIP through its router. A stateful router
+    /// drops those responses, because it has not seen the first packet.
+    pub other_subnets: Vec<IpNet>,
     /// Whether replies to the clients of node ports reach the datapath with the pod's IP. Cilium restores their source
     /// after the datapath, and kube-proxy before it.
     pub sees_node_port_replies: bool,
@@ -109,6 +116,7 @@ impl WholeIpPlan {
         let egress = whole.has_egress().then(|| Egress {
             created: service.created,
             link: link.map(|link| link.name.clone()),
+            other_subnets: other_subnets(state, vip),
             sees_node_port_replies: state.objects.cilium.is_service_proxy() || !state.host.uses_kube_proxy,
         });
         let shares_affinity = service.affinity.is_some() && whole.open_ranges().is_some();
@@ -116,4 +124,17 @@ impl WholeIpPlan {
         let pod_nodes = nodes.into_iter().take(MAX_POD_NODES).map(NodeName::from).collect();
         Self { ranges: whole.open_ranges().cloned().unwrap_or_default(), shares_affinity, pod_nodes, egress }
     }
+}
+
+/// Returns [`Egress::other_subnets`].
+fn other_subnets(state: &ClusterState, vip: IpAddr) -> Vec<IpNet> {
+    let mut subnets: BTreeSet<IpNet> =
+        state.host.links.values().flat_map(|link| &link.addresses).map(IpNet::trunc).collect();
+    if let Some(report) = state.membership.report_of(&state.node_name) {
+        // The report adds the prefixes from Router Advertisements, even those from before a restart.
+        subnets.extend(report.links.iter().flat_map(LinkReport::networks));
+    }
+    subnets.retain(|net| net.prefix_len() < net.max_prefix_len() && !is_link_local(net.addr()));
+    subnets.retain(|net| Family::of(net.addr()) == Family::of(vip) && !net.contains(&vip));
+    subnets.into_iter().take(MAX_OTHER_SUBNETS).collect()
 }

@@ -12,6 +12,7 @@ use announcer_core::{
         Backend, Forwarding, Frontend,
         node_services::{NodeService, may_need_node_services, node_services},
         reply_links::reply_links,
+        whole_ip::egress_sources,
     },
     problem::{Object, Problem, ProblemKind},
     state::PortRanges,
@@ -52,6 +53,8 @@ pub struct WholeIpNat {
     pub interfaces: BTreeSet<u32>,
     /// The destinations for which it does not: nodes, pods and VIPs. They can overlap.
     pub cluster: Vec<IpNet>,
+    /// The connected subnets for which it does not either, each with the pods whose VIP is not in that subnet.
+    pub other_subnets: BTreeMap<IpNet, BTreeSet<IpAddr>>,
     /// The pods whose egress has ended, but whose responses the datapath still delivers.
     pub ending: BTreeSet<IpAddr>,
 }
@@ -67,6 +70,11 @@ impl WholeIpNat {
             if let Some(whole) = backend.whole_ip.as_ref().filter(|whole| !whole.ranges.is_empty()) {
                 plan.ranged.extend(backend.local.keys().map(SocketAddr::ip));
                 plan.ranges.merge(&whole.ranges);
+            }
+        }
+        for (pod, source) in egress_sources(local) {
+            for net in &source.settings.other_subnets {
+                plan.other_subnets.entry(*net).or_default().insert(pod);
             }
         }
         if !plan.egress.is_empty() {

@@ -6,7 +6,7 @@ use announcer_core::{
     forwarding::{Backend, Frontend, whole_ip::EgressSource},
     state::{Moment, Protocol},
 };
-use announcer_ebpf::abi::{Addr, DEFAULT_FLOWS, EgressPod, MAX_EGRESS_PODS, MAX_NODE_PORTS, hash_end};
+use announcer_ebpf::abi::{Addr, DEFAULT_FLOWS, EgressPod, MAX_EGRESS_PODS, MAX_NODE_PORTS, Subnet, hash_end};
 
 use super::{CapacityError, Error, MapSync, Store, SyncPass, endpoints::egress_key};
 
@@ -140,14 +140,17 @@ impl<S: Store> MapSync<S> {
     /// Returns `None` if the pod's endpoint or its VIP did not fit in the maps.
     fn egress_entry(&self, pod: IpAddr, source: &EgressSource<'_>) -> Option<EgressPod> {
         let slot = source.settings.link.as_ref().and_then(|name| self.links.slots().remove(name));
-        Some(EgressPod {
+        let mut entry = EgressPod {
             vip: source.vip.into(),
-            budget: 0,
             endpoint: self.endpoints.index(&egress_key(pod, source.vip))?,
             vip_index: self.vips.get(&source.vip.into())?.0 as u16,
             link: slot.map_or(0, |slot| slot as u16 + 1),
-            _pad: 0,
-        })
+            ..EgressPod::default()
+        };
+        for (subnet, net) in entry.other_subnets.iter_mut().zip(&source.settings.other_subnets) {
+            *subnet = Subnet { network: net.network().into(), netmask: net.netmask().into() };
+        }
+        Some(entry)
     }
 }
 

@@ -71,6 +71,16 @@ fn unready_pod_has_egress_but_gets_no_new_flows() {
 }
 
 #[test]
+fn connected_subnets_without_vip_are_excluded_from_egress() {
+    let (mut state, election) = annotated();
+    let link = state.host.links.get_mut("eth0").unwrap();
+    link.addresses.extend(["192.168.5.1/24", "192.168.5.2/24", "192.0.2.9/32", "fd00::1/64"].map(net));
+    let plan = plan(&state, &election);
+    let source = egress_sources(&plan.local_services())[&ip("10.244.1.5")];
+    assert_eq!(source.settings.other_subnets, [net("192.168.5.0/24")]);
+}
+
+#[test]
 fn pod_in_two_services_uses_ip_of_older_one() {
     let (mut state, election) = annotated();
     let (other, other_vip) = (ObjectName { name: "other".into(), ..web() }, ip("10.25.150.9"));
