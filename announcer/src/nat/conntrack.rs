@@ -1,5 +1,6 @@
-//! Deletes conntrack entries with an outdated NAT decision: those of outgoing flows whose egress has ended, and those of
-//! UDP flows that go to a VIP, but not to one of its serving endpoints.
+//! Deletes conntrack entries with an outdated NAT decision: those of outgoing flows whose egress has ended, those of
+//! masqueraded UDP flows whose egress has begun, and those of UDP flows that go to a VIP, but not to one of its serving
+//! endpoints.
 //!
 //! The kernel evaluates NAT rules for a flow's first packet only, and a UDP flow lasts for as long as its client sends.
 //! Without this, a client with a fixed source port would stay with a removed pod, or stay untranslated if it started
@@ -33,6 +34,34 @@ use super::{
 const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
 const CTA_LABELS: u16 = 22;
+
+/// The conntrack entry of a UDP flow.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct UdpEntry {
+    pub(super) source: SocketAddr,
+    destination: SocketAddr,
+    /// The source after SNAT.
+    pub(super) translated_source: SocketAddr,
+    /// The destination after DNAT.
+    pub(super) translated_destination: SocketAddr,
+}
+
+impl UdpEntry {
+    /// Returns `None` for another protocol.
+    fn parse(entry: &[ConntrackAttribute]) -> Option<Self> {
+        let (mut original, mut reply) = (None, None);
+        for attribute in entry {
+            match attribute {
+                ConntrackAttribute::CtaTupleOrig(tuple) => original = udp_ends(tuple),
+                ConntrackAttribute::CtaTupleReply(tuple) => reply = udp_ends(tuple),
+                _ => {}
+            }
+        }
+        let (source, destination) = original?;
+        let (translated_destination, translated_source) = reply?;
+        Some(Self { source, destination, translated_source, translated_destination })
+    }
+}
 
 /// Tracks the UDP frontends that may have stale conntrack entries. Frontends are identified by VIP and port.
 #[derive(Debug, Default)]
@@ -84,23 +113,20 @@ impl UdpFlows {
     /// An entry is stale if it is a UDP flow to a frontend that is scheduled for cleanup, and the source of its reply
     /// tuple is not a serving endpoint of that frontend.
     fn is_stale(&self, entry: &[ConntrackAttribute]) -> bool {
-        let (mut frontend, mut endpoint) = (None, None);
-        for attribute in entry {
-            match attribute {
-                ConntrackAttribute::CtaTupleOrig(tuple) => frontend = udp_ends(tuple).map(|(_, to)| to),
-                ConntrackAttribute::CtaTupleReply(tuple) => endpoint = udp_ends(tuple).map(|(from, _)| from),
-                _ => {}
-            }
-        }
-        let (Some(frontend), Some(endpoint)) = (frontend, endpoint) else { return false };
-        self.unchecked.contains(&frontend)
-            && self.serving.get(&frontend).is_none_or(|serving| !serving.contains(&endpoint))
+        let Some(flow) = UdpEntry::parse(entry) else { return false };
+        self.unchecked.contains(&flow.destination)
+            && self.serving.get(&flow.destination).is_none_or(|serving| !serving.contains(&flow.translated_destination))
     }
 }
 
 /// Deletes the entries of the outgoing flows that are exempt from masquerading, if their pod's IP matches `has_ended`.
 pub(super) fn delete_exempt_flows(has_ended: impl Fn(&IpAddr) -> bool) -> io::Result<()> {
     delete(|entry| exempt_pod(entry).is_some_and(|pod| has_ended(&pod)))
+}
+
+/// Deletes the entries of the UDP flows that match `is_stale`.
+pub(super) fn delete_udp_flows(is_stale: impl Fn(UdpEntry) -> bool) -> io::Result<()> {
+    delete(|entry| UdpEntry::parse(entry).is_some_and(&is_stale))
 }
 
 fn labels(entry: &[ConntrackAttribute]) -> u128 {
@@ -174,8 +200,10 @@ fn udp_ends(tuple: &[Tuple]) -> Option<(SocketAddr, SocketAddr)> {
 
 #[cfg(test)]
 mod tests {
+    use announcer_node::driver::WholeIpNat;
+
     use super::*;
-    use crate::nat::services;
+    use crate::nat::{services, whole_ip};
 
     const VIP: &str = "192.0.2.1:53";
     const PODS: [&str; 2] = ["10.244.1.1:5353", "10.244.2.1:5353"];
@@ -215,6 +243,31 @@ mod tests {
         assert!(is_stale(VIP, VIP), "the flow was not translated");
         assert!(!is_stale("192.0.2.2:53", PODS[1]), "the flow belongs to other software");
         assert!(!flows.is_stale(&entry(conntrack::Protocol::Tcp, VIP, PODS[1])));
+    }
+
+    #[test]
+    fn only_masqueraded_flow_that_egress_translates_is_outdated() {
+        let net = |text: &str| text.parse().unwrap();
+        let pod = address(PODS[0]);
+        let plan = WholeIpNat {
+            addresses: vec![net("10.25.0.1/24")],
+            cluster: vec![net("10.25.0.2/32")],
+            other_subnets: [(net("10.26.0.0/24"), [pod.ip()].into())].into(),
+            ..WholeIpNat::default()
+        };
+        for (source, to, expected) in [
+            ("10.25.0.1:1024", "198.51.100.1:5060", true),
+            (PODS[0], "198.51.100.1:5060", false),
+            // The address of a VPN interface.
+            ("100.64.0.1:1024", "198.51.100.1:5060", false),
+            ("10.25.0.1:1024", "10.25.0.2:5060", false),
+            ("10.25.0.1:1024", "10.26.0.9:5060", false),
+            ("10.25.0.1:1024", "240.0.0.5:5060", false),
+        ] {
+            let (translated_source, destination) = (address(source), address(to));
+            let entry = UdpEntry { source: pod, destination, translated_source, translated_destination: destination };
+            assert_eq!(whole_ip::should_have_vip(&plan, entry), expected, "{entry:?}");
+        }
     }
 
     #[test]

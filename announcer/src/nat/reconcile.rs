@@ -139,6 +139,13 @@ impl Reconciler {
             }
             transact(whole_ip::update(before.as_ref().filter(|_| is_intact), plan, monotonic()))?;
             self.whole_ip_generation = Some(generation()?).filter(|now| now.wrapping_sub(first_generation) <= 1);
+            let begun = whole_ip::newly_exempt(before.as_ref(), plan, monotonic());
+            if !begun.is_empty() {
+                conntrack::delete_udp_flows(|flow| {
+                    begun.contains(&flow.source.ip()) && whole_ip::should_have_vip(plan, flow)
+                })
+                .map_err(conntrack_error)?;
+            }
             let is_removed = |pod: &IpAddr| !plan.egress.contains(pod) && !plan.ending.contains(pod);
             if before.is_none_or(|before| before.egress.union(&before.ending).any(is_removed)) {
                 conntrack::delete_exempt_flows(is_removed).map_err(conntrack_error)?;

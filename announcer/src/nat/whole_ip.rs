@@ -46,6 +46,9 @@
 //! agent also deletes the entries, because they would apply again if the pod regained egress. It waits until the
 //! datapath has removed the pod. Until then, a response would re-create the entry, without the label and without NAT.
 //!
+//! In the opposite case, a flow that began before its pod had egress stays masqueraded. A TCP connection depends on
+//! that. A UDP flow from a fixed port would never get the VIP, so the agent deletes its entry once.
+//!
 //! conntrack can expire a UDP flow before the datapath does. If the remote host then sends first, the new entry is
 //! *reversed*, and looks like a client's. The set `outgoing4` identifies it, and it gets a label of its own. `OUTBOUND`
 //! and `INBOUND` stand for one rule for each label. The zone applies only to an entry's original direction, so a
@@ -54,6 +57,7 @@
 //! The rules are added when a node first has such a pod, and then stay for the flows that have ended.
 
 use std::{
+    collections::BTreeSet,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
     time::Duration,
 };
@@ -77,6 +81,7 @@ use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REQUEST};
 
 use super::{
     aggregates::addressed_to,
+    conntrack::UdpEntry,
     expression::{ACCEPT, DROP, Header, bits, equals, load, load_ct, look_up, register, set_ct, verdict},
     netlink::Request,
     rules::{FLOWS, FROM_POD, REPLIES, TABLE, TO_POD, batch, chain, dynamic_set, flow_set, inet, rule, set},
@@ -323,6 +328,28 @@ fn replace_subnets(plan: &WholeIpNat) -> Requests {
         requests.extend(replace(family, SUBNETS, elements.into_iter()));
     }
     requests
+}
+
+/// Returns the pods whose flows are exempt with `plan`, but may have been masqueraded with the plan `before`.
+pub(super) fn newly_exempt(before: Option<&WholeIpNat>, plan: &WholeIpNat, now: Duration) -> BTreeSet<IpAddr> {
+    match before {
+        Some(before) if now + MARGIN < before.deadline && before.interfaces == plan.interfaces => {
+            &plan.egress - &before.egress
+        }
+        _ => plan.egress.clone(),
+    }
+}
+
+/// Returns whether a flow from a pod with egress is masqueraded, although a new flow to its destination would get the
+/// VIP.
+///
+/// conntrack records neither the interface nor the next hop, but masquerading has used an address of the interface.
+pub(super) fn should_have_vip(plan: &WholeIpNat, flow: UdpEntry) -> bool {
+    let (pod, source, destination) = (flow.source.ip(), flow.translated_source.ip(), flow.translated_destination.ip());
+    source != pod
+        && plan.addresses.iter().any(|net| net.contains(&source))
+        && !plan.cluster.iter().chain(&NOT_UNICAST).any(|net| net.contains(&destination))
+        && !plan.other_subnets.iter().any(|(net, pods)| net.contains(&destination) && pods.contains(&pod))
 }
 
 /// Builds the transaction that returns the ended flows to the default zone. Those that still have an exempt conntrack

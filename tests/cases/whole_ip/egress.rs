@@ -314,6 +314,38 @@ pub(super) fn reserved_destination(Masqueraded { cluster, outside }: &mut Masque
     cluster.remove("mail")
 }
 
+/// As with SIP, a pod sends from one port before it appears in the EndpointSlice, and keeps that flow alive.
+pub(super) fn early_udp_flow(Masqueraded { cluster, outside }: &mut Masqueraded) -> anyhow::Result<()> {
+    let vips = serve(cluster, "early", json!({}))?;
+    let (pod, listed) = (&cluster.pods[0], &cluster.pods[1]);
+    for family in [Family::V4, Family::V6] {
+        cluster.api().apply(&objects::slice_of("early", &[(listed, State::Ready)], family))?;
+    }
+    annotate(cluster, "early", EGRESS_ANNOTATION, Some("true"))?;
+    outside.wait_sources(&listed.namespace, vips)?;
+    let flow = OpenFlow::new(pod, outside)?;
+    flow.wait_sources(ips_of(cluster.lab.node(2)))?;
+    let connections = Held::open(&pod.namespace, outside.servers[0], 3, MESSAGE_INTERVAL)?;
+    // A node keeps seeing n2's IP. Masquerading chooses a random port, so a deleted entry would change the port.
+    let n1 = cluster.lab.node(1);
+    let on_node = n1.namespace.run(|| UdpSocket::bind((n1.address, 0)))?;
+    on_node.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    let source_at_node = || {
+        flow.socket.send_to(b"?", on_node.local_addr()?)?;
+        anyhow::Ok(on_node.recv_from(&mut [0])?.1)
+    };
+    let before = source_at_node()?;
+
+    set_endpoints(cluster, "early", State::Ready)?;
+    flow.wait_sources(vips)?;
+    let after = source_at_node()?;
+    ensure!(after == before, "the source of a flow to a node changed from {before} to {after}");
+    let report = connections.finish()?;
+    ensure!(report.broken.is_empty(), "TCP connections from before the endpoint broke: {report:?}");
+    outside.ensure_no_pod_ip_leaked()?;
+    cluster.remove("early")
+}
+
 /// n2 and the outside host share a second subnet, which contains no VIP.
 pub(super) fn other_subnet(Masqueraded { cluster, outside }: &mut Masqueraded) -> anyhow::Result<()> {
     const NODE: Ipv4Addr = Ipv4Addr::new(10, 25, 190, 12);

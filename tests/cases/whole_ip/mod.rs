@@ -45,6 +45,7 @@ pub(super) fn cases() -> Vec<Case> {
         shared("whole_ip_refusal_sets_condition_and_keeps_declared_ports", port_ranges::refusals),
         shared("whole_ip_egress_follows_annotation_and_unready_pods", egress::annotation_changes),
         shared("whole_ip_host_in_connected_subnet_without_vip_sees_node_ip", egress::other_subnet),
+        shared("whole_ip_udp_flow_from_before_endpoint_changes_to_vip", egress::early_udp_flow),
         shared("whole_ip_end_of_egress_leaks_no_pod_ip_from_range", egress::ends_within_range).long(),
         shared("whole_ip_egress_survives_repeated_and_overlapping_faults", egress::overlapping_faults).long(),
         shared("whole_ip_egress_survives_agent_restart_and_upgrade", egress::upgrade).long(),

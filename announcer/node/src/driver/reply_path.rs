@@ -9,7 +9,7 @@ use std::{
 use announcer_core::{
     bgp::AggregateFilter,
     forwarding::{
-        Backend, Forwarding, Frontend,
+        Backend, Frontend,
         node_services::{NodeService, may_need_node_services, node_services},
         reply_links::reply_links,
         whole_ip::egress_sources,
@@ -51,16 +51,19 @@ pub struct WholeIpNat {
     pub deadline: Duration,
     /// Indexes of the interfaces on which it does so.
     pub interfaces: BTreeSet<u32>,
-    /// The destinations for which it does not: nodes, pods and VIPs. They can overlap.
+    /// The node's addresses on the interfaces that announcer uses, with their prefix lengths.
+    pub addresses: Vec<IpNet>,
+    /// The destinations that it does not translate: nodes, pods and VIPs. They can overlap.
     pub cluster: Vec<IpNet>,
-    /// The connected subnets for which it does not either, each with the pods whose VIP is not in that subnet.
+    /// The connected subnets that it does not translate either, each with the pods whose VIP is not in that subnet.
     pub other_subnets: BTreeMap<IpNet, BTreeSet<IpAddr>>,
     /// The pods whose egress has ended, but whose responses the datapath still delivers.
     pub ending: BTreeSet<IpAddr>,
 }
 
 impl WholeIpNat {
-    fn new(forwarding: &Forwarding, local: &[(&Frontend, &Backend)], maps: &MapSync<impl Store>) -> Self {
+    fn new(controller: &Controller, local: &[(&Frontend, &Backend)], maps: &MapSync<impl Store>) -> Self {
+        let (state, forwarding) = (controller.state(), controller.forwarding());
         let mut plan = Self {
             egress: maps.egress_pods().collect(),
             ending: maps.ending_egress_pods().collect(),
@@ -82,6 +85,7 @@ impl WholeIpNat {
             plan.cluster =
                 members.map(|(net, _)| *net).chain(forwarding.vips.keys().copied().map(IpNet::from)).collect();
             plan.interfaces = maps.link_entries().map(|(_, link)| link.ifindex).collect();
+            plan.addresses = state.host.links.values().flat_map(|link| &link.addresses).copied().collect();
             plan.deadline = Duration::from_nanos(maps.deadline());
         }
         plan
@@ -110,7 +114,7 @@ impl ReplyPath {
         }
         let plan = NatPlan {
             endpoints: translated_endpoints(&local),
-            whole_ip: WholeIpNat::new(forwarding, &local, maps),
+            whole_ip: WholeIpNat::new(controller, &local, maps),
             uplinks: state.host.links.values().map(|link| link.index).collect(),
             aggregates: AggregateFilter::of(state, forwarding),
             services: if self.may_need_node_services { node_services(state, forwarding) } else { BTreeMap::new() },
