@@ -89,7 +89,7 @@ pub(crate) fn filter(machine: &Namespace, family: &str, hook: &str, rules: &[imp
 }
 
 /// Appends a rule to the NAT chain of `hook`.
-pub(super) fn nat(machine: &Namespace, hook: &str, rule: &str) -> anyhow::Result<()> {
+pub(crate) fn nat(machine: &Namespace, hook: &str, rule: &str) -> anyhow::Result<()> {
     nft(machine, &format!("table inet lab {{\nchain nat-{hook} {{\ntype nat hook {hook} priority 100\n{rule}\n}}\n}}"))
 }
 

@@ -28,10 +28,13 @@ use crate::{
         objects::{self, State},
     },
     lab::{
-        Far, Namespace, Node, POD_PORT, Pod, Shape, lan_v6,
-        traffic::{Held, UdpStream, download, fetch, udp_request, upload},
+        Far, Namespace, Node, POD_PORT, Pod, ROUTER, Shape, client_address, lan_v6,
+        traffic::{Held, UdpStream, download, fetch, server, udp_request, upload},
     },
-    networks::set_up_cilium,
+    networks::{
+        commands::{filter, nat},
+        set_up_cilium,
+    },
     runner::Scope,
     wait::wait_for,
 };
@@ -498,5 +501,37 @@ pub(super) fn route_changes(scope: &mut Scope) -> anyhow::Result<()> {
     })?;
     outgoing.finish()?;
     pods.iter().try_for_each(|pod| outside.wait_sources(&pod.namespace, vips))?;
+    outside.ensure_no_pod_ip_leaked()
+}
+
+/// The BGP router is a stateful firewall, which forwards a public IP to another Service. A NAS is in the nodes' subnet.
+pub(super) fn stateful_router(scope: &mut Scope) -> anyhow::Result<()> {
+    const PUBLIC: Ipv4Addr = Ipv4Addr::new(10, 25, 151, 200);
+    let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &bgp::frr("")?);
+    let mut routed = Routed::new(scope.run, start, json!({}), &[])?;
+    routed.cluster.add_pods(&[2, 3])?;
+    let Routed { cluster, far, .. } = &routed;
+    let (nas, route_to_vips) = (cluster.lab.client(), format!("ip route add {} via {ROUTER}", bgp::SERVICES[0]));
+    nas.text(&route_to_vips)?;
+    for node in &cluster.lab.nodes {
+        masquerade(node, Rules::Nftables)?;
+        node.namespace.text(&route_to_vips)?;
+    }
+    filter(&far.router, "inet", "forward", &["ct state invalid drop"])?;
+    allow_egress(cluster, "routed", true)?;
+    let outside = Outside::start(scope.run, &far.client, [far.v4, far.v6])?;
+    let _nas_server = server::start(scope.run, nas, "nas", POD_PORT)?;
+    let [vip, _] = serve_with_egress(cluster, &outside)?;
+    let [other_vip, _] = serve(cluster, "web", json!({}))?;
+    nat(&far.router, "prerouting", &format!("ip daddr {PUBLIC} dnat ip to {other_vip}"))?;
+
+    let pod = &cluster.pods[0].namespace;
+    let node_ip = IpAddr::V4(cluster.lab.node(2).address);
+    for (to, source) in [(SocketAddr::from((client_address(1), POD_PORT)), node_ip), ((PUBLIC, 80).into(), vip)] {
+        wait_source(pod, to, source)?;
+        for _ in 0..20 {
+            fetch(pod, to, REPLY_TIMEOUT)?;
+        }
+    }
     outside.ensure_no_pod_ip_leaked()
 }

@@ -61,6 +61,7 @@ pub(super) fn cases() -> Vec<Case> {
         own("whole_ip_coalesced_responses_cross_udp_tunnels", coalesced::udp_tunnels).long(),
         own("whole_ip_coalesced_responses_cross_ipv6_only_nodes", coalesced::ipv6_nodes).long(),
         own("whole_ip_egress_survives_ecmp_route_changes", egress::route_changes).long(),
+        own("whole_ip_egress_reaches_lan_and_port_forward_behind_stateful_router", egress::stateful_router).long(),
         own("whole_ip_egress_is_masqueraded_after_hold_time_and_cleanup", egress::hold_time).long(),
     ]
 }

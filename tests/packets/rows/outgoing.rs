@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use announcer_ebpf::abi::{
     ENDPOINT_EGRESS, ENDPOINT_PRESENT, EgressPod,
     Outcome::{
-        DeliveredKnown, DeliveredNew, DropEgressFlowLimit, DropEgressPortTaken, DropNoService, HandoverForwarded,
-        NotOurs, ReplyNotOurs,
+        DeliveredKnown, DeliveredNew, DropEgressFlowLimit, DropEgressPortTaken, DropMalformed, DropNoService,
+        HandoverForwarded, NotOurs, ReplyNotOurs,
     },
     POLICY_EGRESS, Runtime, SERVICE_EGRESS, SERVICE_NO_ENDPOINTS, ServiceEntry, Subnet, TableRef, VipEntry, hash_end,
 };
@@ -138,7 +138,7 @@ impl Row {
 
 pub(super) fn rows(lan: &'static Lan) -> Vec<Row> {
     let first = Ends { lan, pod: 0, port: SOURCE_PORT };
-    [translated(first), untranslated(first), conflicts(first)].into_iter().flatten().collect()
+    [translated(first), untranslated(first), conflicts(first), hairpinned(lan)].into_iter().flatten().collect()
 }
 
 fn translated(first: Ends) -> Vec<Row> {
@@ -216,6 +216,33 @@ fn untranslated(first: Ends) -> Vec<Row> {
                 rig.runtime(Runtime { deadline: 1, ..runtime })
             })
             .egress(first.syn(), pass(ReplyNotOurs)),
+    ]
+}
+
+/// A router has forwarded a pod's outgoing flow to the Service's own VIP.
+fn hairpinned(lan: &'static Lan) -> Vec<Row> {
+    let syn = |port| Packet::syn((CLIENT_MAC, lan.vip, port), lan.to());
+    let udp = |port| Packet::udp((CLIENT_MAC, lan.vip, port), lan.to());
+    let reply = Packet::udp(lan.pod(0), (CLIENT_MAC, lan.vip, SOURCE_PORT));
+    let set_range = |flags| {
+        move |rig: &mut Rig| {
+            let mut entry = ServiceEntry { flags, ..with_list(&[0], one(1))? };
+            entry.port_ranges[0] = [SOURCE_PORT, SOURCE_PORT];
+            set_wildcards(rig, entry)
+        }
+    };
+    vec![
+        Row::new("VIP with egress is admitted as client", with_egress)
+            .ingress(syn(PORT), delivered(DeliveredNew, lan.at_pod(syn(PORT), 0)))
+            .ingress(udp(SOURCE_PORT), delivered(DeliveredNew, lan.at_pod(udp(SOURCE_PORT), 0)))
+            .egress(reply.clone(), replied(reply.source(lan.vip, PORT))),
+        Row::new("datagram from open port of VIP with egress is dropped", with_egress)
+            .ingress(udp(PORT), dropped(DropMalformed))
+            .then("the source port is in a range", set_range(SERVICE_EGRESS))
+            .ingress(udp(SOURCE_PORT), dropped(DropMalformed)),
+        Row::new("VIP with only port ranges is not admitted as client", with_egress)
+            .then("the VIP has no egress", set_range(0))
+            .ingress(syn(SOURCE_PORT + 1), dropped(DropMalformed)),
     ]
 }
 

@@ -2,8 +2,8 @@
 
 use announcer_ebpf::{
     abi::{
-        AffinityEntry, BOTH_WAYS, ENDPOINT_PRESENT, ENDPOINT_READY, FlowEntry, FlowKey, FlowTableKey, Outcome,
-        REQUESTS, ReplyKey, ServiceEntry, Tables, elapsed, hash_addr,
+        ANY_PORT, AffinityEntry, BOTH_WAYS, ENDPOINT_PRESENT, ENDPOINT_READY, FlowEntry, FlowKey, FlowTableKey,
+        Outcome, REQUESTS, ReplyKey, SERVICE_EGRESS, ServiceEntry, ServiceKey, Tables, elapsed, hash_addr,
     },
     conntrack::{self, NewFlow},
     hash::{remix, row},
@@ -20,10 +20,10 @@ use super::{
     known_flow::{affinity_key, forget_stale, keep_endpoint},
 };
 use crate::{
-    maps::{AFFINITY, FLOWS},
+    maps::{AFFINITY, FLOWS, SERVICES},
     programs::{
         ingress::select_node::is_in_source_ranges,
-        lookup::{endpoint, find_vip, link_slot, maybe_vip, slot, tables, tables_header},
+        lookup::{announcer_find_service, endpoint, find_vip, link_slot, maybe_vip, slot, tables, tables_header},
         packet_context::{PacketContext, next},
     },
 };
@@ -35,8 +35,8 @@ pub(crate) const MAX_PORT_TRIES: u32 = 8;
 /// Checks whether the client may open a new flow. Returns [`next::SELECT_ENDPOINT`] if so, and otherwise a drop
 /// outcome.
 ///
-/// The client's address must be in the Service's source ranges, and must not be a VIP. The leader also checks the
-/// source ranges, but not every packet passes through the leader. This is a BPF global function; see
+/// The client's address must be in the Service's source ranges, and must not be a VIP without egress. The leader also
+/// checks the source ranges, but not every packet passes through the leader. This is a BPF global function; see
 /// [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -46,15 +46,29 @@ pub(crate) extern "C" fn announcer_admit_client(packet: *const PacketContext, se
         return Outcome::DropMalformed as u32;
     }
     // SAFETY: callers pass map values.
-    let (client, service) = unsafe { ((*packet).flow.client, &*service) };
-    if !is_in_source_ranges(service, client) {
+    let (flow, service) = unsafe { (&(*packet).flow, &*service) };
+    if !is_in_source_ranges(service, flow.client) {
         return Outcome::DropSourceRange as u32;
     }
     // Otherwise, two UDP Services that answer every datagram could loop forever.
-    if maybe_vip(tables_header, hash_addr(client)) && find_vip(client).is_some() {
+    if maybe_vip(tables_header, hash_addr(flow.client)) && find_vip(flow.client).is_some() && !may_be_outgoing(flow) {
         return Outcome::DropMalformed as u32;
     }
     next::SELECT_ENDPOINT
+}
+
+/// Returns whether a flow from a VIP may be the outgoing flow of a pod, which a router has forwarded back to the
+/// cluster.
+///
+/// A datagram from a port that accepts new flows does not count, because the reply could start a loop.
+#[inline(always)]
+fn may_be_outgoing(flow: &FlowKey) -> bool {
+    let mut key = ServiceKey { addr: flow.client, port: ANY_PORT, protocol: flow.protocol, _pad: [0; 5] };
+    // Entry 0, which stands for an unknown Service, has no flags.
+    let wildcard = SERVICES.get(announcer_find_service(&key));
+    let Some(wildcard) = wildcard.filter(|wildcard| wildcard.flags & SERVICE_EGRESS != 0) else { return false };
+    key.port = flow.client_port;
+    flow.protocol == ip::TCP || (!wildcard.has_in_range(key.port) && announcer_find_service(&key) == 0)
 }
 
 /// Selects a local pod, by session affinity if possible and otherwise by the flow hash. This is a BPF global function;
