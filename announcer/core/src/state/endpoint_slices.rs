@@ -65,7 +65,7 @@ impl SliceEndpoints {
     /// Returns the slice's amount of [`Resource::Endpoints`].
     fn size(&self) -> usize {
         let weight = |endpoint: &SliceEndpoint| 1 + endpoint.node.as_ref().map_or(0, String::len) / LONG_NODE_NAME;
-        self.ports.len() * self.endpoints.iter().map(weight).sum::<usize>()
+        self.ports.len().max(1) * self.endpoints.iter().map(weight).sum::<usize>()
     }
 }
 

@@ -191,6 +191,16 @@ impl<'s> Resolver<'s> {
         }
     }
 
+    /// Returns the endpoints in the IP family of `vip` that have no port. They accept no flows, so none is ready.
+    pub(super) fn portless(self, name: &ObjectName, service: &Service, vip: IpAddr) -> Vec<ResolvedEndpoint<'s>> {
+        let members = self.state.objects.endpoints.get(name).into_iter().flat_map(|stored| &stored.portless);
+        let mut endpoints = self.resolve_members(service, members, Some(vip));
+        for endpoint in &mut endpoints {
+            endpoint.readiness = Readiness::NotReady;
+        }
+        endpoints
+    }
+
     fn service_mode(self, service: &Service, over_limit: Option<OverLimit>) -> Option<Passthrough> {
         let chosen =
             self.state.forwarding_settings().passthrough(service, self.state.objects.cilium.proxy_name.as_deref());

@@ -20,6 +20,9 @@ pub struct ServiceEndpoints {
     ports: Vec<Port>,
     /// Each set is sorted by [`Member::identity`], and has no duplicates.
     pub(super) sets: Vec<Vec<Member>>,
+    /// The endpoints of the slices without ports. Kubernetes lists a pod there if it has none of the named target
+    /// ports.
+    pub(super) portless: Vec<Member>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,12 +53,17 @@ impl ServiceEndpoints {
     pub(super) fn merge<'s>(slices: impl IntoIterator<Item = &'s SliceEndpoints>, max_ports: usize) -> Self {
         let slices: Vec<_> = slices.into_iter().filter(|slice| !slice.endpoints.is_empty()).collect();
         let mut listings = BTreeMap::<(&str, Protocol), Vec<(u16, usize)>>::new();
+        let mut portless = Vec::new();
         for (index, slice) in slices.iter().enumerate() {
+            if slice.ports.is_empty() {
+                portless.push((index, 0));
+            }
             for port in slice.ports.iter().take(max_ports) {
                 listings.entry((&port.name, port.protocol)).or_default().push((port.port, index));
             }
         }
-        let mut merged = Self { ports: Vec::with_capacity(listings.len()), sets: Vec::with_capacity(1) };
+        let portless = members(&slices, &portless);
+        let mut merged = Self { ports: Vec::with_capacity(listings.len()), sets: Vec::with_capacity(1), portless };
         let mut set_of_sources = BTreeMap::new();
         for ((name, protocol), mut listing) in listings {
             listing.sort_unstable();
@@ -83,7 +91,7 @@ impl ServiceEndpoints {
 
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.ports.is_empty()
+        self.ports.is_empty() && self.portless.is_empty()
     }
 
     /// Returns the endpoints of all ports. An endpoint may occur more than once.

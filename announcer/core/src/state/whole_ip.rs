@@ -18,7 +18,8 @@ pub struct WholeIp<'s> {
     pub ranges: Result<PortRanges, Refusal>,
     /// Whether the VIP is the source of the pods' outgoing connections.
     pub egress: Result<bool, Refusal>,
-    /// The endpoints of all declared ports, ready or not, sorted by IP and without duplicates. The group has no ports.
+    /// The endpoints of all declared ports, ready or not, sorted by IP and without duplicates. If the Service requests
+    /// egress, those without a port are included. The group has no ports.
     pub pods: PortGroup<'s>,
 }
 
@@ -77,6 +78,9 @@ impl<'s> WholeIp<'s> {
         }
         let (state, resolved) = (resolver.state(), resolver.resolve(name, service, Some(vip)));
         let mut endpoints: Vec<_> = resolved.endpoints().copied().collect();
+        if service.requests_egress() == Ok(true) {
+            endpoints.extend(resolver.portless(name, service, vip));
+        }
         endpoints.sort_by_key(|endpoint| (endpoint.ip, !endpoint.is_ready()));
         endpoints.dedup_by_key(|endpoint| endpoint.ip);
         let pods = PortGroup { ports: Vec::new(), passthrough: None, is_envoy: false, endpoints };

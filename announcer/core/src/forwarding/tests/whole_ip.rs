@@ -7,7 +7,8 @@ use crate::{
     ipam::fixtures::pool,
     names::{EGRESS_ANNOTATION, FORWARDING_ANNOTATION, PORTS_ANNOTATION},
     state::{
-        DefaultHop, Family, HypervisorFirewall, Ingress, Moment, Resolver, TrafficPolicy,
+        DefaultHop, Family, HypervisorFirewall, Ingress, Moment, Resolver, StateEvent, TrafficPolicy, WatchUpdate,
+        endpoint_slices::SliceEndpoints,
         whole_ip::{Refusal, WholeIp},
     },
 };
@@ -78,6 +79,24 @@ fn connected_subnets_without_vip_are_excluded_from_egress() {
     let plan = plan(&state, &election);
     let source = egress_sources(&plan.local_services())[&ip("10.244.1.5")];
     assert_eq!(source.settings.other_subnets, [net("192.168.5.0/24")]);
+}
+
+/// Kubernetes lists a pod that lacks the named `targetPort` in an EndpointSlice without ports.
+#[test]
+fn pod_without_target_port_has_egress_but_gets_no_new_flows() {
+    let (mut state, election) = annotated();
+    let front = SliceEndpoints::of(web(), vec![endpoint("n2", "10.244.2.5")]);
+    let sender = SliceEndpoints { ports: Vec::new(), ..SliceEndpoints::of(web(), vec![endpoint("n1", "10.244.1.6")]) };
+    for (name, slice) in [("front", front), ("sender", sender)] {
+        let update = WatchUpdate::Apply(ObjectName { name: name.into(), ..web() }, slice);
+        assert!(state.apply(StateEvent::EndpointSlices(update), Moment::default()).endpoints, "{name}");
+    }
+    let plan = plan(&state, &election);
+    assert_eq!(egress_sources(&plan.local_services())[&ip("10.244.1.6")].vip, VIP);
+    for backend in plan.services.values() {
+        assert_eq!(backend.weights, weights(&[("n2", 1)]));
+        assert!(backend.local.values().all(|takes_new| !takes_new));
+    }
 }
 
 #[test]
