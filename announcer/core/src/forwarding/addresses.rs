@@ -54,8 +54,7 @@ pub(super) struct PodRanges {
 
 impl PodRanges {
     pub(super) fn of(state: &ClusterState) -> Self {
-        let ranges: BTreeSet<IpNet> =
-            state.objects.nodes.values().flat_map(|node| &node.pod_cidrs).map(IpNet::trunc).collect();
+        let ranges = state.pod_cidrs();
         let lengths = ranges.iter().map(|range| (Family::of(range.addr()), range.prefix_len())).collect();
         Self { ranges, lengths }
     }

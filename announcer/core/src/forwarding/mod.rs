@@ -248,6 +248,11 @@ impl Forwarding {
         self.services.iter().filter(|(frontend, backend)| backend.is_translated(frontend))
     }
 
+    /// Returns the prefixes of the nodes and pods. Egress applies neither to a destination nor to a next hop in them.
+    pub fn members(&self) -> impl Iterator<Item = IpNet> {
+        self.sources.iter().filter(|(_, source)| source.kind != SourceKind::Router).map(|(net, _)| *net)
+    }
+
     /// Returns the frontends that have endpoints on this node. In a large cluster these are few, so callers that need
     /// them repeatedly should keep the result.
     #[must_use]

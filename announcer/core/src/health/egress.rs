@@ -17,7 +17,8 @@ use crate::{
 #[must_use]
 pub fn egress_problems(state: &ClusterState, plan: &Forwarding, now: Moment) -> Vec<Problem> {
     let hops = state.host.link_table.default_hops.iter();
-    let bypasses: BTreeMap<Family, String> = hops.filter_map(|hop| Some((hop.family, bypass(state, hop)?))).collect();
+    let bypasses: BTreeMap<Family, String> =
+        hops.filter_map(|hop| Some((hop.family, bypass(state, plan, hop)?))).collect();
     let firewall = tunnels::refused(state, now);
     let has_firewall = firewall.refuses() && firewall != HypervisorFirewall::Translation;
     let mut problems = BTreeMap::new();
@@ -66,7 +67,7 @@ fn is_asymmetric(state: &ClusterState, plan: &Forwarding, source: &EgressSource<
 }
 
 /// Returns the cause and the remedy if the datapath opens no outgoing flow for a packet that takes `hop`.
-fn bypass(state: &ClusterState, hop: &DefaultHop) -> Option<String> {
+fn bypass(state: &ClusterState, plan: &Forwarding, hop: &DefaultHop) -> Option<String> {
     let link = &hop.link;
     if state.host.tunnels.contains(link) {
         return Some(format!("{link} is a tunnel; run the pods on a node with a default route to the LAN"));
@@ -80,6 +81,10 @@ fn bypass(state: &ClusterState, hop: &DefaultHop) -> Option<String> {
     let router = state.objects.nodes.keys().find(|node| {
         let mut links = state.membership.report_of(node).into_iter().flat_map(|report| &report.links);
         state.addresses_of_node(node).any(|ip| ip == gateway) || links.any(|link| Some(&link.mac) == mac)
-    })?;
-    Some(format!("the gateway is node {router}; run the pods on a node with a default route to the LAN"))
+    });
+    if let Some(router) = router {
+        return Some(format!("the gateway is node {router}; run the pods on a node with a default route to the LAN"));
+    }
+    let prefix = plan.members().find(|net| net.contains(&gateway))?;
+    Some(format!("the gateway {gateway} is in the pod CIDR {prefix}; correct spec.podCIDRs in that Node"))
 }

@@ -17,7 +17,6 @@ use announcer_core::{
     problem::{Object, Problem, ProblemKind},
     state::PortRanges,
 };
-use announcer_ebpf::abi::SourceKind;
 use ipnet::IpNet;
 
 use super::{Action, Platform, controller::Controller};
@@ -81,9 +80,7 @@ impl WholeIpNat {
             }
         }
         if !plan.egress.is_empty() {
-            let members = forwarding.sources.iter().filter(|(_, source)| source.kind != SourceKind::Router);
-            plan.cluster =
-                members.map(|(net, _)| *net).chain(forwarding.vips.keys().copied().map(IpNet::from)).collect();
+            plan.cluster = forwarding.members().chain(forwarding.vips.keys().copied().map(IpNet::from)).collect();
             plan.interfaces = maps.link_entries().map(|(_, link)| link.ifindex).collect();
             plan.addresses = state.host.links.values().flat_map(|link| &link.addresses).copied().collect();
             plan.deadline = Duration::from_nanos(maps.deadline());

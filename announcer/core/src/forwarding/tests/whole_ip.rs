@@ -211,3 +211,22 @@ fn endpoint_cannot_make_default_gateway_part_of_cluster() {
     let sources = plan(&state, &election).sources;
     assert_eq!(["10.25.255.254/32", "172.16.0.5/32"].map(|ip| sources.contains_key(&net(ip))), [false, true]);
 }
+
+#[test]
+fn pod_cidr_that_overlaps_lan_is_not_part_of_cluster() {
+    for cidr in ["10.25.0.0/16", "10.25.255.0/24", "10.0.0.0/8"] {
+        let (mut state, election) = annotated();
+        state.objects.nodes.get_mut("n3").unwrap().pod_cidrs = vec![net(cidr)];
+        assert!(!plan(&state, &election).members().any(|net| net.contains(&ip("10.25.255.254"))), "{cidr}");
+    }
+}
+
+/// The gateway is outside the nodes' subnet, as with an `onlink` route.
+#[test]
+fn gateway_in_pod_cidr_is_reported() {
+    let (mut state, election) = annotated();
+    let gateway = Some(ip("10.244.3.1"));
+    state.host.link_table.default_hops = vec![DefaultHop { family: Family::V4, link: "eth0".to_owned(), gateway }];
+    let problems = egress_problems(&state, &plan(&state, &election), Moment::default());
+    assert!(matches!(&problems[..], [problem] if problem.message.contains("10.244.3.0/24")), "{problems:?}");
+}

@@ -6,6 +6,8 @@ use std::{
     sync::Arc,
 };
 
+use ipnet::IpNet;
+
 use super::{
     AllocatorLease, BgpPeerConfig, CiliumXdp, Claims, ForwardingSettings, Host, Mac, Membership, Moment, NodeReport,
     NodeState, NodeUpdate, ObjectName, Objects, Peering, Policy, ProxyHealth, ProxyProbes, ProxyState, Revisions,
@@ -250,6 +252,15 @@ impl ClusterState {
         let links = self.membership.heartbeats().get(node).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
         let listed = self.objects.nodes.get(node).into_iter().flat_map(|node| node.addresses.iter().copied());
         links.flat_map(super::LinkReport::routable_addresses).chain(listed)
+    }
+
+    /// Returns the nodes' pod CIDRs, except those that overlap a node's subnet. Many CNIs ignore `podCIDR`, so it can
+    /// overlap the LAN in a working cluster.
+    pub(crate) fn pod_cidrs(&self) -> BTreeSet<IpNet> {
+        let links = self.membership.heartbeats().values().flat_map(|heartbeat| &heartbeat.report.links);
+        let lans: BTreeSet<IpNet> = links.flat_map(super::LinkReport::networks).collect();
+        let cidrs = self.objects.nodes.values().flat_map(|node| &node.pod_cidrs).map(IpNet::trunc);
+        cidrs.filter(|cidr| !lans.iter().any(|lan| lan.contains(cidr) || cidr.contains(lan))).collect()
     }
 
     /// Sets this node's report, and returns whether the change needs a reconcile.
