@@ -10,11 +10,8 @@ use announcer_ebpf::abi::{Addr, DEFAULT_FLOWS, EgressPod, MAX_EGRESS_PODS, MAX_N
 
 use super::{CapacityError, Error, MapSync, Store, SyncPass, endpoints::egress_key};
 
-/// Outgoing flows may use one in this many entries of the flow table. A node's pod IPs divide them equally.
-const FLOW_TABLE_DIVISOR: i64 = 4;
-/// A pod keeps its flows when further pods reduce its share. Even then, outgoing flows use at most one in this many
-/// entries.
-const MIN_FLOW_TABLE_DIVISOR: i64 = 2;
+/// Outgoing flows may use one in this many entries of the flow table.
+const FLOW_TABLE_DIVISOR: i64 = 2;
 /// How long a pod stays in the maps after its egress has ended. Meanwhile, another thread removes its masquerade
 /// exemption. In the opposite order, packets would leave with the pod's IP.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
@@ -77,13 +74,28 @@ impl EgressPods {
         if self.written.pods.is_empty() { Ok(()) } else { self.write(self.written.clone(), store) }
     }
 
+    /// Writes the maps, with the budgets until the next scan.
+    ///
+    /// The budgets divide the room that is left, first among the VIPs and then among their pods, so they cannot
+    /// overfill the table. A pod also stops when it has as many entries as there is room, divided by its VIP's active
+    /// pods. A single pod therefore gets half of the entries at most, and an idle pod reserves none. Switches share a
+    /// packet buffer in this way (Choudhury and Hahne, "Dynamic queue length thresholds").
     fn write(&mut self, wanted: EgressMaps, store: &mut impl Store) -> Result<(), Error> {
-        let (capacity, pods) = (i64::from(self.capacity), wanted.pods.len().max(1) as i64);
-        let share = capacity / FLOW_TABLE_DIVISOR / pods;
-        let room = (capacity / MIN_FLOW_TABLE_DIVISOR - self.used.values().sum::<i64>()) / pods;
+        let room = i64::from(self.capacity) / FLOW_TABLE_DIVISOR - self.used.values().sum::<i64>();
         let mut maps = wanted.clone();
+        let mut by_vip = BTreeMap::<Addr, Vec<&mut EgressPod>>::new();
         for pod in maps.pods.values_mut() {
-            pod.budget = room.min(share - self.used.get(&pod.endpoint).unwrap_or(&0));
+            by_vip.entry(pod.vip).or_default().push(pod);
+        }
+        let vips = by_vip.len();
+        for pods in by_vip.into_values() {
+            // The additional share stays free for a pod that appears later.
+            let share = room / (vips * pods.len() + 1) as i64;
+            let active = pods.iter().filter(|pod| self.used.contains_key(&pod.endpoint)).count().max(1);
+            for pod in pods {
+                // Each new entry both adds to the pod's use and reduces the room.
+                pod.budget = share.min((room / active as i64 - self.used.get(&pod.endpoint).unwrap_or(&0)) / 2);
+            }
         }
         store.set_egress(&maps)?;
         self.written = wanted;
@@ -112,7 +124,10 @@ impl<S: Store> MapSync<S> {
         pass: &mut SyncPass,
     ) -> Result<(), Error> {
         let mut wanted = EgressMaps { pods: staying, ..EgressMaps::default() };
-        for (pod, source) in sources {
+        // If the map is full, a new pod must not replace one that has egress.
+        let mut by_admission = Vec::from_iter(sources);
+        by_admission.sort_by_key(|(pod, _)| !self.egress.written.pods.contains_key(&Addr::from(**pod)));
+        for (pod, source) in by_admission {
             if wanted.pods.contains_key(&Addr::from(*pod)) {
                 continue;
             }

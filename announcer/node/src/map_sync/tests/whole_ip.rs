@@ -1,10 +1,19 @@
 //! Tests of the map entries and flows of port ranges and egress.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+};
 
-use announcer_core::forwarding::whole_ip::{Egress, WholeIpPlan};
+use announcer_core::{
+    forwarding::{
+        Vip,
+        whole_ip::{Egress, WholeIpPlan},
+    },
+    state::ObjectName,
+};
 use announcer_ebpf::{
-    abi::{ANY_PORT, EgressPod, POLICY_EGRESS, SERVICE_EGRESS, SERVICE_WILDCARD},
+    abi::{ANY_PORT, DEFAULT_FLOWS, EgressPod, MAX_EGRESS_PODS, POLICY_EGRESS, SERVICE_EGRESS, SERVICE_WILDCARD},
     conntrack::Phase,
 };
 
@@ -26,9 +35,29 @@ fn whole(ranges: &str, has_egress: bool) -> Forwarding {
     plan
 }
 
+/// Adds another namespace's Service with egress and `count` unready local pods, whose IPs are higher than those of
+/// [`whole`].
+fn with_idle_pods(mut plan: Forwarding, count: u32) -> Forwarding {
+    let vip = IpAddr::from([10, 25, 150, 223]);
+    let pod = |number| (SocketAddr::new(Ipv4Addr::from_bits(0x0AF5_0001 + number).into(), ANY_PORT), false);
+    let backend = Backend {
+        service: ObjectName { namespace: "other".into(), name: "idle".into() },
+        local: (0..count).map(pod).collect(),
+        ..Backend::clone(&whole("", true).services[&frontend(ANY_PORT)])
+    };
+    plan.vips.insert(vip, Vip::default());
+    plan.services.insert(Frontend { vip, ..frontend(ANY_PORT) }, Arc::new(backend));
+    plan
+}
+
 impl Agent {
     fn egress_pods(&self) -> Vec<EgressPod> {
         self.fake.0.borrow().egress.pods.values().copied().collect()
+    }
+
+    /// Returns the entry of the first pod of [`whole`].
+    fn first_pod(&self) -> EgressPod {
+        self.fake.0.borrow().egress.pods[&Addr::from(Ipv4Addr::new(10, 244, 1, 1))]
     }
 
     /// Adds an established connection between `endpoint` and a port of the VIP.
@@ -72,14 +101,40 @@ fn outgoing_flows_survive_restart_and_end_with_egress() {
     assert_eq!(agent.fake.0.borrow().runtime.policy & POLICY_EGRESS, 0);
 }
 
+/// The flow table has 1,000 entries. In each round, the first pod uses its whole budget.
 #[test]
-fn pods_divide_quarter_of_flow_table() {
+fn pod_can_use_quarter_of_flow_table_despite_idle_pods() {
     let mut agent = Agent::new();
-    agent.settle(&whole("", true));
-    let busy = agent.egress_pods()[0].endpoint;
-    (40_000..40_025).for_each(|port| agent.add_connection(busy, port));
-    agent.flows_after_scan();
-    assert_eq!(agent.egress_pods().iter().map(|pod| pod.budget).collect::<Vec<_>>(), [100, 125]);
+    agent.settle(&with_idle_pods(whole("", true), 100));
+    let mut ports = 40_000..;
+    for _ in 0..10 {
+        agent.flows_after_scan();
+        let busy = agent.first_pod();
+        ports.by_ref().take(busy.budget as usize).for_each(|port| agent.add_connection(busy.endpoint, port));
+    }
+    assert_eq!(agent.flows_after_scan(), 250);
+    assert_eq!(agent.egress_pods().iter().filter(|pod| pod.budget > 0).count(), 101, "all other pods can open flows");
+}
+
+#[test]
+fn idle_pods_of_other_service_leave_budget_for_burst() {
+    let mut agent = Agent::new();
+    agent.settle(&with_idle_pods(whole("", true), 1_000));
+    let half = i64::from(DEFAULT_FLOWS / 2);
+    assert_eq!(agent.first_pod().budget, half / 5);
+    assert!(agent.egress_pods().iter().map(|pod| pod.budget).sum::<i64>() < half);
+}
+
+#[test]
+fn admitted_pod_keeps_egress_when_map_is_full() {
+    let mut agent = Agent::new();
+    let full = with_idle_pods(plan(&[Gone]), MAX_EGRESS_PODS);
+    agent.settle(&full);
+    let admitted: Vec<_> = agent.map_sync.egress_pods().collect();
+    assert_eq!(admitted.len(), MAX_EGRESS_PODS as usize);
+    // The new pods have the lowest IPs.
+    agent.apply(&with_idle_pods(whole("", true), MAX_EGRESS_PODS));
+    assert_eq!(agent.map_sync.egress_pods().collect::<Vec<_>>(), admitted);
 }
 
 #[test]
@@ -100,7 +155,8 @@ fn pods_with_earlier_shares_cannot_exceed_half_of_flow_table() {
     let busy = agent.egress_pods()[0].endpoint;
     (40_000..40_480).for_each(|port| agent.add_connection(busy, port));
     agent.flows_after_scan();
-    assert_eq!(agent.egress_pods()[1].budget, 10);
+    let pods = agent.egress_pods();
+    assert!(pods[0].budget <= 0 && pods[1].budget == 6, "{pods:?}");
 }
 
 #[test]
