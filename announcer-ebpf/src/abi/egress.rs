@@ -2,12 +2,19 @@ use super::{Addr, plain};
 
 /// Maximum number of pod IPs with egress on one node (the capacity of the `EGRESS_PODS` map).
 pub const MAX_EGRESS_PODS: u32 = 1_024;
-/// Capacity of the `NODE_PORTS` map. Kubernetes has 2,768 node ports by default.
-pub const MAX_NODE_PORTS: u32 = 4_096;
+/// Capacity of the `NODE_PORTS` map. Kubernetes has 2,768 node ports by default, each in two IP families.
+pub const MAX_NODE_PORTS: u32 = 8_192;
 /// Capacity of the `DIRECT_SENDERS` map.
 pub const MAX_DIRECT_SENDERS: u32 = 4_096;
 /// Maximum number of subnets in [`EgressPod::other_subnets`].
 pub const MAX_OTHER_SUBNETS: usize = 8;
+
+/// Returns the key of the `NODE_PORTS` map for `port`, which is in network byte order, in the IP family of `addr`.
+#[inline(always)]
+#[must_use]
+pub const fn node_port_key(addr: Addr, port: u16) -> u32 {
+    (addr.is_v4() as u32) << 16 | port as u32
+}
 
 /// An IP prefix. If all bytes are zero, it contains no address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

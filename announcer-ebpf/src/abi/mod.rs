@@ -79,8 +79,8 @@ pub mod map {
     pub const RANGES: &str = "RANGES";
     /// `HashMap<Addr, EgressPod>`: the local pods whose outgoing flows have a VIP as their source.
     pub const EGRESS_PODS: &str = "EGRESS_PODS";
-    /// `HashMap<u32, u32>`: for each UDP node port of those pods, in network byte order, [`super::hash_end`] of the pods'
-    /// VIP and target port.
+    /// `HashMap<u32, u32>`: for the [`super::node_port_key`] of each UDP node port of those pods, [`super::hash_end`]
+    /// of the pods' VIP and target port.
     pub const NODE_PORTS: &str = "NODE_PORTS";
     /// `LruHashMap<FlowTableKey, Ticks>`: the time of the last datagram of each client that has addressed such a pod by
     /// its IP or a node port. The key is [`super::FlowTableKey::of_request`] of the outgoing flow that a reply would

@@ -9,6 +9,7 @@ use announcer_ebpf::abi::{
         HandoverForwarded, NotOurs, ReplyNotOurs,
     },
     POLICY_EGRESS, Runtime, SERVICE_EGRESS, SERVICE_NO_ENDPOINTS, ServiceEntry, Subnet, TableRef, VipEntry, hash_end,
+    node_port_key,
 };
 use announcer_node::map_sync::{EgressMaps, Store};
 use anyhow::{Result, ensure};
@@ -24,7 +25,7 @@ use crate::packets::{
     frames::{ACKNOWLEDGED, Packet},
     rig::{Hook, Rig, Verdict},
     row::{Expect, Row, delivered, dropped, forwarded, handed, pass, replied},
-    scene::{CLIENT_MAC, CLIENT_PORT, Lan, NODE_MACS, OWN, POD_PORT, PORT, UDP, VIP_INDEX, one, with_list},
+    scene::{CLIENT_MAC, CLIENT_PORT, Lan, NODE_MACS, OWN, POD_PORT, PORT, UDP, V4, V6, VIP_INDEX, one, with_list},
 };
 
 /// The index of the endpoint for pod 0's outgoing flows. Those of the other pods follow.
@@ -41,7 +42,7 @@ fn set_pods_of(rig: &mut Rig, vip: IpAddr, budget: i64) -> Result<()> {
     let (vip, vip_index) = (vip.into(), VIP_INDEX as u16);
     let entry = |endpoint| EgressPod { vip, budget, endpoint, vip_index, ..EgressPod::default() };
     let pods = rig.lan.pods[..2].iter().zip(EGRESS_ENDPOINT..).map(|(pod, index)| ((*pod).into(), entry(index)));
-    let node_ports = [(NODE_PORT.to_be().into(), hash_end(vip, POD_PORT.to_be()))].into();
+    let node_ports = [(node_port_key(vip, NODE_PORT.to_be()), hash_end(vip, POD_PORT.to_be()))].into();
     Ok(rig.maps.set_egress(&EgressMaps { pods: pods.collect(), node_ports })?)
 }
 
@@ -52,6 +53,13 @@ fn exclude_client_subnet(rig: &mut Rig) -> Result<()> {
     let pod = egress.pods.entry(rig.lan.pods[0].into()).or_default();
     let [.., last] = &mut pod.other_subnets;
     *last = Subnet { network: net.network().into(), netmask: net.netmask().into() };
+    Ok(rig.maps.set_egress(&egress)?)
+}
+
+fn add_node_port_of_other_family(rig: &mut Rig) -> Result<()> {
+    let vip = if rig.lan.vip.is_ipv4() { V6.vip } else { V4.vip }.into();
+    let mut egress = rig.maps.contents()?.egress;
+    egress.node_ports.insert(node_port_key(vip, NODE_PORT.to_be()), hash_end(vip, POD_PORT.to_be()));
     Ok(rig.maps.set_egress(&egress)?)
 }
 
@@ -208,6 +216,10 @@ fn untranslated(first: Ends) -> Vec<Row> {
             .then("the pods have this VIP", |rig| set_pods(rig, 100))
             .leaves(server, Ends::datagram),
         Row::new("UDP reply to client of node port keeps source", with_egress)
+            .ingress(direct(lan.nodes[0], NODE_PORT), pass(NotOurs))
+            .egress(server.datagram(), pass(ReplyNotOurs)),
+        Row::new("node port of other IP family does not replace this one", with_egress)
+            .then("the Service is dual-stack", add_node_port_of_other_family)
             .ingress(direct(lan.nodes[0], NODE_PORT), pass(NotOurs))
             .egress(server.datagram(), pass(ReplyNotOurs)),
         Row::new("outgoing packet is unmodified after hold time", with_egress)

@@ -2,7 +2,8 @@
 //! client looks like the first datagram of an outgoing flow, but must keep its source.
 
 use announcer_ebpf::abi::{
-    Addr, FlowKey, FlowTableKey, REQUESTS, ReplyKey, Ticks, UDP_TIMEOUT_MS, elapsed, hash_end, ticks_of_ms,
+    Addr, FlowKey, FlowTableKey, REQUESTS, ReplyKey, Ticks, UDP_TIMEOUT_MS, elapsed, hash_end, node_port_key,
+    ticks_of_ms,
 };
 
 use super::flow_table::find_reply;
@@ -29,7 +30,7 @@ pub(super) extern "C" fn announcer_note_sender(sender: *const FlowTableKey, high
         // SAFETY: the pointer refers to a valid map value.
         hash_end(unsafe { (*entry).vip }, pod_port)
     } else {
-        let Some(target) = NODE_PORTS.get_ptr(port) else { return 0 };
+        let Some(target) = NODE_PORTS.get_ptr(node_port_key(pod, pod_port)) else { return 0 };
         // SAFETY: the pointer refers to a valid map value.
         unsafe { *target }
     };

@@ -6,7 +6,9 @@ use announcer_core::{
     forwarding::{Backend, Frontend, whole_ip::EgressSource},
     state::{Moment, Protocol},
 };
-use announcer_ebpf::abi::{Addr, DEFAULT_FLOWS, EgressPod, MAX_EGRESS_PODS, MAX_NODE_PORTS, Subnet, hash_end};
+use announcer_ebpf::abi::{
+    Addr, DEFAULT_FLOWS, EgressPod, MAX_EGRESS_PODS, MAX_NODE_PORTS, Subnet, hash_end, node_port_key,
+};
 
 use super::{CapacityError, Error, MapSync, Store, SyncPass, endpoints::egress_key};
 
@@ -178,6 +180,7 @@ fn node_ports(
     udp.filter_map(|(_, backend)| {
         let mut pods = backend.local.keys().filter_map(|pod| Some((sources.get(&pod.ip())?, pod.port())));
         let (source, target) = pods.find(|(source, _)| source.settings.sees_node_port_replies)?;
-        Some((backend.node_port?.to_be().into(), hash_end(source.vip.into(), target.to_be())))
+        let vip = Addr::from(source.vip);
+        Some((node_port_key(vip, backend.node_port?.to_be()), hash_end(vip, target.to_be())))
     })
 }

@@ -172,3 +172,23 @@ fn masquerade_exemption_ends_before_translation() {
     agent.settle(&plan(&[Gone]));
     assert_eq!((agent.egress_pods(), agent.flows_after_scan()), (Vec::new(), 0));
 }
+
+#[test]
+fn dual_stack_node_port_has_entry_for_each_family() {
+    let mut plan = whole("", true);
+    let template = Backend::clone(&plan.services[&frontend(ANY_PORT)]);
+    let egress = Some(Egress { sees_node_port_replies: true, ..Egress::default() });
+    let whole_ip = Some(Arc::new(WholeIpPlan { egress, ..WholeIpPlan::default() }));
+    for (vip, pod) in [("10.25.150.222", "10.244.1.1"), ("fd00::222", "fd00:244::1")] {
+        let (vip, pod): (IpAddr, IpAddr) = (vip.parse().unwrap(), pod.parse().unwrap());
+        plan.vips.entry(vip).or_default();
+        for (protocol, port, node_port) in [(Protocol::Tcp, ANY_PORT, None), (Protocol::Udp, 53, Some(30_053))] {
+            let local = [(SocketAddr::new(pod, port), true)].into();
+            let backend = Backend { local, node_port, whole_ip: whole_ip.clone(), ..template.clone() };
+            plan.services.insert(Frontend { vip, protocol, port }, Arc::new(backend));
+        }
+    }
+    let mut agent = Agent::new();
+    agent.settle(&plan);
+    assert_eq!(agent.fake.0.borrow().egress.node_ports.len(), 2);
+}
