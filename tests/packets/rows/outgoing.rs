@@ -300,6 +300,18 @@ fn conflicts(first: Ends) -> Vec<Row> {
             .connects(first)
             .leaves(first, |ends| ends.segment().flags(|tcp| tcp.rst = true))
             .connects(rival),
+        Row::new("pod on other node reuses port of closed outgoing connection", with_egress)
+            .connects(first)
+            .leaves(first, |ends| ends.segment().flags(|tcp| tcp.rst = true))
+            .then("node 2 has a pod too", set_nodes(&[0, 2]))
+            .ingress(
+                first.remote_syn_ack(),
+                handed(HandoverForwarded, on_to(first.remote_syn_ack(), 2, HANDED, FIRST_SWEEP)),
+            )
+            .ingress(
+                first.remote_segment(),
+                handed(HandoverForwarded, on_to(first.remote_segment(), 2, HANDED, FIRST_SWEEP)),
+            ),
         Row::new("outgoing flow cannot take port of client's flow", with_egress)
             .ingress(request.clone(), delivered(DeliveredNew, lan.at_pod(request, 0)))
             .egress(Ends { port: PORT, ..first }.datagram(), dropped(DropEgressPortTaken)),

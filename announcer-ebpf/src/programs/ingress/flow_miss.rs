@@ -5,7 +5,7 @@ use core::ops::ControlFlow;
 
 use announcer_ebpf::{
     abi::{Outcome, ServiceEntry, SourceKind},
-    packet::{Frame, ethernet},
+    packet::{Frame, ethernet, transport},
     steering::{self, Affinity, Bindings, MissAction, PacketKind},
 };
 
@@ -26,8 +26,9 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *con
     }
     // SAFETY: callers pass a valid map value, and null was ruled out above.
     let packet = unsafe { &mut *packet };
-    if packet.is_new_connection() {
-        // If another node takes the connection, its next packets must not find the old entry here.
+    if packet.tcp_flags & transport::SYN != 0 {
+        // A SYN starts a client's connection, and a SYN-ACK one that a pod has opened. If another node has or takes the
+        // connection, its next packets must not find the entry of a closed one here.
         forget_stale(packet);
     }
     // The Bloom filter may be wrong about the peer, or the peer may have sent the packet itself. Then a node must be
