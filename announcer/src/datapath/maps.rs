@@ -304,10 +304,7 @@ impl Store for Maps {
                 })
                 .collect(),
             endpoints: self.tables.endpoints(),
-            egress: EgressMaps {
-                pods: collect(map::EGRESS_PODS, self.egress_pods.iter())?.into_iter().collect(),
-                node_ports: collect(map::NODE_PORTS, self.node_ports.iter())?.into_iter().collect(),
-            },
+            egress: self.egress()?,
             slots: self.info.slots,
             id: self.info.id,
         })
@@ -403,6 +400,13 @@ impl Store for Maps {
     fn set_egress(&mut self, egress: &EgressMaps) -> Result<(), StoreError> {
         replace_entries(map::NODE_PORTS, &mut self.node_ports, &egress.node_ports)?;
         replace_entries(map::EGRESS_PODS, &mut self.egress_pods, &egress.pods)
+    }
+
+    fn egress(&self) -> Result<EgressMaps, StoreError> {
+        Ok(EgressMaps {
+            pods: collect(map::EGRESS_PODS, self.egress_pods.iter())?.into_iter().collect(),
+            node_ports: collect(map::NODE_PORTS, self.node_ports.iter())?.into_iter().collect(),
+        })
     }
 
     fn write_slots(&mut self, base: u32, slots: &[u16]) {

@@ -32,7 +32,7 @@ pub(super) struct EgressPods {
     written: EgressMaps,
     /// When each programmed pod whose egress has ended, or has another VIP now, is removed.
     removals: BTreeMap<Addr, Moment>,
-    /// Number of flow table entries, by endpoint index.
+    /// Number of flow table entries at the last scan, plus the budget since then, by endpoint index.
     used: BTreeMap<u16, i64>,
     /// Size of the flow table.
     capacity: u32,
@@ -40,8 +40,9 @@ pub(super) struct EgressPods {
 
 impl EgressPods {
     pub(super) fn adopt(mut written: EgressMaps) -> Self {
+        let used = written.pods.values().map(|pod| (pod.endpoint, pod.budget)).collect();
         written.pods.values_mut().for_each(|pod| pod.budget = 0);
-        Self { written, removals: BTreeMap::new(), used: BTreeMap::new(), capacity: DEFAULT_FLOWS }
+        Self { written, removals: BTreeMap::new(), used, capacity: DEFAULT_FLOWS }
     }
 
     /// Schedules the removal of the pods that do not match `sources`. Returns those that must stay programmed for now.
@@ -93,10 +94,13 @@ impl EgressPods {
         for pods in by_vip.into_values() {
             // The additional share stays free for a pod that appears later.
             let share = room / (vips * pods.len() + 1) as i64;
-            let active = pods.iter().filter(|pod| self.used.contains_key(&pod.endpoint)).count().max(1);
+            let active =
+                pods.iter().filter(|pod| self.used.get(&pod.endpoint).is_some_and(|used| *used > 0)).count().max(1);
             for pod in pods {
+                let used = self.used.entry(pod.endpoint).or_default();
                 // Each new entry both adds to the pod's use and reduces the room.
-                pod.budget = share.min((room / active as i64 - self.used.get(&pod.endpoint).unwrap_or(&0)) / 2);
+                pod.budget = share.min((room / active as i64 - *used) / 2);
+                *used += pod.budget;
             }
         }
         store.set_egress(&maps)?;
@@ -147,6 +151,11 @@ impl<S: Store> MapSync<S> {
         }
         wanted.node_ports.extend(node_ports(local, sources).take(MAX_NODE_PORTS as usize));
         if wanted != self.egress.written {
+            // What the pods have spent since the last scan stays counted. Otherwise, each change would renew the
+            // budgets.
+            for pod in self.store.egress()?.pods.values() {
+                *self.egress.used.entry(pod.endpoint).or_default() -= pod.budget;
+            }
             self.egress.write(wanted, &mut self.store)?;
             pass.writes += 1;
         }

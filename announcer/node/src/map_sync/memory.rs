@@ -284,6 +284,10 @@ impl Store for MemoryStore {
         self.write(|maps| maps.egress.clone_from(egress))
     }
 
+    fn egress(&self) -> Result<EgressMaps, Error> {
+        Ok(self.0.borrow().egress.clone())
+    }
+
     fn write_slots(&mut self, base: u32, slots: &[u16]) {
         let mut maps = self.0.borrow_mut();
         let end = base as usize + slots.len();

@@ -59,6 +59,8 @@ pub trait Store {
     fn set_endpoint(&mut self, index: u32, entry: &EndpointEntry) -> Result<(), Error>;
     /// Replaces the contents of the `EGRESS_PODS` and `NODE_PORTS` maps, one entry at a time.
     fn set_egress(&mut self, egress: &EgressMaps) -> Result<(), Error>;
+    /// Reads these two maps, with the budgets that the pods have left.
+    fn egress(&self) -> Result<EgressMaps, Error>;
     /// Writes Maglev or endpoint table slots, starting at slot `base`, which must be a multiple of four.
     fn write_slots(&mut self, base: u32, slots: &[u16]);
     /// Maximum number of Service ports.

@@ -126,6 +126,19 @@ fn idle_pods_of_other_service_leave_budget_for_burst() {
 }
 
 #[test]
+fn pod_changes_between_scans_do_not_renew_budgets() {
+    let mut agent = Agent::new();
+    let mut spent = 0;
+    for count in 1..=10 {
+        agent.settle(&with_idle_pods(whole("", true), count));
+        for pod in agent.fake.0.borrow_mut().egress.pods.values_mut().filter(|pod| pod.budget > 0) {
+            spent += std::mem::take(&mut pod.budget);
+        }
+    }
+    assert!(spent <= i64::from(DEFAULT_FLOWS / 2), "{spent}");
+}
+
+#[test]
 fn admitted_pod_keeps_egress_when_map_is_full() {
     let mut agent = Agent::new();
     let full = with_idle_pods(plan(&[Gone]), MAX_EGRESS_PODS);
