@@ -25,12 +25,8 @@ use announcer_core::bgp::AggregateFilter;
 use ipnet::IpNet;
 use netlink_packet_netfilter::{
     NetfilterMessage,
-    nftables::{
-        ChainAttribute, ChainMessage, Expressions, Hook, InetHookNumber, MetaKey, NfTablesMessage, RuleAttribute,
-        RuleMessage, Verdict,
-    },
+    nftables::{Expressions, InetHookNumber, MetaKey, NfTablesMessage, Verdict},
 };
-use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST};
 
 use super::{
     expression::{
@@ -39,8 +35,10 @@ use super::{
     },
     netlink::Request,
     nftables,
-    rules::{batch, inet, new_table},
+    rules::{base_chain, batch, chain, new_table, rule_in},
+    services::create,
     sets::{Family, octets},
+    statement::is_family,
 };
 
 /// Name of the nftables table (family inet) that implements an [`AggregateFilter`].
@@ -83,10 +81,9 @@ fn install(filter: &AggregateFilter) -> Vec<Request<NetfilterMessage>> {
         vec![load_ct(NFT_CT_STATUS, first), bits(first, &flag.to_ne_bytes()), equals(first, &flag.to_ne_bytes())]
     };
     let (jump, pass) = (|to: &str| verdict(Verdict::Jump, Some(to)), || verdict(Verdict::Return, None));
-    let hook = ChainAttribute::Hook(vec![Hook::Number(InetHookNumber::Forward.into()), Hook::Priority(0)]);
     let mut requests = new_table(TABLE);
-    requests.push(chain(FORWARD, vec![hook, ChainAttribute::Type("filter".to_owned())]));
-    requests.extend([RECEIVED, RETURNING].map(|name| chain(name, Vec::new())));
+    requests.push(create(base_chain(TABLE, FORWARD, "filter", InetHookNumber::Forward, 0)));
+    requests.extend([RECEIVED, RETURNING].map(|name| create(chain(TABLE, name, Vec::new()))));
     for (index, mac) in &filter.inbound {
         // `meta pkttype` cannot identify routed packets, because br_netfilter sets it to `host` for bridged frames.
         let mut is_routed = on_link(MetaKey::Iif, index);
@@ -106,25 +103,15 @@ fn install(filter: &AggregateFilter) -> Vec<Request<NetfilterMessage>> {
 /// Builds the expressions that match packets whose destination is in `net`.
 pub(super) fn addressed_to(net: &IpNet) -> Vec<Expressions> {
     let (family, first) = (Family::of(net.addr()), register(0));
-    vec![
-        load_meta(MetaKey::Nfproto, first),
-        equals(first, &[family.number.into()]),
+    let mut expressions = is_family(family);
+    expressions.extend([
         load(Header::Network, family.destination, family.length, first),
         bits(first, &octets(net.netmask())),
         equals(first, &octets(net.network())),
-    ]
-}
-
-fn chain(name: &str, mut attributes: Vec<ChainAttribute>) -> Request<NetfilterMessage> {
-    attributes.extend([ChainAttribute::Table(TABLE.to_owned()), ChainAttribute::Name(name.to_owned())]);
-    (NLM_F_REQUEST | NLM_F_CREATE, inet(NfTablesMessage::NewChain(ChainMessage { attributes })))
+    ]);
+    expressions
 }
 
 fn rule(chain: &str, conditions: Vec<Expressions>, action: Expressions) -> Request<NetfilterMessage> {
-    let attributes = vec![
-        RuleAttribute::Table(TABLE.to_owned()),
-        RuleAttribute::Chain(chain.to_owned()),
-        RuleAttribute::Expressions(conditions.into_iter().chain([action]).map(Into::into).collect()),
-    ];
-    (NLM_F_REQUEST | NLM_F_CREATE | NLM_F_APPEND, inet(NfTablesMessage::NewRule(RuleMessage { attributes })))
+    create(NfTablesMessage::NewRule(rule_in(TABLE, chain, [conditions, vec![action]].concat())))
 }

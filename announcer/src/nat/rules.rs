@@ -39,11 +39,11 @@ use netlink_packet_netfilter::{
     },
     none::ControlMessage,
 };
-use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST};
+use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST};
 
 use super::{
     netlink::Request,
-    services,
+    services::{self, create, new_sets},
     sets::{self, Elements, FAMILIES, Family, fields, octets},
     statement::{
         End::{Destination, Source},
@@ -72,7 +72,7 @@ const REVISION: u32 = 2;
 /// The netfilter subsystem ID of nf_tables (`NFNL_SUBSYS_NFTABLES`), used in the header of a batch.
 const NFTABLES: u16 = 10;
 /// The standard `srcnat` priority, at which other software's chains masquerade.
-const SRCNAT: u32 = 100;
+const SRCNAT: i32 = 100;
 
 /// The key of the set of UDP flows, for a packet from the pod and for one to it.
 pub(super) const FROM_POD: [Field; 4] = [Address(Source), Port(Source), Address(Destination), Port(Destination)];
@@ -109,21 +109,15 @@ pub(super) fn new_table(name: &str) -> Vec<Request<Message>> {
 /// Builds a transaction that atomically replaces the table and populates its sets. Only the last request is
 /// acknowledged.
 pub(super) fn install(elements: &Elements) -> Vec<Request<Message>> {
-    let create = NLM_F_REQUEST | NLM_F_CREATE;
+    let chains = [
+        base_chain(TABLE, REPLIES, "nat", InetHookNumber::PostRouting, SRCNAT - 1),
+        base_chain(TABLE, FLOWS, "filter", InetHookNumber::PostRouting, SRCNAT + 1),
+    ];
+    let sets = FAMILIES.iter().flat_map(|family| [endpoint_set(family), flow_set(family, FLOWS, &FROM_POD)]);
     let mut requests = new_table(TABLE);
-    for (name, kind, priority) in [(REPLIES, "nat", SRCNAT - 1), (FLOWS, "filter", SRCNAT + 1)] {
-        let chain = chain(name, kind, InetHookNumber::PostRouting, priority);
-        requests.push((create, inet(NfTablesMessage::NewChain(chain))));
-    }
-    for (mut set, id) in
-        FAMILIES.iter().flat_map(|family| [endpoint_set(family), flow_set(family, FLOWS, &FROM_POD)]).zip(1..)
-    {
-        set.attributes.push(SetAttribute::Id(id));
-        requests.push((create, inet(NfTablesMessage::NewSet(set))));
-    }
-    for rule in FAMILIES.iter().flat_map(rules) {
-        requests.push((create | NLM_F_APPEND, inet(NfTablesMessage::NewRule(rule))));
-    }
+    requests.extend(chains.map(create));
+    requests.extend(new_sets(sets).into_iter().map(create));
+    requests.extend(FAMILIES.iter().flat_map(rules).map(NfTablesMessage::NewRule).map(create));
     requests.extend(sets::change(TABLE, &Elements::new(), elements).into_iter().flatten());
     batch(requests)
 }
@@ -168,13 +162,25 @@ pub(super) fn batch(mut requests: Vec<Request<Message>>) -> Vec<Request<Message>
     requests
 }
 
-pub(super) fn chain(name: &str, kind: &str, hook: InetHookNumber, priority: u32) -> ChainMessage {
-    ChainMessage {
+/// Builds the message that creates a chain. A regular chain needs no further `attributes`.
+pub(super) fn chain(table: &str, name: &str, attributes: Vec<ChainAttribute>) -> NfTablesMessage {
+    let names = [ChainAttribute::Table(table.to_owned()), ChainAttribute::Name(name.to_owned())];
+    NfTablesMessage::NewChain(ChainMessage { attributes: names.into_iter().chain(attributes).collect() })
+}
+
+/// Builds the message that creates a chain which is attached to `hook`.
+pub(super) fn base_chain(table: &str, name: &str, kind: &str, hook: InetHookNumber, priority: i32) -> NfTablesMessage {
+    let hook = ChainAttribute::Hook(vec![Hook::Number(hook.into()), Hook::Priority(priority.cast_unsigned())]);
+    chain(table, name, vec![hook, ChainAttribute::Type(kind.to_owned())])
+}
+
+/// Builds a rule without a comment.
+pub(super) fn rule_in(table: &str, chain: &str, expressions: Vec<Expressions>) -> RuleMessage {
+    RuleMessage {
         attributes: vec![
-            ChainAttribute::Table(TABLE.to_owned()),
-            ChainAttribute::Name(name.to_owned()),
-            ChainAttribute::Hook(vec![Hook::Number(hook.into()), Hook::Priority(priority)]),
-            ChainAttribute::Type(kind.to_owned()),
+            RuleAttribute::Table(table.to_owned()),
+            RuleAttribute::Chain(chain.to_owned()),
+            RuleAttribute::Expressions(expressions.into_iter().map(Into::into).collect()),
         ],
     }
 }
@@ -232,15 +238,11 @@ fn rules(family: &Family) -> [RuleMessage; 4] {
     ]
 }
 
+/// Builds a rule that [`installed`] counts.
 pub(super) fn rule(chain: &str, parts: impl IntoIterator<Item = Vec<Expressions>>) -> RuleMessage {
-    RuleMessage {
-        attributes: vec![
-            RuleAttribute::Table(TABLE.to_owned()),
-            RuleAttribute::Chain(chain.to_owned()),
-            RuleAttribute::Expressions(parts.into_iter().flatten().map(Into::into).collect()),
-            RuleAttribute::UserData(comment(REVISION)),
-        ],
-    }
+    let mut rule = rule_in(TABLE, chain, parts.into_iter().flatten().collect());
+    rule.attributes.push(RuleAttribute::UserData(comment(REVISION)));
+    rule
 }
 
 /// Encodes the rule comment that [`installed`] uses to identify announcer's rules.
@@ -270,9 +272,7 @@ pub(super) fn installed(answers: &[Message]) -> Option<Installed> {
     let is_own = |message: &&Message| {
         let NetfilterMessageInner::NfTables(NfTablesMessage::NewRule(rule)) = &message.inner else { return false };
         let has = |wanted: &RuleAttribute| rule.attributes.contains(wanted);
-        has(&RuleAttribute::Table(TABLE.to_owned()))
-            && has(&RuleAttribute::UserData(comment(REVISION)))
-            && !has(&RuleAttribute::Chain(whole_ip::SUBNETS.to_owned()))
+        has(&RuleAttribute::Table(TABLE.to_owned())) && has(&RuleAttribute::UserData(comment(REVISION)))
     };
     match answers.iter().filter(is_own).count().checked_sub(FAMILIES.iter().flat_map(rules).count())? {
         0 => Some(Installed::Base),

@@ -49,8 +49,8 @@ use announcer_core::{
 use netlink_packet_netfilter::{
     NetfilterMessage,
     nftables::{
-        ChainAttribute, ChainMessage, DataAttribute, Expressions, Hook, InetHookNumber, MetaKey, NfTablesMessage,
-        Register, RuleAttribute, RuleMessage, SetAttribute, SetDescription, SetFlags, SetMessage, Verdict,
+        DataAttribute, Expressions, InetHookNumber, MetaKey, NfTablesMessage, Register, SetAttribute, SetDescription,
+        SetFlags, SetMessage, Verdict,
     },
 };
 use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST};
@@ -61,7 +61,7 @@ use super::{
         update, verdict, verdict_data,
     },
     netlink::Request,
-    rules::{batch, inet, new_table},
+    rules::{base_chain, batch, chain, inet, new_table, rule_in},
     sets::{self, Elements, FAMILIES, Family, INET_PROTO, INET_SERVICE, INTEGER, MARK, fields, octets},
     source_ranges::FilterChains,
 };
@@ -155,19 +155,13 @@ pub(super) fn change<'s>(
 /// Builds the requests that re-create the table with empty sets. `uplinks` are the indexes of the interfaces to which
 /// the datapath is attached.
 pub(super) fn install(uplinks: &BTreeSet<u32>) -> Vec<Request<NetfilterMessage>> {
-    let mut messages = Vec::new();
-    let sets = FAMILIES.iter().flat_map(sets).chain([translated()]).zip(1..);
-    messages.extend(sets.map(|(set, id)| NfTablesMessage::NewSet(with_id(set, id))));
-    let hook = |name: &str, hook: InetHookNumber, priority: i32| {
-        let hook = ChainAttribute::Hook(vec![Hook::Number(hook.into()), Hook::Priority(priority.cast_unsigned())]);
-        chain(name, vec![hook, ChainAttribute::Type("nat".to_owned())])
-    };
+    let mut messages = new_sets(FAMILIES.iter().flat_map(sets).chain([translated()]));
     messages.extend([
-        chain(SERVICES, Vec::new()),
-        chain(ADMITTED, Vec::new()),
-        hook("passing", InetHookNumber::PreRouting, -99),
-        hook("own", InetHookNumber::LocalOut, -99),
-        hook("leaving", InetHookNumber::PostRouting, 98),
+        chain(TABLE, SERVICES, Vec::new()),
+        chain(TABLE, ADMITTED, Vec::new()),
+        base_chain(TABLE, "passing", "nat", InetHookNumber::PreRouting, -99),
+        base_chain(TABLE, "own", "nat", InetHookNumber::LocalOut, -99),
+        base_chain(TABLE, "leaving", "nat", InetHookNumber::PostRouting, 98),
     ]);
     for family in &FAMILIES {
         messages.extend([
@@ -194,19 +188,8 @@ pub(super) fn create(message: NfTablesMessage) -> Request<NetfilterMessage> {
     (NLM_F_REQUEST | NLM_F_CREATE | append, inet(message))
 }
 
-pub(super) fn chain(name: &str, attributes: Vec<ChainAttribute>) -> NfTablesMessage {
-    let names = [ChainAttribute::Table(TABLE.to_owned()), ChainAttribute::Name(name.to_owned())];
-    NfTablesMessage::NewChain(ChainMessage { attributes: names.into_iter().chain(attributes).collect() })
-}
-
 pub(super) fn rule(chain: &str, expressions: Vec<Expressions>) -> NfTablesMessage {
-    NfTablesMessage::NewRule(RuleMessage {
-        attributes: vec![
-            RuleAttribute::Table(TABLE.to_owned()),
-            RuleAttribute::Chain(chain.to_owned()),
-            RuleAttribute::Expressions(expressions.into_iter().map(Into::into).collect()),
-        ],
-    })
+    NfTablesMessage::NewRule(rule_in(TABLE, chain, expressions))
 }
 
 /// Builds the set and map definitions for one IP family.
@@ -236,16 +219,12 @@ pub(super) fn set(name: String, flags: SetFlags, key_type: u32, key_len: u32) ->
 
 /// Builds the definition of the [`TRANSLATED`] set.
 fn translated() -> SetMessage {
-    let attributes = vec![
-        SetAttribute::Table(TABLE.to_owned()),
-        SetAttribute::Name(TRANSLATED.to_owned()),
-        SetAttribute::Flags(SetFlags::Timeout | SetFlags::Eval),
-        SetAttribute::KeyType(INTEGER),
+    let mut attributes = set(TRANSLATED.to_owned(), SetFlags::Timeout | SetFlags::Eval, INTEGER, 4);
+    attributes.extend([
         SetAttribute::UserData(typeof_ct_id()),
-        SetAttribute::KeyLen(4),
         SetAttribute::Timeout(TRANSLATED_TIMEOUT_MS),
         SetAttribute::Description(vec![SetDescription::Size(MAX_TRANSLATED)]),
-    ];
+    ]);
     SetMessage { attributes }
 }
 
@@ -267,6 +246,11 @@ fn typeof_ct_id() -> Vec<u8> {
     let ct = [number(CT_KEY, NFT_CT_ID), number(CT_DIRECTION, NO_DIRECTION)].concat();
     let expression = [number(TYPEOF_EXPRESSION, EXPRESSION_CT), tlv(TYPEOF_DATA, &ct)].concat();
     [number(sets::SET_KEY_BYTE_ORDER, BIG_ENDIAN), tlv(SET_KEY_TYPEOF, &expression)].concat()
+}
+
+/// Builds the messages that create `sets` in one transaction, in which each needs its own ID.
+pub(super) fn new_sets(sets: impl Iterator<Item = SetMessage>) -> Vec<NfTablesMessage> {
+    sets.zip(1..).map(|(set, id)| NfTablesMessage::NewSet(with_id(set, id))).collect()
 }
 
 pub(super) fn with_id(mut set: SetMessage, id: u32) -> SetMessage {

@@ -116,11 +116,7 @@ pub(super) fn change(table: &str, before: &Elements, after: &Elements) -> Vec<Ve
                 let present = of_set.iter().filter_map(|key| Some((&key.1, all.get(*key)?)));
                 present.map(|(key, element)| ListAttribute::Element(attributes(key, element.as_ref()))).collect()
             };
-            let message = |list| {
-                let names = [SetElementList::Table(table.to_owned()), SetElementList::Set(of_set[0].0.clone())];
-                let attributes = names.into_iter().chain([SetElementList::Elements(list)]).collect();
-                SetElementMessage { attributes }
-            };
+            let message = |list| element_message(table, &of_set[0].0, Some(list));
             let (old, new) = (list(before), list(after));
             if !old.is_empty() {
                 requests.push((NLM_F_REQUEST, inet(NfTablesMessage::DeleteSetElement(message(old)))));
@@ -141,10 +137,20 @@ fn attributes(key: &[u8], data: Option<&DataAttribute>) -> Vec<SetElementAttribu
     attributes
 }
 
+/// Builds a message about some elements of a set, or about all of them if `elements` is `None`.
+pub(super) fn element_message(
+    table: &str,
+    set: &str,
+    elements: Option<Vec<ListAttribute<SetElementAttribute>>>,
+) -> SetElementMessage {
+    let mut attributes = vec![SetElementList::Table(table.to_owned()), SetElementList::Set(set.to_owned())];
+    attributes.extend(elements.map(SetElementList::Elements));
+    SetElementMessage { attributes }
+}
+
 /// Builds the request that lists a set's elements.
 pub(super) fn get_elements(table: &str, set: &str) -> NfTablesMessage {
-    let attributes = vec![SetElementList::Table(table.to_owned()), SetElementList::Set(set.to_owned())];
-    NfTablesMessage::GetSetElement(SetElementMessage { attributes })
+    NfTablesMessage::GetSetElement(element_message(table, set, None))
 }
 
 /// Extracts the element keys from one of the kernel's responses to [`get_elements`].

@@ -31,8 +31,8 @@ use rtnetlink::packet_core::NLM_F_REQUEST;
 use super::{
     expression::{Header, bits, equals, hash, load, load_meta, look_up, register, verdict},
     netlink::Request,
-    rules::{batch, inet},
-    services::{ADMITTED, TABLE, chain, create, rule, set, with_id},
+    rules::{batch, chain, inet},
+    services::{ADMITTED, TABLE, create, rule, set, with_id},
     sets::{self, Elements, Family, MARK, MAX_GROUP_ELEMENTS, fields, octets},
 };
 
@@ -82,7 +82,7 @@ impl FilterChains {
     /// Builds the chain of `filter`, its rules, and the sets that do not exist yet.
     fn new_chain(&mut self, filter: &SourceFilter, id: u32) -> Vec<NfTablesMessage> {
         let (name, admit) = (chain_name(id), || verdict(Verdict::Goto, Some(ADMITTED)));
-        let mut messages = vec![chain(&name, Vec::new())];
+        let mut messages = vec![chain(TABLE, &name, Vec::new())];
         for netmask in filter.prefixes.iter().map(IpNet::netmask).collect::<BTreeSet<_>>() {
             let family = Family::of(netmask);
             if self.netmasks.insert(netmask) {

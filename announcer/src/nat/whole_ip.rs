@@ -68,13 +68,12 @@ use announcer_ebpf::{
     packet::transport::{ACK, RST, SYN},
 };
 use announcer_node::driver::WholeIpNat;
-use ipnet::{IpAdd, IpNet};
+use ipnet::IpNet;
 use netlink_packet_netfilter::{
     NetfilterMessage,
     nftables::{
-        ChainAttribute, ChainMessage, DataAttribute, Expressions, InetHookNumber, ListAttribute, NfTablesMessage,
-        RuleAttribute, RuleMessage, SetAttribute, SetElementAttribute, SetElementFlags, SetElementList,
-        SetElementMessage, SetFlags, SetMessage, Verdict,
+        DataAttribute, Expressions, InetHookNumber, ListAttribute, NfTablesMessage, RuleAttribute, RuleMessage,
+        SetAttribute, SetElementAttribute, SetElementFlags, SetFlags, SetMessage, Verdict,
     },
 };
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REQUEST};
@@ -82,11 +81,14 @@ use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REQUEST};
 use super::{
     aggregates::addressed_to,
     conntrack::UdpEntry,
-    expression::{ACCEPT, DROP, Header, bits, equals, load, load_ct, look_up, register, set_ct, verdict},
+    expression::{ACCEPT, DROP, bits, equals, load_ct, register, set_ct, verdict},
     netlink::Request,
-    rules::{FLOWS, FROM_POD, REPLIES, TABLE, TO_POD, batch, chain, dynamic_set, flow_set, inet, rule, set},
-    services::{create, with_id},
-    sets::{FAMILIES, Family, MAX_GROUP_ELEMENTS, SET_KEY_BYTE_ORDER, octets},
+    rules::{
+        FLOWS, FROM_POD, REPLIES, TABLE, TO_POD, base_chain, batch, chain, dynamic_set, flow_set, inet, rule, rule_in,
+        set,
+    },
+    services::{create, new_sets},
+    sets::{FAMILIES, Family, MAX_GROUP_ELEMENTS, SET_KEY_BYTE_ORDER, element_message, octets},
     statement::{
         End::{self, Destination, OriginalDestination, Source},
         Field::{self, Address, L4Protocol, NextHop, OutputInterface, Port},
@@ -105,7 +107,7 @@ const EGRESS: &str = "egress";
 const UPLINKS: &str = "uplinks";
 const CLUSTER: &str = "cluster";
 /// Name of the chain and base name of the sets for [`WholeIpNat::other_subnets`]. The number of its rules varies.
-pub(super) const SUBNETS: &str = "subnets";
+const SUBNETS: &str = "subnets";
 /// Name of the chain and base name of the sets for exempt flows whose pod no longer has egress.
 const ENDED: &str = "ended";
 /// Name of the NAT chain that keeps the source of outgoing flows, and base name of the sets of outgoing UDP flows.
@@ -160,12 +162,12 @@ pub(super) fn install() -> Requests {
             flow_set(family, ENDED, &flow(Destination)),
         ]
     });
-    let ended = chain(ENDED, "filter", InetHookNumber::PreRouting, RAW.cast_unsigned());
-    let outgoing = chain(OUTGOING, "nat", InetHookNumber::PostRouting, FIRST_NAT.cast_unsigned());
-    let attributes = vec![ChainAttribute::Table(TABLE.to_owned()), ChainAttribute::Name(SUBNETS.to_owned())];
-    let chains = [ended, outgoing, ChainMessage { attributes }];
-    let sets = sets.zip(1..).map(|(set, id)| NfTablesMessage::NewSet(with_id(set, id)));
-    batch(sets.chain(chains.map(NfTablesMessage::NewChain)).map(create).chain(rules()).collect())
+    let chains = [
+        base_chain(TABLE, ENDED, "filter", InetHookNumber::PreRouting, RAW),
+        base_chain(TABLE, OUTGOING, "nat", InetHookNumber::PostRouting, FIRST_NAT),
+        chain(TABLE, SUBNETS, Vec::new()),
+    ];
+    batch(new_sets(sets).into_iter().chain(chains).map(create).chain(rules()).collect())
 }
 
 fn interval_set(family: &Family, name: &str, key: Field) -> SetMessage {
@@ -176,10 +178,13 @@ fn key(bytes: Vec<u8>) -> Element {
     vec![SetElementAttribute::Key(DataAttribute::Value(bytes))]
 }
 
-/// Builds the elements of an interval. `after` is the first key after it, or `None` if it includes the highest key.
-fn interval(first: Vec<u8>, after: Option<Vec<u8>>) -> impl Iterator<Item = Element> {
-    let end = |after| [key(after), vec![SetElementAttribute::Flags(SetElementFlags::IntervalEnd)]].concat();
-    std::iter::once(key(first)).chain(after.map(end))
+/// Builds the elements of the interval from `first` to `last`, which are big-endian keys.
+fn interval(first: Vec<u8>, mut last: Vec<u8>) -> Vec<Element> {
+    // The end is marked at the next key. An interval that includes the highest key has no end.
+    let Some(position) = last.iter().rposition(|byte| *byte != u8::MAX) else { return vec![key(first)] };
+    last[position] += 1;
+    last[position + 1..].fill(0);
+    vec![key(first), [key(last), vec![SetElementAttribute::Flags(SetElementFlags::IntervalEnd)]].concat()]
 }
 
 /// Builds one request for each rule.
@@ -280,10 +285,10 @@ pub(super) fn update(before: Option<&WholeIpNat>, plan: &WholeIpNat, now: Durati
         if before.is_none_or(|before| before.ranged != plan.ranged || before.ranges != plan.ranges) {
             requests.extend(replace(family, RANGED, plan.ranged.iter().copied().filter(is_own).map(octets).map(key)));
             for (set, protocol) in [(TCP_RANGES, Protocol::Tcp), (UDP_RANGES, Protocol::Udp)] {
-                let bytes = |port: u16| port.to_be_bytes().to_vec();
-                let ranges = plan.ranges.of(protocol);
-                let intervals =
-                    ranges.flat_map(|range| interval(bytes(*range.start()), range.end().checked_add(1).map(bytes)));
+                let intervals = plan
+                    .ranges
+                    .of(protocol)
+                    .flat_map(|range| interval(range.start().to_be_bytes().into(), range.end().to_be_bytes().into()));
                 requests.extend(replace(family, set, intervals));
             }
         }
@@ -294,7 +299,7 @@ pub(super) fn update(before: Option<&WholeIpNat>, plan: &WholeIpNat, now: Durati
         if before.is_none_or(|before| before.cluster != plan.cluster) {
             let excluded = [&plan.cluster[..], &NOT_UNICAST].concat();
             let nets = IpNet::aggregate(&excluded).into_iter().filter(|net| is_own(&net.addr()));
-            let intervals = nets.flat_map(|net| interval(octets(net.network()), address_after(net).map(octets)));
+            let intervals = nets.flat_map(|net| interval(octets(net.network()), octets(net.broadcast())));
             requests.extend(replace(family, CLUSTER, intervals));
         }
     }
@@ -314,15 +319,12 @@ fn replace_subnets(plan: &WholeIpNat) -> Requests {
     for family in &FAMILIES {
         let mut elements = Vec::new();
         for (net, pods) in plan.other_subnets.iter().filter(|(net, _)| Family::of(net.addr()).number == family.number) {
-            let (source, network) = (register(0), register(family.length / 4));
-            let accept_listed_pod = vec![
-                load(Header::Network, family.source, family.length, source),
-                load(Header::Network, family.destination, family.length, network),
-                bits(network, &octets(net.netmask())),
-                look_up(&family.set(SUBNETS), source, None),
-                verdict(ACCEPT, None),
-            ];
-            requests.push(create(NfTablesMessage::NewRule(rule(SUBNETS, [addressed_to(net), accept_listed_pod]))));
+            let mut is_listed = contains(family, SUBNETS, &[Address(Source), Address(Destination)]);
+            // The netmask is applied between the two loads and the lookup.
+            is_listed.insert(2, bits(register(family.length / 4), &octets(net.netmask())));
+            let uncounted =
+                rule_in(TABLE, SUBNETS, [addressed_to(net), is_listed, vec![verdict(ACCEPT, None)]].concat());
+            requests.push(create(NfTablesMessage::NewRule(uncounted)));
             elements.extend(pods.iter().map(|pod| key([octets(*pod), octets(net.network())].concat())));
         }
         requests.extend(replace(family, SUBNETS, elements.into_iter()));
@@ -358,24 +360,24 @@ pub(super) fn forget_ended() -> Requests {
     batch(FAMILIES.iter().flat_map(|family| replace(family, ENDED, std::iter::empty())).collect())
 }
 
-/// Returns the first address after `net`, or `None` at the end of the address space.
-fn address_after(net: IpNet) -> Option<IpAddr> {
-    let next: IpAddr = match net {
-        IpNet::V4(net) => net.broadcast().saturating_add(1).into(),
-        IpNet::V6(net) => net.broadcast().saturating_add(1).into(),
-    };
-    (!net.contains(&next)).then_some(next)
-}
-
 /// Builds the requests that flush a set and add `elements`.
 fn replace(family: &Family, set: &str, elements: impl Iterator<Item = Element>) -> Requests {
-    let message = |list: Option<SetElementList>| {
-        let names = [SetElementList::Table(TABLE.to_owned()), SetElementList::Set(family.set(set))];
-        SetElementMessage { attributes: names.into_iter().chain(list).collect() }
-    };
+    let message = |list| element_message(TABLE, &family.set(set), list);
     let mut requests = vec![(NLM_F_REQUEST, inet(NfTablesMessage::DeleteSetElement(message(None))))];
     for chunk in elements.map(ListAttribute::Element).collect::<Vec<_>>().chunks(MAX_GROUP_ELEMENTS) {
-        requests.push(create(NfTablesMessage::NewSetElement(message(Some(SetElementList::Elements(chunk.to_vec()))))));
+        requests.push(create(NfTablesMessage::NewSetElement(message(Some(chunk.to_vec())))));
     }
     requests
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interval_ends_at_next_key_unless_it_includes_highest_one() {
+        let end = [key(vec![2, 0]), vec![SetElementAttribute::Flags(SetElementFlags::IntervalEnd)]].concat();
+        assert_eq!(interval(vec![0, 7], vec![1, 255]), [key(vec![0, 7]), end]);
+        assert_eq!(interval(vec![0, 7], vec![255, 255]), [key(vec![0, 7])]);
+    }
 }
