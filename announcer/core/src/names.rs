@@ -123,7 +123,8 @@ pub const FORWARDING_ANNOTATION: &str = "announcer.dev/forwarding";
 pub const PORTS_ANNOTATION: &str = "announcer.dev/ports";
 /// With the value `"true"`, the TCP and UDP connections of the Service's pods to hosts outside the cluster have the
 /// Service's IP as their source. The IP's pool must set `spec.allowEgress`. The [`CONDITION_SETTINGS_IGNORED`] condition
-/// reports an invalid value or an unsupported Service.
+/// reports an invalid value or an unsupported Service. Egress is experimental: its names stay, but its behaviour may
+/// change.
 pub const EGRESS_ANNOTATION: &str = "announcer.dev/egress";
 
 /// Service annotation. The value `disabled` silences the findings and Events about failing TCP handshakes and
