@@ -5,6 +5,7 @@
 pub mod client;
 pub mod crd;
 pub mod failover;
+pub mod repair;
 mod request_metrics;
 pub mod traffic_rates;
 mod transport;

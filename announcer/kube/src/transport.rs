@@ -33,6 +33,8 @@ use tower::{
     util::{BoxCloneService, BoxService},
 };
 
+use super::repair::{self, RepairedBody};
+
 /// Timeout for opening a connection, including the handshakes with the proxy and of TLS.
 ///
 /// The timeout is short because SYN retransmissions back off exponentially. After an outage, a new attempt therefore
@@ -46,17 +48,19 @@ const KEEPALIVE_PROBES: u32 = 5;
 
 type HttpClient = BoxCloneService<Request<Body>, Response<Incoming>, BoxError>;
 
-/// Builds the service that sends a client's requests. It opens connections on demand.
+/// Builds the service that sends a client's requests. It opens connections on demand, and [repairs](repair) the
+/// responses.
 ///
 /// # Errors
 /// Fails if the credentials, the TLS settings or the proxy URL in `config` are invalid.
-pub(super) fn build(config: &Config) -> kube::Result<BoxService<Request<Body>, Response<Incoming>, BoxError>> {
+pub(super) fn build(config: &Config) -> kube::Result<BoxService<Request<Body>, Response<RepairedBody>, BoxError>> {
     let auth = config.auth_layer()?;
     let client = match &config.proxy_url {
         Some(url) => proxied_client(config, url)?,
         None => http_client(config, tcp())?,
     };
     let layers = ServiceBuilder::new()
+        .map_response(repair::response)
         .layer(config.base_uri_layer())
         .retry(RetryPolicy::server_retry())
         .option_layer(auth)

@@ -98,9 +98,7 @@ async fn pod_parts(agents: &Agents, pod: &AgentPod) -> Vec<Part> {
 async fn objects(client: &Client) -> anyhow::Result<String> {
     let mut text = String::new();
     for (resource, _) in kube::discovery::group(client, "announcer.dev").await?.recommended_resources() {
-        for mut object in Api::<DynamicObject>::all_with(client.clone(), &resource).list(&ListParams::default()).await?
-        {
-            object.metadata.managed_fields = None;
+        for object in Api::<DynamicObject>::all_with(client.clone(), &resource).list(&ListParams::default()).await? {
             text += &format!("---\n{}", serde_saphyr::to_string(&object)?);
         }
     }
