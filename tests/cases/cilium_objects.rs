@@ -1,15 +1,15 @@
 //! Tests that Cilium's existing pools and policies work with announcer unmodified.
 
-use std::{path::Path, time::Duration};
+use std::{net::Ipv4Addr, path::Path, time::Duration};
 
-use announcer_core::problem::ProblemKind;
+use announcer_core::problem::{Problem, ProblemKind};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
 use crate::{
     cluster::{Cluster, pool_address},
     kube::{Kind, objects},
-    lab::Shape,
+    lab::{Shape, traffic::Held, wire},
     runner::{Case, Scope, Suite},
     wait::{wait_for, wait_until},
 };
@@ -20,7 +20,7 @@ pub(super) const READ: [&str; 2] = ["--cilium-objects", "read"];
 pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "cilium_pools_and_policies_work_unmodified_and_receive_status_updates", served)
-            .limit(120),
+            .limit(150),
         Case::new(Suite::Lab, "existing_services_keep_their_ips_when_agents_use_cilium_pools", existing_services)
             .long(),
     ]
@@ -164,7 +164,36 @@ fn served(scope: &mut Scope) -> anyhow::Result<()> {
     })?;
     cluster.control.kubectl_checked(&["delete", "ciliumloadbalancerippools", "later"])?;
     ensure!(cluster.ingress("web")? == Some(vip));
+    unreadable_objects(&mut cluster, vip)?;
     cluster.ensure_agents_run()
+}
+
+/// Makes the pool and the policy of `vip` unreadable, which their CRDs allow, and restarts the agents.
+fn unreadable_objects(cluster: &mut Cluster, vip: Ipv4Addr) -> anyhow::Result<()> {
+    let held = Held::open(cluster.lab.client(), (vip, 80).into(), 10, Duration::from_millis(100))?;
+    let deep = (0..150).fold(json!(1), |inner, _| json!([inner]));
+    let kinds = ["ciliumloadbalancerippools", "ciliuml2announcementpolicies"];
+    let patch = json!({"spec": {"blocks": deep, "interfaces": 7}}).to_string();
+    for kind in kinds {
+        cluster.control.kubectl_checked(&["patch", kind, "lan", "--type=merge", "-p", &patch])?;
+    }
+    cluster.restart_agents(&READ)?;
+    wait_for("the agent names both objects", WAIT_TIMEOUT, || {
+        let problems: Vec<Problem> = serde_json::from_value(cluster.agents["n1"].cluster_problems()?)?;
+        let is_named = |kind: &str| {
+            let mut unreadable = problems.iter().filter(|problem| problem.kind == ProblemKind::ObjectUnreadable);
+            unreadable.any(|problem| problem.message.contains(kind) && problem.message.contains("cilium.io/lan"))
+        };
+        ensure!(kinds.into_iter().all(is_named), "{problems:?}");
+        Ok(true)
+    })?;
+    wait_for("one node answers ARP for the VIP", WAIT_TIMEOUT, || {
+        Ok(wire::arp_answers(cluster.lab.client(), vip, Duration::from_millis(300))?.len() == 1)
+    })?;
+    ensure!(cluster.ingress("web")? == Some(vip) && cluster.lease(vip)?.is_some(), "{vip} was released");
+    let broken = held.finish()?.broken;
+    ensure!(broken.is_empty(), "connections broke: {broken:?}");
+    Ok(())
 }
 
 /// Tests that existing Services keep their IPs when the agents start. Three IPs were assigned by Cilium and one by

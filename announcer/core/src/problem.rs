@@ -48,6 +48,8 @@ pub enum ProblemKind {
     WatchFailed,
     /// A watch has missed changes without reporting an error.
     WatchStalled,
+    /// An object cannot be decoded. Its last readable version stays in effect, but its source ranges admit no client.
+    ObjectUnreadable,
     /// This node does not receive its own heartbeat updates from the API server, so its cluster state may be stale.
     HeartbeatOverdue,
     /// Service health is unknown, because no heartbeat Lease is recent or the agent has not completed its initial sync.

@@ -22,7 +22,7 @@ use http::{Response, header::CONTENT_TYPE};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Bytes, Frame, Incoming};
 use jiff::Timestamp;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 /// Maximum nesting of arrays and objects. serde_json fails at 128 levels.
@@ -84,7 +84,7 @@ pub fn line(bytes: &[u8]) -> String {
         repaired.push_str(replacement);
     }
     repaired.push_str(rest);
-    repaired
+    with_type_first(&repaired).unwrap_or(repaired)
 }
 
 /// Returns the JSON value at the start of `text`. serde_json skips it without recursion, and checks only its syntax.
@@ -98,6 +98,23 @@ fn is_unparsable_time(text: &str) -> bool {
         && text.contains(':')
         && text.contains(['T', 't'])
         && text.parse::<Timestamp>().is_err()
+}
+
+/// Reorders a watch event whose keys a proxy has sorted. Returns `None` for any other line.
+///
+/// If `object` precedes `type`, serde buffers the object in a form from which its text cannot be recovered.
+fn with_type_first(line: &str) -> Option<String> {
+    #[derive(Serialize, Deserialize)]
+    struct WatchEvent {
+        r#type: String,
+        object: Box<RawValue>,
+    }
+
+    if !line.starts_with(r#"{"object""#) {
+        return None;
+    }
+    let event: WatchEvent = serde_json::from_str(line).ok()?;
+    Some(serde_json::to_string(&event).ok()? + "\n")
 }
 
 #[cfg(test)]
@@ -172,5 +189,11 @@ mod tests {
     #[case("}] not JSON\n")]
     fn other_text_is_unchanged(#[case] text: &str) {
         assert_eq!(line(text.as_bytes()), text);
+    }
+
+    #[test]
+    fn watch_event_with_sorted_keys_gets_type_first() {
+        let sorted = b"{\"object\":{\"type\":1},\"type\":\"ADDED\"}\n";
+        assert_eq!(line(sorted), "{\"type\":\"ADDED\",\"object\":{\"type\":1}}\n");
     }
 }

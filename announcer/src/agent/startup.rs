@@ -97,7 +97,7 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
         _ = interrupt.recv() => return Ok(()),
     };
     if adopted && let Some(previous) = snapshot::read(&settings.paths.run_dir) {
-        event_sender.send(previous.previous_leases()).await.context("the event loop has exited")?;
+        event_sender.send(previous.previous_run()).await.context("the event loop has exited")?;
     }
     match client::check_credentials(&api).await {
         Ok(()) => info!(server = api.url, "connected to the API server"),

@@ -1,18 +1,8 @@
 //! The objects that a migration reads, and the cluster state that they describe.
 
-use announcer_core::state::{ClusterState, Policy, Pool};
-use announcer_kube::{
-    crd::{
-        L2AnnouncementPolicy, LoadBalancerIPPool,
-        bgp::{self, Owner},
-    },
-    watch::{cilium_config, list},
-};
-use kube::api::DynamicObject;
-use serde::Deserialize;
+use announcer_core::state::{ClusterState, Kind};
+use announcer_kube::watch::{cilium_config, list};
 use serde_json::Value;
-
-use super::name_of;
 
 const GROUP: &str = announcer_core::names::GROUP;
 
@@ -47,7 +37,8 @@ pub(super) const QUERIES: [ObjectQuery; 9] = [
 /// Builds the cluster state from the Services, the Nodes, Cilium's ConfigMap and announcer's objects in `objects`.
 #[must_use]
 pub fn cluster_state(objects: &[Value]) -> ClusterState {
-    let mut state = list::from_objects(objects);
+    let mut state = ClusterState::default();
+    list::add_objects(&mut state, objects, &[Kind::Services, Kind::Nodes]);
     state.objects.cilium = cilium_config::from_objects(objects);
     add_own_objects(&mut state, objects);
     state
@@ -55,27 +46,6 @@ pub fn cluster_state(objects: &[Value]) -> ClusterState {
 
 /// Adds announcer's objects among `objects` to `state`, replacing those of the same name.
 pub(super) fn add_own_objects(state: &mut ClusterState, objects: &[Value]) {
-    let is_own = |object: &&Value| object["apiVersion"].as_str().and_then(|text| text.split('/').next()) == Some(GROUP);
-    for object in objects.iter().filter(is_own) {
-        let name = name_of(object).to_owned();
-        let Ok(dynamic) = DynamicObject::deserialize(object) else { continue };
-        match object["kind"].as_str().unwrap_or_default() {
-            "LoadBalancerIPPool" => {
-                state
-                    .objects
-                    .pools
-                    .extend(LoadBalancerIPPool::deserialize(object).map(|pool| (name, Pool::from(&pool))));
-            }
-            "L2AnnouncementPolicy" => {
-                let policy = L2AnnouncementPolicy::deserialize(object);
-                state.objects.policies.extend(policy.map(|policy| (name, Policy::from(&policy))));
-            }
-            "BGPClusterConfig" => drop(state.objects.bgp.clusters.insert(name, bgp::cluster_config(&dynamic))),
-            "BGPPeerConfig" => drop(state.objects.bgp.peers.insert(name, bgp::peer_config(&dynamic, Owner::Announcer))),
-            "BGPServiceAdvertisement" => {
-                state.objects.bgp.advertisements.insert(name, bgp::advertisement(&dynamic, Owner::Announcer));
-            }
-            _ => {}
-        }
-    }
+    let kinds = [Kind::Pools, Kind::Policies, Kind::BgpClusterConfigs, Kind::BgpPeerConfigs, Kind::BgpAdvertisements];
+    list::add_objects(state, objects, &kinds);
 }

@@ -6,7 +6,7 @@ use announcer_core::{
     ipam::preview::Preview,
     names,
     state::{
-        ClusterState, Heartbeat, Lease, Moment, ObjectName, StateEvent, VipLease, WatchUpdate,
+        ClusterState, Heartbeat, Kind, Lease, Moment, ObjectName, StateEvent, VipLease, WatchUpdate,
         admission::{Fallback, OverLimit},
     },
 };
@@ -28,7 +28,7 @@ pub(super) fn exceeded(
             service.uid = name.to_string();
         }
     }
-    state.apply(list::endpoint_slices_in(objects), now);
+    list::add_objects(&mut state, objects, &[Kind::EndpointSlices]);
     let has_kube_proxy = !workloads::find(objects, "DaemonSet", "kube-proxy").is_empty();
     let is_own = |name: &ObjectName| {
         migrated.objects.services.get(name).is_some_and(|one| one.class.as_deref() == Some(names::CLASS))

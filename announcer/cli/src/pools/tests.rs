@@ -1,6 +1,6 @@
 use announcer_core::{
     names,
-    state::{ClusterState, Condition, Pool},
+    state::{ClusterState, Condition, Kind, Pool},
 };
 use announcer_kube::watch::list;
 use serde_json::json;
@@ -25,7 +25,9 @@ fn state(blocks: &str) -> ClusterState {
         service("cloud", "example.com/cloud", "{}"),
     ]
     .concat();
-    let mut state = list::from_objects(&serde_saphyr::from_multiple(&text).unwrap());
+    let objects: Vec<serde_json::Value> = serde_saphyr::from_multiple(&text).unwrap();
+    let mut state = ClusterState::default();
+    list::add_objects(&mut state, &objects, &[Kind::Services]);
     state.objects.pools = named(&pool("lan", blocks));
     state
 }

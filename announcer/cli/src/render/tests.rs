@@ -58,8 +58,7 @@ fn cluster(mut state: ClusterState) -> ClusterState {
     };
     let lease = VipLease { services: [web()].into(), holder: Some("n1".to_owned()), term: 3, ..VipLease::default() };
     let leases = vec![("node-n1".to_owned(), heartbeat), ("vip-192-0-2-100".to_owned(), Lease::Vip { ip: VIP, lease })];
-    state.objects = watch::list::from_objects(&objects).objects;
-    state.apply(watch::list::endpoint_slices_in(&objects), Moment::default());
+    watch::list::add_objects(&mut state, &objects, &[Kind::Services, Kind::Nodes, Kind::EndpointSlices]);
     state.apply(StateEvent::Leases(WatchUpdate::Replace(leases)), Moment::default());
     state.objects.listed_kinds.extend(Kind::REQUIRED);
     state.admit();

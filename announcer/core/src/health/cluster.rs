@@ -1,6 +1,6 @@
 //! Findings about the cluster as a whole: the age of the data, the peer protocol and the pools.
 
-use std::{cell::LazyCell, time::Duration};
+use std::{cell::LazyCell, collections::BTreeMap, time::Duration};
 
 use super::{
     IgnoredServices,
@@ -73,6 +73,9 @@ pub(super) fn add_findings(state: &ClusterState, now: Moment, findings: &mut Fin
     let peering = state.membership.peering().error.iter();
     problems.extend(peering.map(|error| Problem::new(ProblemKind::PeeringFailed, ObjectKind::Cluster, error)));
     problems.extend(IgnoredServices::of(state).as_ref().map(IgnoredServices::problem));
+    for object in state.objects.unreadable.values().flat_map(BTreeMap::values) {
+        problems.push(Problem::new(ProblemKind::ObjectUnreadable, ObjectKind::Cluster, &object.message));
+    }
     let waiting = LazyCell::new(|| {
         let is_waiting =
             |service: &Service| service.conditions.iter().any(|one| one.reason == StatusReason::OutOfIPs.name());

@@ -312,7 +312,9 @@ impl<'p, 'w> Assignments<'p, 'w> {
         let holding = self.pools.holding(ip);
         // An invalid part of a pool might contain the address, so nothing is released.
         let is_unreadable = |i: &usize| self.pools.list[*i].may_hold(ip);
-        let may_hold = if is_any {
+        let may_hold = if self.pools.has_unreadable {
+            true
+        } else if is_any {
             // A pool that waits for a prefix must not preserve every former prefix of another pool.
             let is_usable = |other: IpAddr| self.pools.holding(other).iter().any(|i| self.selects(*i, index));
             let is_replaced = || self.pools.with_same_suffix(ip).into_iter().any(is_usable);

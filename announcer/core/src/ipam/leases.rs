@@ -60,7 +60,7 @@ impl<'w> LeaseWrites<'w> {
             status_first: HashSet::new(),
         };
         for (ip, lease) in &state.objects.vip_leases {
-            if !is_correct(lease, *ip, assignments) {
+            if !is_correct(lease, *ip, assignments) && state.objects.unreadable_user(lease).is_none() {
                 writes.correct(*ip, lease, ownership, assignments, migrations);
             }
         }

@@ -109,7 +109,7 @@ impl<'w> ServiceOwnership<'w> {
     }
 
     /// Returns the IPs in the status of Services that announcer does not manage, each with the first Service that lists
-    /// the IP.
+    /// the IP. The leased IPs of an unreadable Service count too.
     ///
     /// Skips Services that announcer used to manage, because the allocator clears their status before it assigns any
     /// IP.
@@ -120,6 +120,11 @@ impl<'w> ServiceOwnership<'w> {
         for named in state.objects.services.iter().filter(|(name, _)| !managed.contains(name)) {
             for ip in status_addresses(named) {
                 ips.entry(ip.to_canonical()).or_insert(named.0);
+            }
+        }
+        for (ip, lease) in &state.objects.vip_leases {
+            if let Some(name) = state.objects.unreadable_user(lease) {
+                ips.insert(*ip, name);
             }
         }
         ips

@@ -11,7 +11,7 @@ use super::{
     ranges::{Overlay, Ranges, address, number},
 };
 use crate::{
-    state::{ClusterState, DhcpLease, Family, Pool},
+    state::{ClusterState, DhcpLease, Family, Kind, Pool},
     status_reason::StatusReason,
 };
 
@@ -35,6 +35,8 @@ pub(super) struct Pools<'w> {
     pub(super) next_change: Option<i64>,
     /// Whether any pool derives its addresses from prefixes in router advertisements.
     pub(super) follows_prefixes: bool,
+    /// Whether a pool cannot be decoded. It may be missing from `list`, and may contain any address.
+    pub(super) has_unreadable: bool,
     pub(super) dhcp: DhcpLeases<'w>,
 }
 
@@ -78,7 +80,9 @@ impl<'w> Pools<'w> {
         let selective = state.objects.pools.values().any(|pool| !pool.selector.is_empty());
         let follows_prefixes = prefixes.next_change.is_some();
         let next_change = prefixes.next_change.into_iter().chain(dhcp.next_end()).min();
-        Self { list, v4, v6, selective, next_change, follows_prefixes, dhcp }
+        let has_unreadable =
+            state.objects.unreadable.keys().any(|kind| matches!(kind, Kind::Pools | Kind::CiliumPools));
+        Self { list, v4, v6, selective, next_change, follows_prefixes, has_unreadable, dhcp }
     }
 
     /// The static (non-DHCP) pool that contains `ip`.

@@ -4,13 +4,14 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv6Addr},
     ops::BitOrAssign,
+    sync::Arc,
 };
 
 use super::{
     AdvertisedPrefix, AllocatorLease, BgpAdvertisement, BgpClusterConfig, BgpPeerConfig, CiliumSettings, Connectivity,
     DatapathHealth, DefaultHop, DhcpAnswer, Family, HypervisorFirewall, Link, Mac, Node, NodeReport, ObjectName, Path,
-    PathResult, PeerRoute, Peering, Policy, Pool, Service, VipLease, endpoint_slices::SliceEndpoints,
-    snapshot::Snapshot,
+    PathResult, PeerRoute, Peering, Policy, Pool, Service, UnreadableObjects, VipLease,
+    endpoint_slices::SliceEndpoints, snapshot::Snapshot,
 };
 
 /// A state change reported by a watcher.
@@ -74,11 +75,16 @@ pub enum StateEvent {
     /// The snapshot saved by a previous agent run. It is ignored for resource kinds that have already been synced from
     /// the API server.
     Restored(Box<Snapshot>),
-    /// The Leases in the snapshot of a previous agent run, sent before the watches start.
-    ///
-    /// A Lease that is missing from the API server's initial list was deleted while the agent was down, and is handled
-    /// as a deletion.
-    PreviousLeases(Vec<Lease>),
+    /// The snapshot of a previous agent run, sent before the watches start.
+    PreviousRun {
+        /// A Lease that is missing from the API server's initial list was deleted while the agent was down, and is
+        /// handled as a deletion.
+        leases: Vec<Lease>,
+        /// The encoded snapshot, which provides the last readable version of an unreadable object.
+        snapshot: Arc<[u8]>,
+    },
+    /// All objects of a kind that exist but cannot be decoded. A later list that lacks them does not delete them.
+    Unreadable(Kind, UnreadableObjects),
     /// A watch failed (`Some`, with the error message) or recovered (`None`). Previously received objects remain valid.
     WatchError(Kind, Option<String>),
 }

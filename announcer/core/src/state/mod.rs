@@ -61,6 +61,7 @@ pub mod snapshot;
 mod source_filter;
 pub mod source_ranges;
 pub mod timers;
+mod unreadable;
 mod update;
 pub mod whole_ip;
 
@@ -109,6 +110,7 @@ pub use self::{
     shared_map::SharedMap,
     sharing::Sharing,
     source_filter::{PrefixList, SourceFilter},
+    unreadable::{UnreadableObject, UnreadableObjects},
 };
 pub use crate::names::ObjectName;
 

@@ -15,17 +15,17 @@ use crate::names;
 pub const FORMAT: &str = concat!(env!("CARGO_PKG_VERSION"), "/4");
 
 /// A point-in-time copy of all watched objects.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Snapshot {
-    services: Vec<(ObjectName, Service)>,
-    slices: Vec<(ObjectName, SliceEndpoints)>,
-    nodes: Vec<(String, Node)>,
-    pools: Vec<(String, Pool)>,
-    policies: Vec<(String, Policy)>,
+    pub(super) services: Vec<(ObjectName, Service)>,
+    pub(super) slices: Vec<(ObjectName, SliceEndpoints)>,
+    pub(super) nodes: Vec<(String, Node)>,
+    pub(super) pools: Vec<(String, Pool)>,
+    pub(super) policies: Vec<(String, Policy)>,
     /// The BGP objects, or `None` if their initial sync had not completed.
-    bgp: Option<BgpObjects>,
+    pub(super) bgp: Option<BgpObjects>,
     cilium: CiliumSettings,
-    leases: Vec<(String, Lease)>,
+    pub(super) leases: Vec<(String, Lease)>,
     cluster: String,
     /// The VIP leaders that may not be recorded in their VIP's Lease yet, as (VIP, leader node, election term).
     unrecorded_leaders: Vec<(IpAddr, String, u64)>,
@@ -85,10 +85,11 @@ impl Snapshot {
         self.nodes.iter().map(|(name, _)| name.as_str()).collect()
     }
 
-    /// Returns the snapshot's Leases as a [`StateEvent::PreviousLeases`].
+    /// Returns the snapshot as a [`StateEvent::PreviousRun`].
     #[must_use]
-    pub fn previous_leases(&self) -> StateEvent {
-        StateEvent::PreviousLeases(self.leases.iter().map(|(_, lease)| lease.clone()).collect())
+    pub fn previous_run(&self) -> StateEvent {
+        let leases = self.leases.iter().map(|(_, lease)| lease.clone()).collect();
+        StateEvent::PreviousRun { leases, snapshot: self.to_bytes().into() }
     }
 
     /// Converts the snapshot into the events that restore it in an empty `ClusterState`.

@@ -101,39 +101,29 @@ fn match_whole_name(expression: &str) -> String {
     format!("{}{rest}{}", if is_start_anchored { "" } else { ".*" }, if is_end_anchored { "" } else { ".*" })
 }
 
-/// Converts a `CiliumLoadBalancerIPPool`, including its status, to the agent's internal pool type. If the spec cannot
-/// be parsed, the pool allocates no addresses and reports the error.
-#[must_use]
-pub fn pool(object: &DynamicObject) -> state::Pool {
-    let mut pool = match pool_spec(&object.data) {
-        Ok(spec) => {
-            let mut pool = LoadBalancerIPPool::new("", spec);
-            pool.metadata = object.metadata.clone();
-            state::Pool::from(&pool)
-        }
-        Err(error) => super::unreadable_pool(&object.metadata, &error),
-    };
+/// Converts a `CiliumLoadBalancerIPPool`, including its status, to the agent's internal pool type.
+///
+/// # Errors
+/// Fails if a field of the spec has a value of the wrong type.
+pub fn pool(object: &DynamicObject) -> serde_json::Result<state::Pool> {
+    let own = LoadBalancerIPPool { metadata: object.metadata.clone(), spec: pool_spec(&object.data)?, status: None };
+    let mut pool = state::Pool::from(&own);
     pool.conditions = conditions(object);
     let count =
         |kind: &&str| pool.conditions.iter().find(|condition| condition.kind == *kind)?.message.parse::<u128>().ok();
     let counts: Option<Vec<u128>> = COUNTS.iter().map(count).collect();
     pool.counts = counts.and_then(|counts| Some(PoolCounts { v4: counts.try_into().ok()?, v6: [0; 3] }));
-    pool
+    Ok(pool)
 }
 
 /// Converts a `CiliumL2AnnouncementPolicy`, including its status, to the agent's internal policy type.
-#[must_use]
-pub fn policy(object: &DynamicObject) -> state::Policy {
-    let mut policy = match policy_spec(&object.data) {
-        Ok(spec) => {
-            let mut policy = L2AnnouncementPolicy::new("", spec);
-            policy.metadata = object.metadata.clone();
-            state::Policy::from(&policy)
-        }
-        Err(error) => super::unreadable_policy(&object.metadata, &error),
-    };
-    policy.conditions = conditions(object);
-    policy
+///
+/// # Errors
+/// Fails if a field of the spec has a value of the wrong type.
+pub fn policy(object: &DynamicObject) -> serde_json::Result<state::Policy> {
+    let own =
+        L2AnnouncementPolicy { metadata: object.metadata.clone(), spec: policy_spec(&object.data)?, status: None };
+    Ok(state::Policy { conditions: conditions(object), ..state::Policy::from(&own) })
 }
 
 fn conditions(object: &DynamicObject) -> Vec<state::Condition> {
@@ -194,7 +184,8 @@ mod tests {
             "{{apiVersion: cilium.io/v2, kind: CiliumLoadBalancerIPPool, metadata: {{name: lan, uid: u1}}, \
              spec: {{cidrs: [{{cidr: 10.0.0.0/24}}]}}, status: {{conditions: [{conflict}, {}]}}}}",
             counts.join(", ")
-        )));
+        )))
+        .unwrap();
         assert_eq!((pool.uid.as_str(), pool.blocks.len(), pool.errors), ("u1", 1, vec![]));
         assert_eq!(pool.counts, Some(PoolCounts { v4: [9, 7, 2], v6: [0; 3] }));
         assert!(
@@ -214,7 +205,7 @@ mod tests {
         let conditions = pool_conditions(vec![conflict], given, time);
         let mut object = object("{metadata: {name: lan}, spec: {blocks: []}}");
         object.data["status"] = json!({"conditions": conditions});
-        let pool = pool(&object);
+        let pool = pool(&object).unwrap();
         assert_eq!(pool.counts, Some(given.families_summed()));
         assert!(
             pool.conditions
@@ -225,10 +216,8 @@ mod tests {
 
     #[test]
     fn unparsable_cilium_pool_or_policy_spec_is_reported_as_error() {
-        let pool = pool(&object("{metadata: {name: lan}, spec: {blocks: 7}}"));
-        assert!(pool.disabled && pool.errors[0].contains("invalid type"), "{:?}", pool.errors);
-        let policy = policy(&object("{metadata: {name: lan}, spec: {loadBalancerIPs: 7}}"));
-        assert!(policy.errors[0].contains("invalid type"), "{:?}", policy.errors);
+        assert!(pool(&object("{metadata: {name: lan}, spec: {blocks: 7}}")).is_err());
+        assert!(policy(&object("{metadata: {name: lan}, spec: {loadBalancerIPs: 7}}")).is_err());
     }
 
     #[rstest]

@@ -63,28 +63,6 @@ fn to_file(crd: &CustomResourceDefinition) -> (String, String) {
     (format!("{}.yaml", crd.spec.names.plural), yaml)
 }
 
-/// Returns the internal state for a pool whose spec cannot be parsed. The pool allocates no addresses and reports the
-/// error.
-pub(crate) fn unreadable_pool(meta: &v1::ObjectMeta, error: &dyn std::fmt::Display) -> state::Pool {
-    state::Pool {
-        uid: meta.uid.clone().unwrap_or_default(),
-        generation: meta.generation.unwrap_or_default(),
-        disabled: true,
-        errors: vec![format!("cannot parse spec: {error}")],
-        ..state::Pool::default()
-    }
-}
-
-/// Returns the state of a policy whose spec cannot be parsed. The policy selects nothing and reports the error.
-pub(crate) fn unreadable_policy(meta: &v1::ObjectMeta, error: &dyn std::fmt::Display) -> state::Policy {
-    state::Policy {
-        uid: meta.uid.clone().unwrap_or_default(),
-        generation: meta.generation.unwrap_or_default(),
-        errors: vec![format!("cannot parse spec: {error}")],
-        ..state::Policy::default()
-    }
-}
-
 /// Converts an object's `status.conditions` to the agent's internal condition type.
 #[must_use]
 pub fn conditions(conditions: &[v1::Condition]) -> Vec<state::Condition> {

@@ -4,12 +4,14 @@ use std::net::IpAddr;
 
 use announcer_core::state::{ObjectName, Protocol};
 
-pub(super) fn name<K: kube::Resource>(object: &K) -> String {
-    object.meta().name.clone().unwrap_or_default()
+use super::RawObject;
+
+pub(super) fn name(object: &RawObject) -> String {
+    object.metadata.name.clone().unwrap_or_default()
 }
 
-pub(super) fn object_name<K: kube::Resource>(object: &K) -> ObjectName {
-    ObjectName { namespace: object.meta().namespace.clone().unwrap_or_default(), name: name(object) }
+pub(super) fn object_name(object: &RawObject) -> ObjectName {
+    ObjectName { namespace: object.metadata.namespace.clone().unwrap_or_default(), name: name(object) }
 }
 
 /// Parses `texts` as IP addresses, skipping other values such as hostnames and a headless Service's `None`.

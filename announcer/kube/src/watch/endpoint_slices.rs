@@ -4,7 +4,9 @@ use announcer_core::state::{
     EndpointConditions, ObjectName,
     endpoint_slices::{SliceEndpoint, SliceEndpoints, SlicePort},
 };
-use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::discovery::v1 as discovery;
+use kube::api::ObjectMeta;
+use serde::Deserialize;
 
 use super::convert::{addresses, port, protocol};
 
@@ -13,43 +15,65 @@ const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 /// Maximum length of a pod name (RFC 1123). The API server does not validate the name in `targetRef`.
 const MAX_NAME_BYTES: usize = 253;
 
+/// The parts of an EndpointSlice that announcer uses.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct EndpointSlice {
+    metadata: ObjectMeta,
+    address_type: String,
+    ports: Option<Vec<discovery::EndpointPort>>,
+    endpoints: Option<Vec<Endpoint>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Endpoint {
+    addresses: Option<Vec<String>>,
+    conditions: Option<discovery::EndpointConditions>,
+    node_name: Option<String>,
+    target_ref: Option<Target>,
+}
+
+#[derive(Deserialize)]
+struct Target {
+    kind: Option<String>,
+    name: Option<String>,
+}
+
 /// Extracts the endpoints of an EndpointSlice. Returns `None` if the slice does not belong to a Service or has
 /// `addressType: FQDN`.
-pub(super) fn read(object: &EndpointSlice) -> Option<SliceEndpoints> {
-    let service = object.metadata.labels.as_ref()?.get(SERVICE_LABEL).filter(|name| !name.is_empty())?;
+pub(super) fn read(object: EndpointSlice) -> Option<SliceEndpoints> {
+    let name = object.metadata.labels?.remove(SERVICE_LABEL).filter(|name| !name.is_empty())?;
     if !matches!(object.address_type.as_str(), "IPv4" | "IPv6") {
         return None;
     }
-    let ports: Vec<_> = object
-        .ports
-        .iter()
-        .flatten()
-        .filter_map(|port_object| {
-            let name = port_object.name.clone().unwrap_or_default();
-            Some(SlicePort {
-                name,
-                protocol: protocol(port_object.protocol.as_deref())?,
-                port: port(port_object.port?)?,
-            })
-        })
-        .collect();
-    let mut endpoints = Vec::with_capacity(object.endpoints.len());
-    for endpoint in &object.endpoints {
-        let conditions = endpoint.conditions.clone().unwrap_or_default();
+    let listed = object.endpoints.unwrap_or_default();
+    let mut endpoints = Vec::with_capacity(listed.len());
+    for endpoint in listed {
+        let conditions = endpoint.conditions.unwrap_or_default();
         // All addresses of an endpoint are interchangeable; consumers use only the first (discovery/v1).
-        let ip = addresses(&endpoint.addresses).into_iter().next();
+        let ip = addresses(endpoint.addresses.iter().flatten()).into_iter().next();
         let Some(ip) = ip.filter(|ip| ip.is_ipv4() == (object.address_type == "IPv4")) else { continue };
-        let target = endpoint.target_ref.as_ref().filter(|target| target.kind.as_deref() == Some("Pod"));
-        let pod = target.and_then(|target| target.name.as_deref()).filter(|name| name.len() <= MAX_NAME_BYTES);
+        let target = endpoint.target_ref.filter(|target| target.kind.as_deref() == Some("Pod"));
+        let pod = target.and_then(|target| target.name).filter(|name| name.len() <= MAX_NAME_BYTES);
         endpoints.push(SliceEndpoint {
             ip,
-            node: endpoint.node_name.clone().filter(|node| !node.is_empty()),
+            node: endpoint.node_name.filter(|node| !node.is_empty()),
             pod: pod.map(Box::from),
             conditions: EndpointConditions::new(conditions.ready, conditions.serving, conditions.terminating),
         });
     }
-    let namespace = object.metadata.namespace.clone().unwrap_or_default();
-    Some(SliceEndpoints { service: ObjectName { namespace, name: service.clone() }, ports, endpoints })
+    let ports = object.ports.into_iter().flatten().filter_map(slice_port).collect();
+    let namespace = object.metadata.namespace.unwrap_or_default();
+    Some(SliceEndpoints { service: ObjectName { namespace, name }, ports, endpoints })
+}
+
+fn slice_port(object: discovery::EndpointPort) -> Option<SlicePort> {
+    Some(SlicePort {
+        name: object.name.unwrap_or_default(),
+        protocol: protocol(object.protocol.as_deref())?,
+        port: port(object.port?)?,
+    })
 }
 
 #[cfg(test)]
@@ -57,7 +81,7 @@ mod tests {
     use super::*;
 
     fn slice(json: serde_json::Value) -> Option<SliceEndpoints> {
-        read(&serde_json::from_value(json).unwrap())
+        read(serde_json::from_value(json).unwrap())
     }
 
     #[test]

@@ -1,39 +1,18 @@
 //! Reads the cluster's state once, for commands that need no agent.
 
-use std::fmt::Debug;
-
 use announcer_core::state::{
     ClusterState, Moment,
-    event::{Kind, LinkTable, StateEvent, WatchUpdate},
+    event::{Kind, LinkTable, StateEvent},
 };
-use futures::{
-    FutureExt,
-    future::{BoxFuture, join_all},
-};
-use k8s_openapi::{
-    api::{
-        core::v1::{Node, Service},
-        discovery::v1::EndpointSlice,
-    },
-    jiff::Timestamp,
-};
-use kube::{
-    Api, Client, Resource,
-    api::{DynamicObject, ListParams},
-};
-use serde::de::DeserializeOwned;
+use futures::future::join_all;
+use jiff::Timestamp;
+use kube::{Client, api::ListParams, runtime::watcher::Event};
+use serde::Deserialize;
 use serde_json::Value;
 
 pub use super::request::ReadError;
-use super::{
-    bgp,
-    cilium::{self, OptionalKind},
-    cilium_config, cluster, convert, endpoint_slices, leases, nodes, pools, request, services,
-};
-use crate::{
-    client::ApiServer,
-    crd::{bgp::Owner, cilium::discover_kind},
-};
+use super::{RawObject, WatchedKind, cilium_config, cluster, kinds, request};
+use crate::client::ApiServer;
 
 /// Reads the cluster state as an agent sees it, but without local interfaces and routes. Sends no watch requests.
 ///
@@ -43,55 +22,21 @@ use crate::{
 /// # Errors
 /// Fails if a required kind cannot be listed.
 pub async fn read(api: &ApiServer, namespace: &str, optional: &[Kind]) -> Result<ClusterState, ReadError> {
-    let lister = Lister { client: &api.client, optional };
-    let client = || api.client.clone();
-    let custom = |resource| Api::<DynamicObject>::all_with(client(), &resource);
-    let (name, object_name) = (convert::name, convert::object_name);
-    // The order decides which error is reported. A missing CRD comes first, because no role would help.
-    let requests = [
-        lister.list(Kind::Pools, custom(pools::pools()), name, |one| Some(pools::read_pool(one)), StateEvent::Pools),
-        lister.list(
-            Kind::Policies,
-            custom(pools::policies()),
-            name,
-            |one| Some(pools::read_policy(one)),
-            StateEvent::Policies,
-        ),
-        lister.list(Kind::Services, Api::all(client()), object_name, services::read, StateEvent::Services),
-        lister.list(
-            Kind::EndpointSlices,
-            Api::all(client()),
-            convert::object_name,
-            endpoint_slices::read,
-            StateEvent::EndpointSlices,
-        ),
-        lister.list(Kind::Nodes, Api::all(client()), convert::name, nodes::read, StateEvent::Nodes),
-        lister.list(
-            Kind::Leases,
-            Api::namespaced(client(), namespace),
-            convert::name,
-            leases::read,
-            StateEvent::Leases,
-        ),
-        cluster::read(&api.client).boxed(),
-        cilium_config::read_once(&api.client).map(|settings| settings.map(StateEvent::Cilium)).boxed(),
-    ];
-    let (events, bgp_events) = tokio::join!(join_all(requests), lister.bgp(Owner::Announcer));
+    let client = &api.client;
+    let lister = Lister { client, namespace, optional };
+    let (lists, identity, cilium_settings) =
+        tokio::join!(lister.list_all(kinds::own()), cluster::read(client), cilium_config::read_once(client));
     let (mut state, now) = (ClusterState::default(), Moment::default());
     state.apply(StateEvent::Links(LinkTable::default()), now);
     state.apply(StateEvent::ApiServer(api.addresses.clone()), now);
-    for event in events {
-        state.apply(event?, now);
+    for event in lists? {
+        state.apply(event, now);
     }
-    let mut events = bgp_events?;
-    if state.allocator_report().is_some_and(|report| report.cilium_objects) {
-        events.push(lister.if_installed(cilium::POOLS).await?);
-        events.push(lister.if_installed(cilium::POLICIES).await?);
-        events.extend(lister.bgp(Owner::Cilium).await?);
-    } else {
-        events.extend(cilium::empty_lists());
-    }
-    for event in events {
+    state.apply(identity?, now);
+    state.apply(StateEvent::Cilium(cilium_settings?), now);
+    let reads_cilium = state.allocator_report().is_some_and(|report| report.cilium_objects);
+    let lists = if reads_cilium { lister.list_all(kinds::cilium()).await? } else { kinds::without_cilium() };
+    for event in lists {
         state.apply(event, now);
     }
     state.admit();
@@ -102,42 +47,31 @@ pub async fn read(api: &ApiServer, namespace: &str, optional: &[Kind]) -> Result
 #[derive(Clone, Copy)]
 struct Lister<'l> {
     client: &'l Client,
+    namespace: &'l str,
     optional: &'l [Kind],
 }
 
-impl<'l> Lister<'l> {
-    fn list<K: Clone + DeserializeOwned + Debug + Send + Sync + 'static, I: 'static, V: 'static>(
-        self,
-        kind: Kind,
-        api: Api<K>,
-        id: fn(&K) -> I,
-        read: fn(&K) -> Option<V>,
-        event: fn(WatchUpdate<I, V>) -> StateEvent,
-    ) -> BoxFuture<'l, Result<StateEvent, ReadError>> {
-        Box::pin(async move {
-            let objects = match request::list(&api, kind.name(), ListParams::default()).await {
-                Err(ReadError::NotInstalled { .. } | ReadError::Forbidden { .. }) if self.optional.contains(&kind) => {
-                    Vec::new()
-                }
-                objects => objects?,
-            };
-            Ok(event(WatchUpdate::Replace(objects.iter().filter_map(|one| Some((id(one), read(one)?))).collect())))
-        })
-    }
-
-    async fn if_installed<V: 'static>(self, spec: OptionalKind<V>) -> Result<StateEvent, ReadError> {
-        let OptionalKind { kind, group, name, id, read, event, .. } = spec;
-        match request::send(kind.name(), discover_kind(self.client, group, name)).await? {
-            Some(resource) => self.list(kind, Api::all_with(self.client.clone(), &resource), id, read, event).await,
-            None => Ok(event(WatchUpdate::Replace(Vec::new()))),
+impl Lister<'_> {
+    /// Lists the kinds concurrently. Returns the error of the first kind that fails.
+    async fn list_all(self, kinds: Vec<WatchedKind>) -> Result<Vec<StateEvent>, ReadError> {
+        let mut events = Vec::new();
+        for list in join_all(kinds.into_iter().map(|watched| self.list(watched))).await {
+            events.extend(list?);
         }
+        Ok(events)
     }
 
-    async fn bgp(self, owner: Owner) -> Result<Vec<StateEvent>, ReadError> {
-        let (clusters, peers, advertisements) = bgp::kinds(owner);
-        let events =
-            tokio::try_join!(self.if_installed(clusters), self.if_installed(peers), self.if_installed(advertisements))?;
-        Ok(vec![events.0, events.1, events.2])
+    async fn list(self, mut watched: WatchedKind) -> Result<Vec<StateEvent>, ReadError> {
+        let kind = watched.kind;
+        let api = request::send(kind.name(), watched.api(self.client, self.namespace)).await?;
+        let Some(api) = api else { return Ok(watched.decode_list(Vec::new())) };
+        let objects = match request::list(&api, kind.name(), ListParams::default()).await {
+            Err(ReadError::NotInstalled { .. } | ReadError::Forbidden { .. }) if self.optional.contains(&kind) => {
+                Vec::new()
+            }
+            objects => objects?,
+        };
+        Ok(watched.decode_list(objects))
     }
 }
 
@@ -151,34 +85,28 @@ pub fn set_lease_ages(state: &mut ClusterState, server_time: Timestamp) -> Momen
     })
 }
 
-/// Builds a cluster state from the Services and Nodes in `objects`, such as manifests read from files. Other kinds are
-/// ignored.
-#[must_use]
-pub fn from_objects(objects: &[Value]) -> ClusterState {
-    let mut state = ClusterState::default();
-    for service in objects.iter().filter_map(typed::<Service>) {
-        state
-            .objects
-            .services
-            .extend(services::read(&service).map(|converted| (convert::object_name(&service), converted)));
+/// Adds those of `objects` that have one of the `selected` kinds to `state`, replacing objects of the same name.
+///
+/// `objects` are manifests, such as those read from files. Their EndpointSlices replace all earlier ones.
+pub fn add_objects(state: &mut ClusterState, objects: &[Value], selected: &[Kind]) {
+    for mut watched in kinds::own().into_iter().filter(|watched| selected.contains(&watched.kind)) {
+        let manifests: Vec<RawObject> = objects
+            .iter()
+            .filter(|object| group_of(object) == Some(watched.group) && object["kind"] == watched.name)
+            .filter_map(|object| RawObject::deserialize(object).ok())
+            .collect();
+        let events = match watched.kind {
+            // Only in a list do the oldest Services get room for their endpoints first, as on a starting agent.
+            Kind::EndpointSlices => watched.decode_list(manifests),
+            _ => manifests.into_iter().flat_map(|object| watched.decoder.decode(Event::Apply(object))).collect(),
+        };
+        for event in events {
+            state.apply(event, Moment::default());
+        }
     }
-    for node in objects.iter().filter_map(typed::<Node>) {
-        state.objects.nodes.extend(nodes::read(&node).map(|converted| (convert::name(&node), converted)));
-    }
-    state
 }
 
-/// Returns the event that lists the EndpointSlices in `objects`.
-#[must_use]
-pub fn endpoint_slices_in(objects: &[Value]) -> StateEvent {
-    let slices = objects.iter().filter_map(typed::<EndpointSlice>);
-    let slices = slices.filter_map(|slice| Some((convert::object_name(&slice), endpoint_slices::read(&slice)?)));
-    StateEvent::EndpointSlices(WatchUpdate::Replace(slices.collect()))
-}
-
-/// Parses `object` as a `K`. Returns `None` if it has another kind or is malformed.
-fn typed<K: Resource<DynamicType = ()> + DeserializeOwned>(object: &Value) -> Option<K> {
-    (object["apiVersion"] == K::api_version(&()).as_ref() && object["kind"] == K::kind(&()).as_ref())
-        .then(|| K::deserialize(object).ok())
-        .flatten()
+fn group_of(object: &Value) -> Option<&str> {
+    let api_version = object["apiVersion"].as_str()?;
+    Some(api_version.split_once('/').map_or("", |(group, _)| group))
 }

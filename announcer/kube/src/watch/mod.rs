@@ -3,36 +3,38 @@
 //! Each resource kind has its own task. An interrupted watch resumes from its last resource version, or relists. The
 //! last known objects remain in effect in the meantime.
 
-mod bgp;
-mod cilium;
 pub mod cilium_config;
 mod cluster;
 mod convert;
 mod endpoint_slices;
 pub mod errors;
+pub mod kinds;
 mod leases;
 pub mod list;
 pub mod nodes;
-mod pools;
+mod optional_crds;
+mod raw_object;
 pub mod request;
 mod services;
+#[cfg(test)]
+mod tests;
+mod watched_kind;
 mod watcher;
 
 use std::sync::Arc;
 
-use announcer_core::state::{
-    event::{Kind, StateEvent},
-    timers::HEARTBEAT_INTERVAL,
-};
-use kube::{Api, api::DynamicObject};
+use announcer_core::state::event::StateEvent;
 use tokio::{
     sync::{mpsc, watch},
     task::JoinSet,
 };
 
-use self::watcher::{Restarts, WatchSpec, run};
+use self::watcher::Restarts;
+pub use self::{
+    raw_object::RawObject,
+    watched_kind::{Decode, WatchedKind},
+};
 use super::client::ApiServer;
-use crate::crd::bgp::Owner;
 
 /// Whether to use Cilium's pools and policies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
@@ -74,88 +76,22 @@ pub fn watch(
     let (restarts, _) = watch::channel(0_u64);
     let restarts = Arc::new(restarts);
     let mut tasks = JoinSet::new();
-    tasks.spawn(run(
-        WatchSpec {
-            kind: Kind::Services,
-            api: Api::all(client.clone()),
-            id: convert::object_name,
-            read: services::read,
-            event: StateEvent::Services,
-            max_silence: None,
-        },
-        Arc::clone(&restarts),
-        sender.clone(),
-    ));
-    tasks.spawn(run(
-        WatchSpec {
-            kind: Kind::EndpointSlices,
-            api: Api::all(client.clone()),
-            id: convert::object_name,
-            read: endpoint_slices::read,
-            event: StateEvent::EndpointSlices,
-            max_silence: None,
-        },
-        Arc::clone(&restarts),
-        sender.clone(),
-    ));
-    tasks.spawn(run(
-        WatchSpec {
-            kind: Kind::Nodes,
-            api: Api::all(client.clone()),
-            id: convert::name,
-            read: nodes::read,
-            event: StateEvent::Nodes,
-            max_silence: None,
-        },
-        Arc::clone(&restarts),
-        sender.clone(),
-    ));
-    tasks.spawn(run(
-        WatchSpec {
-            kind: Kind::Pools,
-            api: Api::<DynamicObject>::all_with(client.clone(), &pools::pools()),
-            id: convert::name,
-            read: |object| Some(pools::read_pool(object)),
-            event: StateEvent::Pools,
-            max_silence: None,
-        },
-        Arc::clone(&restarts),
-        sender.clone(),
-    ));
-    tasks.spawn(run(
-        WatchSpec {
-            kind: Kind::Policies,
-            api: Api::<DynamicObject>::all_with(client.clone(), &pools::policies()),
-            id: convert::name,
-            read: |object| Some(pools::read_policy(object)),
-            event: StateEvent::Policies,
-            max_silence: None,
-        },
-        Arc::clone(&restarts),
-        sender.clone(),
-    ));
+    let mut all = kinds::own();
     match cilium_objects {
-        CiliumObjects::Read => {
-            tasks.spawn(cilium::POOLS.watch(client.clone(), Arc::clone(&restarts), sender.clone()));
-            tasks.spawn(cilium::POLICIES.watch(client.clone(), Arc::clone(&restarts), sender.clone()));
-            bgp::watch(&mut tasks, Owner::Cilium, client, &restarts, &sender);
-        }
-        CiliumObjects::Ignore => drop(tasks.spawn(cilium::report_none(sender.clone()))),
+        CiliumObjects::Read => all.extend(kinds::cilium()),
+        CiliumObjects::Ignore => drop(tasks.spawn(report_no_cilium_objects(sender.clone()))),
     }
-    bgp::watch(&mut tasks, Owner::Announcer, client, &restarts, &sender);
-    tasks.spawn(run(
-        WatchSpec {
-            kind: Kind::Leases,
-            api: Api::namespaced(client.clone(), namespace),
-            id: convert::name,
-            read: leases::read,
-            event: StateEvent::Leases,
-            max_silence: Some(2 * HEARTBEAT_INTERVAL),
-        },
-        Arc::clone(&restarts),
-        sender.clone(),
-    ));
+    for watched in all {
+        tasks.spawn(watcher::run(watched, client.clone(), namespace.to_owned(), Arc::clone(&restarts), sender.clone()));
+    }
     tasks.spawn(cilium_config::run(client.clone(), sender.clone()));
     tasks.spawn(cluster::run(client.clone(), api.addresses.clone(), sender));
     Watches { _tasks: tasks, restarts }
+}
+
+async fn report_no_cilium_objects(sender: mpsc::Sender<StateEvent>) {
+    for event in kinds::without_cilium() {
+        // Sending fails only when the agent is shutting down.
+        let _closed = sender.send(event).await;
+    }
 }

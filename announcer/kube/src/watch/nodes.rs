@@ -2,9 +2,30 @@
 
 use announcer_core::state::Node;
 use k8s_openapi::api::core::v1 as core;
-use kube::{Api, Client, api::ListParams};
+use kube::{
+    Api, Client, Resource,
+    api::{ListParams, ObjectMeta},
+};
+use serde::Deserialize;
 
 use super::convert::addresses;
+
+/// The parts of a Node that announcer uses. Most of a Node is the rest of its status, such as the list of images.
+#[derive(Debug, Clone, Default, Deserialize, Resource)]
+#[resource(inherit = "core::Node")]
+#[serde(default)]
+pub(super) struct NodeObject {
+    metadata: ObjectMeta,
+    spec: core::NodeSpec,
+    status: Status,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+struct Status {
+    conditions: Vec<core::NodeCondition>,
+    addresses: Vec<core::NodeAddress>,
+}
 
 /// Fetches the Node directly from the API server, because the watch may lag. Uses `list`, because agents are not
 /// allowed to `get` Nodes.
@@ -13,38 +34,29 @@ use super::convert::addresses;
 /// Fails if the list request fails.
 pub async fn latest(client: Client, name: &str) -> kube::Result<Option<Node>> {
     let selected = ListParams::default().fields(&format!("metadata.name={name}"));
-    let nodes = Api::<core::Node>::all(client).list(&selected).await?;
-    Ok(nodes.items.first().and_then(read))
+    let nodes = Api::<NodeObject>::all(client).list(&selected).await?;
+    Ok(nodes.into_iter().next().map(read))
 }
 
-pub(super) fn read(object: &core::Node) -> Option<Node> {
-    let meta = &object.metadata;
-    let spec = object.spec.clone().unwrap_or_default();
-    let status = object.status.as_ref();
-    let condition = |kind: &str| {
-        let found = status?.conditions.as_ref()?.iter().find(|condition| condition.type_ == kind)?;
-        Some(found.status == "True")
-    };
-    let shuts_down = |text: &Option<String>| text.as_ref().is_some_and(|text| text.contains("node is shutting down"));
-    let conditions = status.and_then(|status| status.conditions.as_ref()).into_iter().flatten();
+pub(super) fn read(object: NodeObject) -> Node {
+    let NodeObject { metadata, spec, status } = object;
+    let is_true = |kind: &str| status.conditions.iter().any(|one| one.type_ == kind && one.status == "True");
     // Depending on the Kubernetes version, the text is in the reason or the message.
-    let shutting_down = conditions
-        .filter(|condition| condition.type_ == "Ready" && condition.status != "True")
-        .any(|condition| shuts_down(&condition.reason) || shuts_down(&condition.message));
-    let node_addresses = status.and_then(|status| status.addresses.as_ref()).into_iter().flatten();
+    let not_ready = status.conditions.iter().filter(|one| one.type_ == "Ready" && one.status != "True");
+    let mut texts = not_ready.flat_map(|one| one.reason.iter().chain(&one.message));
     let cidrs = spec.pod_cidrs.unwrap_or_else(|| spec.pod_cidr.into_iter().collect());
-    Some(Node {
-        uid: meta.uid.clone().unwrap_or_default(),
-        labels: meta.labels.clone().unwrap_or_default(),
-        addresses: addresses(node_addresses.map(|address| &address.address)),
+    Node {
+        uid: metadata.uid.unwrap_or_default(),
+        labels: metadata.labels.unwrap_or_default(),
+        addresses: addresses(status.addresses.iter().map(|address| &address.address)),
         pod_cidrs: cidrs.iter().filter_map(|text| text.parse().ok()).collect(),
-        ready: condition("Ready") == Some(true),
+        ready: is_true("Ready"),
         unschedulable: spec.unschedulable.unwrap_or(false),
-        shutting_down,
-        deleting: meta.deletion_timestamp.is_some(),
-        network_unavailable: condition("NetworkUnavailable") == Some(true),
+        shutting_down: texts.any(|text| text.contains("node is shutting down")),
+        deleting: metadata.deletion_timestamp.is_some(),
+        network_unavailable: is_true("NetworkUnavailable"),
         taints: spec.taints.into_iter().flatten().map(|taint| (taint.key, taint.effect)).collect(),
-    })
+    }
 }
 
 #[cfg(test)]
@@ -52,7 +64,7 @@ mod tests {
     use super::*;
 
     fn node(json: serde_json::Value) -> Node {
-        read(&serde_json::from_value(json).unwrap()).unwrap()
+        read(serde_json::from_value(json).unwrap())
     }
 
     #[test]

@@ -18,15 +18,15 @@ const MAX_ANNOTATIONS_BYTES: usize = 256 << 10;
 /// An upper bound for the size of announcer's status annotation, in bytes.
 const MAX_STATUS_ANNOTATION_BYTES: usize = 16 << 10;
 
-pub(super) fn read(object: &core::Service) -> Option<Service> {
-    let meta = &object.metadata;
-    let spec = object.spec.clone().unwrap_or_default();
-    let status = object.status.clone().unwrap_or_default();
+pub(super) fn read(object: core::Service) -> Service {
+    let meta = object.metadata;
+    let spec = object.spec.unwrap_or_default();
+    let status = object.status.unwrap_or_default();
     let cluster_ips = match &spec.cluster_ips {
         Some(list) => addresses(list),
         None => addresses(&spec.cluster_ip),
     };
-    let mut annotations = meta.annotations.clone().unwrap_or_default();
+    let mut annotations = meta.annotations.unwrap_or_default();
     let annotated_ranges = annotations.get(announcer_core::names::SOURCE_RANGES_ANNOTATION).map_or("", String::as_str);
     let spec_ranges = spec.load_balancer_source_ranges.unwrap_or_default();
     let has_annotated_ranges = spec_ranges.is_empty() && !annotated_ranges.trim().is_empty();
@@ -36,13 +36,13 @@ pub(super) fn read(object: &core::Service) -> Option<Service> {
     let has_room = size + MAX_STATUS_ANNOTATION_BYTES <= MAX_ANNOTATIONS_BYTES;
     let status_annotation = annotations.remove(announcer_core::names::ANNOUNCED_ANNOTATION).filter(|_| has_room);
     annotations.remove(LAST_APPLIED);
-    Some(Service {
-        uid: meta.uid.clone().unwrap_or_default(),
-        resource_version: meta.resource_version.clone().unwrap_or_default(),
+    Service {
+        uid: meta.uid.unwrap_or_default(),
+        resource_version: meta.resource_version.unwrap_or_default(),
         generation: meta.generation.unwrap_or_default(),
         created: meta.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
         deleting: meta.deletion_timestamp.is_some(),
-        labels: meta.labels.clone().unwrap_or_default(),
+        labels: meta.labels.unwrap_or_default(),
         annotations,
         status_annotation,
         load_balancer: spec.type_.as_deref() == Some("LoadBalancer"),
@@ -82,7 +82,7 @@ pub(super) fn read(object: &core::Service) -> Option<Service> {
             .filter_map(ingress)
             .collect(),
         conditions: conditions(&status.conditions.unwrap_or_default()),
-    })
+    }
 }
 
 fn family(text: &str) -> Option<Family> {
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     fn from_json(json: serde_json::Value) -> Service {
-        read(&serde_json::from_value(json).unwrap()).unwrap()
+        read(serde_json::from_value(json).unwrap())
     }
 
     #[test]

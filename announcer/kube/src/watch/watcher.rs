@@ -1,24 +1,26 @@
-//! A generic list-and-watch loop for one resource kind, with object conversion and error reporting.
+//! The list-and-watch loop for one resource kind, with error reporting.
 
-use std::{fmt::Debug, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use announcer_core::state::event::{Kind, StateEvent, WatchUpdate};
+use announcer_core::state::{
+    event::{Kind, StateEvent},
+    timers::HEARTBEAT_INTERVAL,
+};
 use futures::StreamExt;
 use kube::{
-    Api,
+    Client,
     runtime::{
         WatchStreamExt,
         utils::Backoff,
         watcher::{Config, DefaultBackoff, Event, watcher},
     },
 };
-use serde::de::DeserializeOwned;
 use tokio::{
     sync::{mpsc, watch},
     time::{Instant, sleep_until, timeout},
 };
 
-use super::errors;
+use super::{WatchedKind, errors, optional_crds};
 
 /// Number of objects per list page. A page is held in memory, and a tenant's objects can take 1.5 MiB each.
 const PAGE_SIZE: u32 = 50;
@@ -55,36 +57,27 @@ impl Backoff for RetryDelays {
     }
 }
 
-/// The resource kind to watch, and the functions that convert its objects to state events.
-pub(super) struct WatchSpec<K, Id, V> {
-    pub(super) kind: Kind,
-    pub(super) api: Api<K>,
-    pub(super) id: fn(&K) -> Id,
-    /// Converts an object. Returns `None` for objects to ignore.
-    pub(super) read: fn(&K) -> Option<V>,
-    pub(super) event: fn(WatchUpdate<Id, V>) -> StateEvent,
-    /// How long the watch may receive nothing before its connection is considered dead. `None` if objects of this kind
-    /// may remain unchanged indefinitely.
-    pub(super) max_silence: Option<Duration>,
-}
-
-/// Lists and watches one resource kind, and sends its changes until `sender` is closed.
-pub(super) async fn run<K, Id, V>(spec: WatchSpec<K, Id, V>, restarts: Restarts, sender: mpsc::Sender<StateEvent>)
-where
-    K: kube::Resource + Clone + DeserializeOwned + Debug + Send + 'static,
-    Id: Send,
-    V: Send,
-{
+/// Lists and watches one resource kind, and sends its changes until `sender` is closed. `namespace` is announcer's.
+pub(super) async fn run(
+    mut watched: WatchedKind,
+    client: Client,
+    namespace: String,
+    restarts: Restarts,
+    sender: mpsc::Sender<StateEvent>,
+) {
+    let Some(api) = optional_crds::wait(&mut watched, &client, &namespace, &sender).await else { return };
+    let kind = watched.kind;
+    // Heartbeats arrive regularly, but the objects of any other kind may remain unchanged indefinitely.
+    let idle_timeout = (kind == Kind::Leases).then_some(2 * HEARTBEAT_INTERVAL);
     let mut restart = restarts.subscribe();
-    let mut events = EventSender { kind: spec.kind, reported_error: None, recovered_at: None, sender };
+    let mut events = EventSender { kind, reported_error: None, recovered_at: None, sender };
     loop {
         restart.mark_unchanged();
         let config = Config::default().page_size(PAGE_SIZE);
-        let mut watch = watcher(spec.api.clone(), config).backoff(RetryDelays::default()).boxed();
-        let mut listing = Vec::new();
+        let mut watch = watcher(api.clone(), config).backoff(RetryDelays::default()).boxed();
         let (mut is_listed, mut has_changed) = (false, false);
         loop {
-            let max_silence = if is_listed { spec.max_silence } else { Some(PAGE_TIMEOUT) };
+            let max_silence = if is_listed { idle_timeout } else { Some(PAGE_TIMEOUT) };
             let next = timeout(max_silence.unwrap_or(Duration::MAX), watch.next());
             let event = tokio::select! {
                 event = next => event,
@@ -93,7 +86,7 @@ where
                     continue;
                 }
                 // The watch that requested the restart restarts by itself.
-                changed = restart.changed(), if spec.max_silence.is_none() => {
+                changed = restart.changed(), if idle_timeout.is_none() => {
                     if changed.is_err() { return; }
                     break;
                 }
@@ -101,7 +94,7 @@ where
             };
             let event = match event {
                 Err(_) => {
-                    tracing::debug!(kind = %spec.kind, "watch timed out; restarting it");
+                    tracing::debug!(%kind, "watch timed out; restarting it");
                     // Restart the other watches only if a change was seen; silence is normal while no node renews its
                     // Lease.
                     if has_changed {
@@ -118,29 +111,16 @@ where
                 }
                 Ok(Some(Ok(event))) => event,
             };
-            let update = match event {
-                Event::Init => {
-                    is_listed = false;
-                    listing.clear();
-                    continue;
+            match event {
+                Event::Init => is_listed = false,
+                Event::InitApply(_) => {}
+                Event::InitDone => is_listed = true,
+                Event::Apply(_) | Event::Delete(_) => has_changed = true,
+            }
+            for event in watched.decoder.decode(event) {
+                if !events.clear_error().await || events.sender.send(event).await.is_err() {
+                    return;
                 }
-                Event::InitApply(object) => {
-                    listing.extend((spec.read)(&object).map(|value| ((spec.id)(&object), value)));
-                    continue;
-                }
-                Event::InitDone => {
-                    is_listed = true;
-                    WatchUpdate::Replace(std::mem::take(&mut listing))
-                }
-                Event::Apply(object) => match (spec.read)(&object) {
-                    Some(value) => WatchUpdate::Apply((spec.id)(&object), value),
-                    None => WatchUpdate::Delete((spec.id)(&object)),
-                },
-                Event::Delete(object) => WatchUpdate::Delete((spec.id)(&object)),
-            };
-            has_changed |= !matches!(update, WatchUpdate::Replace(_));
-            if !events.clear_error().await || events.sender.send((spec.event)(update)).await.is_err() {
-                return;
             }
         }
     }

@@ -16,7 +16,7 @@ fn run(input: &[u8]) -> bool {
     let Some(snapshot) = Snapshot::from_bytes(&[&version(), input].concat()) else { return false };
     assert_eq!(Snapshot::from_bytes(&snapshot.to_bytes()).as_ref(), Some(&snapshot));
     let mut driver = cluster::starting();
-    driver.handle(Input::State(snapshot.previous_leases()), cluster::NOW);
+    driver.handle(Input::State(snapshot.previous_run()), cluster::NOW);
     driver.handle(Input::State(StateEvent::Restored(Box::new(snapshot))), cluster::NOW);
     cluster::reconcile(&mut driver);
     !driver.forwarding().services.is_empty()

@@ -85,7 +85,7 @@ impl Agent {
         let now = Now { at: Moment::default(), ticks: ticks(uptime) };
         peers.iter_mut().for_each(|peers| peers.set_addresses(node.run_directory.peer_addresses.clone(), now));
         let peering = Peering { error: (!has_key).then(|| "no peer key".to_owned()), ..Peering::default() };
-        let previous_leases = node.run_directory.snapshot.as_ref().map(Snapshot::previous_leases);
+        let previous_run = node.run_directory.snapshot.as_ref().map(Snapshot::previous_run);
         let platform = SimulatedPlatform { uptime, probe_keys, is_loading: true, ..SimulatedPlatform::default() };
         let settings = Settings {
             max_flows: FLOW_CAPACITY,
@@ -105,7 +105,7 @@ impl Agent {
             detector: FailureDetector::new(random.random(), Timing::default()),
             announcements: announcements::Schedule::default(),
             snapshot: node.run_directory.snapshot.clone(),
-            events: previous_leases.into_iter().chain([StateEvent::Peers(peering)]).collect(),
+            events: previous_run.into_iter().chain([StateEvent::Peers(peering)]).collect(),
             frames: Vec::new(),
             datagrams: Vec::new(),
             inputs: Vec::new(),

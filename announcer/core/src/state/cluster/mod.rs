@@ -18,6 +18,7 @@ use super::{
     lost_endpoints::LostEndpoints,
     snapshot::Snapshot,
     timers::{ALLOCATOR_TIMEOUT, ALLOCATOR_TURN},
+    unreadable,
     update::{apply_shared_update, apply_update, apply_update_of_owner},
 };
 use crate::names;
@@ -273,7 +274,8 @@ impl ClusterState {
     }
 
     /// Applies one event, received at `now`, and returns what it changed.
-    pub fn apply(&mut self, event: StateEvent, now: Moment) -> ChangeSet {
+    pub fn apply(&mut self, mut event: StateEvent, now: Moment) -> ChangeSet {
+        unreadable::complete_list(self, &mut event);
         let was_complete = self.is_complete();
         let is_from_api = event.is_from_api();
         let may_end_heartbeat =
@@ -402,10 +404,12 @@ impl ClusterState {
                 ChangeSet { vip_leases: self.observe_datapath_claim(vip, &node, term, now), ..ChangeSet::default() }
             }
             StateEvent::Restored(snapshot) => self.restore(*snapshot, now),
-            StateEvent::PreviousLeases(leases) => {
+            StateEvent::PreviousRun { leases, snapshot } => {
                 self.objects.previous_leases = leases;
+                self.objects.previous_snapshot = snapshot;
                 ChangeSet::default()
             }
+            StateEvent::Unreadable(kind, objects) => unreadable::apply(self, kind, objects, now),
             StateEvent::WatchError(kind, error) => {
                 let before = match &error {
                     Some(text) => self.objects.watch_errors.insert(kind, text.clone()),
@@ -426,6 +430,9 @@ impl ClusterState {
         if change.completed {
             self.lost_endpoints.restore(&self.objects, &self.membership, now);
         }
+        if self.is_complete() && self.objects.knows_bgp() {
+            self.objects.previous_snapshot = Arc::default();
+        }
         // An outage can change the health of thousands of Services, and no election or forwarding plan depends on it.
         if (ChangeSet { services: change.services && !is_health_update, ..change }).beyond_endpoints() {
             self.revisions.bump_cluster();
@@ -433,7 +440,7 @@ impl ClusterState {
         change
     }
 
-    fn apply_services(&mut self, update: WatchUpdate<ObjectName, Service>, now: Moment) -> ChangeSet {
+    pub(super) fn apply_services(&mut self, update: WatchUpdate<ObjectName, Service>, now: Moment) -> ChangeSet {
         let was_complete = self.is_complete();
         self.objects.mark_listed(Kind::Services, &update);
         let mut names = update.names();

@@ -13,7 +13,7 @@ use std::{
 
 use super::{
     AllocatorLease, BgpObjects, BgpPeer, BgpPeerConfig, ChangeSet, CiliumSettings, Kind, Lease, Moment, Node,
-    ObjectName, Policy, Pool, Service, ServiceEndpoints, SharedMap, VipLease, WatchUpdate,
+    ObjectName, Policy, Pool, Service, ServiceEndpoints, SharedMap, UnreadableObjects, VipLease, WatchUpdate,
     endpoint_slices::EndpointSlices, overwrites::Overwrites, update::apply_update_of_owner,
 };
 use crate::names;
@@ -37,6 +37,8 @@ pub struct Objects {
     pub listed_kinds: BTreeSet<Kind>,
     /// The current error message of each failing watch.
     pub watch_errors: BTreeMap<Kind, String>,
+    /// The objects that exist but cannot be decoded. A kind without such objects has no entry.
+    pub unreadable: BTreeMap<Kind, UnreadableObjects>,
     /// The UID of the kube-system namespace, which identifies the cluster. The flow hash key is derived from it.
     pub cluster_uid: Option<String>,
     pub cilium: CiliumSettings,
@@ -60,8 +62,10 @@ pub struct Objects {
     /// The Lease that elects the IP allocator.
     pub allocator_lease: Option<AllocatorLease>,
     /// The Leases saved by the previous agent run. They are kept until the API server's initial Lease list arrives; see
-    /// [`super::StateEvent::PreviousLeases`].
+    /// [`super::StateEvent::PreviousRun`].
     pub previous_leases: Vec<Lease>,
+    /// The encoded snapshot of the previous agent run. It is empty once all initial lists have arrived.
+    pub previous_snapshot: Arc<[u8]>,
     /// The API server's addresses from the kubeconfig.
     pub api_server: BTreeSet<IpAddr>,
     /// Addresses of the API server, from the kubeconfig and from Service default/kubernetes. None of them can be a VIP.
@@ -83,6 +87,15 @@ impl Objects {
     #[must_use]
     pub fn served_vip_lease(&self, vip: IpAddr) -> Option<&VipLease> {
         self.vip_leases.get(&vip).or_else(|| Some(&self.deleted_vip_leases.get(&vip)?.lease))
+    }
+
+    /// Returns a Service that `lease` lists, and that is missing from [`Self::services`] only because it is unreadable.
+    pub(crate) fn unreadable_user<'l>(&self, lease: &'l VipLease) -> Option<&'l ObjectName> {
+        let unreadable = self.unreadable.get(&Kind::Services)?;
+        lease
+            .services
+            .iter()
+            .find(|name| !self.services.contains_key(name) && unreadable.contains_key(&name.to_string()))
     }
 
     /// Returns the Services that have endpoints, whether or not [`Self::endpoints`] lists them.

@@ -8,7 +8,7 @@ pub mod peer;
 use announcer_core::state;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::{KubeSchema, api::DynamicObject};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 
 pub use self::{
     advertisement::{BGPServiceAdvertisement, BGPServiceAdvertisementSpec, ServiceAddress},
@@ -48,19 +48,14 @@ impl Owner {
     }
 }
 
-/// Deserializes an object's `spec`. On failure, returns a message for the object's status.
-fn spec<S: DeserializeOwned>(object: &DynamicObject) -> Result<S, String> {
-    serde_json::from_value(object.data["spec"].clone()).map_err(|error| format!("cannot parse spec: {error}"))
-}
-
-/// Converts a BGPClusterConfig to the agent's internal type. Parse failures are listed in the result's `errors`.
-#[must_use]
-pub fn cluster_config(object: &DynamicObject) -> state::BgpClusterConfig {
-    let config = match spec::<BGPClusterConfigSpec>(object) {
-        Ok(spec) => spec.to_state(),
-        Err(error) => state::BgpClusterConfig { errors: vec![error], ..Default::default() },
-    };
-    state::BgpClusterConfig { shown: shown(object), ..config }
+/// Converts a BGPClusterConfig to the agent's internal type.
+/// Invalid values are listed in the result's `errors`.
+///
+/// # Errors
+/// Fails if a field of the spec has a value of the wrong type.
+pub fn cluster_config(object: &DynamicObject) -> serde_json::Result<state::BgpClusterConfig> {
+    let spec = BGPClusterConfigSpec::deserialize(&object.data["spec"])?;
+    Ok(state::BgpClusterConfig { shown: shown(object), ..spec.to_state() })
 }
 
 fn shown(object: &DynamicObject) -> state::ShownStatus {
@@ -74,27 +69,25 @@ fn shown(object: &DynamicObject) -> state::ShownStatus {
     }
 }
 
-/// Converts an announcer or Cilium BGP resource, including its status, to the agent's internal type. Parse failures are
-/// listed in the result's `errors`.
-#[must_use]
-pub fn peer_config(object: &DynamicObject, owner: Owner) -> state::BgpPeerConfig {
-    let config = match spec::<BGPPeerConfigSpec>(object) {
-        Ok(spec) => spec.to_state(owner),
-        Err(error) => state::BgpPeerConfig { errors: vec![error], ..Default::default() },
-    };
-    state::BgpPeerConfig { shown: shown(object), ..config }
+/// Converts an announcer or Cilium BGP resource, including its status, to the agent's internal type.
+/// Invalid values are listed in the result's `errors`.
+///
+/// # Errors
+/// Fails if a field of the spec has a value of the wrong type.
+pub fn peer_config(object: &DynamicObject, owner: Owner) -> serde_json::Result<state::BgpPeerConfig> {
+    let spec = BGPPeerConfigSpec::deserialize(&object.data["spec"])?;
+    Ok(state::BgpPeerConfig { shown: shown(object), ..spec.to_state(owner) })
 }
 
-/// Converts an announcer or Cilium BGP resource, including its status, to the agent's internal type. Parse failures are
-/// listed in the result's `errors`.
-#[must_use]
-pub fn advertisement(object: &DynamicObject, owner: Owner) -> state::BgpAdvertisement {
+/// Converts an announcer or Cilium BGP resource, including its status, to the agent's internal type.
+/// Invalid values are listed in the result's `errors`.
+///
+/// # Errors
+/// Fails if a field of the spec has a value of the wrong type.
+pub fn advertisement(object: &DynamicObject, owner: Owner) -> serde_json::Result<state::BgpAdvertisement> {
     let labels = object.metadata.labels.clone().unwrap_or_default();
-    let advertisement = match spec::<BGPServiceAdvertisementSpec>(object) {
-        Ok(spec) => spec.to_state(owner, labels),
-        Err(error) => state::BgpAdvertisement { errors: vec![error], ..Default::default() },
-    };
-    state::BgpAdvertisement { shown: shown(object), ..advertisement }
+    let spec = BGPServiceAdvertisementSpec::deserialize(&object.data["spec"])?;
+    Ok(state::BgpAdvertisement { shown: shown(object), ..spec.to_state(owner, labels) })
 }
 
 #[cfg(test)]
@@ -118,7 +111,7 @@ mod tests {
             "{nodeSelector: {matchLabels: {kubernetes.io/os: linux}}, bgpInstances: [{name: cilium, localASN: 64514, peers: \
              [{name: unifi, peerASN: 64513, peerAddress: 192.168.1.1, peerConfigRef: {group: cilium.io, kind: CiliumBGPPeerConfig, \
              name: unifi}}]}]}",
-        ));
+        )).unwrap();
         let peer = &cluster.peers[0];
         assert_eq!((peer.local_asn, peer.asn, cluster.errors.len()), (64_514, Some(64_513), 0));
         assert_eq!(peer.address, BgpPeerAddress::Ip { ip: IpAddr::from([192, 168, 1, 1]), link: None });
@@ -126,26 +119,29 @@ mod tests {
             "{gracefulRestart: {enabled: true, restartTimeSeconds: 15}, ebgpMultihop: 1, families: [{afi: ipv4, safi: unicast, \
              advertisements: {matchLabels: {advertise: bgp}}}]}",
         );
-        let config = peer_config(&config, Owner::Cilium);
+        let config = peer_config(&config, Owner::Cilium).unwrap();
         let router = (config.graceful_restart, config.ttl, config.hold_time, config.errors.len());
         assert_eq!(router, (GracefulRestart::Seconds(15), 255, 9, 0));
         let entry = "advertisementType: Service, service: {addresses: [LoadBalancerIP]}";
         let all = "selector: {matchExpressions: [{key: somekey, operator: NotIn, values: [never-used-value]}]}";
         let spec = format!("{{advertisements: [{{advertisementType: PodCIDR}}, {{{entry}, {all}}}, {{{entry}}}]}}");
-        let advertised = advertisement(&object(&spec), Owner::Cilium);
+        let advertised = advertisement(&object(&spec), Owner::Cilium).unwrap();
         assert!(config.families[&Family::V4].as_ref().is_some_and(|selector| selector.matches(&advertised.labels)));
         let [first, second] = &advertised.services[..] else { panic!("{advertised:?}") };
         assert!(first.load_balancer_ips && !first.external_ips);
         assert!(first.selector.as_ref().is_some_and(|selector| selector.matches(&advertised.labels)));
         assert_eq!(second.selector, None, "Cilium advertises nothing without a selector");
-        assert_eq!(advertisement(&object(&spec), Owner::Announcer).services[1].selector, Some(Selector::default()));
+        assert_eq!(
+            advertisement(&object(&spec), Owner::Announcer).unwrap().services[1].selector,
+            Some(Selector::default())
+        );
     }
 
     #[test]
     fn parses_standard_well_known_and_large_communities() {
         let spec = "{advertisements: [{advertisementType: Service, attributes: {localPreference: 200, communities: \
                     {standard: ['65000:100', '7', '65536:1'], wellKnown: [no-export], large: ['65000:1:2']}}}]}";
-        let advertised = advertisement(&object(spec), Owner::Announcer);
+        let advertised = advertisement(&object(spec), Owner::Announcer).unwrap();
         let attributes = &advertised.services[0].attributes;
         assert_eq!(attributes.communities, [7, 65_000 << 16 | 100, 0xFFFF_FF01].into());
         assert_eq!(
@@ -163,10 +159,11 @@ mod tests {
         let errors = cluster_config(&object(
             "{bgpInstances: [{name: a, localASN: 0, peers: [{name: b, peerAddress: router}]}]}",
         ))
+        .unwrap()
         .errors;
         assert!(errors[0].starts_with("spec.bgpInstances[0].peers[0].localASN: "), "{errors:?}");
-        assert!(cluster_config(&object("{bgpInstances: 7}")).errors[0].contains("invalid type"));
-        let errors = peer_config(&object("{transport: {peerPort: 65536}}"), Owner::Announcer).errors;
+        assert!(cluster_config(&object("{bgpInstances: 7}")).is_err());
+        let errors = peer_config(&object("{transport: {peerPort: 65536}}"), Owner::Announcer).unwrap().errors;
         assert_eq!(errors, ["spec.transport.peerPort: 65536 is out of range"]);
     }
 }
