@@ -64,7 +64,8 @@ pub fn pool_spec(object: &Value) -> Result<LoadBalancerIPPoolSpec, serde_json::E
         spec["blocks"] = blocks.into_iter().chain(cidrs).collect();
     }
     // Cilium ignores host bits, and does not limit the number of addresses per Service.
-    for cidr in spec["blocks"].as_array_mut().into_iter().flatten().filter_map(|block| block.get_mut("cidr")) {
+    let blocks = spec.get_mut("blocks").and_then(Value::as_array_mut);
+    for cidr in blocks.into_iter().flatten().filter_map(|block| block.get_mut("cidr")) {
         if let Some(net) = cidr.as_str().and_then(|text| text.parse::<IpNet>().ok()) {
             *cidr = net.trunc().to_string().into();
         }
@@ -218,6 +219,12 @@ mod tests {
     fn unparsable_cilium_pool_or_policy_spec_is_reported_as_error() {
         assert!(pool(&object("{metadata: {name: lan}, spec: {blocks: 7}}")).is_err());
         assert!(policy(&object("{metadata: {name: lan}, spec: {loadBalancerIPs: 7}}")).is_err());
+    }
+
+    #[test]
+    fn pool_spec_needs_no_blocks_but_must_be_object() {
+        assert!(pool_spec(&json!({"spec": {"disabled": true}})).unwrap().disabled);
+        assert!(pool_spec(&json!({"spec": 7})).is_err());
     }
 
     #[rstest]
