@@ -11,6 +11,7 @@
 //! | A time that jiff rejects, such as one after 9999-12-30T22:00:00Z or with a negative year | The Unix epoch |
 //! | `null` for Go's zero time, in a field that k8s-openapi requires | The Unix epoch |
 //! | Up to 10,000 levels of nesting, in a custom resource without a schema | `null` beyond 64 levels |
+//! | A map key that serde_json reserves, as in the selector of a CiliumNetworkPolicy | An empty string |
 
 use std::io;
 
@@ -30,6 +31,8 @@ const MAX_DEPTH: usize = 64;
 const MANAGED_FIELDS: &str = r#""managedFields":"#;
 /// The times that k8s-openapi requires: that of a condition, and that of an Event's series.
 const REQUIRED_TIMES: [&str; 2] = [r#""lastTransitionTime":"#, r#""lastObservedTime":"#];
+/// serde_json parses the value of this key as nested JSON text.
+const RESERVED_KEY: &str = r#""$serde_json::private::RawValue""#;
 const EPOCH: &str = r#""1970-01-01T00:00:00Z""#;
 
 pub(super) type RepairedBody = StreamBody<BoxStream<'static, io::Result<Frame<Bytes>>>>;
@@ -77,6 +80,7 @@ pub fn line(bytes: &[u8]) -> String {
         }
         let replacement = match token {
             _ if is_dropped => "null",
+            RESERVED_KEY => r#""""#,
             "null" if REQUIRED_TIMES.into_iter().any(|key| repaired.ends_with(key)) => EPOCH,
             _ if is_unparsable_time(token.trim_matches('"')) => EPOCH,
             _ => token,
@@ -179,6 +183,11 @@ mod tests {
     fn deep_nesting_is_cut_and_later_fields_are_kept() {
         let item = format!(r#"{{"spec":{{"deep":{},"disabled":true}}}}"#, nested(9_000));
         assert_eq!(listed::<DynamicObject>(item.as_bytes()).data["spec"]["disabled"], true);
+    }
+
+    #[test]
+    fn key_that_serde_json_reserves_is_replaced() {
+        listed::<DynamicObject>(br#"{"spec":{"matchLabels":{"$serde_json::private::RawValue":"a"}}}"#);
     }
 
     #[rstest]
