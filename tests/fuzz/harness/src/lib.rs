@@ -2,13 +2,14 @@
 //! panics if a property does not hold.
 //!
 //! Seeds are built by code, so that they follow changes of an encoding. The agent's parsers are included by path,
-//! because a dependency on the agent would make the fuzzer compile and instrument the Kubernetes client.
+//! because a dependency on the agent would make the fuzzer compile and instrument all of it.
 
 pub mod annotations;
 pub mod bfd;
 pub mod bgp;
 mod cluster;
 pub mod dhcp;
+pub mod objects;
 pub mod packets;
 pub mod peers;
 mod records;
@@ -18,11 +19,12 @@ pub mod snapshot;
 use std::{env, fs, path::Path};
 
 /// All fuzz targets.
-pub const TARGETS: [Target; 8] = [
+pub const TARGETS: [Target; 9] = [
     annotations::TARGET,
     bfd::TARGET,
     bgp::TARGET,
     dhcp::TARGET,
+    objects::TARGET,
     packets::TARGET,
     peers::TARGET,
     router_advertisements::TARGET,
