@@ -47,6 +47,7 @@ mod migrate;
 mod monitor;
 mod node_failure;
 mod not_ours;
+mod odd_objects;
 mod offloads;
 mod ordinary_day;
 mod passthrough;

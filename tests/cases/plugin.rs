@@ -13,7 +13,7 @@ use anyhow::{Context, ensure};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use super::{agents::Load, shared_cluster::Served};
+use super::{agents::Load, odd_objects, shared_cluster::Served};
 use crate::{
     cluster::{Cluster, Plugin, SYSTEM},
     lab::Process,
@@ -29,17 +29,18 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         case("plugin_live_commands_work_with_operator_role_and_not_without", operator as fn(&mut Scope) -> _),
         case("plugin_monitor_stops_remote_commands_on_interrupt", interrupt),
+        case("agents_and_plugin_work_with_objects_that_only_go_can_parse", odd_objects::contained),
         case("plugin_live_commands_skip_frozen_agent_and_dead_node", dead_node).long(),
     ]
 }
 
 /// Returns the standard output of a command that must succeed.
-fn stdout(output: Output) -> anyhow::Result<Vec<u8>> {
+pub(super) fn stdout(output: Output) -> anyhow::Result<Vec<u8>> {
     ensure!(output.status.success(), "{}: {}", output.status, String::from_utf8_lossy(&output.stderr));
     Ok(output.stdout)
 }
 
-fn ensure_fails(plugin: &Plugin, arguments: &[&str], fact: &str) -> anyhow::Result<()> {
+pub(super) fn ensure_fails(plugin: &Plugin, arguments: &[&str], fact: &str) -> anyhow::Result<()> {
     let output = plugin.run(arguments)?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(!output.status.success() && stderr.contains(fact), "{arguments:?} does not report {fact}: {output:?}");
@@ -53,7 +54,7 @@ fn monitored_nodes(output: &[u8]) -> anyhow::Result<Vec<String>> {
 }
 
 /// Runs `report`, and returns a function that extracts a file from the archive.
-fn report(cluster: &Cluster, plugin: &Plugin) -> anyhow::Result<impl Fn(&str) -> anyhow::Result<String>> {
+pub(super) fn report(cluster: &Cluster, plugin: &Plugin) -> anyhow::Result<impl Fn(&str) -> anyhow::Result<String>> {
     let archive = cluster.lab.run.directory().join("report.tar.gz");
     fs::write(&archive, stdout(plugin.run(&["report"])?)?)?;
     Ok(move |name: &str| {
