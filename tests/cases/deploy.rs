@@ -138,6 +138,17 @@ fn stolen_token(scope: &mut Scope) -> anyhow::Result<()> {
     allocate("other", &other)?;
     refused(give(&unbound), no_node)?;
 
+    // A ServiceAccount of the same name in another namespace is not an agent.
+    let create = |arguments: &str| {
+        let line = format!("create --namespace {NAMESPACE} {arguments}");
+        cluster.control.kubectl_checked(&Vec::from_iter(line.split(' ')))
+    };
+    create("serviceaccount announcer")?;
+    create("role namesake --verb=patch --resource=services/status")?;
+    create(&format!("rolebinding namesake --role=namesake --serviceaccount={NAMESPACE}:announcer"))?;
+    let namesake = Api::new(&cluster.lab.lan, &cluster.control.kubeconfig_of((NAMESPACE, "announcer"), "namesake")?)?;
+    wait_for("an unrelated ServiceAccount can write", Duration::from_secs(10), || give(&namesake).map(|_| true))?;
+
     let owner = json!({"apiVersion": "v1", "kind": "Node", "name": "gone", "uid": "1"});
     for metadata in [
         json!({"annotations": {"theirs": null}}),

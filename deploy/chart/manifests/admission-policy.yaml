@@ -17,8 +17,9 @@ spec:
         operations: [UPDATE]
         scope: Namespaced
   matchConditions:
+    # The chart replaces the namespace, but kustomize does not.
     - name: is-agent
-      expression: request.userInfo.username.matches('^system:serviceaccount:[^:]+:announcer$')
+      expression: request.userInfo.username == 'system:serviceaccount:announcer-system:announcer'
   variables:
     # A token that is not bound to a pod has no node name, and cannot write any status.
     - name: nodes

@@ -6,7 +6,8 @@
 {{- if .Values.metrics.enabled }}{{ $files = append $files "metrics/access" }}{{ end }}
 {{- range $file := $files }}
 {{- range $text := $.Files.Get (printf "manifests/%s.yaml" $file) | splitList "\n---\n" }}
-{{- $object := fromYaml $text }}
+{{- $accounts := printf "system:serviceaccount:%s:" $.Release.Namespace }}
+{{- $object := $text | replace "system:serviceaccount:announcer-system:" $accounts | fromYaml }}
 
 {{- range $object.subjects }}
 {{- $_ := set . "namespace" $.Release.Namespace }}

@@ -42,6 +42,7 @@ pub(super) fn cases() -> Vec<Case> {
         rendered("chart_rejects_and_names_invalid_values", rendering::invalid_values),
         rendered("chart_accepts_same_settings_as_agent", settings::same_as_agent),
         rendered("chart_name_overrides_keep_references_and_selector", rendering::name_overrides),
+        rendered("chart_applies_admission_policies_to_release_namespace", rendering::other_namespace),
         rendered("chart_adds_common_labels_and_annotations_to_every_object", rendering::labels),
         rendered("chart_tunes_and_disables_individual_alerts", rendering::alerts),
         rendered("chart_provides_dashboard_to_sidecar_or_grafana_operator", rendering::dashboards),

@@ -15,6 +15,7 @@ const NAME_LABEL: &str = "app.kubernetes.io/name";
 pub(super) struct Renderer {
     helm: PathBuf,
     directory: TempDir,
+    namespace: &'static str,
 }
 
 impl Renderer {
@@ -22,7 +23,7 @@ impl Renderer {
         let Some(helm) = Binaries::other("helm") else {
             return skip("helm is not installed; run `cargo xtask test ecosystem` to fetch it");
         };
-        Ok(Self { helm, directory: TempDir::new()? })
+        Ok(Self { helm, directory: TempDir::new()?, namespace: SYSTEM })
     }
 
     /// Returns the chart's objects, or Helm's error message.
@@ -34,7 +35,7 @@ impl Renderer {
         let file = self.directory.path().join("values.json");
         fs::write(&file, values.to_string())?;
         let mut helm = Command::new(&self.helm);
-        helm.env("HOME", self.directory.path()).args(["template", "home", "--kube-version=1.34", "-n", SYSTEM]);
+        helm.env("HOME", self.directory.path()).args(["template", "home", "--kube-version=1.34", "-n", self.namespace]);
         let output = helm.arg(chart).arg("--values").arg(file).output().context("running helm")?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let text = String::from_utf8(output.stdout)?;
@@ -95,6 +96,14 @@ pub(super) fn name_overrides(renderer: &Renderer) -> anyhow::Result<()> {
         ensure!(spec["selector"] == json!({"matchLabels": {NAME_LABEL: "announcer"}}), "{spec:#}");
         ensure!(spec["template"]["metadata"]["labels"][NAME_LABEL] == "announcer" && agent["name"] == "announcer");
     }
+    Ok(())
+}
+
+pub(super) fn other_namespace(_: &Renderer) -> anyhow::Result<()> {
+    let objects = Renderer { namespace: "network", ..Renderer::new()? }.render(&json!({}))?;
+    let text = json!(objects).to_string();
+    ensure!(text.contains("'system:serviceaccount:network:announcer'"), "no policy matches the agents: {text}");
+    ensure!(!text.contains(SYSTEM), "an object names the default namespace: {text}");
     Ok(())
 }
 
