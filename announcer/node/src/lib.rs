@@ -9,3 +9,4 @@ pub mod attach_schedule;
 pub mod driver;
 pub mod map_sync;
 pub mod peers;
+pub mod recent_writes;

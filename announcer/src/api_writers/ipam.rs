@@ -14,12 +14,13 @@ use announcer_core::{
     ipam::{IpamPlan, ObjectEvent, Write, WriteSequence},
     state::timers::ALLOCATOR_RENEW_INTERVAL,
 };
+use announcer_node::recent_writes::RecentWrites;
 use futures::stream::{FuturesUnordered, StreamExt};
 use kube::Client;
 use tokio::{sync::watch, task::JoinHandle};
 use tracing::{debug, info, warn};
 
-use super::{error::WriteError, events::EventWriter, leases::VipLeases, recent::RecentWrites, status::Statuses};
+use super::{error::WriteError, events::EventWriter, leases::VipLeases, status::Statuses};
 
 /// Maximum number of IPAM plan steps (sequences of API writes) in progress at the same time.
 const MAX_CONCURRENT: usize = 16;
@@ -183,7 +184,7 @@ impl Worker {
         for steps in [&plan.releases, &plan.grants, &plan.statuses] {
             let mut due = steps
                 .iter()
-                .filter(|step| step_is_due(&self.recent, step, *planned_at))
+                .filter(|step| self.recent.is_due(step, *planned_at, Instant::now()))
                 .collect::<Vec<_>>()
                 .into_iter();
             let (leases, statuses) = (self.leases.clone(), self.statuses.clone());
@@ -238,13 +239,6 @@ impl Worker {
         }
         *last_error = error;
     }
-}
-
-/// Whether an IPAM plan step should run now: it has outstanding writes, and none of its writes is in retry backoff.
-fn step_is_due(recent: &RecentWrites, step: &WriteSequence, planned_at: Instant) -> bool {
-    let now = Instant::now();
-    step.writes.iter().all(|write| recent.retry_at(write, now).is_none())
-        && !step.writes.iter().all(|write| recent.is_written(write, planned_at, now))
 }
 
 /// Performs a step's writes in order, stopping at the first error. `skip` marks the writes that have already completed.

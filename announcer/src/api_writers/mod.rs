@@ -12,7 +12,6 @@ mod holder;
 pub mod ipam;
 mod leases;
 pub mod peer_secret;
-mod recent;
 mod status;
 
 pub use self::{

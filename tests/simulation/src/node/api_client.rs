@@ -1,12 +1,16 @@
 //! An agent's connection to the API server: its watches, and the tasks that write Leases and statuses.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::VecDeque,
+    sync::LazyLock,
+    time::{Duration, Instant},
+};
 
 use announcer_core::{
     ipam::{IpamPlan, WriteSequence},
     state::{NodeReport, StateEvent, timers::HEARTBEAT_INTERVAL},
 };
-use announcer_node::driver::HolderWrite;
+use announcer_node::{driver::HolderWrite, recent_writes::RecentWrites};
 use announcer_schedule::{Fault, NodeId, node_name};
 use rand::RngExt;
 
@@ -17,6 +21,9 @@ const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 const ALLOCATOR_RENEWAL: Duration = Duration::from_secs(5);
 /// Maximum time that a client takes to notice that the API server is reachable again, in milliseconds.
 const MAX_RECONNECT_MS: u64 = 1_000;
+
+/// The start of the simulation, for [`RecentWrites`]. Only differences between times matter, so any value will do.
+static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// The simulated Kubernetes watches. Each is delayed independently, so their events can arrive in any order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,6 +62,9 @@ pub(crate) struct ApiClient {
     /// The steps of the IP allocation plan that have not been written to the API server yet. `None` if another node is
     /// the allocator.
     steps: Option<VecDeque<WriteSequence>>,
+    /// When the plan in `steps` was first polled. `None` until then.
+    planned_at: Option<Instant>,
+    recent: RecentWrites,
     allocator_renewed_at: Duration,
 }
 
@@ -87,6 +97,7 @@ impl ApiClient {
 
     pub(crate) fn set_allocation(&mut self, plan: Option<IpamPlan>) {
         self.steps = plan.map(|plan| plan.releases.into_iter().chain(plan.grants).chain(plan.statuses).collect());
+        self.planned_at = None;
     }
 
     pub(crate) fn is_writing_allocation(&self) -> bool {
@@ -144,10 +155,28 @@ impl ApiClient {
             api.renew_allocator(&node_name(node));
         }
         if let Some(step) = steps.pop_front() {
-            // A conflict aborts the step. The watch then delivers the newer object, which causes a new plan.
-            if step.writes.iter().try_for_each(|write| api.write(write, now)).is_some() {
-                api.events.extend(step.events);
-            }
+            self.write_step(step, api, now);
         }
+    }
+
+    fn write_step(&mut self, step: WriteSequence, api: &mut ApiServer, now: Duration) {
+        let instant = *EPOCH + now;
+        let planned_at = *self.planned_at.get_or_insert(instant);
+        self.recent.forget(planned_at, instant);
+        if !self.recent.is_due(&step, planned_at, instant) {
+            return;
+        }
+        for write in &step.writes {
+            if self.recent.is_written(write, planned_at, instant) {
+                continue;
+            }
+            if api.write(write, now).is_none() {
+                // A conflict aborts the step. The watch then delivers the newer object, which causes a new plan.
+                self.recent.record_failure(write, true, instant);
+                return;
+            }
+            self.recent.record_success(write, instant);
+        }
+        api.events.extend(step.events);
     }
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use announcer_core::{
-    ipam::Write,
+    ipam::{Write, WriteSequence},
     state::{BgpKind, ObjectName},
 };
 
@@ -47,7 +47,7 @@ impl Object {
 
 /// The most recent successful or failed write to each object, used for deduplication and retry backoff.
 #[derive(Debug, Default)]
-pub(super) struct RecentWrites {
+pub struct RecentWrites {
     written: HashMap<Object, (Write, Instant)>,
     failed: HashMap<Object, Failure>,
 }
@@ -62,25 +62,31 @@ struct Failure {
 }
 
 impl RecentWrites {
+    /// Whether `step` should run now: it has outstanding writes, and none of its writes is in retry backoff.
+    pub fn is_due(&self, step: &WriteSequence, planned_at: Instant, now: Instant) -> bool {
+        step.writes.iter().all(|write| self.retry_at(write, now).is_none())
+            && !step.writes.iter().all(|write| self.is_written(write, planned_at, now))
+    }
+
     /// Whether `write` has already succeeded but may not be reflected in an IPAM plan computed at `planned_at`.
-    pub(super) fn is_written(&self, write: &Write, planned_at: Instant, now: Instant) -> bool {
+    pub fn is_written(&self, write: &Write, planned_at: Instant, now: Instant) -> bool {
         let last = self.written.get(&Object::of(write));
         last.is_some_and(|(last, at)| last == write && may_be_unseen(*at, planned_at, now))
     }
 
     /// Returns when the retry backoff for `write` ends, or `None` if it may be attempted now.
-    pub(super) fn retry_at(&self, write: &Write, now: Instant) -> Option<Instant> {
+    fn retry_at(&self, write: &Write, now: Instant) -> Option<Instant> {
         let failure = self.failed.get(&Object::of(write))?;
         let must_wait = failure.stale.as_ref().is_none_or(|stale| stale == write);
         Some(failure.retry_at).filter(|retry_at| must_wait && *retry_at > now)
     }
 
     /// Whether the last write to this object failed, for a reason other than a version conflict.
-    pub(super) fn is_failing(&self, write: &Write) -> bool {
+    pub fn is_failing(&self, write: &Write) -> bool {
         self.failed.get(&Object::of(write)).is_some_and(|failure| failure.stale.is_none())
     }
 
-    pub(super) fn record_success(&mut self, write: &Write, now: Instant) {
+    pub fn record_success(&mut self, write: &Write, now: Instant) {
         let object = Object::of(write);
         self.failed.remove(&object);
         self.written.insert(object, (write.clone(), now));
@@ -88,7 +94,7 @@ impl RecentWrites {
 
     /// Records a failed write, and applies exponential backoff to its object. If `is_stale` is set (a version
     /// conflict), only an identical write is delayed. Returns whether this is the object's first recent failure.
-    pub(super) fn record_failure(&mut self, write: &Write, is_stale: bool, now: Instant) -> bool {
+    pub fn record_failure(&mut self, write: &Write, is_stale: bool, now: Instant) -> bool {
         let object = Object::of(write);
         self.written.remove(&object);
         let delay = self.failed.get(&object).map_or(FIRST_RETRY_DELAY, |old| (old.delay * 2).min(MAX_RETRY_DELAY));
@@ -97,13 +103,13 @@ impl RecentWrites {
     }
 
     /// Removes the recorded writes that are no longer relevant to IPAM plans computed at or after `planned_at`.
-    pub(super) fn forget(&mut self, planned_at: Instant, now: Instant) {
+    pub fn forget(&mut self, planned_at: Instant, now: Instant) {
         self.written.retain(|_, (_, at)| may_be_unseen(*at, planned_at, now));
         self.failed.retain(|_, failure| now < failure.retry_at + MAX_RETRY_DELAY);
     }
 
     /// Returns when to retry the current IPAM plan if no new plan arrives.
-    pub(super) fn next_check(&self, now: Instant) -> Instant {
+    pub fn next_check(&self, now: Instant) -> Instant {
         let failed = self.failed.values().map(|failure| failure.retry_at).filter(|retry_at| *retry_at > now);
         failed.chain([now + VISIBLE_WITHIN]).min().unwrap_or(now)
     }
