@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use announcer_schedule::{Fault, NodeId, ServiceSpec};
+use announcer_schedule::{Fault, NodeId, ServiceSpec, Watch};
 
 /// The number in a node's name, starting at 1. Each node runs one pod, so the number also identifies a pod.
 pub(super) type NodeNumber = u8;
@@ -111,7 +111,7 @@ impl Effect {
             Fault::Loss(node, DETECTED_LOSS_PERCENT..) => Self::Lossy(node_number(node)),
             Fault::Loss(..) | Fault::FilterEtherType | Fault::MisrouteProbes | Fault::SwitchOff => Self::Loss,
             Fault::CutRouter(node) => Self::RouterLost(node_number(node)),
-            Fault::StallWatch(_) => Self::WatchStalled,
+            Fault::StallWatch(_, Watch::EndpointSlices) => Self::WatchStalled,
             Fault::AddPod(..) | Fault::RemovePod(_) | Fault::EvictPods(..) => Self::EndpointChange,
             _ => Self::ControlPlane,
         }

@@ -62,6 +62,8 @@ impl Injector {
             Fault::Pause(node) => Fault::PauseWithClockJump(node),
             Fault::SlowStart(node) | Fault::SlowReconcile(node) | Fault::FailMapWrites(node) => Fault::StallAgent(node),
             Fault::Drain(node) => Fault::Cordon(node),
+            Fault::DelayWatch(node, watch) => Fault::StallWatch(node, watch),
+            Fault::AddPool | Fault::EditConfiguration => bail!("only the simulator can apply `{fault}`"),
             Fault::StopBgpDaemon => bail!("only `cargo xtask bench routes` can inject `{fault}`"),
             _ => return Ok(()),
         };
@@ -165,9 +167,9 @@ impl Injector {
                 cluster.lab.nodes.iter().try_for_each(|node| nat_network::connect(&cluster.lab, node))?;
             }
             Fault::MisrouteProbes => cluster.lab.nodes.iter().try_for_each(nat_network::disconnect)?,
-            Fault::StallWatch(node) => {
+            Fault::StallWatch(node, watch) => {
                 let gate = self.gate.as_ref().context("the agents do not reach the API server through a gate")?;
-                gate.stall_watches(cluster.lab.nodes[node].address.into(), begins);
+                gate.stall_watches(cluster.lab.nodes[node].address.into(), watch, begins);
             }
             Fault::KillPods(node) => {
                 let mut pods = cluster.pods.iter_mut().filter(|pod| pod.node == node_name(node));

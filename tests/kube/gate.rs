@@ -1,7 +1,6 @@
 //! A fault-injecting proxy in front of the API server.
 
 use std::{
-    collections::BTreeMap,
     future::ready,
     net::{IpAddr, SocketAddr},
     path::Path,
@@ -13,6 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use announcer_schedule::Watch;
 use anyhow::{Context, anyhow};
 use axum::{
     body::{Body, to_bytes},
@@ -65,8 +65,15 @@ pub struct Gate {
 struct Shared {
     calls: AtomicU64,
     writes: AtomicU64,
-    /// The clients whose EndpointSlice watches are stalled, each with the time at which the stall began.
-    stalls: watch::Sender<BTreeMap<IpAddr, Instant>>,
+    stalls: watch::Sender<Vec<Stall>>,
+}
+
+/// A fault that withholds the events of the watches that `client` had opened by `since`.
+#[derive(Debug)]
+struct Stall {
+    client: IpAddr,
+    watch: Watch,
+    since: Instant,
 }
 
 impl Gate {
@@ -106,14 +113,13 @@ impl Gate {
         self.shared.writes.load(Ordering::Relaxed)
     }
 
-    /// Stalls or resumes the EndpointSlice watches that `client` has open. A stalled watch delivers nothing, but its
+    /// Stalls or resumes the watches of one kind that `client` has open. A stalled watch delivers nothing, but its
     /// TCP connection stays alive, as behind a node-local proxy. New requests and watches work.
-    pub fn stall_watches(&self, client: IpAddr, is_stalled: bool) {
+    pub fn stall_watches(&self, client: IpAddr, watch: Watch, is_stalled: bool) {
         self.shared.stalls.send_modify(|stalls| {
+            stalls.retain(|stall| stall.client != client || stall.watch != watch);
             if is_stalled {
-                stalls.insert(client, Instant::now());
-            } else {
-                stalls.remove(&client);
+                stalls.push(Stall { client, watch, since: Instant::now() });
             }
         });
     }
@@ -178,7 +184,7 @@ async fn pass(
     request: Request,
 ) -> anyhow::Result<Response> {
     let is_watch = request.uri().query().is_some_and(|query| query.split('&').any(|part| part == "watch=true"));
-    let can_stall = is_watch && request.uri().path().ends_with("/endpointslices");
+    let watched = watch_of(request.uri().path()).filter(|_| is_watch);
     let fault = *faults.borrow_and_update();
     match fault {
         ApiFault::Silent => over(&mut faults).await,
@@ -200,17 +206,35 @@ async fn pass(
     let answer = client.send(Request::from_parts(head, body.into())).await?;
     let (mut head, body) = answer.into_parts();
     head.headers.remove(header::TRANSFER_ENCODING);
-    let body = if can_stall { stallable(Body::new(body), shared, from) } else { Body::new(body) };
+    let body = match watched {
+        Some(watch) => stallable(Body::new(body), shared, from, watch),
+        None => Body::new(body),
+    };
     Ok(Response::from_parts(head, if is_watch { until_changed(body, faults, fault) } else { body }))
 }
 
+/// Returns the watch for the resource at the URL path `path`.
+fn watch_of(path: &str) -> Option<Watch> {
+    Some(match path.rsplit('/').next()? {
+        "services" => Watch::Services,
+        "endpointslices" => Watch::EndpointSlices,
+        "nodes" => Watch::Nodes,
+        "leases" => Watch::Leases,
+        "loadbalancerippools" => Watch::Pools,
+        "l2announcementpolicies" => Watch::Policies,
+        "bgpclusterconfigs" | "bgppeerconfigs" | "bgpserviceadvertisements" => Watch::Bgp,
+        _ => return None,
+    })
+}
+
 /// Withholds the events of a watch response during each stall of `client` that begins after this call.
-fn stallable(body: Body, shared: Arc<Shared>, client: IpAddr) -> Body {
+fn stallable(body: Body, shared: Arc<Shared>, client: IpAddr, watch: Watch) -> Body {
     let opened = Instant::now();
     Body::from_stream(body.into_data_stream().then(move |chunk| {
         let mut stalls = shared.stalls.subscribe();
         async move {
-            let _ = stalls.wait_for(|stalls| stalls.get(&client).is_none_or(|since| *since < opened)).await;
+            let applies = |stall: &Stall| stall.client == client && stall.watch == watch && stall.since >= opened;
+            let _ = stalls.wait_for(|stalls| !stalls.iter().any(applies)).await;
             chunk
         }
     }))

@@ -1,6 +1,6 @@
 use std::{net::IpAddr, ops::Range, time::Duration};
 
-use announcer_schedule::{Fault, NodeId};
+use announcer_schedule::{Fault, NodeId, Watch};
 use rstest::rstest;
 
 use super::{Oracle, check};
@@ -189,8 +189,8 @@ fn only_flow_that_began_in_healthy_cluster_must_survive_two_outages(#[case] bega
 }
 
 #[rstest]
-#[case::before_relist(Fault::StallWatch(N1), 20, false)]
-#[case::after_relist(Fault::StallWatch(N1), 26, true)]
+#[case::before_relist(Fault::StallWatch(N1, Watch::EndpointSlices), 20, false)]
+#[case::after_relist(Fault::StallWatch(N1, Watch::EndpointSlices), 26, true)]
 #[case::without_api_server(Fault::CutApi(N1), 26, false)]
 fn removed_endpoint_must_get_no_new_connection(#[case] fault: Fault, #[case] at: u64, #[case] is_violation: bool) {
     let mut history = history(&[fault, REMOVED]);

@@ -105,6 +105,40 @@ impl fmt::Display for Change {
     }
 }
 
+/// One of an agent's watches, or a group of watches of similar kinds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Watch {
+    Services,
+    EndpointSlices,
+    Nodes,
+    Leases,
+    Pools,
+    Policies,
+    Bgp,
+}
+
+impl Watch {
+    pub const ALL: [Self; 7] =
+        [Self::Services, Self::EndpointSlices, Self::Nodes, Self::Leases, Self::Pools, Self::Policies, Self::Bgp];
+
+    /// Returns the watch's name in a schedule.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Services => "services",
+            Self::EndpointSlices => "endpointslices",
+            Self::Nodes => "nodes",
+            Self::Leases => "leases",
+            Self::Pools => "pools",
+            Self::Policies => "policies",
+            Self::Bgp => "bgp",
+        }
+    }
+
+    fn parse(word: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|watch| watch.name() == word)
+    }
+}
+
 /// A fault, or an edit that adds or deletes something. An edit takes effect when its step begins, and is not undone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
@@ -162,8 +196,12 @@ pub enum Fault {
     ApiHang,
     /// The node's agent and kubelet cannot reach the API server.
     CutApi(NodeId),
-    /// The agent's EndpointSlice watch stops delivering events without reporting an error. A new watch works.
-    StallWatch(NodeId),
+    /// One of the agent's watches stops delivering events without reporting an error, and delivers them in one batch
+    /// when the fault ends. A new watch works. If a schedule names no watch, it is that of the EndpointSlices.
+    StallWatch(NodeId, Watch),
+    /// One of the agent's watches, even a new one, delivers its events in batches, twice a second. Only in the
+    /// simulator.
+    DelayWatch(NodeId, Watch),
     /// A starting agent is loading its BPF programs. It responds to other agents, but does nothing else.
     SlowStart(NodeId),
     /// The Node has the label that excludes it from load balancing.
@@ -173,6 +211,10 @@ pub enum Fault {
     DeleteAllocatorLease,
     DeleteVipLeases,
     DeleteHeartbeats,
+    /// Creates a second pool, from which later Services get their IPv4 addresses. Only in the simulator.
+    AddPool,
+    /// Edits the policy and the BGPPeerConfig, without an effect on traffic. Only in the simulator.
+    EditConfiguration,
     /// Creates a Service with one pod on this node.
     AddService(NodeId),
     /// Deletes the newest Service that `AddService` has created. Only in the lab.
@@ -233,7 +275,11 @@ impl Fault {
             ["api-down"] => Self::ApiDown,
             ["cut-api", n] => Self::CutApi(node(n)?),
             ["slow-start", n] => Self::SlowStart(node(n)?),
-            ["stall-watch", n] => Self::StallWatch(node(n)?),
+            ["stall-watch", n] => Self::StallWatch(node(n)?, Watch::EndpointSlices),
+            ["stall-watch", n, watch] => Self::StallWatch(node(n)?, Watch::parse(watch)?),
+            ["delay-watch", n, watch] => Self::DelayWatch(node(n)?, Watch::parse(watch)?),
+            ["add-pool"] => Self::AddPool,
+            ["edit-configuration"] => Self::EditConfiguration,
             ["exclude", n] => Self::Exclude(node(n)?),
             ["upgrade-agent", n] => Self::UpgradeAgent(node(n)?),
             ["empty-run-directory", n] => Self::EmptyRunDirectory(node(n)?),
@@ -285,7 +331,10 @@ impl fmt::Display for Fault {
             Self::ApiDown => write!(f, "api-down"),
             Self::CutApi(n) => write!(f, "cut-api {}", name(n)),
             Self::SlowStart(n) => write!(f, "slow-start {}", name(n)),
-            Self::StallWatch(n) => write!(f, "stall-watch {}", name(n)),
+            Self::StallWatch(n, watch) => write!(f, "stall-watch {} {}", name(n), watch.name()),
+            Self::DelayWatch(n, watch) => write!(f, "delay-watch {} {}", name(n), watch.name()),
+            Self::AddPool => write!(f, "add-pool"),
+            Self::EditConfiguration => write!(f, "edit-configuration"),
             Self::Exclude(n) => write!(f, "exclude {}", name(n)),
             Self::UpgradeAgent(n) => write!(f, "upgrade-agent {}", name(n)),
             Self::EmptyRunDirectory(n) => write!(f, "empty-run-directory {}", name(n)),

@@ -24,6 +24,8 @@ pub(crate) const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 /// The name of the IP pool that every simulated cluster starts with. The cluster's announcement policy and BGP objects
 /// use the same name.
 pub(crate) const MAIN: &str = "main";
+/// The name of the pool that [`ApiServer::add_second_pool`] creates.
+pub(crate) const SECOND_POOL: &str = "second";
 /// Number of objects whose status the model does not store: the policy and the BGP objects.
 const UNSTORED_STATUSES: usize = 4;
 
@@ -34,9 +36,9 @@ pub(crate) struct ApiServer {
     pub(crate) nodes: BTreeMap<String, Node>,
     pub(crate) leases: BTreeMap<String, Lease>,
     pub(crate) pools: BTreeMap<String, Pool>,
-    policy: Option<Policy>,
-    has_bgp: bool,
-    has_bfd: bool,
+    pub(crate) policy: Option<Policy>,
+    /// `None` unless the cluster uses BGP.
+    pub(crate) peer_config: Option<BgpPeerConfig>,
     /// The latest writes of the statuses that the model does not store.
     unstored: Vec<Write>,
     /// The log of all changes to objects, oldest first. Its length is the current resource version.
@@ -79,8 +81,7 @@ impl ApiServer {
         Self {
             pools: [(MAIN.to_owned(), pool)].into(),
             policy,
-            has_bgp: schedule.bgp,
-            has_bfd: schedule.bfd,
+            peer_config: schedule.bgp.then(|| BgpPeerConfig { bfd: schedule.bfd, ..Default::default() }),
             ..Self::default()
         }
     }
@@ -102,6 +103,7 @@ impl ApiServer {
         };
         let services =
             AdvertisedServices { selector: Some(Selector::default()), load_balancer_ips: true, ..Default::default() };
+        let has_bgp = self.peer_config.is_some();
         vec![
             StateEvent::Cluster("simulated-cluster".to_owned()),
             StateEvent::Services(all(&self.services)),
@@ -113,15 +115,13 @@ impl ApiServer {
             StateEvent::Cilium(CiliumSettings { xdp: CiliumXdp::Unused, ..CiliumSettings::default() }),
             StateEvent::CiliumPools(one(None)),
             StateEvent::CiliumPolicies(one(None)),
-            StateEvent::BgpClusterConfigs(one(self
-                .has_bgp
-                .then(|| BgpClusterConfig { peers: vec![peer], ..BgpClusterConfig::default() }))),
-            StateEvent::BgpPeerConfigs(one(self
-                .has_bgp
-                .then(|| BgpPeerConfig { bfd: self.has_bfd, ..Default::default() }))),
-            StateEvent::BgpAdvertisements(one(self
-                .has_bgp
-                .then(|| BgpAdvertisement { services: vec![services], ..BgpAdvertisement::default() }))),
+            StateEvent::BgpClusterConfigs(one(
+                has_bgp.then(|| BgpClusterConfig { peers: vec![peer], ..BgpClusterConfig::default() })
+            )),
+            StateEvent::BgpPeerConfigs(one(self.peer_config.clone())),
+            StateEvent::BgpAdvertisements(one(
+                has_bgp.then(|| BgpAdvertisement { services: vec![services], ..BgpAdvertisement::default() })
+            )),
             StateEvent::CiliumBgpClusterConfigs(one(None)),
             StateEvent::CiliumBgpPeerConfigs(one(None)),
             StateEvent::CiliumBgpAdvertisements(one(None)),
@@ -148,6 +148,25 @@ impl ApiServer {
     pub(crate) fn put_pool(&mut self, name: &str, pool: Pool) {
         self.pools.insert(name.to_owned(), pool.clone());
         self.log.push(StateEvent::Pools(WatchUpdate::Apply(name.to_owned(), pool)));
+    }
+
+    /// Creates a pool that takes precedence over [`MAIN`], with the hosts 10 to 49 of the same IPv4 subnet.
+    pub(crate) fn add_second_pool(&mut self) {
+        let [a, b, c] = if self.peer_config.is_some() { [198, 51, 100] } else { [192, 0, 2] };
+        let blocks = vec![Block { first: [a, b, c, 10].into(), last: [a, b, c, 49].into(), cidr: None }];
+        let main = &self.pools[MAIN];
+        let pool = Pool { uid: SECOND_POOL.to_owned(), priority: main.priority - 1, blocks, ..main.clone() };
+        self.put_pool(SECOND_POOL, Pool { counts: None, conditions: Vec::new(), ..pool });
+    }
+
+    /// Creates a new generation of the policy, and of the BGPPeerConfig if there is one.
+    pub(crate) fn edit_configuration(&mut self) {
+        let policy = self.policy.clone().unwrap_or_else(|| Policy { load_balancer_ips: true, ..Policy::default() });
+        self.put_policy(Policy { generation: policy.generation + 1, ..policy });
+        if let Some(config) = &mut self.peer_config {
+            config.shown.generation += 1;
+            self.log.push(StateEvent::BgpPeerConfigs(WatchUpdate::Apply(MAIN.to_owned(), config.clone())));
+        }
     }
 
     pub(crate) fn put_policy(&mut self, policy: Policy) {

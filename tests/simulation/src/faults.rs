@@ -87,9 +87,13 @@ impl World {
             Fault::DeleteAllocatorLease if is_applied => {
                 self.api.delete_leases(|lease| matches!(lease, Lease::Allocator { .. }))
             }
+            Fault::AddPool if is_applied => self.api.add_second_pool(),
+            Fault::EditConfiguration if is_applied => self.api.edit_configuration(),
             Fault::EmptyRunDirectory(node) if begins => self.nodes[node].run_directory = Default::default(),
             Fault::DeleteVipLeases
             | Fault::DeleteAllocatorLease
+            | Fault::AddPool
+            | Fault::EditConfiguration
             | Fault::EmptyRunDirectory(_)
             | Fault::EvictPods(..)
             | Fault::DeleteHeartbeats

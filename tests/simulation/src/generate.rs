@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use announcer_ebpf::abi::MAX_POD_NODES;
-use announcer_schedule::{Fault, NodeId, Schedule, ServiceSpec, Step, WARM_UP};
+use announcer_schedule::{Fault, NodeId, Schedule, ServiceSpec, Step, WARM_UP, Watch};
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 
 /// The simulator's random number generator. Its output is the same on all platforms.
@@ -32,8 +32,10 @@ pub(crate) fn schedule(seed: u64, nodes: Option<usize>) -> Schedule {
                 let lasts = lasts + duration(random).min(Duration::from_secs(15));
                 steps.extend(random.random_bool(0.5).then_some(Step { lasts, fault: Fault::SlowStart(node), ..step }));
             }
-            if let Fault::StallWatch(node) | Fault::CutApi(node) | Fault::StopAgent(node) | Fault::FailMapWrites(node) =
-                step.fault
+            if let Fault::StallWatch(node, _)
+            | Fault::CutApi(node)
+            | Fault::StopAgent(node)
+            | Fault::FailMapWrites(node) = step.fault
                 && random.random_bool(0.5)
             {
                 // These faults matter only if the node misses a change.
@@ -141,7 +143,7 @@ fn fault(random: &mut Random, nodes: usize, services: usize) -> Fault {
         (1, Fault::StallAgent(node)),
         (2, Fault::ApiDown),
         (1, Fault::CutApi(node)),
-        (2, Fault::StallWatch(node)),
+        (2, Fault::StallWatch(node, Watch::EndpointSlices)),
         (1, Fault::Exclude(node)),
         (1, Fault::DeleteVipLeases),
         (1, Fault::DeleteHeartbeats),

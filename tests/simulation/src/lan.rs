@@ -4,7 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use announcer_core::state::Mac;
-use announcer_schedule::{Fault, MAX_NODES, NodeId, Schedule};
+use announcer_schedule::{Fault, MAX_NODES, NodeId, Schedule, Watch};
 use rand::RngExt;
 
 use crate::generate::Random;
@@ -62,6 +62,16 @@ impl Faults {
 
     pub(crate) fn any(&self, matches: impl Fn(Fault) -> bool) -> bool {
         self.0.iter().copied().any(matches)
+    }
+
+    /// Whether a fault stalls or delays one of the node's watches.
+    pub(crate) fn is_watch_late(&self, node: NodeId, watch: Watch) -> bool {
+        self.has(Fault::StallWatch(node, watch)) || self.has(Fault::DelayWatch(node, watch))
+    }
+
+    /// Whether a fault stalls or delays this watch on any node.
+    pub(crate) fn has_late_watch(&self, watch: Watch) -> bool {
+        self.any(|fault| matches!(fault, Fault::StallWatch(_, late) | Fault::DelayWatch(_, late) if late == watch))
     }
 
     pub(crate) fn has_carrier(&self, node: NodeId) -> bool {

@@ -9,7 +9,7 @@ use std::{
 use announcer_core::state::{Mac, StateEvent};
 use announcer_ebpf::packet::liveness::{ALIVE, YIELDED};
 use announcer_node::peers::probe::frames;
-use announcer_schedule::{Fault, NodeId, Schedule, node_name};
+use announcer_schedule::{Fault, NodeId, Schedule, Watch, node_name};
 use rand::{RngExt, SeedableRng};
 
 use crate::{
@@ -239,14 +239,16 @@ impl World {
                 node.endpoints_received_at = self.now;
             }
             // After a reboot, an agent learns of the other nodes and the VIPs only from their Leases.
+            let gets_leases = self.faults.reaches_api(id) && !self.faults.is_watch_late(id, Watch::Leases);
             let lacks = |lacked: bool, is_missing: &dyn Fn() -> bool| {
-                lacked && !self.faults.reaches_api(id) || (lacked || node.endpoints_version == 0) && is_missing()
+                lacked && !gets_leases || (lacked || node.endpoints_version == 0) && is_missing()
             };
             (node.lacks_nodes, node.lacks_vips) = (
                 lacks(node.lacks_nodes, &|| self.api.heartbeats() < self.schedule.nodes),
                 lacks(node.lacks_vips, &|| is_vip_lease_missing),
             );
-            if node.lacks_nodes || node.lacks_vips {
+            node.misses_vip = agent.api.misses_vip(id, &self.api, &self.faults);
+            if node.lacks_nodes || node.lacks_vips || node.misses_vip {
                 node.endpoints_received_at = self.now;
             }
             agent.events.extend(events);

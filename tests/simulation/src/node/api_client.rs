@@ -8,10 +8,10 @@ use std::{
 
 use announcer_core::{
     ipam::{IpamPlan, WriteSequence},
-    state::{NodeReport, StateEvent, timers::HEARTBEAT_INTERVAL},
+    state::{Lease, NodeReport, StateEvent, WatchUpdate, timers::HEARTBEAT_INTERVAL},
 };
 use announcer_node::{driver::HolderWrite, recent_writes::RecentWrites};
-use announcer_schedule::{Fault, NodeId, node_name};
+use announcer_schedule::{Fault, NodeId, Watch, node_name};
 use rand::RngExt;
 
 use crate::{api::ApiServer, generate::Random, lan::Faults};
@@ -21,38 +21,45 @@ const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 const ALLOCATOR_RENEWAL: Duration = Duration::from_secs(5);
 /// Maximum time that a client takes to notice that the API server is reachable again, in milliseconds.
 const MAX_RECONNECT_MS: u64 = 1_000;
+/// Time without a Lease event after which the agent restarts all of its watches.
+const MAX_LEASE_SILENCE: Duration = HEARTBEAT_INTERVAL.saturating_mul(2);
+/// Minimum interval between the batches of a watch during [`Fault::DelayWatch`].
+const BATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The start of the simulation, for [`RecentWrites`]. Only differences between times matter, so any value will do.
 static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// The simulated Kubernetes watches. Each is delayed independently, so their events can arrive in any order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Watch {
-    EndpointSlices,
-    Leases,
-    Others,
+/// Returns the watch that delivers `event`. The cluster's identity and Cilium's settings never change, and arrive with
+/// the Nodes.
+fn watch_of(event: &StateEvent) -> Watch {
+    match event {
+        StateEvent::Services(_) => Watch::Services,
+        StateEvent::EndpointSlices(_) => Watch::EndpointSlices,
+        StateEvent::Nodes(_) | StateEvent::Cluster(_) | StateEvent::Cilium(_) => Watch::Nodes,
+        StateEvent::Leases(_) => Watch::Leases,
+        StateEvent::Pools(_) | StateEvent::CiliumPools(_) => Watch::Pools,
+        StateEvent::Policies(_) | StateEvent::CiliumPolicies(_) => Watch::Policies,
+        _ => Watch::Bgp,
+    }
 }
 
-impl Watch {
-    const ALL: [Self; 3] = [Self::EndpointSlices, Self::Leases, Self::Others];
-
-    fn of(event: &StateEvent) -> Self {
-        match event {
-            StateEvent::EndpointSlices(_) => Self::EndpointSlices,
-            StateEvent::Leases(_) => Self::Leases,
-            _ => Self::Others,
-        }
-    }
+/// The progress of one watch.
+#[derive(Debug, Clone, Copy, Default)]
+struct Stream {
+    /// The position in the API server's change log. `None` if the watch must start with a LIST.
+    position: Option<usize>,
+    /// The last time at which the position advanced.
+    advanced_at: Duration,
+    /// Whether the agent has replaced the watch that the current [`Fault::StallWatch`] affects.
+    is_replaced: bool,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct ApiClient {
-    /// Each watch's position in the API server's change log. `None` if the watch must start with a LIST.
-    positions: [Option<usize>; 3],
+    /// One stream for each [`Watch`].
+    streams: [Stream; Watch::ALL.len()],
     /// The simulation time at which the connection to the API server is usable again.
     connected_at: Duration,
-    /// Whether the agent has replaced the watch that the current [`Fault::StallWatch`] affects.
-    is_stalled_watch_replaced: bool,
     report: Option<NodeReport>,
     is_report_new: bool,
     /// Number of times that the agent has found its heartbeat Lease deleted.
@@ -71,13 +78,29 @@ pub(crate) struct ApiClient {
 impl ApiClient {
     /// Returns the resource version up to which this agent has received EndpointSlice changes.
     pub(crate) fn endpoints_version(&self) -> usize {
-        self.positions[Watch::EndpointSlices as usize].unwrap_or_default()
+        self.streams[Watch::EndpointSlices as usize].position.unwrap_or_default()
     }
 
+    /// Whether a fault keeps the agent from receiving a new version of a Service, or the Lease of a new VIP.
+    pub(crate) fn misses_vip(&self, node: NodeId, api: &ApiServer, faults: &Faults) -> bool {
+        let is_about_vip = |event: &StateEvent| match event {
+            StateEvent::Services(_) => true,
+            StateEvent::Leases(WatchUpdate::Apply(_, Lease::Vip { lease, .. })) => lease.holder.is_none(),
+            _ => false,
+        };
+        Watch::ALL.into_iter().filter(|watch| faults.is_watch_late(node, *watch)).any(|watch| {
+            let undelivered = &api.log[self.streams[watch as usize].position.unwrap_or_default()..];
+            undelivered.iter().any(|event| watch_of(event) == watch && is_about_vip(event))
+        })
+    }
+
+    /// Restarts all watches except that of the Leases.
     pub(crate) fn restart_watches(&mut self) {
-        self.positions[Watch::EndpointSlices as usize] = None;
-        self.positions[Watch::Others as usize] = None;
-        self.is_stalled_watch_replaced = true;
+        Watch::ALL.into_iter().filter(|watch| *watch != Watch::Leases).for_each(|watch| self.restart(watch));
+    }
+
+    fn restart(&mut self, watch: Watch) {
+        self.streams[watch as usize] = Stream { is_replaced: true, ..Stream::default() };
     }
 
     pub(crate) fn set_report(&mut self, report: NodeReport, times_lost: u64) {
@@ -112,11 +135,13 @@ impl ApiClient {
         random: &mut Random,
         now: Duration,
     ) -> Vec<StateEvent> {
-        self.is_stalled_watch_replaced &= faults.has(Fault::StallWatch(node));
+        for watch in Watch::ALL {
+            self.streams[watch as usize].is_replaced &= faults.has(Fault::StallWatch(node, watch));
+        }
         if !faults.reaches_api(node) {
             self.connected_at = now + Duration::from_millis(random.random_range(0..MAX_RECONNECT_MS));
             if faults.has(Fault::ApiDown) {
-                self.positions = [None; 3];
+                self.streams.iter_mut().for_each(|stream| stream.position = None);
             }
             return Vec::new();
         }
@@ -124,22 +149,35 @@ impl ApiClient {
             return Vec::new();
         }
         self.write(node, api, now);
+        if self.is_stalled(node, Watch::Leases, faults)
+            && now - self.streams[Watch::Leases as usize].advanced_at >= MAX_LEASE_SILENCE
+        {
+            Watch::ALL.into_iter().for_each(|watch| self.restart(watch));
+        }
         let mut events = Vec::new();
-        for (watch, position) in Watch::ALL.into_iter().zip(&mut self.positions) {
-            let is_stalled = watch == Watch::EndpointSlices
-                && faults.has(Fault::StallWatch(node))
-                && !self.is_stalled_watch_replaced;
+        for watch in Watch::ALL {
+            let is_stalled = self.is_stalled(node, watch, faults);
+            let stream = &mut self.streams[watch as usize];
+            let is_delayed = faults.has(Fault::DelayWatch(node, watch))
+                && stream.position.is_some()
+                && now - stream.advanced_at < BATCH_INTERVAL;
             // Each watch is delayed on its own, so changes of different kinds can arrive in any order.
-            if *position == Some(api.log.len()) || is_stalled && position.is_some() || random.random_bool(0.5) {
+            if stream.position == Some(api.log.len()) || is_stalled || is_delayed || random.random_bool(0.5) {
                 continue;
             }
-            let is_watched = |event: &StateEvent| Watch::of(event) == watch;
-            match position.replace(api.log.len()) {
+            stream.advanced_at = now;
+            let is_watched = |event: &StateEvent| watch_of(event) == watch;
+            match stream.position.replace(api.log.len()) {
                 Some(from) => events.extend(api.log[from..].iter().filter(|event| is_watched(event)).cloned()),
                 None => events.extend(api.list().into_iter().filter(is_watched)),
             }
         }
         events
+    }
+
+    fn is_stalled(&self, node: NodeId, watch: Watch, faults: &Faults) -> bool {
+        let stream = &self.streams[watch as usize];
+        faults.has(Fault::StallWatch(node, watch)) && stream.position.is_some() && !stream.is_replaced
     }
 
     fn write(&mut self, node: NodeId, api: &mut ApiServer, now: Duration) {

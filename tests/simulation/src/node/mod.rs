@@ -64,6 +64,8 @@ pub(crate) struct Node {
     /// Whether this node may be unaware of a VIP. This is true if a VIP's Lease was missing when the agent first
     /// started after a boot, and remains true until all VIP Leases exist.
     pub(crate) lacks_vips: bool,
+    /// Whether a stalled or delayed watch withholds a version of a Service, or the Lease of a new VIP.
+    pub(crate) misses_vip: bool,
     /// A heartbeat Lease update that was still in the socket buffer when the agent was killed. The kernel sends it once
     /// the API server is reachable.
     pub(crate) unsent_report: Option<NodeReport>,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use announcer_schedule::{Fault, NodeId, WARM_UP};
+use announcer_schedule::{Fault, NodeId, WARM_UP, Watch};
 
 use crate::{clients::path::Path, world::World};
 
@@ -84,7 +84,8 @@ impl World {
         let has_outage = self.recently_unhealthy(self.now.saturating_sub(WARM_UP)) > 0;
         // Without probes, a node without an agent is Suspect, and a segment is sent to only one Suspect node.
         let without_agent = (0..self.nodes.len()).filter(|node| !self.has_reachable_agent(*node));
-        without_agent.count() > 1 || has_outage && self.faults.any(hides_leases)
+        let are_leases_hidden = self.faults.any(hides_leases) || self.faults.has_late_watch(Watch::Leases);
+        without_agent.count() > 1 || has_outage && are_leases_hidden
     }
 
     /// Whether the packet was sent to a node with packet loss that traffic does not have to avoid.
@@ -115,6 +116,8 @@ impl World {
                     || self.now - history.agent_at.max(history.unhealthy_at) >= AGENTLESS_RECOVERY
                         && !is_stale_next_hop)
                 && !self.kubernetes.has_passthrough_vip(service)
+                // Agents do not compare their Leases, so they notice this stall only after 20 s.
+                && !self.faults.has(Fault::StallWatch(node, Watch::Leases))
                 && self.is_only_faulty_node(node);
             !must_be_avoided && (path.nodes.is_empty() || path.nodes.contains(&node))
         })
@@ -148,7 +151,7 @@ impl World {
     pub(super) fn observe_endpoints(&mut self, id: NodeId) {
         let node = &self.nodes[id];
         for (index, service) in self.kubernetes.services.iter().enumerate() {
-            if node.endpoints_version < service.changed.1 || node.lacks_nodes || node.lacks_vips {
+            if node.endpoints_version < service.changed.1 || node.lacks_nodes || node.lacks_vips || node.misses_vip {
                 self.observations.nodes[id].outdated_at.insert(index, self.now);
                 self.observations.nodes[id].outdated_since.entry(index).or_insert(self.now);
             } else {

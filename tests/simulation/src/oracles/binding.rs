@@ -56,7 +56,7 @@ impl Binding {
         let has_settled = world.now - world.kubernetes.services[service].changed.0 > TABLES_SHARED_AFTER;
         let is_promised = outages < 2 && !world.schedule.keyless && is_known_to_all && has_settled;
         // A node that misses changes is Stale, so its new flows go to other nodes, as in an outage.
-        let has_outdated_node = world.faults.any(|fault| matches!(fault, Fault::CutApi(_) | Fault::StallWatch(_)));
+        let has_outdated_node = world.faults.any(|fault| matches!(fault, Fault::CutApi(_) | Fault::StallWatch(..)));
         is_promised.then_some(Self { home, began_in_outage: outages > 0 || has_outdated_node, endpoints_version })
     }
 

@@ -7,7 +7,7 @@ use announcer_core::{
     names,
     problem::ProblemKind,
 };
-use announcer_schedule::{Fault, NodeId, node_name};
+use announcer_schedule::{Fault, NodeId, Watch, node_name};
 
 use super::{Oracle, SLOW_FAILOVER};
 use crate::{
@@ -24,7 +24,10 @@ const CLEARED_AFTER: Duration = Duration::from_secs(40);
 impl World {
     /// Records whether a new connection to a Service has reached a pod.
     pub(crate) fn record_connection(&mut self, service: usize, path: &Path) {
-        let is_unobservable = self.schedule.keyless && self.has_split();
+        // Only the peers' digests show that an agent lacks a Service.
+        let lacks_digests = self.schedule.keyless || self.faults.any(|fault| matches!(fault, Fault::BlockPeerPort(..)));
+        let is_unobservable =
+            self.schedule.keyless && self.has_split() || lacks_digests && self.faults.has_late_watch(Watch::Services);
         // With filtered EtherTypes, real nodes would use tunnels, which the model lacks.
         if matches!(path.end, End::Pod(_)) || is_unobservable || self.faults.has(Fault::FilterEtherType) {
             self.observations.failing_since.remove(&service);
@@ -82,7 +85,8 @@ impl World {
 
     /// Whether the node's agent currently lacks the clients' network or the API server.
     pub(super) fn is_uninformed(&self, node: NodeId) -> bool {
-        !self.is_reachable(node) || !self.faults.reaches_api(node) || self.faults.has(Fault::StallWatch(node))
+        let has_stalled_watch = self.faults.any(|fault| matches!(fault, Fault::StallWatch(id, _) if id == node));
+        !self.is_reachable(node) || !self.faults.reaches_api(node) || has_stalled_watch
     }
 
     fn false_finding(&self) -> Option<String> {

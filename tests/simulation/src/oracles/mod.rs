@@ -22,7 +22,7 @@ use std::{
 };
 
 use announcer_core::forwarding::{Frontend, table_history::Table};
-use announcer_schedule::{Fault, NodeId, WARM_UP};
+use announcer_schedule::{Fault, NodeId, WARM_UP, Watch};
 
 pub(crate) use self::binding::Binding;
 use self::{availability::MIN_AVOIDED_LOSS, rates::Rates};
@@ -211,7 +211,11 @@ impl World {
             Fault::CutRouter(_) => true,
             Fault::FilterEtherType | Fault::MisrouteProbes => return self.allow_recovery(KEYLESS_FAILOVER),
             // Without probes, failover depends on the API server.
-            Fault::ApiDown | Fault::ApiHang | Fault::CutApi(_) | Fault::StallWatch(_) if self.schedule.keyless => true,
+            Fault::ApiDown | Fault::ApiHang | Fault::CutApi(_) | Fault::StallWatch(..) | Fault::DelayWatch(..)
+                if self.schedule.keyless =>
+            {
+                true
+            }
             _ => return,
         };
         if self.has_split() {
@@ -281,7 +285,10 @@ impl World {
             if self.faults.has(Fault::FailMapWrites(node)) {
                 self.observations.nodes[node].maps_failed_at = self.now;
             }
-            if self.faults.has(Fault::Drain(node)) || self.faults.has(Fault::Exclude(node)) {
+            // An agent that has missed the end of an exclusion keeps acting on it.
+            let may_seem_excluded = self.faults.has_late_watch(Watch::Nodes)
+                && self.now - self.observations.nodes[node].excluded_at < FAILOVER;
+            if self.faults.has(Fault::Drain(node)) || self.faults.has(Fault::Exclude(node)) || may_seem_excluded {
                 self.observations.nodes[node].excluded_at = self.now;
             }
             if !self.is_reachable(node) || self.is_split(node) || self.faults.loss_percent(node) >= MIN_AVOIDED_LOSS {
