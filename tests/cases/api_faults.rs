@@ -7,6 +7,7 @@ use std::{
 };
 
 use announcer_core::names;
+use announcer_schedule::Watch;
 use anyhow::{Context, ensure};
 use k8s_openapi::jiff::Timestamp;
 use serde_json::json;
@@ -58,6 +59,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "no_request_is_lost_while_api_server_restarts", server_restarts).long(),
         Case::new(Suite::Lab, "agent_can_restart_while_api_server_is_unresponsive", restarts),
         Case::new(Suite::Lab, "deleted_vip_lease_is_recreated_with_one_leader", deleted),
+        Case::new(Suite::Lab, "allocator_lease_is_recreated_after_two_deletions_in_one_batch", deleted_twice),
         Case::new(Suite::Lab, "heartbeat_clock_skew_of_one_hour_has_no_effect", clocks).long(),
     ]);
     cases.into_iter().map(|case| case.group("api-faults").limit(150)).collect()
@@ -92,6 +94,23 @@ impl Gated {
             fetch(cluster.lab.client(), (vip, 80).into(), FETCH_TIMEOUT).map(|_| true)
         })?;
         cluster.remove(name)
+    }
+
+    /// Stalls or resumes one watch of every agent.
+    fn stall_all(&self, watch: Watch, is_stalled: bool) {
+        for node in &self.served.cluster.lab.nodes {
+            self.gate.stall_watches(node.address.into(), watch, is_stalled);
+        }
+    }
+
+    /// Returns the holder of the allocator's Lease, or `None` if the Lease does not exist.
+    fn allocator(&self) -> anyhow::Result<Option<String>> {
+        let lease = self.served.cluster.api().get(Kind::Lease, Some(SYSTEM), names::ALLOCATOR_LEASE)?;
+        Ok(lease.and_then(|lease| lease["spec"]["holderIdentity"].as_str().map(str::to_owned)))
+    }
+
+    fn delete_allocator_lease(&self) -> anyhow::Result<()> {
+        self.served.cluster.api().delete(Kind::Lease, Some(SYSTEM), names::ALLOCATOR_LEASE)
     }
 }
 
@@ -175,6 +194,32 @@ fn deleted(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(seen.arp.unanswered() < MAX_DISRUPTION && seen.arp.by_several() < MAX_DISRUPTION, "{}", seen.summary());
     scope.note(seen.summary());
     Ok(())
+}
+
+/// Deletes the allocator's Lease twice. The agents receive its creation together with the second deletion, so they
+/// never act on a state in which it exists.
+fn deleted_twice(scope: &mut Scope) -> anyhow::Result<()> {
+    let gated = &*Gated::of(scope)?;
+    let is_created = || -> anyhow::Result<bool> { Ok(gated.allocator()?.is_some()) };
+    let delete_twice = || -> anyhow::Result<()> {
+        gated.gate.hold_writes(true);
+        gated.delete_allocator_lease()?;
+        for (node, agent) in &gated.served.cluster.agents {
+            wait_for(&format!("{node} has received the deletion"), RECOVERY_TIMEOUT, || {
+                Ok(agent.json("status")?["allocator"].is_null())
+            })?;
+        }
+        gated.stall_all(Watch::Leases, true);
+        gated.gate.hold_writes(false);
+        wait_for("the Lease is re-created", RECOVERY_TIMEOUT, is_created)?;
+        gated.delete_allocator_lease()
+    };
+    let result = delete_twice();
+    gated.gate.hold_writes(false);
+    gated.stall_all(Watch::Leases, false);
+    result?;
+    wait_for("the Lease is re-created again", RECOVERY_TIMEOUT, is_created)?;
+    gated.serves_another("after")
 }
 
 /// Simulates clock skew by writing heartbeat Leases with timestamps one hour in the future and in the past.

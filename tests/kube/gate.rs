@@ -66,6 +66,7 @@ struct Shared {
     calls: AtomicU64,
     writes: AtomicU64,
     stalls: watch::Sender<Vec<Stall>>,
+    are_writes_held: watch::Sender<bool>,
 }
 
 /// A fault that withholds the events of the watches that `client` had opened by `since`.
@@ -111,6 +112,11 @@ impl Gate {
     #[must_use]
     pub fn writes(&self) -> u64 {
         self.shared.writes.load(Ordering::Relaxed)
+    }
+
+    /// Holds back all requests with a method other than GET, or lets them continue. Open watches are not affected.
+    pub fn hold_writes(&self, are_held: bool) {
+        self.shared.are_writes_held.send_replace(are_held);
     }
 
     /// Stalls or resumes the watches of one kind that `client` has open. A stalled watch delivers nothing, but its
@@ -195,6 +201,10 @@ async fn pass(
             return Ok(([(header::CONTENT_TYPE, "application/json")], format!("{error}\n")).into_response());
         }
         _ => {}
+    }
+    if request.method() != Method::GET {
+        let mut are_held = shared.are_writes_held.subscribe();
+        let _ = are_held.wait_for(|are_held| !*are_held).await;
     }
     let (mut head, body) = request.into_parts();
     // Remove hop-by-hop headers and extensions.

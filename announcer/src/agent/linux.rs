@@ -191,6 +191,7 @@ impl Platform for Linux {
             Action::ProbeAddresses(probes) => self.announcer.probe(probes),
             Action::RecordConflicts(records) => self.conflict_writer.set_desired(records),
             Action::WriteHolders(writes) => self.holder_writer.set_desired(writes),
+            Action::ForgetHolderWrites => self.holder_writer.forget_completed(),
             Action::WriteHeartbeatLease { report, times_lost } => self.heartbeat.set(*report, times_lost, state),
             Action::DeleteHeartbeatLease(node) => self.heartbeat.delete(node),
             Action::WithdrawRoutes(plan) => self.speaker.withdraw(&plan),

@@ -66,6 +66,11 @@ impl HolderWriter {
         self.failovers.insert(names::vip_lease(failover.vip), Arc::new(failover));
     }
 
+    /// Makes the next [`Self::set_desired`] repeat the updates that have completed.
+    pub fn forget_completed(&mut self) {
+        self.writes.retain(|_, (_, task)| !task.is_finished());
+    }
+
     /// Sets the Lease holder updates to perform, without blocking.
     ///
     /// An update from an earlier call is cancelled if `writes` no longer contains it. An update that is already in

@@ -243,6 +243,14 @@ impl ApiServer {
         self.put_lease(name, new);
     }
 
+    /// Returns the name of the node that holds the IP allocator's Lease.
+    pub(crate) fn allocator(&self) -> Option<&str> {
+        match self.leases.get(names::ALLOCATOR_LEASE)? {
+            Lease::Allocator(lease) => lease.holder.as_deref(),
+            _ => None,
+        }
+    }
+
     /// Returns the number of heartbeat Leases.
     pub(crate) fn heartbeats(&self) -> usize {
         self.leases.values().filter(|lease| matches!(lease, Lease::Node { .. })).count()

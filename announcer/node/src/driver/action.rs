@@ -57,6 +57,8 @@ pub enum Action {
     RecordConflicts(BTreeMap<IpAddr, ConflictRecord>),
     /// Set the changes of holder that must be written to the VIP Leases and to the IP allocator's Lease.
     WriteHolders(Vec<HolderWrite>),
+    /// Forget which changes of holder have completed, so that the next [`Self::WriteHolders`] repeats them.
+    ForgetHolderWrites,
     /// Publish a Kubernetes Event.
     PublishEvent(ObjectEvent),
     /// Publish the Events and update the metrics for a VIP whose leader this node has just become.

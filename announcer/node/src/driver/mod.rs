@@ -307,7 +307,8 @@ impl<P: Platform> Driver<P> {
         }
         if is_programmed {
             // These writes carry the records of the failovers that have just been reported.
-            self.perform(Action::WriteHolders(self.controller.holder_writes(&self.maps.sync, now)));
+            self.controller.write_holders(&self.maps.sync, now);
+            self.run_effects();
         }
         self.reply_path.update(&self.controller, &self.maps.sync, &mut self.platform);
         if is_programmed && let Some(routes) = routes {

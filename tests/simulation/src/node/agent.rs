@@ -324,6 +324,7 @@ impl Agent {
             Action::Defend(vips) => self.announcements.announce_once(&vips, at.0),
             Action::RepeatAnnouncements(vips) => self.announcements.set_repeated(vips, at.0),
             Action::WriteHolders(writes) => self.api.set_holder_writes(writes),
+            Action::ForgetHolderWrites => self.api.forget_holder_writes(),
             Action::WriteHeartbeatLease { report, times_lost } => self.api.set_report(*report, times_lost),
             Action::Allocate(run) => {
                 self.driver.handle(Input::Allocated { result: run.compute(), started: at, took: Duration::ZERO }, at)

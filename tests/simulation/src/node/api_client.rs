@@ -65,7 +65,10 @@ pub(crate) struct ApiClient {
     /// Number of times that the agent has found its heartbeat Lease deleted.
     times_lost: u64,
     heartbeat_at: Duration,
+    /// The desired changes of holder that have not been sent yet.
     holder_writes: Vec<HolderWrite>,
+    /// The desired changes of holder that have been sent. The agent does not send them again by itself.
+    completed_holder_writes: Vec<HolderWrite>,
     /// The steps of the IP allocation plan that have not been written to the API server yet. `None` if another node is
     /// the allocator.
     steps: Option<VecDeque<WriteSequence>>,
@@ -114,8 +117,14 @@ impl ApiClient {
         self.report.filter(|_| self.is_report_new)
     }
 
-    pub(crate) fn set_holder_writes(&mut self, writes: Vec<HolderWrite>) {
+    pub(crate) fn set_holder_writes(&mut self, mut writes: Vec<HolderWrite>) {
+        self.completed_holder_writes.retain(|write| writes.contains(write));
+        writes.retain(|write| !self.completed_holder_writes.contains(write));
         self.holder_writes = writes;
+    }
+
+    pub(crate) fn forget_holder_writes(&mut self) {
+        self.completed_holder_writes.clear();
     }
 
     pub(crate) fn set_allocation(&mut self, plan: Option<IpamPlan>) {
@@ -186,7 +195,8 @@ impl ApiClient {
             api.renew_heartbeat(&node_name(node), report.clone());
             (self.heartbeat_at, self.is_report_new) = (now, false);
         }
-        self.holder_writes.drain(..).for_each(|write| api.write_holder(write));
+        self.holder_writes.iter().for_each(|write| api.write_holder(write.clone()));
+        self.completed_holder_writes.append(&mut self.holder_writes);
         let Some(steps) = &mut self.steps else { return };
         if now - self.allocator_renewed_at >= ALLOCATOR_RENEWAL {
             self.allocator_renewed_at = now;

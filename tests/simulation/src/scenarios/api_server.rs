@@ -6,7 +6,7 @@ use announcer_core::{
     names,
     state::{Lease, VipLease},
 };
-use announcer_schedule::{Fault, node_name};
+use announcer_schedule::{Fault, Watch, node_name};
 
 use super::{
     cluster::{Cluster, THREE_NODES, TIMEOUT},
@@ -23,6 +23,7 @@ scenarios![
     vip_converges_to_one_leader_after_lease_holder_is_overwritten,
     vip_converges_to_one_leader_if_lease_names_nonexistent_node,
     another_node_takes_over_ip_allocation_when_allocator_loses_api_access,
+    allocator_lease_is_recreated_after_two_deletions_in_one_batch,
     idle_agents_write_only_lease_renewals_regardless_of_service_count,
 ];
 
@@ -76,22 +77,30 @@ fn assert_recovers_from_holder(mut cluster: Cluster, holder: String) {
 /// Checks that another node becomes the IP allocator when the current one loses its API server connection but stays
 /// reachable on the LAN.
 fn another_node_takes_over_ip_allocation_when_allocator_loses_api_access() {
-    let allocator = |cluster: &Cluster| match cluster.world.api.leases.get(names::ALLOCATOR_LEASE) {
-        Some(Lease::Allocator(lease)) => (0..3).find(|node| lease.holder == Some(node_name(*node))),
-        _ => None,
-    };
     let mut cluster = Cluster::start(THREE_NODES);
-    let first = allocator(&cluster).expect("a node is the allocator");
+    let first = cluster.allocator().expect("a node is the allocator");
     let other = (first + 1) % 3;
     cluster.begin(Fault::CutApi(first));
     cluster.begin(Fault::AddService(other));
     cluster.wait_for("a new Service has an IP", ALLOCATOR_FAILOVER, |cluster| cluster.world.vip_of(1).is_some());
-    assert_ne!(allocator(&cluster), Some(first));
+    assert_ne!(cluster.allocator(), Some(first));
     cluster.wait_for("another node detects the missing heartbeat", ALLOCATOR_FAILOVER, |cluster| {
         let node = &cluster.world.nodes[other];
         let now = node.agent.as_ref().expect("the node has an agent").moment(node.uptime(cluster.world.now));
         cluster.state(other).membership.nodes_without_heartbeat(now).eq([&node_name(first)])
     });
+}
+
+/// The Lease is deleted again before the agent that has re-created it receives the next batch of events.
+fn allocator_lease_is_recreated_after_two_deletions_in_one_batch() {
+    let mut cluster = Cluster::start(THREE_NODES);
+    (0..3).for_each(|node| cluster.begin(Fault::DelayWatch(node, Watch::Leases)));
+    for _ in 0..2 {
+        cluster.begin(Fault::DeleteAllocatorLease);
+        cluster.wait_for("the Lease is re-created", TIMEOUT, |cluster| cluster.allocator().is_some());
+    }
+    cluster.begin(Fault::AddService(0));
+    cluster.wait_for("a new Service has an IP", TIMEOUT, |cluster| cluster.world.vip_of(1).is_some());
 }
 
 fn idle_agents_write_only_lease_renewals_regardless_of_service_count() {

@@ -130,6 +130,12 @@ impl Cluster {
         self.leader().filter(|leader| node_name(*leader) == *holder)
     }
 
+    /// Returns the node that holds the IP allocator's Lease.
+    pub(super) fn allocator(&self) -> Option<NodeId> {
+        let holder = self.world.api.allocator()?;
+        (0..self.world.nodes.len()).find(|node| node_name(*node) == holder)
+    }
+
     /// Returns the pods that 90 new connections reach, or `None` if one of them fails.
     pub(super) fn reached_pods(&mut self) -> Option<BTreeSet<PodId>> {
         let vip = self.vip();

@@ -21,6 +21,36 @@ use crate::{
     peers::probe::Failover,
 };
 
+/// Delay before the first repetition of a Lease write that is still desired. Each further delay is twice as long.
+const FIRST_REPEAT_DELAY: Duration = Duration::from_secs(5);
+const MAX_REPEAT_DELAY: Duration = Duration::from_secs(20);
+
+/// Decides when to repeat the changes of holder that the Leases do not show.
+///
+/// A completed write normally changes what this node wants to write. But if a Lease is deleted just after this node
+/// has created it, and both events arrive together or a list replaces them, the same write is still desired.
+#[derive(Debug, Default)]
+pub(super) struct HolderRepeats {
+    delay: Duration,
+    due: Moment,
+}
+
+impl HolderRepeats {
+    /// Requests a repetition of `writes` if one is due. Returns when the next one is due, or `None` without writes.
+    pub(super) fn update(&mut self, writes: &[HolderWrite], effects: &mut Effects, now: Moment) -> Option<Moment> {
+        if writes.is_empty() {
+            *self = Self::default();
+            return None;
+        }
+        if self.due <= now {
+            effects.perform(Action::ForgetHolderWrites);
+            self.delay = (2 * self.delay).clamp(FIRST_REPEAT_DELAY, MAX_REPEAT_DELAY);
+            self.due = Moment(now.0 + self.delay);
+        }
+        Some(self.due)
+    }
+}
+
 /// The VIPs that this node has taken over, and whose previous leaders may not have stopped announcing them yet.
 #[derive(Debug, Default)]
 pub(super) struct Failovers {
@@ -147,4 +177,22 @@ pub(super) fn holder_writes(
         });
     }
     writes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn desired_holder_write_is_repeated_with_backoff() {
+        let lease = names::ALLOCATOR_LEASE.to_owned();
+        let writes = [HolderWrite { lease, holder: None, term: 1, resource_version: None, is_urgent: true }];
+        let (mut repeats, mut effects, mut times) = (HolderRepeats::default(), Effects::default(), Vec::new());
+        for second in 0..70 {
+            let desired: &[HolderWrite] = if second == 60 { &[] } else { &writes };
+            repeats.update(desired, &mut effects, Moment(Duration::from_secs(second)));
+            times.extend(effects.pop().map(|_| second));
+        }
+        assert_eq!(times, [0, 5, 15, 35, 55, 61, 66]);
+    }
 }

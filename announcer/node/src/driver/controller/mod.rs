@@ -42,11 +42,19 @@ use announcer_core::{
 pub use self::allocation_run::{AllocationResult, AllocationRun};
 pub(super) use self::effects::Effect;
 use self::{
-    allocation::AllocationSchedule, announcement_holds::AnnouncementHolds, conflicts::AddressConflicts,
-    datapath_timers::DatapathTimers, debounce::Debounce, effects::Effects, leadership::Failovers,
-    node_states::NodeStates, peer_tables::PeerTables, snapshot::SnapshotSchedule, watch_monitor::WatchMonitor,
+    allocation::AllocationSchedule,
+    announcement_holds::AnnouncementHolds,
+    conflicts::AddressConflicts,
+    datapath_timers::DatapathTimers,
+    debounce::Debounce,
+    effects::Effects,
+    leadership::{Failovers, HolderRepeats},
+    node_states::NodeStates,
+    peer_tables::PeerTables,
+    snapshot::SnapshotSchedule,
+    watch_monitor::WatchMonitor,
 };
-use super::{Action, HolderWrite, Settings, VipDevices, maps::MapsAt};
+use super::{Action, Settings, VipDevices, maps::MapsAt};
 use crate::{
     map_sync::{MapSync, Store},
     peers::{addresses, probe::Failover},
@@ -88,6 +96,7 @@ pub(super) struct Controller {
     is_reconcile_forced: bool,
     conflicts: AddressConflicts,
     failovers: Failovers,
+    holder_repeats: HolderRepeats,
     holds: AnnouncementHolds,
     peer_tables: PeerTables,
     allocation: AllocationSchedule,
@@ -128,6 +137,7 @@ impl Controller {
             is_reconcile_forced: false,
             conflicts: AddressConflicts::new(settings.conflict_detection),
             failovers: Failovers::default(),
+            holder_repeats: HolderRepeats::default(),
             holds: AnnouncementHolds::default(),
             peer_tables: PeerTables::default(),
             allocation: AllocationSchedule::default(),
@@ -401,9 +411,13 @@ impl Controller {
         }
     }
 
-    /// Returns the changes of holder that this node must write to the Leases.
-    pub(super) fn holder_writes(&self, maps: &MapSync<impl Store>, now: Moment) -> Vec<HolderWrite> {
-        leadership::holder_writes(&self.state, &self.election, maps, now)
+    /// Queues the changes of holder that this node must write to the Leases.
+    pub(super) fn write_holders(&mut self, maps: &MapSync<impl Store>, now: Moment) {
+        let writes = leadership::holder_writes(&self.state, &self.election, maps, now);
+        if let Some(at) = self.holder_repeats.update(&writes, &mut self.effects, now) {
+            self.debounce.after_cooldown(at);
+        }
+        self.effects.perform(Action::WriteHolders(writes));
     }
 
     fn update_announcements(&mut self, maps: &MapSync<impl Store>) {
