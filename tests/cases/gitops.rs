@@ -73,6 +73,7 @@ pub(super) fn cases() -> Vec<Case> {
         case("git_revert_restores_empty_objects_in_every_kind", reverted),
         case("invalid_pool_reports_stalled_and_not_ready_conditions", waited_for),
         case("agents_are_sole_field_managers_of_leases_and_peer_key_secret", own_objects),
+        case("peer_key_secret_is_recreated_until_it_is_mounted", deleted_key).long(),
         Case::new(Suite::Lab, "agents_do_not_overwrite_user_provided_peer_key", declared_key).long(),
     ]
 }
@@ -241,6 +242,14 @@ fn own_objects(cluster: &mut Cluster) -> anyhow::Result<()> {
         );
     }
     Ok(())
+}
+
+/// The agent repeats its request every 30 s.
+fn deleted_key(cluster: &mut Cluster) -> anyhow::Result<()> {
+    let kubectl = |verb: &str| cluster.control.kubectl_checked(&[verb, "secret", KEY_SECRET, "--namespace", SYSTEM]);
+    wait_for("the Secret exists", WITHIN, || kubectl("get").map(|_| true))?;
+    kubectl("delete")?;
+    wait_for("the Secret is re-created", 2 * WITHIN, || kubectl("get").map(|_| true))
 }
 
 fn declared_key(scope: &mut Scope) -> anyhow::Result<()> {

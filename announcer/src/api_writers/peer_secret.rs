@@ -20,10 +20,11 @@ pub const FIELD: &str = "key";
 
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Creates the Secret `name` with a random key that authenticates traffic between agents. Does nothing if the key file
-/// `file` has content or the Secret already exists.
+/// Creates the Secret `name` with a random key that authenticates traffic between agents, unless it exists. Returns
+/// when the key file `file` has content.
 ///
 /// After the Secret is created, each kubelet takes up to about two minutes to update the agent's Secret volume.
+/// The request is repeated until then, because the Secret may be deleted in the meantime.
 pub async fn ensure(client: Client, namespace: String, name: String, file: PathBuf) {
     let secrets: Api<Secret> = Api::namespaced(client, &namespace);
     let params = PostParams { field_manager: Some(names::MANAGER_NODE.to_owned()), ..PostParams::default() };
@@ -36,11 +37,8 @@ pub async fn ensure(client: Client, namespace: String, name: String, file: PathB
             return;
         };
         match secrets.create(&params, &secret).await {
-            Ok(_) => {
-                info!(secret = name, "created the Secret with the key that authenticates traffic between agents");
-                return;
-            }
-            Err(kube::Error::Api(status)) if status.code == 409 => return,
+            Ok(_) => info!(secret = name, "created the Secret with the key that authenticates traffic between agents"),
+            Err(kube::Error::Api(status)) if status.code == 409 => {}
             Err(error) => warn!(
                 secret = name,
                 "cannot create the Secret with the key that authenticates traffic between agents: {error}; retrying"
