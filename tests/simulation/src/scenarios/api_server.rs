@@ -24,6 +24,7 @@ scenarios![
     vip_converges_to_one_leader_if_lease_names_nonexistent_node,
     another_node_takes_over_ip_allocation_when_allocator_loses_api_access,
     allocator_lease_is_recreated_after_two_deletions_in_one_batch,
+    allocator_lease_is_recreated_whichever_node_has_lost_api_access,
     idle_agents_write_only_lease_renewals_regardless_of_service_count,
 ];
 
@@ -101,6 +102,16 @@ fn allocator_lease_is_recreated_after_two_deletions_in_one_batch() {
     }
     cluster.begin(Fault::AddService(0));
     cluster.wait_for("a new Service has an IP", TIMEOUT, |cluster| cluster.world.vip_of(1).is_some());
+}
+
+/// One of the nodes is the first candidate, and remains eligible because it answers probes.
+fn allocator_lease_is_recreated_whichever_node_has_lost_api_access() {
+    for node in 0..3 {
+        let mut cluster = Cluster::start(THREE_NODES);
+        cluster.begin(Fault::CutApi(node));
+        cluster.begin(Fault::DeleteAllocatorLease);
+        cluster.wait_for("the Lease is re-created", ALLOCATOR_FAILOVER, |cluster| cluster.allocator().is_some());
+    }
 }
 
 fn idle_agents_write_only_lease_renewals_regardless_of_service_count() {

@@ -120,13 +120,15 @@ impl ClusterState {
     /// Returns how many candidate nodes, in order of preference, may take over as the IP allocator.
     ///
     /// The result is 0 as long as the current allocator renews its Lease. It becomes 1 when that Lease times out. It
-    /// then increases over time, in case the first candidates cannot write to the API server either.
+    /// then increases over time, in case the first candidates cannot write to the API server either. A Lease that is
+    /// missing times out too.
     #[must_use]
     pub fn allocator_turns(&self, now: Moment) -> usize {
-        let lease = self.objects.allocator_lease.as_ref();
-        // The holder continues until another node has taken over.
-        if lease.is_none_or(|lease| lease.holder.as_ref() == Some(&self.node_name)) {
-            return 0;
+        match &self.objects.allocator_lease {
+            // The holder continues until another node has taken over.
+            Some(lease) if lease.holder.as_ref() == Some(&self.node_name) => return 0,
+            None if !self.is_complete() => return 0,
+            _ => {}
         }
         let silence = self.membership.view_time(now).since(self.membership.allocator_renewed());
         let Some(overdue) = silence.checked_sub(ALLOCATOR_TIMEOUT) else { return 0 };
@@ -428,6 +430,7 @@ impl ClusterState {
         change.vip_leases |= is_from_api && self.claims.expire_recent_failovers(now);
         change.completed = !was_complete && self.is_complete();
         if change.completed {
+            self.membership.on_allocator_renewed(now);
             self.lost_endpoints.restore(&self.objects, &self.membership, now);
         }
         if self.is_complete() && self.objects.knows_bgp() {
