@@ -10,7 +10,7 @@ use announcer_core::names;
 use announcer_schedule::Watch;
 use anyhow::{Context, ensure};
 use k8s_openapi::jiff::Timestamp;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     client_load::{BackgroundLoad, LoadReport},
@@ -60,6 +60,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "agent_can_restart_while_api_server_is_unresponsive", restarts),
         Case::new(Suite::Lab, "deleted_vip_lease_is_recreated_with_one_leader", deleted),
         Case::new(Suite::Lab, "allocator_lease_is_recreated_after_two_deletions_in_one_batch", deleted_twice),
+        Case::new(Suite::Lab, "status_check_fails_after_one_minute_without_allocator", without_allocator).long(),
         Case::new(Suite::Lab, "heartbeat_clock_skew_of_one_hour_has_no_effect", clocks).long(),
     ]);
     cases.into_iter().map(|case| case.group("api-faults").limit(150)).collect()
@@ -219,6 +220,23 @@ fn deleted_twice(scope: &mut Scope) -> anyhow::Result<()> {
     gated.stall_all(Watch::Leases, false);
     result?;
     wait_for("the Lease is re-created again", RECOVERY_TIMEOUT, is_created)?;
+    gated.serves_another("after")
+}
+
+/// Removes the label from the allocator's Lease. The agents then ignore the Lease, but cannot create another.
+fn without_allocator(scope: &mut Scope) -> anyhow::Result<()> {
+    let gated = Gated::of(scope)?;
+    let cluster = &gated.served.cluster;
+    let patch = json!({"metadata": {"labels": {names::KIND_LABEL: null}}});
+    cluster.api().merge(Kind::Lease, (Some(SYSTEM), names::ALLOCATOR_LEASE), patch, false)?;
+    let agent = &cluster.agents["n1"];
+    let result = wait_for("`status --check` fails with AllocatorMissing", Duration::from_secs(80), || {
+        let is_missing = |problem: &Value| problem["kind"] == "AllocatorMissing";
+        let is_reported = agent.cluster_problems()?.as_array().is_some_and(|all| all.iter().any(is_missing));
+        Ok(is_reported && !agent.cli(&["status", "--check"])?.status.success())
+    });
+    gated.delete_allocator_lease()?;
+    result?;
     gated.serves_another("after")
 }
 

@@ -84,6 +84,8 @@ pub enum ProblemKind {
     ForwardingRefused,
     /// The allocator cannot write to the API server.
     AllocatorFailed,
+    /// No agent has renewed the allocator's Lease for a minute, so no IP addresses are assigned or released.
+    AllocatorMissing,
     /// A Service's request for an IP address cannot be satisfied.
     AddressRefused,
     /// No agent serves a Service's loadBalancerClass. `status` lists only classes that look like announcer's.
@@ -233,6 +235,7 @@ impl ProblemKind {
             | Self::MapFull
             | Self::ForwardingRefused
             | Self::AllocatorFailed
+            | Self::AllocatorMissing
             | Self::AddressRefused
             | Self::UnknownClass
             | Self::AddressConflict

@@ -8,6 +8,7 @@ use super::{
     nodes::Nodes,
 };
 use crate::{
+    election::Election,
     forwarding::tunnels,
     names,
     problem::{ObjectKind, Problem, ProblemKind},
@@ -18,6 +19,19 @@ use crate::{
 /// How long the API server may be late in sending back this node's own heartbeat Lease update before a problem is
 /// reported.
 const HEARTBEAT_OVERDUE: Duration = Duration::from_secs(10);
+/// Number of [turns](ClusterState::allocator_turns) that begin before the allocator has been silent for a minute.
+const MAX_ALLOCATOR_TURNS: usize = 4;
+
+/// Returns an error if no node has been the allocator for a minute. The agents report it, because a single list of the
+/// Leases does not show how long one has been missing.
+pub fn missing_allocator(election: &Election) -> Option<Problem> {
+    if election.allocator_turns <= MAX_ALLOCATOR_TURNS {
+        return None;
+    }
+    let message = "no agent has renewed the Lease `allocator` for a minute, so no Service gets an IP; check the \
+                   agents' logs for failed Lease writes, or delete that Lease if it was edited";
+    Some(Problem::new(ProblemKind::AllocatorMissing, ObjectKind::Cluster, message))
+}
 
 /// Returns one problem for each failing API watch.
 pub fn watch_problems(state: &ClusterState) -> impl Iterator<Item = Problem> {

@@ -163,6 +163,10 @@ impl<'s> Nodes<'s> {
         match (problem.kind, problem.object.kind) {
             // The report has the state of every session, whereas its list of problems is truncated.
             (ProblemKind::BGPSessionDown | ProblemKind::BGPFamilyMissing, _) => {}
+            // This is not a problem of the reporting node.
+            (ProblemKind::AllocatorMissing, _) => {
+                findings.add(problem.clone());
+            }
             (ProblemKind::HeartbeatMissing, _) => {
                 if self.presence.get(problem.object.name.as_str()) == Some(&Presence::Reporting) {
                     findings.add_shared(warning);

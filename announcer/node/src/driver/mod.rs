@@ -36,7 +36,7 @@ use announcer_core::{
     bgp::{self, BgpPlan, RouteEpoch, Standing},
     election::Election,
     forwarding::{Forwarding, ServiceRefusal},
-    health_check_node_port,
+    health, health_check_node_port,
     problem::{ObjectKind, Problem, ProblemKind},
     state::{CiliumXdp, ClusterState, ConflictingHost, Moment, NodeReport, ProxyProbes, StateEvent},
 };
@@ -596,6 +596,7 @@ impl<P: Platform> Driver<P> {
         problems.extend(Problem::each(ProblemKind::BGPConfigInvalid, &node, &self.bgp_problems));
         problems.extend(Problem::each(ProblemKind::AllocatorFailed, &node, self.platform.allocation_error()));
         problems.extend(Problem::each(ProblemKind::WatchStalled, &node, self.controller.watch_problem()));
+        problems.extend(health::missing_allocator(self.election()));
         if self.state().host.has_packet_loss {
             let message = "node loses more than 10 % of its frames, so VIPs and new connections avoid it while another \
                            node can serve them; check its cable, NIC and switch port";

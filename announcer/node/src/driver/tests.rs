@@ -144,6 +144,18 @@ fn peer_key_problem_ends_when_retry_succeeds() {
 }
 
 #[test]
+fn missing_allocator_is_reported_after_one_minute() {
+    let mut driver = driver();
+    set_links(&mut driver, &["eth0"]);
+    for second in (5..=60).step_by(5) {
+        poll(&mut driver);
+        let report = driver.state().membership.own_report().unwrap();
+        let is_reported = report.problems.iter().any(|problem| problem.kind == ProblemKind::AllocatorMissing);
+        assert_eq!(is_reported, second == 60, "after {second} s");
+    }
+}
+
+#[test]
 fn report_lists_ip_families_with_default_route() {
     let mut driver = driver();
     let table = LinkTable { routed_families: [Family::V4].into(), ..LinkTable::default() };

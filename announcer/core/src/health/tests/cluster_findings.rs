@@ -28,6 +28,15 @@ fn own_heartbeat_is_overdue_after_25_seconds_unless_watch_error_explains_it() {
 }
 
 #[test]
+fn missing_allocator_is_one_error_however_many_nodes_report_it() {
+    let mut state = cluster(2, 1, LAN);
+    for node in ["n1", "n2"] {
+        report(&mut state, node).problems.push(Problem::new(AllocatorMissing, ObjectKind::Cluster, "text"));
+    }
+    assert!(expect(&state, NOW, Verdict::Healthy, &[(AllocatorMissing, 0)]).has_errors());
+}
+
+#[test]
 fn year_old_lease_keeps_its_age() {
     let (mut state, year) = (cluster(1, 0, LAN), 365 * 86_400);
     let now = age(&mut state, &[("n1", year)]);
