@@ -283,8 +283,12 @@ async fn execute(leases: &VipLeases, statuses: &Statuses, write: &Write) -> Resu
             leases.release(*address, *released_at, resource_version).await
         }
         Write::DeleteLease { address, resource_version } => leases.delete(*address, resource_version).await,
-        Write::SetService { service, uid, status } => statuses.set_service(service, uid, status).await,
-        Write::ClearService { service, uid, addresses } => statuses.clear_service(service, uid, *addresses).await,
+        Write::SetService { service, uid, resource_version, status } => {
+            statuses.set_service(service, uid, resource_version, status).await
+        }
+        Write::ClearService { service, uid, resource_version, addresses } => {
+            statuses.clear_service(service, uid, resource_version, *addresses).await
+        }
         Write::Unmark { service, uid, annotations, conditions } => {
             statuses.unmark(service, uid, annotations, conditions).await
         }
@@ -305,7 +309,8 @@ mod tests {
         let address = "10.0.0.1".parse().unwrap();
         let create = Write::CreateLease { address, users: Users::default() };
         let service = ObjectName { namespace: "shop".into(), name: "web".into() };
-        let clear = Write::ClearService { service, uid: String::new(), addresses: true };
+        let clear =
+            Write::ClearService { service, uid: String::new(), resource_version: String::new(), addresses: true };
         let delete = Write::DeleteLease { address, resource_version: String::new() };
         assert_eq!(reported_write(&[create, clear, delete.clone()]), Some(1));
         assert_eq!(reported_write(&[delete]), Some(0));

@@ -37,16 +37,17 @@ impl Statuses {
     /// Sets the load balancer IPs and conditions in a Service's status. Succeeds if the Service does not exist.
     ///
     /// # Errors
-    /// Returns [`WriteError::Stale`] if the Service was re-created, or another variant if the request fails.
+    /// Returns [`WriteError::Stale`] if the Service has changed, or another variant if the request fails.
     pub(super) async fn set_service(
         &self,
         service: &ObjectName,
         uid: &str,
+        resource_version: &str,
         status: &ServiceStatus,
     ) -> Result<(), WriteError> {
         let (api, params) = (self.service(service), apply());
         let action = || format!("set the status of Service {service}");
-        let mut object = service_status(service, uid, status, Timestamp::now());
+        let mut object = service_status(service, uid, resource_version, status, Timestamp::now());
         let mut result = send(action, api.patch_status(&service.name, &params, &Patch::Apply(&object))).await;
         if matches!(result, Err(WriteError::Refused { .. })) {
             // The Service's own annotations may leave no room for ours. That must not block the status.
@@ -60,16 +61,17 @@ impl Statuses {
     /// is true, also removes the Service's load balancer IPs.
     ///
     /// # Errors
-    /// Returns [`WriteError::Stale`] if the Service was re-created, or another variant if the request fails.
+    /// Returns [`WriteError::Stale`] if the Service has changed, or another variant if the request fails.
     pub(super) async fn clear_service(
         &self,
         service: &ObjectName,
         uid: &str,
+        resource_version: &str,
         addresses: bool,
     ) -> Result<(), WriteError> {
         // Server-side apply would leave fields that another manager co-owns, for example after an edit by hand.
         let params = PatchParams { field_manager: Some(names::MANAGER_IPAM.to_owned()), ..PatchParams::default() };
-        let patch = Patch::Strategic(service_cleared(uid, addresses));
+        let patch = Patch::Strategic(service_cleared(uid, resource_version, addresses));
         let action = || format!("clear the status of Service {service}");
         send(action, self.service(service).patch_status(&service.name, &params, &patch)).await.map(|_| ())
     }
@@ -153,7 +155,13 @@ pub(super) fn apply() -> PatchParams {
     PatchParams::apply(names::MANAGER_IPAM).force()
 }
 
-fn service_status(service: &ObjectName, uid: &str, status: &ServiceStatus, now: Timestamp) -> Value {
+fn service_status(
+    service: &ObjectName,
+    uid: &str,
+    resource_version: &str,
+    status: &ServiceStatus,
+    now: Timestamp,
+) -> Value {
     let mode = status.ip_mode.name();
     let ingress: Vec<Value> = status.addresses.iter().map(|ip| json!({"ip": ip, "ipMode": mode})).collect();
     // Server-side apply removes conditions that we wrote before and that are not in this list.
@@ -169,13 +177,19 @@ fn service_status(service: &ObjectName, uid: &str, status: &ServiceStatus, now: 
     json!({
         "apiVersion": "v1",
         "kind": "Service",
-        // The UID prevents a write to a later Service of the same name.
-        "metadata": {"namespace": service.namespace, "name": service.name, "uid": uid, "annotations": annotations},
+        // The UID and the resource version prevent a write to a later Service of the same name, or to a later version.
+        "metadata": {
+            "namespace": service.namespace,
+            "name": service.name,
+            "uid": uid,
+            "resourceVersion": resource_version,
+            "annotations": annotations,
+        },
         "status": {"loadBalancer": {"ingress": ingress}, "conditions": conditions},
     })
 }
 
-fn service_cleared(uid: &str, addresses: bool) -> Value {
+fn service_cleared(uid: &str, resource_version: &str, addresses: bool) -> Value {
     let ours = [
         names::CONDITION_IPAM,
         names::CONDITION_ADDRESS_CONFLICT,
@@ -187,7 +201,14 @@ fn service_cleared(uid: &str, addresses: bool) -> Value {
     if addresses {
         status["loadBalancer"] = json!({"ingress": null});
     }
-    json!({"metadata": {"uid": uid, "annotations": {names::ANNOUNCED_ANNOTATION: null}}, "status": status})
+    json!({
+        "metadata": {
+            "uid": uid,
+            "resourceVersion": resource_version,
+            "annotations": {names::ANNOUNCED_ANNOTATION: null},
+        },
+        "status": status,
+    })
 }
 
 fn service_unmarked(uid: &str, annotations: &[&str], conditions: &[&str]) -> Value {
@@ -283,15 +304,16 @@ mod tests {
             ignored: None,
             unreachable: None,
         };
-        let value = service_status(&name, "u1", &status, Timestamp::now());
+        let value = service_status(&name, "u1", "7", &status, Timestamp::now());
         assert_eq!(value["metadata"]["uid"], "u1");
+        assert_eq!(value["metadata"]["resourceVersion"], "7");
         assert_eq!(value["status"]["loadBalancer"]["ingress"], json!([{"ip": "10.0.0.1", "ipMode": "VIP"}]));
         assert_eq!(value["status"]["conditions"][0]["lastTransitionTime"], "1970-01-01T00:01:00Z");
         assert!(value["status"]["conditions"][0].get("observedGeneration").is_none());
         assert_eq!(value["status"]["conditions"].as_array().map(Vec::len), Some(1));
         let conflict = Some(Condition { kind: names::CONDITION_ADDRESS_CONFLICT.into(), ..sample(None) });
         let status = ServiceStatus { conflict, ip_mode: IpMode::Proxy, ..status };
-        let value = service_status(&name, "u1", &status, Timestamp::now());
+        let value = service_status(&name, "u1", "7", &status, Timestamp::now());
         assert_eq!(value["status"]["loadBalancer"]["ingress"][0]["ipMode"], "Proxy");
         assert_eq!(value["status"]["conditions"][1]["type"], "announcer.dev/AddressConflict");
     }
@@ -305,7 +327,7 @@ mod tests {
     #[test]
     fn clearing_status_removes_only_announcer_conditions() {
         assert_eq!(
-            service_cleared("u1", false)["status"],
+            service_cleared("u1", "7", false)["status"],
             json!({"conditions": [
                 {"$patch": "delete", "type": "announcer.dev/IPAMRequestSatisfied"},
                 {"$patch": "delete", "type": "announcer.dev/AddressConflict"},
@@ -314,7 +336,8 @@ mod tests {
                 {"$patch": "delete", "type": "announcer.dev/Unreachable"},
             ]})
         );
-        assert!(service_cleared("u1", true)["status"]["loadBalancer"]["ingress"].is_null());
+        assert!(service_cleared("u1", "7", true)["status"]["loadBalancer"]["ingress"].is_null());
+        assert_eq!(service_cleared("u1", "7", true)["metadata"]["resourceVersion"], "7");
     }
 
     #[test]

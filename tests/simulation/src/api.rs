@@ -298,7 +298,7 @@ impl ApiServer {
 
     fn write_status(&mut self, write: &Write, now: Duration) -> Option<()> {
         match write {
-            Write::SetService { service: name, uid, status } => {
+            Write::SetService { service: name, uid, resource_version, status } => {
                 let ip_mode = Some(status.ip_mode.name().to_owned());
                 let ingress = status.addresses.iter().map(|ip| Ingress { ip: *ip, ip_mode: ip_mode.clone() }).collect();
                 let conditions = [
@@ -311,7 +311,9 @@ impl ApiServer {
                 let unix_time = Some((BOOT_TIME + now).as_secs() as i64);
                 let stamp = |old: Condition| Condition { last_transition: old.last_transition.or(unix_time), ..old };
                 let conditions = conditions.into_iter().flatten().map(stamp).collect();
-                let service = self.services.get(name).filter(|service| service.uid == *uid)?.clone();
+                let is_current =
+                    |service: &&Service| service.uid == *uid && service.resource_version == *resource_version;
+                let service = self.services.get(name).filter(is_current)?.clone();
                 self.put_service(name, Service { ingress, conditions, ..service });
             }
             Write::SetPool { name, status, .. } => {

@@ -128,7 +128,7 @@ pub(super) fn write(state: &mut ClusterState, write: &Write, version: &mut u64) 
             state.objects.vip_leases.remove(address);
             state.objects.freed_addresses.remove(address);
         }
-        Write::SetService { service, uid, status } => {
+        Write::SetService { service, uid, status, .. } => {
             let object = state.objects.services.get_mut(service).filter(|object| object.uid == *uid).ok_or("gone")?;
             let ip_mode = || Some(status.ip_mode.name().to_owned());
             object.ingress = status.addresses.iter().map(|ip| Ingress { ip: *ip, ip_mode: ip_mode() }).collect();
@@ -139,7 +139,7 @@ pub(super) fn write(state: &mut ClusterState, write: &Write, version: &mut u64) 
             object.conditions.extend(status.ignored.clone());
             object.conditions.extend(status.unreachable.clone());
         }
-        Write::ClearService { service, uid, addresses } => {
+        Write::ClearService { service, uid, addresses, .. } => {
             let object = state.objects.services.get_mut(service).filter(|object| object.uid == *uid).ok_or("gone")?;
             object.conditions.retain(|condition| !condition.kind.starts_with(names::GROUP));
             if *addresses {

@@ -51,18 +51,20 @@ pub enum Write {
         address: IpAddr,
         resource_version: String,
     },
-    /// Sets the addresses and conditions in the Service's status. Fails if the Service was re-created and has another
-    /// UID.
+    /// Sets the addresses and conditions in the Service's status. Fails if the Service has changed since
+    /// `resource_version`, so that a request that arrives late cannot undo the writes of the next allocator.
     SetService {
         service: ObjectName,
         uid: String,
+        resource_version: String,
         status: Box<ServiceStatus>,
     },
     /// Removes announcer's conditions from a Service that it no longer manages. If `addresses` is set, also clears the
-    /// addresses in the Service's status.
+    /// addresses in the Service's status. Fails if the Service has changed since `resource_version`.
     ClearService {
         service: ObjectName,
         uid: String,
+        resource_version: String,
         addresses: bool,
     },
     /// Removes the annotations and conditions left by the Service's previous allocator.

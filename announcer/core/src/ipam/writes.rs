@@ -108,6 +108,7 @@ impl Steps {
             step.writes.push(Write::ClearService {
                 service: name.clone(),
                 uid: service.uid.clone(),
+                resource_version: service.resource_version.clone(),
                 addresses: !released.is_empty(),
             });
         }
@@ -129,12 +130,11 @@ impl Steps {
         announcement: Option<&ServiceStatus>,
         lease_writes: &mut LeaseWrites<'_>,
     ) {
-        let named @ (name, service) = claim.named;
+        let named = claim.named;
         let mut step = WriteSequence { writes: lease_writes.take_creates(&claim.addresses), events: vec![] };
         if let Some(status) = announcement {
             let note = status.condition.message.clone();
-            let (service, uid) = (name.clone(), service.uid.clone());
-            step.writes.push(Write::SetService { service, uid, status: Box::new(status.clone()) });
+            step.writes.push(set_service(named, status.clone()));
             step.events.push(service_event(named, EventSeverity::Warning, StatusReason::AddressReleasePending, note));
         }
         self.grants.extend((!step.writes.is_empty()).then_some(step));
@@ -171,8 +171,6 @@ impl Steps {
             return;
         }
         let later = [later, awaited].concat();
-        let set =
-            |status| Write::SetService { service: name.clone(), uid: service.uid.clone(), status: Box::new(status) };
         let release_events = released.iter().map(|ip| {
             released_event(named, *ip, &assignments.release_reason(index, *ip).unwrap_or(ReleaseReason::Taken))
         });
@@ -187,7 +185,7 @@ impl Steps {
             .chain(unreachable_event(claim.named, status.unreachable.as_ref()))
             .chain(ignored_event(claim.named, status.ignored.as_ref()))
             .collect();
-        let set_final = is_changed.then(|| set(status));
+        let set_final = is_changed.then(|| set_service(named, status));
 
         // Replace the old addresses with the new ones in a single write, unless another Service is waiting for the old
         // ones.
@@ -200,14 +198,14 @@ impl Steps {
             release.events.extend(warnings);
         } else {
             let new: Vec<IpAddr> = now.iter().chain(&later).copied().collect();
-            release.writes.extend(is_release_first.then(|| set(interim_status(claim, &new))));
+            release.writes.extend(is_release_first.then(|| set_service(named, interim_status(claim, &new))));
             grant.writes.extend(unmark);
             grant.writes.extend(creates);
             if later.is_empty() {
                 grant.writes.extend(set_final);
                 grant.events.extend(warnings);
             } else if !now.is_empty() && !is_complete_next {
-                grant.writes.push(set(interim_status(claim, &later)));
+                grant.writes.push(set_service(named, interim_status(claim, &later)));
             }
             grant.events.extend(assigned_events(claim, &now, assignments));
         }
@@ -264,6 +262,17 @@ fn final_status(claim: &ServiceClaim<'_>, taken: &[IpAddr], conditions: &Address
         ignored: conditions.ignored(claim.named),
         unreachable: conditions.unreachable(claim.named),
         addresses,
+    }
+}
+
+/// Returns the write that sets a Service's status. If the plan has an earlier write to the same Service, this one
+/// conflicts, and the next plan repeats it.
+fn set_service((name, service): NamedService<'_>, status: ServiceStatus) -> Write {
+    Write::SetService {
+        service: name.clone(),
+        uid: service.uid.clone(),
+        resource_version: service.resource_version.clone(),
+        status: Box::new(status),
     }
 }
 

@@ -12,10 +12,10 @@ use announcer_schedule::Fault;
 use ipnet::IpNet;
 
 use super::{
-    cluster::{Cluster, TIMEOUT},
+    cluster::{Cluster, THREE_NODES, TIMEOUT},
     scenarios,
 };
-use crate::{api::MAIN, kubernetes::PORT};
+use crate::{api::MAIN, kubernetes::PORT, world::STEP};
 
 /// A simulated cluster with one node. Its default IP pool, [`MAIN`], ranges from 192.0.2.100 to 192.0.2.199.
 const ONE_NODE: &str = "cluster 1 l2 seed 1";
@@ -29,6 +29,7 @@ scenarios![
     ip_allocation_respects_pool_priority_selector_and_address_options,
     service_keeps_its_ip_when_second_ip_family_is_added_or_removed,
     pool_change_emits_warning_events_before_reassigning_service_ips,
+    late_status_write_of_former_allocator_is_rejected,
 ];
 
 fn ip(text: &str) -> IpAddr {
@@ -263,5 +264,40 @@ fn pool_change_emits_warning_events_before_reassigning_service_ips() {
         assert_eq!(events[warning].severity, EventSeverity::Warning);
         assert!(warning < position(StatusReason::AddressReleased, &[old]));
         assert!(warning < position(StatusReason::AddressAssigned, &[new]));
+    }
+}
+
+/// The allocator loses the API server with a status write on its way, and the next one gives the IP to another Service.
+fn late_status_write_of_former_allocator_is_rejected() {
+    const FIRST: &str = "192.0.2.150";
+    const SECOND: &str = "192.0.2.151";
+    let mut cluster = Cluster::start(THREE_NODES);
+    cluster.apply_service("a", annotated(names::IPS_ANNOTATION, FIRST));
+    cluster.assert_assigned("a", FIRST);
+    cluster.run_for(TIMEOUT);
+    let former = cluster.allocator().expect("a node is the allocator");
+
+    let pending = Service { ingress: Vec::new(), conditions: Vec::new(), ..cluster.service("a").clone() };
+    cluster.edit().api.put_service(&object("a"), pending);
+    // The agent plans the write 15 ms after this event.
+    let deadline = cluster.world.now + TIMEOUT;
+    while !cluster.state(former).objects.services[&object("a")].ingress.is_empty() {
+        assert!(cluster.world.now < deadline, "the allocator has not received the empty status");
+        cluster.run_for(STEP);
+    }
+    cluster.begin(Fault::CutApi(former));
+    cluster.apply_service("a", annotated(names::IPS_ANNOTATION, SECOND));
+    cluster.apply_service("b", annotated(names::IPS_ANNOTATION, FIRST));
+    cluster.wait_for("the next allocator has assigned both IPs", 6 * TIMEOUT, |cluster| {
+        cluster.addresses("a") == [ip(SECOND)] && cluster.addresses("b") == [ip(FIRST)]
+    });
+    let agent = cluster.world.nodes[former].agent.as_ref().expect("the node has an agent");
+    assert!(agent.api.is_writing_allocation(), "no write is on its way");
+
+    cluster.end(Fault::CutApi(former));
+    let end = cluster.world.now + TIMEOUT;
+    while cluster.world.now < end {
+        cluster.run_for(STEP);
+        assert_eq!(cluster.addresses("a"), [ip(SECOND)]);
     }
 }
