@@ -17,7 +17,7 @@ use super::{
     shared_cluster::{FETCH_TIMEOUT, Served},
 };
 use crate::{
-    cluster::{Cluster, SYSTEM},
+    cluster::{Cluster, SYSTEM, pool_address},
     kube::{ApiFault, Gate, Kind, objects},
     lab::{Shape, traffic::fetch},
     runner::{Case, Scope, Suite},
@@ -29,6 +29,8 @@ use crate::{
 const LONG: Duration = Duration::from_secs(30);
 const SHORT: Duration = Duration::from_secs(10);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a Service keeps its IP after a pool change.
+const POOL_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum time for which a VIP may have no leader or multiple leaders after its Lease was deleted.
 const MAX_DISRUPTION: Duration = Duration::from_secs(1);
 /// Maximum requests per second from all agents to a failing API server. Three agents with six watches each stay below
@@ -61,6 +63,13 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "deleted_vip_lease_is_recreated_with_one_leader", deleted),
         Case::new(Suite::Lab, "allocator_lease_is_recreated_after_two_deletions_in_one_batch", deleted_twice),
         Case::new(Suite::Lab, "status_check_fails_after_one_minute_without_allocator", without_allocator).long(),
+        Case::new(Suite::Lab, "new_allocator_with_stalled_pool_watch_announces_no_release", |scope| {
+            missed_pool(scope, Duration::ZERO)
+        }),
+        Case::new(Suite::Lab, "new_allocator_with_stalled_pool_watch_keeps_ip_beyond_grace_period", |scope| {
+            missed_pool(scope, POOL_GRACE_PERIOD + SHORT)
+        })
+        .long(),
         Case::new(Suite::Lab, "heartbeat_clock_skew_of_one_hour_has_no_effect", clocks).long(),
     ]);
     cases.into_iter().map(|case| case.group("api-faults").limit(150)).collect()
@@ -238,6 +247,45 @@ fn without_allocator(scope: &mut Scope) -> anyhow::Result<()> {
     gated.delete_allocator_lease()?;
     result?;
     gated.serves_another("after")
+}
+
+/// Makes an agent the allocator after its pool watch has missed a pool, and watches an IP from that pool for `time`.
+fn missed_pool(scope: &mut Scope, time: Duration) -> anyhow::Result<()> {
+    let gated = &*Gated::of(scope)?;
+    let cluster = &gated.served.cluster;
+    let allocator = gated.allocator()?.context("no node is the allocator")?;
+    let next = cluster.lab.nodes.iter().find(|node| node.name != allocator).context("the cluster has one node")?;
+    // The name is unique, because Events outlast their Service.
+    let name = format!("missed-{}", time.as_secs());
+    let check = || -> anyhow::Result<()> {
+        cluster.api().apply(&objects::pool_with(
+            &name,
+            json!({"start": pool_address(40)}),
+            json!({"autoAssign": false}),
+        ))?;
+        let mut service = objects::service(&name);
+        service["metadata"]["annotations"] = json!({names::POOL_ANNOTATION: name});
+        cluster.api().apply(&service)?;
+        cluster.set_pods(&name, &[0, 1, 2])?;
+        let vip = cluster.address(&name, RECOVERY_TIMEOUT)?;
+        let patch = json!({"spec": {"holderIdentity": next.name}});
+        cluster.api().merge(Kind::Lease, (Some(SYSTEM), names::ALLOCATOR_LEASE), patch, false)?;
+        let begun = Instant::now();
+        gated.serves_another("meanwhile")?;
+        ensure!(gated.allocator()?.as_ref() == Some(&next.name), "{} is not the allocator", next.name);
+        while begun.elapsed() < time {
+            ensure!(cluster.ingress(&name)? == Some(vip) && cluster.lease(vip)?.is_some(), "{vip} was released");
+            sleep(Duration::from_millis(500));
+        }
+        let events = cluster.events_about(&name)?;
+        ensure!(events.iter().all(|(_, reason, _)| reason != "AddressReleasePending"), "{events:?}");
+        cluster.wait_served(vip)
+    };
+    gated.gate.stall_watches(next.address.into(), Watch::Pools, true);
+    let result = check();
+    gated.gate.stall_watches(next.address.into(), Watch::Pools, false);
+    let removed = cluster.remove(&name).and_then(|()| cluster.api().delete(Kind::Pool, None, &name));
+    result.and(removed)
 }
 
 /// Simulates clock skew by writing heartbeat Leases with timestamps one hour in the future and in the past.

@@ -210,8 +210,9 @@ impl Platform for Linux {
             }
             Action::RestartWatches => {
                 info!("other agents have different Services or endpoints; listing them again");
-                self.watches.restart();
+                self.watches.restart(None);
             }
+            Action::RestartWatch(kind) => self.watches.restart(Some(kind)),
             Action::StopAllocating => self.allocation.stop(),
         }
     }

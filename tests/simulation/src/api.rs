@@ -49,6 +49,8 @@ pub(crate) struct ApiServer {
     pub(crate) writes: usize,
     /// Number of renewals of the heartbeat and allocator Leases.
     pub(crate) renewals: usize,
+    /// Number of times that a watch has started with a LIST.
+    pub(crate) lists: usize,
 }
 
 impl ApiServer {
@@ -167,6 +169,11 @@ impl ApiServer {
             config.shown.generation += 1;
             self.log.push(StateEvent::BgpPeerConfigs(WatchUpdate::Apply(MAIN.to_owned(), config.clone())));
         }
+    }
+
+    pub(crate) fn delete_pool(&mut self, name: &str) {
+        self.pools.remove(name);
+        self.log.push(StateEvent::Pools(WatchUpdate::Delete(name.to_owned())));
     }
 
     pub(crate) fn put_policy(&mut self, policy: Policy) {

@@ -8,7 +8,7 @@ use std::{
 
 use crate::{
     names,
-    state::{BgpKind, Condition, DhcpLease, ObjectName, PoolCounts},
+    state::{BgpKind, Condition, DhcpLease, ObjectName, Objects, PoolCounts},
     status_reason::StatusReason,
 };
 
@@ -18,6 +18,25 @@ pub struct WriteSequence {
     pub writes: Vec<Write>,
     /// Events to publish after all writes have succeeded.
     pub events: Vec<ObjectEvent>,
+}
+
+impl WriteSequence {
+    /// Whether the step removes an IP from a Service's status or a Service from a VIP Lease, or warns of a pool change.
+    pub fn releases_ip(&self, objects: &Objects) -> bool {
+        self.writes.iter().any(|write| {
+            let lease = write.address().and_then(|ip| objects.vip_leases.get(&ip));
+            match write {
+                Write::SetService { service, status, .. } => {
+                    let mut current = objects.services.get(service).into_iter().flat_map(|service| &service.ingress);
+                    status.condition.reason == StatusReason::PoolChanged.name()
+                        || current.any(|ingress| !status.addresses.contains(&ingress.ip))
+                }
+                Write::UpdateLease { users, .. } => lease.is_some_and(|old| !old.services.is_subset(&users.services)),
+                Write::CreateLease { .. } => false,
+                _ => lease.is_some(),
+            }
+        })
+    }
 }
 
 /// One write to the API server.

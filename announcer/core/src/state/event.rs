@@ -113,6 +113,21 @@ impl StateEvent {
         })
     }
 
+    /// Returns the resource kind if the event is a list of Services, EndpointSlices, Nodes, pools or policies.
+    pub fn listed_kind(&self) -> Option<Kind> {
+        use WatchUpdate::Replace;
+        match self {
+            Self::Services(Replace(_))
+            | Self::EndpointSlices(Replace(_))
+            | Self::Nodes(Replace(_))
+            | Self::Pools(Replace(_))
+            | Self::Policies(Replace(_))
+            | Self::CiliumPools(Replace(_))
+            | Self::CiliumPolicies(Replace(_)) => self.kind(),
+            _ => None,
+        }
+    }
+
     /// Whether the event comes from the API server, which shows that this node's watches are working.
     pub(super) fn is_from_api(&self) -> bool {
         self.kind().is_some_and(|kind| kind != Kind::Links)

@@ -23,9 +23,9 @@ mod watcher;
 
 use std::sync::Arc;
 
-use announcer_core::state::event::StateEvent;
+use announcer_core::state::event::{Kind, StateEvent};
 use tokio::{
-    sync::{mpsc, watch},
+    sync::{broadcast, mpsc},
     task::JoinSet,
 };
 
@@ -35,6 +35,9 @@ pub use self::{
     watched_kind::{Decode, WatchedKind},
 };
 use super::client::ApiServer;
+
+/// Maximum number of restart requests that a watch has not read yet. With more, it restarts whichever kinds they name.
+const MAX_PENDING_RESTARTS: usize = 32;
 
 /// Whether to use Cilium's pools and policies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
@@ -54,9 +57,11 @@ pub struct Watches {
 }
 
 impl Watches {
-    /// Makes the watches list their objects again. The Lease watch continues, because it detects a stall by itself.
-    pub fn restart(&self) {
-        self.restarts.send_modify(|count| *count += 1);
+    /// Makes the watch of `kind`, or else all watches, list their objects again. The Lease watch continues, because it
+    /// detects a stall by itself.
+    pub fn restart(&self, kind: Option<Kind>) {
+        // Sending fails only if no watch is running. Each begins with a list.
+        self.restarts.send(kind).ok();
     }
 }
 
@@ -73,8 +78,7 @@ pub fn watch(
     let client = &api.client;
     // TCP keepalive does not detect an API server that hangs, or that fails behind a proxy. The Lease watch does,
     // because heartbeats arrive regularly. It then restarts the other watches too.
-    let (restarts, _) = watch::channel(0_u64);
-    let restarts = Arc::new(restarts);
+    let restarts = Arc::new(broadcast::Sender::new(MAX_PENDING_RESTARTS));
     let mut tasks = JoinSet::new();
     let mut all = kinds::own();
     match cilium_objects {

@@ -16,7 +16,7 @@ use kube::{
     },
 };
 use tokio::{
-    sync::{mpsc, watch},
+    sync::{broadcast, mpsc},
     time::{Instant, sleep_until, timeout},
 };
 
@@ -35,9 +35,9 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// [`MAX_RETRY_DELAY`] and the 5 s for which the client tries to connect.
 const RECOVERED_AFTER: Duration = Duration::from_secs(16);
 
-/// A counter that all watches share. Incrementing it restarts the watches that have no idle timeout, because they
-/// cannot detect a hanging API server themselves.
-pub(super) type Restarts = Arc<watch::Sender<u64>>;
+/// The requests to restart the watch of one kind, or all watches if the kind is `None`. They apply to the watches that
+/// have no idle timeout, because those cannot detect a hanging API server themselves.
+pub(super) type Restarts = Arc<broadcast::Sender<Option<Kind>>>;
 
 /// kube's default exponential backoff with jitter, capped at [`MAX_RETRY_DELAY`].
 #[derive(Default)]
@@ -69,10 +69,9 @@ pub(super) async fn run(
     let kind = watched.kind;
     // Heartbeats arrive regularly, but the objects of any other kind may remain unchanged indefinitely.
     let idle_timeout = (kind == Kind::Leases).then_some(2 * HEARTBEAT_INTERVAL);
-    let mut restart = restarts.subscribe();
     let mut events = EventSender { kind, reported_error: None, recovered_at: None, sender };
     loop {
-        restart.mark_unchanged();
+        let mut restart = restarts.subscribe();
         let config = Config::default().page_size(PAGE_SIZE);
         let mut watch = watcher(api.clone(), config).backoff(RetryDelays::default()).boxed();
         let (mut is_listed, mut has_changed) = (false, false);
@@ -86,10 +85,10 @@ pub(super) async fn run(
                     continue;
                 }
                 // The watch that requested the restart restarts by itself.
-                changed = restart.changed(), if idle_timeout.is_none() => {
-                    if changed.is_err() { return; }
-                    break;
-                }
+                request = restart.recv(), if idle_timeout.is_none() => match request {
+                    Ok(Some(other)) if other != kind => continue,
+                    _ => break,
+                },
                 () = events.sender.closed() => return,
             };
             let event = match event {
@@ -98,7 +97,7 @@ pub(super) async fn run(
                     // Restart the other watches only if a change was seen; silence is normal while no node renews its
                     // Lease.
                     if has_changed {
-                        restarts.send_modify(|count| *count += 1);
+                        restarts.send(None).ok();
                     }
                     break;
                 }

@@ -13,7 +13,7 @@ use announcer_core::{
     forwarding::table_sync::NodeTables,
     health_check_node_port::HealthCheck,
     ipam::{IpamPlan, ObjectEvent},
-    state::{Mac, Moment, NodeReport, NodeState, NodeUpdate, prefixes::PrefixFilter},
+    state::{Kind, Mac, Moment, NodeReport, NodeState, NodeUpdate, prefixes::PrefixFilter},
 };
 
 use super::{AllocationRun, NatPlan, NewLeadership};
@@ -34,6 +34,8 @@ pub enum Action {
     ReportNodeState { node: String, from: Option<NodeState>, to: NodeState },
     /// List all objects again, and watch them on new connections.
     RestartWatches,
+    /// List the objects of one kind other than Leases again, and watch them on a new connection.
+    RestartWatch(Kind),
     /// Save a [snapshot](announcer_core::state::snapshot) of the cluster state in the run directory.
     SaveSnapshot,
     /// Save a snapshot and wait until it is written, because the agent is about to exit.

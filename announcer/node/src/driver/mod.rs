@@ -161,8 +161,8 @@ impl<P: Platform> Driver<P> {
                 self.controller.reconcile_now(now);
             }
             Input::Allocated { result, started, took } => {
-                let plan = Box::new(self.controller.on_allocated(result, took, now));
-                self.perform(Action::WriteAllocation { plan, planned_at: started });
+                self.controller.on_allocated(result, started, took, now);
+                self.run_effects();
             }
             Input::Shutdown { is_uninstalled } => self.begin_shutdown(is_uninstalled, now),
         }

@@ -331,6 +331,7 @@ impl Agent {
             }
             Action::WriteAllocation { plan, .. } => self.api.set_allocation(Some(*plan)),
             Action::RestartWatches => self.api.restart_watches(),
+            Action::RestartWatch(kind) => self.api.restart_watch(kind),
             Action::StopAllocating => self.api.set_allocation(None),
             Action::WithdrawRoutes(_) | Action::AdvertiseRoutes(_) => unreachable!("the platform models the speaker"),
             // The model has no other host on a VIP, renamed node, Router Advertisement or netfilter, and nothing reads

@@ -8,7 +8,7 @@ use std::{
 
 use announcer_core::{
     ipam::{IpamPlan, WriteSequence},
-    state::{Lease, NodeReport, StateEvent, WatchUpdate, timers::HEARTBEAT_INTERVAL},
+    state::{Kind, Lease, NodeReport, StateEvent, WatchUpdate, timers::HEARTBEAT_INTERVAL},
 };
 use announcer_node::{driver::HolderWrite, recent_writes::RecentWrites};
 use announcer_schedule::{Fault, NodeId, Watch, node_name};
@@ -102,6 +102,16 @@ impl ApiClient {
         Watch::ALL.into_iter().filter(|watch| *watch != Watch::Leases).for_each(|watch| self.restart(watch));
     }
 
+    pub(crate) fn restart_watch(&mut self, kind: Kind) {
+        self.restart(match kind {
+            Kind::Services => Watch::Services,
+            Kind::Nodes => Watch::Nodes,
+            Kind::Pools | Kind::CiliumPools => Watch::Pools,
+            Kind::Policies | Kind::CiliumPolicies => Watch::Policies,
+            _ => unreachable!("no release depends on {kind}"),
+        });
+    }
+
     fn restart(&mut self, watch: Watch) {
         self.streams[watch as usize] = Stream { is_replaced: true, ..Stream::default() };
     }
@@ -178,7 +188,10 @@ impl ApiClient {
             let is_watched = |event: &StateEvent| watch_of(event) == watch;
             match stream.position.replace(api.log.len()) {
                 Some(from) => events.extend(api.log[from..].iter().filter(|event| is_watched(event)).cloned()),
-                None => events.extend(api.list().into_iter().filter(is_watched)),
+                None => {
+                    api.lists += 1;
+                    events.extend(api.list().into_iter().filter(is_watched));
+                }
             }
         }
         events

@@ -5,10 +5,12 @@ use std::{net::IpAddr, time::Duration};
 use announcer_core::{
     ipam::{EventSeverity, EventSubject},
     names,
-    state::{Block, Family, FamilyPolicy, ObjectName, Pool, Protocol, Selector, Service, ServicePort},
+    state::{
+        AllocatorLease, Block, Family, FamilyPolicy, Lease, ObjectName, Pool, Protocol, Selector, Service, ServicePort,
+    },
     status_reason::StatusReason,
 };
-use announcer_schedule::Fault;
+use announcer_schedule::{Fault, NodeId, Watch, node_name};
 use ipnet::IpNet;
 
 use super::{
@@ -19,6 +21,8 @@ use crate::{api::MAIN, kubernetes::PORT, world::STEP};
 
 /// A simulated cluster with one node. Its default IP pool, [`MAIN`], ranges from 192.0.2.100 to 192.0.2.199.
 const ONE_NODE: &str = "cluster 1 l2 seed 1";
+/// A simulated cluster whose agents cannot notice a stalled watch by comparing digests.
+const KEYLESS: &str = "cluster 2 l2 keyless seed 1";
 /// How long a Service keeps its old addresses after a pool change makes them invalid.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
@@ -30,6 +34,9 @@ scenarios![
     service_keeps_its_ip_when_second_ip_family_is_added_or_removed,
     pool_change_emits_warning_events_before_reassigning_service_ips,
     late_status_write_of_former_allocator_is_rejected,
+    new_allocator_that_missed_pool_keeps_its_ips,
+    new_allocator_that_missed_service_keeps_its_ip,
+    allocator_that_missed_restored_pool_keeps_its_ips,
 ];
 
 fn ip(text: &str) -> IpAddr {
@@ -113,6 +120,32 @@ impl Cluster {
     fn assert_new_service_gets(&mut self, name: &str, expected: &str) {
         self.apply_service(name, service());
         self.assert_assigned(name, expected);
+    }
+
+    /// Returns the node of a two-node cluster that is not the allocator.
+    fn standby(&self) -> NodeId {
+        1 - self.allocator().expect("a node is the allocator")
+    }
+
+    fn make_allocator(&mut self, node: NodeId) {
+        let lease = AllocatorLease { holder: Some(node_name(node)), term: 10, ..AllocatorLease::default() };
+        self.edit().api.put_lease(names::ALLOCATOR_LEASE.to_owned(), Lease::Allocator(lease));
+    }
+
+    /// Asserts that a Service keeps `address` and its Lease at every step, for longer than the grace period.
+    #[track_caller]
+    fn assert_kept(&mut self, service: &str, address: &str) {
+        let end = self.world.now + GRACE_PERIOD + TIMEOUT;
+        while self.world.now < end {
+            self.run_for(STEP);
+            assert_eq!(self.addresses(service), [ip(address)]);
+            assert!(self.is_leased(ip(address)), "the Lease of {address} was released");
+        }
+    }
+
+    /// Number of Events that have warned of a pool change.
+    fn pool_warnings(&self) -> usize {
+        self.world.api.events.iter().filter(|event| event.reason == StatusReason::AddressReleasePending).count()
     }
 
     /// Waits until a Service reports why it has no IP, and returns the reason.
@@ -300,4 +333,43 @@ fn late_status_write_of_former_allocator_is_rejected() {
         cluster.run_for(STEP);
         assert_eq!(cluster.addresses("a"), [ip(SECOND)]);
     }
+}
+
+fn new_allocator_that_missed_pool_keeps_its_ips() {
+    let mut cluster = Cluster::start(KEYLESS);
+    let standby = cluster.standby();
+    cluster.begin(Fault::StallWatch(standby, Watch::Pools));
+    cluster.apply_pool("new", pool(&["192.0.2.20/32"]));
+    cluster.apply_service("web", annotated(names::POOL_ANNOTATION, "new"));
+    cluster.assert_assigned("web", "192.0.2.20");
+    cluster.run_for(TIMEOUT);
+    assert!(!cluster.state(standby).objects.pools.contains_key("new"), "the watch has not stalled");
+    cluster.make_allocator(standby);
+    cluster.assert_kept("web", "192.0.2.20");
+    assert_eq!((cluster.allocator(), cluster.pool_warnings()), (Some(standby), 0));
+}
+
+fn new_allocator_that_missed_service_keeps_its_ip() {
+    let mut cluster = Cluster::start(KEYLESS);
+    let standby = cluster.standby();
+    cluster.begin(Fault::StallWatch(standby, Watch::Services));
+    cluster.assert_new_service_gets("web", "192.0.2.100");
+    cluster.run_for(TIMEOUT);
+    assert!(cluster.state(standby).objects.services.is_empty(), "the watch has not stalled");
+    cluster.make_allocator(standby);
+    cluster.assert_kept("web", "192.0.2.100");
+    assert_eq!(cluster.allocator(), Some(standby));
+}
+
+/// The watch stalls during the grace period.
+fn allocator_that_missed_restored_pool_keeps_its_ips() {
+    let mut cluster = three_services();
+    cluster.apply_pool("other", pool(&["192.0.2.20/30"]));
+    cluster.edit().api.delete_pool(MAIN);
+    cluster.wait_for("all Services are warned", TIMEOUT, |cluster| cluster.pool_warnings() >= 3);
+    cluster.run_for(TIMEOUT);
+    cluster.begin(Fault::StallWatch(0, Watch::Pools));
+    cluster.apply_pool(MAIN, pool(&["192.0.2.100-192.0.2.199"]));
+    cluster.assert_kept("a", "192.0.2.100");
+    assert!(cluster.state(0).objects.pools.contains_key(MAIN), "the pools were not listed");
 }

@@ -121,8 +121,9 @@ fn idle_agents_write_only_lease_renewals_regardless_of_service_count() {
         // A VIP may move to the node of its only pod after 30 s.
         cluster.run_for(Duration::from_secs(45));
         assert!((0..=added).all(|service| cluster.world.vip_of(service).is_some()), "a Service has no IP");
-        let writes = cluster.world.api.writes;
+        let (writes, lists) = (cluster.world.api.writes, cluster.world.api.lists);
         cluster.run_for(Duration::from_secs(30));
         assert_eq!(cluster.world.api.writes, writes, "with {} Services", added + 1);
+        assert_eq!(cluster.world.api.lists, lists, "with {} Services", added + 1);
     }
 }

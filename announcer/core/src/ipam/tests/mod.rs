@@ -40,6 +40,28 @@ fn lowest_free_address_is_allocated_and_lease_is_written_before_status() {
 }
 
 #[test]
+fn only_steps_that_take_ip_away_count_as_release() {
+    let mut served = state([("lan", pool(&["10.0.0.0/24"])), ("other", pool(&["10.1.0.0/24"]))]);
+    served.objects.services.insert(name("web"), service());
+    let external = Service { load_balancer: false, external_ips: [ip("10.1.0.5")].into(), ..service() };
+    served.objects.services.insert(name("external"), external);
+    served.objects.policies.insert("all".into(), Policy { external_ips: true, ..Policy::default() });
+    settle(&mut served);
+    let releases_after = |edit: fn(&mut ClusterState)| {
+        let mut state = served.clone();
+        edit(&mut state);
+        let planned = plan(&state, &SETTINGS);
+        planned.releases.iter().chain(&planned.grants).any(|step| step.releases_ip(&state.objects))
+    };
+    assert!(releases_after(|state| drop(state.objects.pools.remove("lan"))));
+    assert!(releases_after(|state| drop(state.objects.services.remove(&name("web")))));
+    assert!(releases_after(|state| state.objects.policies.clear()));
+    assert!(releases_after(|state| state.objects.nodes.get_mut("n1").unwrap().addresses.push(ip("10.0.0.0"))));
+    assert!(!releases_after(|state| drop(state.objects.services.insert(name("new"), service()))));
+    assert!(!releases_after(|state| state.objects.vip_leases.clear()));
+}
+
+#[test]
 fn deleted_service_frees_address_for_pending_service() {
     let mut state = state([("lan", pool(&["10.0.0.8/32"]))]);
     state.objects.services.insert(name("first"), service());

@@ -13,6 +13,7 @@ mod effects;
 mod leadership;
 mod node_states;
 mod peer_tables;
+mod release_guard;
 mod report;
 mod snapshot;
 mod watch_monitor;
@@ -32,10 +33,10 @@ use announcer_core::{
         tunnels,
     },
     health,
-    ipam::{IpamPlan, IpamSettings},
+    ipam::IpamSettings,
     state::{
         AttachMode, ChangeSet, ClusterState, ConflictingHost, Host, Kind, Mac, Moment, NodeName, NodeReport,
-        NodeUpdate, ProxyProbes, StateEvent, WatchUpdate, former_addresses, timers::MAX_IDLE,
+        NodeUpdate, ProxyProbes, StateEvent, former_addresses, timers::MAX_IDLE,
     },
 };
 
@@ -51,6 +52,7 @@ use self::{
     leadership::{Failovers, HolderRepeats},
     node_states::NodeStates,
     peer_tables::PeerTables,
+    release_guard::ReleaseGuard,
     snapshot::SnapshotSchedule,
     watch_monitor::WatchMonitor,
 };
@@ -100,6 +102,7 @@ pub(super) struct Controller {
     holds: AnnouncementHolds,
     peer_tables: PeerTables,
     allocation: AllocationSchedule,
+    release_guard: ReleaseGuard,
     debounce: Debounce,
     snapshots: SnapshotSchedule,
     watches: WatchMonitor,
@@ -141,6 +144,7 @@ impl Controller {
             holds: AnnouncementHolds::default(),
             peer_tables: PeerTables::default(),
             allocation: AllocationSchedule::default(),
+            release_guard: ReleaseGuard::default(),
             debounce: Debounce::default(),
             snapshots: SnapshotSchedule::default(),
             watches: WatchMonitor::default(),
@@ -159,17 +163,15 @@ impl Controller {
 
     /// Applies one event to the cluster state, schedules a reconcile if it needs one, and returns what changed.
     pub(super) fn on_event(&mut self, event: StateEvent, now: Moment) -> ChangeSet {
-        let listed = match event {
-            StateEvent::Services(WatchUpdate::Replace(_)) => Some(Kind::Services),
-            StateEvent::EndpointSlices(WatchUpdate::Replace(_)) => Some(Kind::EndpointSlices),
-            _ => None,
-        };
+        let listed = event.listed_kind();
         let is_from_peer = matches!(event, StateEvent::Peers(_) | StateEvent::LeaderClaimed { .. });
         let mut change = self.state.apply(event, now);
         // In a large cluster, the cooldown would otherwise let two nodes announce the VIP for seconds.
         change.loss |= is_from_peer && change.vip_leases && self.has_lost_vip();
         if let Some(kind) = listed {
             self.watches.on_listed(kind, self.state.revisions.versions.digests(), now);
+            // The withheld releases need a new plan, even if the list has changed nothing.
+            change.specs |= self.release_guard.on_listed(kind, now);
         }
         self.debounce.changed(change, now);
         self.allocation.changed(change);
@@ -535,6 +537,7 @@ impl Controller {
     pub(super) fn allocate(&mut self, is_writing: bool, unix_time: i64, now: Moment) -> Option<Action> {
         if !self.election.is_allocator {
             self.allocation = AllocationSchedule::default();
+            self.release_guard = ReleaseGuard::default();
             return Some(Action::StopAllocating);
         }
         if !self.allocation.take_due(&self.state, &self.election, self.generation, is_writing, now) {
@@ -550,8 +553,21 @@ impl Controller {
         })))
     }
 
-    pub(super) fn on_allocated(&mut self, result: AllocationResult, took: Duration, now: Moment) -> IpamPlan {
-        self.allocation.on_allocated(result, took, now)
+    /// Queues the writes of the allocation run that began at `planned_at`, and the lists that its releases need.
+    pub(super) fn on_allocated(
+        &mut self,
+        mut result: AllocationResult,
+        planned_at: Moment,
+        took: Duration,
+        now: Moment,
+    ) {
+        let reads_cilium_objects = self.settings.reads_cilium_objects;
+        for kind in self.release_guard.withhold(&mut result.plan, planned_at, &self.state.objects, reads_cilium_objects)
+        {
+            self.effects.perform(Action::RestartWatch(kind));
+        }
+        let plan = Box::new(self.allocation.on_allocated(result, took, now));
+        self.effects.perform(Action::WriteAllocation { plan, planned_at });
     }
 
     /// Replaces the peers' Maglev tables, and schedules a reconcile.
