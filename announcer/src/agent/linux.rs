@@ -209,7 +209,7 @@ impl Platform for Linux {
                 self.allocation.write(*plan, self.clock.instant(planned_at).into_std(), state)
             }
             Action::RestartWatches => {
-                info!("other agents have different Services or endpoints; listing them again");
+                info!("other agents have different Services, endpoints or configuration; listing them again");
                 self.watches.restart(None);
             }
             Action::RestartWatch(kind) => self.watches.restart(Some(kind)),

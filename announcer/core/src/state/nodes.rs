@@ -436,7 +436,7 @@ pub struct NodeUpdate {
     /// Agents relay these claims so that a restarted agent can recover its own claims, and so that a partitioned node
     /// can learn the claims of nodes that it cannot reach.
     pub relayed_claims: BTreeMap<IpAddr, (String, u64)>,
-    /// Recent digests of the node's Services and endpoints. `None` before its initial sync.
+    /// Recent digests of the node's Services, endpoints and configuration. `None` before its initial sync.
     pub digests: Option<Digests>,
 }
 

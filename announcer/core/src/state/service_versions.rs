@@ -5,11 +5,15 @@ use std::net::IpAddr;
 use super::{Moment, ObjectName, Objects, SharedMap};
 use crate::stable_hash::{FNV_OFFSET_BASIS, finalise, fnv1a};
 
-/// Hashes of the Services that can have a VIP, and of their endpoints. Agents with working watches have the same ones.
+/// Hashes of the Services that can have a VIP, of their endpoints, and of the configuration. Agents with working
+/// watches have the same ones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Digests {
     pub services: u64,
     pub endpoints: u64,
+    /// The hash of the Nodes, pools, policies and BGP objects. It may differ between versions of announcer.
+    #[serde(default)]
+    pub configuration: u64,
 }
 
 impl Digests {
@@ -40,6 +44,14 @@ impl ServiceVersions {
         self.by_service.get(service)?.1
     }
 
+    /// Recomputes [`Digests::configuration`].
+    pub(super) fn update_configuration(&mut self, objects: &Objects) {
+        let Objects { nodes, pools, policies, bgp, .. } = objects;
+        // Encoding plain data into memory cannot fail.
+        let bytes = postcard::to_allocvec(&(nodes, pools, policies, bgp)).unwrap_or_default();
+        self.digests.configuration = fnv1a(FNV_OFFSET_BASIS, &bytes);
+    }
+
     /// Records the version that `objects` has of a Service. `changed_at` is `None` if that version is not a change.
     pub(super) fn update(&mut self, objects: &Objects, name: &ObjectName, changed_at: Option<Moment>) {
         let (old, old_changed_at) = self.by_service.remove(name).map(|old| *old).unwrap_or_default();
@@ -55,7 +67,7 @@ fn digests_of(objects: &Objects, name: &ObjectName) -> Option<Digests> {
     let service = objects.services.get(name).filter(|service| service.can_have_vip())?;
     let identity = fnv1a(FNV_OFFSET_BASIS, service.uid.as_bytes());
     let mut digests =
-        Digests { services: finalise(fnv1a(identity, service.resource_version.as_bytes())), endpoints: 0 };
+        Digests { services: finalise(fnv1a(identity, service.resource_version.as_bytes())), ..Digests::default() };
     for slice in objects.slices.by_service.get(name).into_iter().flat_map(|slices| slices.values()) {
         let mut hash = slice.ports.iter().fold(identity, |hash, port| fnv1a(hash, &port.port.to_be_bytes()));
         for endpoint in &slice.endpoints {

@@ -12,6 +12,7 @@ use super::{
     cluster::{Cluster, THREE_NODES, TIMEOUT},
     scenarios,
 };
+use crate::api::MAIN;
 
 /// Maximum time for which a VIP may have no leader, or several, after its Lease was tampered with.
 const MAX_DISRUPTION: Duration = Duration::from_secs(1);
@@ -25,6 +26,7 @@ scenarios![
     another_node_takes_over_ip_allocation_when_allocator_loses_api_access,
     allocator_lease_is_recreated_after_two_deletions_in_one_batch,
     allocator_lease_is_recreated_whichever_node_has_lost_api_access,
+    agent_catches_up_although_its_watch_stays_stalled,
     idle_agents_write_only_lease_renewals_regardless_of_service_count,
 ];
 
@@ -111,6 +113,35 @@ fn allocator_lease_is_recreated_whichever_node_has_lost_api_access() {
         cluster.begin(Fault::CutApi(node));
         cluster.begin(Fault::DeleteAllocatorLease);
         cluster.wait_for("the Lease is re-created", ALLOCATOR_FAILOVER, |cluster| cluster.allocator().is_some());
+    }
+}
+
+fn agent_catches_up_although_its_watch_stays_stalled() {
+    let is_current = |cluster: &mut Cluster| {
+        let (api, objects) = (&cluster.world.api, &cluster.state(0).objects);
+        objects.services.len() == api.services.len()
+            && objects.vip_leases.len() == api.services.len()
+            && objects.nodes == api.nodes
+            && objects.pools == api.pools
+            && objects.policies.get(MAIN) == api.policy.as_ref()
+            && objects.bgp.peers.get(MAIN) == api.peer_config.as_ref()
+    };
+    let mut cluster = Cluster::start("cluster 3 bgp seed 1\nservice n1 n2 n3");
+    for (watch, edit, timeout) in [
+        (Watch::Services, Fault::AddService(1), TIMEOUT),
+        (Watch::Leases, Fault::AddService(1), 3 * TIMEOUT),
+        (Watch::Pools, Fault::AddPool, TIMEOUT),
+        (Watch::Policies, Fault::EditConfiguration, TIMEOUT),
+        (Watch::Bgp, Fault::EditConfiguration, TIMEOUT),
+        (Watch::Nodes, Fault::Cordon(1), TIMEOUT),
+    ] {
+        cluster.begin(Fault::StallWatch(0, watch));
+        cluster.begin(edit);
+        cluster.run_for(Duration::from_secs(1));
+        assert!(!is_current(&mut cluster), "the watch of {watch:?} has not stalled");
+        cluster.wait_for(&format!("n1 has the current {watch:?}"), timeout, is_current);
+        cluster.end(Fault::StallWatch(0, watch));
+        cluster.run_for(TIMEOUT);
     }
 }
 

@@ -420,6 +420,9 @@ impl ClusterState {
                 ChangeSet { watch_errors: before != error, ..ChangeSet::default() }
             }
         };
+        if change.nodes || change.pools || change.policies || change.bgp {
+            self.revisions.versions.update_configuration(&self.objects);
+        }
         if may_end_heartbeat {
             change |= self.membership.remove_departed_nodes(&self.objects, now);
             self.lost_endpoints.prune_nodes(&self.objects, &self.membership, now);

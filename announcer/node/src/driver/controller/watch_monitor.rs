@@ -1,13 +1,17 @@
 //! Detects a watch that has stalled without an error, as behind a proxy whose API server has failed.
 //!
-//! Agents exchange one digest of their Services and one of their endpoints. A difference does not prove which agent is
-//! outdated, but a new list does. The times apply to each digest while it does not change, and grow above 40 nodes.
+//! Agents exchange one digest each of their Services, their endpoints and their configuration. A difference does not
+//! prove which agent is outdated, but a new list does. The times apply to each digest while it does not change, and
+//! grow above 40 nodes.
 //!
 //! | State | Begins | Effect |
 //! | --- | --- | --- |
 //! | in doubt | At least half of the agents have had a newer digest for 0.5 s. | The node preempts no leader. |
 //! | listing | That has lasted for 2 s, or any other difference for 10 s. Each further list waits twice as long. | All watches restart. |
 //! | outdated | The node is in doubt, and the list has not arrived after 2 s. | The node is Stale and impaired. |
+//!
+//! A difference in the configuration makes no node outdated: the node still forwards to the right pods, and the agents'
+//! versions or settings may be the cause.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -61,6 +65,7 @@ pub(super) struct WatchMonitor {
     pub(super) health: WatchHealth,
     services: Comparison,
     endpoints: Comparison,
+    configuration: Comparison,
     /// The digests that the peers have, and when they were sent.
     published: Option<(Digests, Moment)>,
     pub(super) next_check: Option<Moment>,
@@ -71,16 +76,17 @@ impl WatchMonitor {
     pub(super) fn update(&mut self, state: &ClusterState, now: Moment) -> bool {
         let lacks_services = self.services.update(state, |digests| digests.services, now);
         let lacks_endpoints = self.endpoints.update(state, |digests| digests.endpoints, now);
+        let lacks_configuration = self.configuration.update(state, |digests| digests.configuration, now);
         let both = [&self.services, &self.endpoints];
         self.health = WatchHealth {
-            is_in_doubt: both.iter().any(|one| one.health.is_in_doubt),
+            is_in_doubt: both.iter().any(|one| one.health.is_in_doubt) || self.configuration.health.is_in_doubt,
             is_outdated: both.iter().any(|one| one.health.is_outdated),
             was_stalled: both.iter().any(|one| one.health.was_stalled),
         };
         let is_waiting = both.iter().any(|one| one.differs_since.is_some())
             || self.published_digests() != Some(state.revisions.versions.digests());
         self.next_check = is_waiting.then(|| Moment(now.0 + interval(state) / 4));
-        lacks_services || lacks_endpoints
+        lacks_services || lacks_endpoints || lacks_configuration
     }
 
     /// Handles a list of the objects of one kind, after which this agent has `digests`.
@@ -88,6 +94,7 @@ impl WatchMonitor {
         match kind {
             Kind::Services => self.services.on_listed(digests.services, now),
             Kind::EndpointSlices => self.endpoints.on_listed(digests.endpoints, now),
+            Kind::Nodes => self.configuration.on_listed(digests.configuration, now),
             _ => {}
         }
     }
