@@ -200,6 +200,8 @@ pub enum ProblemKind {
     NoReadyEndpoints,
     /// All ready endpoints of a Service are on nodes that do not exist.
     EndpointNodeMissing,
+    /// No pool exists, but Services still have IP addresses. They lose them if a pool with other addresses is created.
+    PoolMissing,
     /// A pool is not ready.
     PoolNotReady,
     /// A pool has no free addresses in one address family, and a Service is waiting for one.

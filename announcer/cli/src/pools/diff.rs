@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, process::ExitCode};
 
 use announcer_core::{
+    health::missing_pool,
     ipam::{
         IpamSettings,
         preview::{Preview, ServicePreview},
@@ -43,6 +44,8 @@ pub(super) struct DiffOutput {
     pub(super) services: Vec<AddressChange>,
     /// Pools in the input files that would not become ready.
     pub(super) pools: Vec<PoolReport>,
+    /// The warning that `status` would show if the change deletes the last pool.
+    pub(super) warning: Option<String>,
 }
 
 #[derive(Debug, PartialEq, Serialize)]
@@ -153,7 +156,8 @@ pub(super) fn compare(
     let services = changes.collect();
     let is_in_files = |name: &String| pools.iter().any(|pool| pool.name_any() == *name);
     let pools = then.pools.into_iter().filter(|(name, _)| is_in_files(name)).map(PoolReport::new);
-    Ok(DiffOutput { services, pools: pools.filter(|pool| !pool.ready).collect() })
+    let warning = missing_pool(&changed).map(|problem| problem.message);
+    Ok(DiffOutput { services, pools: pools.filter(|pool| !pool.ready).collect(), warning })
 }
 
 pub(super) fn format_report(report: &DiffOutput) -> String {
@@ -172,6 +176,9 @@ pub(super) fn format_report(report: &DiffOutput) -> String {
     }
     for pool in &report.pools {
         notes += &style::paragraph(0, &format!("pool {}: {} ({})", pool.name, pool.message, pool.reason));
+    }
+    if let Some(warning) = &report.warning {
+        notes += &style::paragraph(0, warning);
     }
     let rows = if report.services.is_empty() { "No Service's IPs would change.\n".to_owned() } else { text(&rows) };
     with_notes(&rows, &notes)

@@ -1,6 +1,6 @@
 use announcer_core::{
     names,
-    state::{ClusterState, Condition, Kind, Pool},
+    state::{ClusterState, Condition, Kind, Pool, VipLease},
 };
 use announcer_kube::watch::list;
 use serde_json::json;
@@ -121,6 +121,16 @@ fn pools_diff_shows_ips_that_services_lose_when_pool_is_deleted() {
     assert_eq!((report.services[0].now.len(), report.services[0].then.len()), (1, 0));
     let error = compare(&state, &[], &["typo".to_owned()]).unwrap_err().to_string();
     assert!(error.contains("typo"), "{error}");
+}
+
+#[test]
+fn pools_diff_warns_of_deleting_last_pool_that_is_in_use() {
+    let mut state = state("[{cidr: 10.0.0.1/32}]");
+    let warning = |state: &ClusterState, delete: &[String]| compare(state, &[], delete).unwrap().warning;
+    assert_eq!(warning(&state, &["lan".to_owned()]), None);
+    state.objects.vip_leases.insert([10, 0, 0, 1].into(), VipLease::default());
+    assert_eq!(warning(&state, &[]), None);
+    assert!(warning(&state, &["lan".to_owned()]).is_some());
 }
 
 #[test]

@@ -33,6 +33,18 @@ pub fn missing_allocator(election: &Election) -> Option<Problem> {
     Some(Problem::new(ProblemKind::AllocatorMissing, ObjectKind::Cluster, message))
 }
 
+/// Returns a warning while Services keep their IPs only because the allocator waits for the pools to be restored.
+///
+/// If a pool exists, each affected Service's condition has the warning instead.
+pub fn missing_pool(state: &ClusterState) -> Option<Problem> {
+    if !state.objects.pools.is_empty() || state.objects.vip_leases.is_empty() {
+        return None;
+    }
+    let message = "no pool exists, so the Services' IPs belong to none; restore the pool, because they are released \
+                   60 s after the creation of a pool that does not contain them";
+    Some(Problem::new(ProblemKind::PoolMissing, ObjectKind::Cluster, message))
+}
+
 /// Returns one problem for each failing API watch.
 pub fn watch_problems(state: &ClusterState) -> impl Iterator<Item = Problem> {
     state.objects.watch_errors.iter().map(|(kind, error)| {

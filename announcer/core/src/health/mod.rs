@@ -33,7 +33,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 pub use self::{
     classless::IgnoredServices,
-    cluster::{missing_allocator, watch_problems},
+    cluster::{missing_allocator, missing_pool, watch_problems},
     idle::is_idle,
     lease_ages::set_lease_ages,
     nodes::{Presence, dead_nodes, node_presence},

@@ -163,8 +163,8 @@ impl<'s> Nodes<'s> {
         match (problem.kind, problem.object.kind) {
             // The report has the state of every session, whereas its list of problems is truncated.
             (ProblemKind::BGPSessionDown | ProblemKind::BGPFamilyMissing, _) => {}
-            // This is not a problem of the reporting node.
-            (ProblemKind::AllocatorMissing, _) => {
+            // These are not problems of the reporting node.
+            (ProblemKind::AllocatorMissing | ProblemKind::PoolMissing, _) => {
                 findings.add(problem.clone());
             }
             (ProblemKind::HeartbeatMissing, _) => {

@@ -597,6 +597,7 @@ impl<P: Platform> Driver<P> {
         problems.extend(Problem::each(ProblemKind::AllocatorFailed, &node, self.platform.allocation_error()));
         problems.extend(Problem::each(ProblemKind::WatchStalled, &node, self.controller.watch_problem()));
         problems.extend(health::missing_allocator(self.election()));
+        problems.extend(health::missing_pool(self.state()));
         if self.state().host.has_packet_loss {
             let message = "node loses more than 10 % of its frames, so VIPs and new connections avoid it while another \
                            node can serve them; check its cable, NIC and switch port";

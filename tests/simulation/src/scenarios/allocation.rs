@@ -3,8 +3,10 @@
 use std::{net::IpAddr, time::Duration};
 
 use announcer_core::{
+    health::assess,
     ipam::{EventSeverity, EventSubject},
     names,
+    problem::ProblemKind,
     state::{
         AllocatorLease, Block, Family, FamilyPolicy, Lease, ObjectName, Pool, Protocol, Selector, Service, ServicePort,
     },
@@ -17,7 +19,7 @@ use super::{
     cluster::{Cluster, THREE_NODES, TIMEOUT},
     scenarios,
 };
-use crate::{api::MAIN, kubernetes::PORT, world::STEP};
+use crate::{api::MAIN, kubernetes::PORT, node::Node, world::STEP};
 
 /// A simulated cluster with one node. Its default IP pool, [`MAIN`], ranges from 192.0.2.100 to 192.0.2.199.
 const ONE_NODE: &str = "cluster 1 l2 seed 1";
@@ -37,6 +39,7 @@ scenarios![
     new_allocator_that_missed_pool_keeps_its_ips,
     new_allocator_that_missed_service_keeps_its_ip,
     allocator_that_missed_restored_pool_keeps_its_ips,
+    all_agents_warn_while_ips_outlast_last_pool,
 ];
 
 fn ip(text: &str) -> IpAddr {
@@ -372,4 +375,21 @@ fn allocator_that_missed_restored_pool_keeps_its_ips() {
     cluster.apply_pool(MAIN, pool(&["192.0.2.100-192.0.2.199"]));
     cluster.assert_kept("a", "192.0.2.100");
     assert!(cluster.state(0).objects.pools.contains_key(MAIN), "the pools were not listed");
+}
+
+fn all_agents_warn_while_ips_outlast_last_pool() {
+    let warnings = |cluster: &Cluster| {
+        let warns = |node: &&Node| {
+            let agent = node.agent.as_ref().expect("the node has an agent");
+            let health = assess(agent.driver.state(), agent.moment(node.uptime(cluster.world.now)));
+            health.findings.iter().any(|finding| finding.problem.kind == ProblemKind::PoolMissing)
+        };
+        cluster.world.nodes.iter().filter(warns).count()
+    };
+    let mut cluster = Cluster::start(THREE_NODES);
+    let main = cluster.world.api.pools[MAIN].clone();
+    cluster.edit().api.delete_pool(MAIN);
+    cluster.wait_for("all agents show the warning", TIMEOUT, |cluster| warnings(cluster) == 3);
+    cluster.edit().api.put_pool(MAIN, main);
+    cluster.wait_for("no agent shows the warning", TIMEOUT, |cluster| warnings(cluster) == 0);
 }
