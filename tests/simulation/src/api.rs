@@ -51,6 +51,8 @@ pub(crate) struct ApiServer {
     pub(crate) renewals: usize,
     /// Number of times that a watch has started with a LIST.
     pub(crate) lists: usize,
+    /// The IPs that the allocator has removed from a Service's status, or from their Lease while the status had them.
+    pub(crate) released: Vec<(ObjectName, IpAddr)>,
 }
 
 impl ApiServer {
@@ -273,6 +275,31 @@ impl ApiServer {
     /// Applies a write request from the IP allocator. Returns `None` if the request conflicts with the object's current
     /// state.
     pub(crate) fn write(&mut self, write: &Write, now: Duration) -> Option<()> {
+        let before = self.assignments();
+        self.apply(write, now)?;
+        let after = self.assignments();
+        for (assignment, was_leased) in before {
+            if after.get(&assignment).is_none_or(|is_leased| was_leased && !is_leased) {
+                self.released.push(assignment);
+            }
+        }
+        Some(())
+    }
+
+    /// Returns each IP in a Service's status, and whether its Lease lists that Service.
+    fn assignments(&self) -> BTreeMap<(ObjectName, IpAddr), bool> {
+        let mut assignments = BTreeMap::new();
+        for (name, service) in &self.services {
+            for ingress in &service.ingress {
+                let lease = self.vip_lease(ingress.ip).filter(|lease| lease.released_at.is_none());
+                assignments
+                    .insert((name.clone(), ingress.ip), lease.is_some_and(|lease| lease.services.contains(name)));
+            }
+        }
+        assignments
+    }
+
+    fn apply(&mut self, write: &Write, now: Duration) -> Option<()> {
         self.writes += 1;
         let current =
             |ip, version: &String| self.vip_lease(ip).filter(|lease| lease.resource_version == *version).cloned();

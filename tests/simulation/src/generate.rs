@@ -70,8 +70,38 @@ pub(crate) fn schedule(seed: u64, nodes: Option<usize>) -> Schedule {
     if bgp {
         add_router_faults(&mut schedule, random);
     }
+    for _ in 0..random.random_range(0..=2) {
+        add_late_watch(&mut schedule, random);
+    }
     schedule.steps.sort_by_key(|step| step.at);
     schedule
+}
+
+/// Stalls or delays a watch of any kind near another fault, and makes changes that the watch has to deliver.
+fn add_late_watch(schedule: &mut Schedule, random: &mut Random) {
+    let node = random.random_range(0..schedule.nodes);
+    let other = random.random_range(0..schedule.nodes);
+    let service = random.random_range(0..schedule.services.len());
+    let watch = Watch::ALL[random.random_range(0..Watch::ALL.len())];
+    let fault = if random.random_bool(0.7) { Fault::StallWatch(node, watch) } else { Fault::DelayWatch(node, watch) };
+    let near = schedule.steps[random.random_range(0..schedule.steps.len())].at;
+    let mut at = near.saturating_sub(Duration::from_millis(random.random_range(0..5_000))).max(WARM_UP);
+    let lasts = duration(random);
+    schedule.steps.push(Step { at, lasts, fault });
+    // A silent node loses the allocator's role, possibly to the node with the late watch.
+    let changes = match watch {
+        Watch::Services => vec![Fault::AddService(other), Fault::Silence(other)],
+        Watch::EndpointSlices => vec![Fault::AddPod(service, other), Fault::RemovePod(service)],
+        Watch::Nodes => vec![Fault::Exclude(other)],
+        Watch::Leases if random.random_bool(0.5) => vec![Fault::AddService(other), Fault::DeleteVipLeases],
+        Watch::Leases => vec![Fault::DeleteAllocatorLease; 2],
+        Watch::Pools => vec![Fault::AddPool, Fault::AddService(other), Fault::Silence(other)],
+        Watch::Policies | Watch::Bgp => vec![Fault::EditConfiguration],
+    };
+    for fault in changes {
+        at += Duration::from_millis(random.random_range(0..=lasts.as_millis().min(2_000) as u64 / 4));
+        schedule.steps.push(Step { at, lasts: duration(random).min(lasts), fault });
+    }
 }
 
 /// Decides whether the router uses BFD, and turns some faults into the variants that matter only with BGP.

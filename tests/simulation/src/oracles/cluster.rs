@@ -11,6 +11,8 @@ use crate::world::World;
 /// Time after the last fault within which each VIP must have exactly one leader, and every node must consider all
 /// others healthy.
 const CONVERGED_AFTER: Duration = Duration::from_secs(15);
+/// Time after the last fault within which the Leases must exist, even if a write had to be repeated.
+const WRITTEN_AFTER: Duration = Duration::from_secs(25);
 /// Time after the last fault within which all nodes must have the same Maglev tables, and leaders must stop changing.
 const SETTLED_AFTER: Duration = Duration::from_secs(45);
 /// Maximum time between a change of endpoints and the resulting Maglev table update.
@@ -21,6 +23,11 @@ impl World {
         if let Some(ip) = self.api.duplicate_address() {
             self.violate(Oracle::DuplicateAddress, format!("{ip} is assigned to two Services"));
         }
+        for (name, ip) in std::mem::take(&mut self.api.released) {
+            if self.kubernetes.services.iter().any(|service| service.name == name) {
+                self.violate(Oracle::AddressReleased, format!("{ip} was taken from {name}"));
+            }
+        }
         (0..self.nodes.len()).for_each(|node| self.check_newest_tables(node));
         let healed_for =
             if self.faults.0.is_empty() { self.now - self.observations.changed_at } else { Duration::ZERO };
@@ -29,7 +36,7 @@ impl World {
         self.check_routes(healed_for);
         self.check_agentless_leaders();
         self.check_health(healed_for);
-        if let Some(details) = self.divergence(healed_for) {
+        if let Some(details) = self.divergence(healed_for).or_else(|| self.undone_write(healed_for)) {
             self.violate(Oracle::NotConverged, details);
         }
     }
@@ -109,6 +116,25 @@ impl World {
             let differing = agent.driver.peers_out_of_sync(now);
             if healed_for >= SETTLED_AFTER && !differing.is_empty() {
                 return Some(format!("the tables of {} differ from those of {differing:?}", node_name(id)));
+            }
+        }
+        None
+    }
+
+    /// Describes a Lease that the agents should have written by now, if there is one.
+    fn undone_write(&self, healed_for: Duration) -> Option<String> {
+        if healed_for < WRITTEN_AFTER {
+            return None;
+        }
+        if self.api.allocator().is_none() {
+            return Some("no node is the allocator".to_owned());
+        }
+        for vip in (0..self.kubernetes.services.len()).filter_map(|service| self.vip_of(service)) {
+            let Some(lease) = self.api.vip_lease(vip) else { return Some(format!("{vip} has no Lease")) };
+            let leader = (0..self.nodes.len()).find(|node| self.nodes[*node].answers_arp(vip, self.now)).map(node_name);
+            // Until the cluster has settled, a VIP may be moving.
+            if healed_for >= SETTLED_AFTER && leader.is_some() && lease.holder != leader {
+                return Some(format!("the Lease of {vip} names {:?} instead of {leader:?}", lease.holder));
             }
         }
         None

@@ -63,8 +63,8 @@ pub(crate) enum Oracle {
     EgressFailed,
     /// A client received no RST for a connection that its pod has lost.
     ResetMissing,
-    /// After all faults have ended, a VIP does not have exactly one leader, a node is not in the state Up, or the
-    /// nodes' Maglev tables differ.
+    /// After all faults have ended, a VIP does not have exactly one leader, a node is not in the state Up, the
+    /// nodes' Maglev tables differ, or a Lease is missing or has the wrong holder.
     NotConverged,
     /// Leaders changed more often than the faults justify.
     Flapping,
@@ -81,6 +81,8 @@ pub(crate) enum Oracle {
     OutageNotReported,
     /// After all faults have ended, an agent has a finding, or a Service is marked as unreachable.
     FalseFinding,
+    /// The allocator took an IP from a Service of the schedule. No fault or edit gives it a reason to.
+    AddressReleased,
     DuplicateAddress,
     TooManyHops,
     BusyLoop,

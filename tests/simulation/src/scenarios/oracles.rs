@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use announcer_core::{ipam::Write, state::Lease};
 use announcer_schedule::{Fault, WARM_UP};
 
 use super::{
@@ -15,6 +16,8 @@ scenarios![
     oracle_detects_finding_without_fault,
     oracle_detects_failed_flows_soon_after_endpoint_change,
     oracle_detects_passthrough_vip_on_outdated_leader,
+    oracle_detects_release_of_working_ip,
+    oracle_detects_missing_allocator,
 ];
 
 /// Calls `sabotage` at each step, and asserts that `oracle` fails within `timeout`.
@@ -58,5 +61,21 @@ fn oracle_detects_passthrough_vip_on_outdated_leader() {
     cluster.add_pod(0);
     assert_detected(cluster, Oracle::PassthroughStuck, Duration::from_secs(35), |world| {
         world.router.on_announcement(vip, leader, world.now);
+    });
+}
+
+fn oracle_detects_release_of_working_ip() {
+    let mut cluster = Cluster::start(THREE_NODES);
+    let address = cluster.vip();
+    let world = &mut cluster.world;
+    let resource_version = world.api.vip_lease(address).expect("the VIP has a Lease").resource_version.clone();
+    world.api.write(&Write::ReleaseLease { address, released_at: 0, resource_version }, world.now);
+    assert_detected(cluster, Oracle::AddressReleased, Duration::from_secs(1), |_| {});
+}
+
+fn oracle_detects_missing_allocator() {
+    assert_detected(Cluster::start(THREE_NODES), Oracle::NotConverged, Duration::from_secs(5), |world| {
+        // The agents receive no event, so they do not re-create the Lease.
+        world.api.leases.retain(|_, lease| !matches!(lease, Lease::Allocator(_)));
     });
 }
