@@ -111,7 +111,7 @@ impl RecentWrites {
     /// Returns when to retry the current IPAM plan if no new plan arrives.
     pub fn next_check(&self, now: Instant) -> Instant {
         let failed = self.failed.values().map(|failure| failure.retry_at).filter(|retry_at| *retry_at > now);
-        failed.chain([now + VISIBLE_WITHIN]).min().unwrap_or(now)
+        failed.fold(now + VISIBLE_WITHIN, Instant::min)
     }
 }
 

@@ -68,15 +68,9 @@ async fn run(api: Api<Lease>, mut desired: watch::Receiver<Records>) {
             }
         }
         // The agent removes a written record from the set as soon as its watch shows it.
-        let retry = async {
-            if records.is_empty() {
-                std::future::pending::<()>().await;
-            }
-            tokio::time::sleep(RETRY_DELAY).await;
-        };
         tokio::select! {
             changed = desired.changed() => if changed.is_err() { return },
-            () = retry => {}
+            () = tokio::time::sleep(RETRY_DELAY), if !records.is_empty() => {}
         }
     }
 }

@@ -143,16 +143,12 @@ impl Worker {
             self.renew().await;
             if timed_plan.plan.is_done() {
                 self.report_error(None);
-                tokio::select! {
-                    changed = plans.changed() => if changed.is_err() { return },
-                    () = tokio::time::sleep_until(self.renew_at.into()) => {}
-                }
-                continue;
+            } else {
+                self.recent.forget(timed_plan.planned_at, Instant::now());
+                self.busy.store(true, Ordering::Relaxed);
+                self.write_plan(&timed_plan, &plans).await;
+                self.busy.store(false, Ordering::Relaxed);
             }
-            self.recent.forget(timed_plan.planned_at, Instant::now());
-            self.busy.store(true, Ordering::Relaxed);
-            self.write_plan(&timed_plan, &plans).await;
-            self.busy.store(false, Ordering::Relaxed);
             // The agent replaces the plan when its watches show the writes. If that does not happen, go through it
             // again.
             let retry_at = self.recent.next_check(Instant::now()).min(self.renew_at);
