@@ -25,6 +25,7 @@ use tokio::{
 use super::FIELD_MANAGER;
 
 /// Updates the `holderIdentity` of Leases in background tasks, with at most one write in flight per Lease.
+#[derive(Debug)]
 pub struct HolderWriter {
     api: Api<Lease>,
     permits: Arc<Semaphore>,
@@ -32,12 +33,6 @@ pub struct HolderWriter {
     writes: BTreeMap<String, (HolderWrite, JoinHandle<()>)>,
     /// The failovers that the Leases do not record yet, keyed by Lease name.
     failovers: BTreeMap<String, Arc<Failover>>,
-}
-
-impl std::fmt::Debug for HolderWriter {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("HolderWriter").field("writes", &self.writes.keys()).finish_non_exhaustive()
-    }
 }
 
 /// Maximum number of urgent Lease holder updates that run concurrently. An update is urgent if another node relies on
