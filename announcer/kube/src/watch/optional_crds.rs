@@ -36,16 +36,17 @@ pub(super) async fn wait(
                 }
                 return Some(api);
             }
-            Ok(None) if is_reported => DISCOVERY_INTERVAL,
+            Ok(None) if is_reported && !is_expected => DISCOVERY_INTERVAL,
             Ok(None) if !is_sure => {
                 is_sure = true;
                 RETRY_DELAY
             }
             Ok(None) => {
+                // The allocator releases an IP only after a recent list of all pools and policies, so these are repeated.
                 for event in watched.decode_list(Vec::new()) {
                     sender.send(event).await.ok()?;
                 }
-                if is_expected {
+                if is_expected && !is_reported {
                     let error = format!(
                         "the CRD for {kind} is not installed; install Cilium's CRDs, or run without --cilium-objects"
                     );
