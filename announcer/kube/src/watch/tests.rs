@@ -131,8 +131,9 @@ fn unreadable_object_keeps_last_version_through_event_list_and_restart() {
 
 #[test]
 fn unreadable_object_is_named_until_corrected_or_deleted() {
+    type Remedy<'r> = &'r dyn Fn(&mut Agent);
     let (good, bad) = (readable(Kind::Services), unreadable(Kind::Services));
-    let remedies: [(&dyn Fn(&mut Agent), bool); 4] = [
+    let remedies: [(Remedy<'_>, bool); 4] = [
         (&|agent| agent.watch(Event::Apply(raw(&good))), true),
         (&|agent| agent.list(std::slice::from_ref(&good)), true),
         (&|agent| agent.watch(Event::Delete(raw(&bad))), false),
