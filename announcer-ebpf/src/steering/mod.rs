@@ -86,12 +86,17 @@ impl Route {
     /// if it has the flow, and drops it otherwise.
     pub const LAST_RESORT: Self = Self::search(4);
 
-    /// Search state bit: the search for the flow is in its second pass.
-    ///
-    /// The first pass visits only the primary nodes, which the Maglev tables select for the flow. The second pass also
-    /// visits their fallback nodes.
+    /// Search state bit: the search for the flow is in its second sweep.
     pub const SECOND_SWEEP: u8 = 1;
-    /// Search state bit: the flow may be on a node that the search does not visit.
+    /// Search state bit: the flow may be on a node that the search does not visit. The details depend on the packet and
+    /// on the sweep, and each meaning has its own accessor:
+    ///
+    /// | Packet | Route | Accessor |
+    /// | --- | --- | --- |
+    /// | TCP segment, ICMP error | both sweeps | `is_incomplete` |
+    /// | SYN, UDP | first sweep | `requests_second_sweep` |
+    /// | SYN, UDP | second sweep | `has_skipped_suspect` |
+    /// | SYN, UDP | [`Self::ACCEPT`] | `is_incomplete` |
     pub const INCOMPLETE: u8 = 2;
     /// Search state bits: a node has returned the packet to its sender, because it lacks the Service's current tables.
     ///
@@ -114,9 +119,56 @@ impl Route {
         (self.kind as u8) << 3 | self.state
     }
 
+    /// Returns the route to the next node of the first sweep. `is_marked` sets [`Self::INCOMPLETE`].
     #[inline(always)]
-    const fn marked_if(self, is_incomplete: bool) -> Self {
-        Self { state: self.state | if is_incomplete { Self::INCOMPLETE } else { 0 }, ..self }
+    const fn first_sweep(is_marked: bool) -> Self {
+        Self::search(0).marked_if(is_marked)
+    }
+
+    /// Returns the route to the next node of the second sweep. `is_marked` sets [`Self::INCOMPLETE`].
+    #[inline(always)]
+    const fn second_sweep(is_marked: bool) -> Self {
+        Self::search(Self::SECOND_SWEEP).marked_if(is_marked)
+    }
+
+    #[inline(always)]
+    const fn marked_if(self, is_marked: bool) -> Self {
+        Self { state: self.state | if is_marked { Self::INCOMPLETE } else { 0 }, ..self }
+    }
+
+    /// Returns whether the sender has ended the search, and has selected the receiver as the acceptor.
+    #[inline(always)]
+    fn must_accept(self) -> bool {
+        self.kind == PacketRoute::HandedOverNew
+    }
+
+    #[inline(always)]
+    const fn is_second_sweep(self) -> bool {
+        self.has(Self::SECOND_SWEEP)
+    }
+
+    #[inline(always)]
+    const fn is_returned(self) -> bool {
+        self.has(Self::RETURNED)
+    }
+
+    /// Returns whether the search may have missed the flow, if it ends now.
+    #[inline(always)]
+    const fn is_incomplete(self) -> bool {
+        self.has(Self::INCOMPLETE)
+    }
+
+    /// For a SYN or a UDP datagram: returns whether a node of the first sweep has asked for the second sweep.
+    #[inline(always)]
+    const fn requests_second_sweep(self) -> bool {
+        !self.is_second_sweep() && self.has(Self::INCOMPLETE)
+    }
+
+    /// For a SYN or a UDP datagram: returns whether the second sweep has skipped a Suspect owner that may have the
+    /// client's binding.
+    #[inline(always)]
+    const fn has_skipped_suspect(self) -> bool {
+        self.has(Self::SECOND_SWEEP | Self::INCOMPLETE)
     }
 
     #[inline(always)]

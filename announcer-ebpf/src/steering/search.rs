@@ -55,6 +55,13 @@ pub struct Bindings {
     pub affinity: Affinity,
 }
 
+impl Bindings {
+    #[inline(always)]
+    fn any(self) -> bool {
+        self.is_tentative || self.affinity != Affinity::None
+    }
+}
+
 /// Whether session affinity binds the client to a ready pod on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Affinity {
@@ -81,7 +88,11 @@ impl Affinity {
 }
 
 /// The result of [`on_flow_miss`].
+///
+/// The wide tag keeps the enum from fitting in one register. LLVM would otherwise assemble that register from all fields,
+/// including the uninitialized ones of other variants, and the verifier rejects reading those.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u64)]
 pub enum MissAction {
     /// Deliver the packet to a local pod, selected by the unconfirmed flow entry, session affinity or the flow hash.
     Accept {
@@ -138,7 +149,7 @@ pub fn on_flow_miss(
 ) -> MissAction {
     match find_owners(maps, service, packet, bindings, now) {
         ControlFlow::Break(action) => action,
-        ControlFlow::Continue(owners) => search_owners(maps, service, packet, bindings, owners, now),
+        ControlFlow::Continue(owners) => search_owners(maps, service, packet, bindings, &owners, now),
     }
 }
 
@@ -152,11 +163,10 @@ pub fn find_owners(
     now: Ticks,
 ) -> ControlFlow<MissAction, OwnerSummary> {
     let Packet { kind, route, sender, hash } = *packet;
-    let has_endpoints = service.local_endpoints.rows != 0;
     if route == Route::LAST_RESORT {
         return ControlFlow::Break(MissAction::Drop(Outcome::DropSearchIncomplete));
     }
-    if (is_plain_syn(service, kind) && has_endpoints)
+    if (is_plain_syn(service, kind) && has_endpoints(service))
         || (kind == PacketKind::Syn && bindings.affinity == Affinity::Firm)
     {
         return ControlFlow::Break(MissAction::Accept { is_provisional: false });
@@ -171,10 +181,10 @@ pub fn find_owners(
     }
     let own_node = maps.runtime().own_node as u16;
     let position = match route.kind {
-        PacketRoute::HandedOver => maps.node(if route.has(Route::RETURNED) { sender } else { own_node }).rank,
+        PacketRoute::HandedOver => maps.node(if route.is_returned() { sender } else { own_node }).rank,
         _ => 0,
     };
-    let empty = OwnerSummary::new(position, sender, has_endpoints, !service.key.addr.is_v4());
+    let empty = OwnerSummary::new(position, sender, has_endpoints(service), !service.key.addr.is_v4());
     ControlFlow::Continue(maps.summarize(service, hash, empty))
 }
 
@@ -185,73 +195,258 @@ pub fn search_owners(
     service: &ServiceEntry,
     packet: &Packet,
     bindings: Bindings,
-    mut owners: OwnerSummary,
+    owners: &OwnerSummary,
     now: Ticks,
 ) -> MissAction {
     let Packet { kind, route, sender, .. } = *packet;
-    let may_be_new = kind == PacketKind::Syn || kind == PacketKind::Datagram;
-    // A response belongs to the pod that opened the flow, wherever its sender's affinity is.
-    let may_be_response = kind == PacketKind::Datagram && service.flags & SERVICE_EGRESS != 0;
-    let has_firm_affinity = bindings.affinity == Affinity::Firm && !may_be_response;
-    // A flow that began before the client's affinity may be on another primary. Only the newest primary can afford to
-    // search for it, because the search ends there.
-    if has_firm_affinity && may_be_new && !(owners.is_newest_primary && owners.next_primary.node != NO_NODE) {
-        return MissAction::Accept { is_provisional: false };
+    let search = Search { maps, service, kind, route, sender, bindings, owners, now };
+    match kind {
+        PacketKind::Syn | PacketKind::Datagram => search.for_binding(),
+        PacketKind::Segment => search.for_connection(),
+        // An ICMP error never creates a flow.
+        PacketKind::IcmpError => match search.next_hop_to_flow() {
+            Hop { node, route } if node != NO_NODE && !search.route.must_accept() => {
+                MissAction::Forward { node, route }
+            }
+            _ => MissAction::Drop(Outcome::DropIcmp),
+        },
     }
-    let was_disturbed = since_disturbed(maps, now) < DISPLACED_REPORT_TIME;
-    let is_unsettled = is_unsettled(maps, service, kind, now);
-    let is_displaced_to_suspect = was_disturbed || is_unsettled || service.displaced_flows & DISPLACED_ON_SUSPECT != 0;
-    // For a packet that may be new, the mark requests the second sweep. From then on, it means that a node on the way
-    // has skipped a Suspect owner that may have the binding.
-    let may_be_on_suspect = may_be_new
-        && (owners.has_suspect_primary
-            || (owners.has_suspect && is_displaced_to_suspect)
-            || route.has(Route::SECOND_SWEEP | Route::INCOMPLETE));
-    let is_provisional = may_be_on_suspect || (may_be_new && route.has(Route::INCOMPLETE));
-    let has_provisional_binding =
-        may_be_new && !owners.is_newest_primary && (bindings.is_tentative || bindings.affinity != Affinity::None);
-    if has_provisional_binding && (route.has(Route::SECOND_SWEEP) || owners.next_primary.node == NO_NODE) {
-        return MissAction::Accept { is_provisional };
-    }
-    let must_accept = route.kind == PacketRoute::HandedOverNew;
-    let mut is_incomplete = is_unsettled;
-    if !must_accept && !is_plain_syn(service, kind) {
-        let may_be_displaced = service.displaced_flows != 0 || was_disturbed || has_provisional_binding;
-        is_incomplete |= route.has(Route::INCOMPLETE)
-            || if may_be_new { owners.has_suspect_primary || may_be_displaced } else { owners.has_suspect };
-        if may_be_new && route == Route::search(Route::INCOMPLETE) {
-            // The sender may have a provisional binding, which only the second sweep finds.
-            owners.lowest_owner.add(sender, maps.node(sender).rank);
+}
+
+/// What this node knows about a packet and its flow when it takes its turn in the search.
+struct Search<'a, M> {
+    maps: &'a M,
+    service: &'a ServiceEntry,
+    kind: PacketKind,
+    /// The route by which the packet arrived.
+    route: Route,
+    sender: u16,
+    bindings: Bindings,
+    owners: &'a OwnerSummary,
+    now: Ticks,
+}
+
+/// The next node to search, and the route by which the packet is sent there.
+///
+/// `node` is [`NO_NODE`] if the search ends on this node. An `Option` would have an uninitialized payload, which LLVM
+/// may shift, and the verifier rejects that.
+struct Hop {
+    node: u16,
+    route: Route,
+}
+
+impl<M: Maps> Search<'_, M> {
+    /// Decides for a TCP segment other than a SYN. A pod that does not know the connection resets it, so the segment is
+    /// accepted only after a complete search.
+    #[inline(always)]
+    fn for_connection(&self) -> MissAction {
+        if self.route.must_accept() {
+            if self.is_unsettled() {
+                return MissAction::Drop(Outcome::DropSearchIncomplete);
+            }
+            return self.accept_handover(false);
         }
-        if let Some((node, sweep)) = next_hop(&owners, packet, !may_be_new || is_incomplete) {
-            let is_marked = if may_be_new && sweep != 0 { may_be_on_suspect } else { is_incomplete };
-            return MissAction::Forward { node, route: Route::search(sweep).marked_if(is_marked) };
+        let Hop { node, route } = self.next_hop_to_flow();
+        if node != NO_NODE {
+            return MissAction::Forward { node, route };
+        }
+        if route.is_incomplete() {
+            return self.last_resort();
+        }
+        if self.bindings.is_tentative || self.is_acceptor() {
+            return MissAction::Accept { is_provisional: false };
+        }
+        let acceptor = self.owners.newest;
+        if acceptor.state.answers() {
+            return MissAction::Forward { node: acceptor.node, route: Route::ACCEPT };
+        }
+        self.without_acceptor()
+    }
+
+    /// Returns the next hop of a packet that can only belong to an existing flow: a TCP segment or an ICMP error. Such
+    /// a packet takes both sweeps, and stays incomplete once a node has marked it.
+    #[inline(always)]
+    fn next_hop_to_flow(&self) -> Hop {
+        let Self { owners, route, .. } = *self;
+        let is_incomplete = route.is_incomplete() || owners.has_suspect || self.is_unsettled();
+        if route.is_second_sweep() {
+            return Hop { node: owners.next_owner.node, route: Route::second_sweep(is_incomplete) };
+        }
+        if owners.next_primary.node != NO_NODE {
+            return Hop { node: owners.next_primary.node, route: Route::first_sweep(is_incomplete) };
+        }
+        if self.kind == PacketKind::Segment && route.kind == PacketRoute::Forwarded {
+            // The search begins here, with no primary to visit. The connection is most likely on the first fallback.
+            return Hop { node: owners.first_listed, route: Route::first_sweep(is_incomplete) };
+        }
+        Hop { node: owners.lowest_owner.node, route: Route::second_sweep(is_incomplete) }
+    }
+
+    /// Decides for a SYN or a UDP datagram. The packet may begin a new flow, so it does not wait for a Suspect owner.
+    /// It is accepted provisionally instead.
+    #[inline(always)]
+    fn for_binding(&self) -> MissAction {
+        let Self { owners, route, .. } = *self;
+        if self.firm_affinity_wins() {
+            return MissAction::Accept { is_provisional: false };
+        }
+        let may_be_on_suspect = route.has_skipped_suspect() || self.skips_suspect();
+        let is_provisional = may_be_on_suspect || route.is_incomplete();
+        let is_past_primaries = route.is_second_sweep() || owners.next_primary.node == NO_NODE;
+        if is_past_primaries && self.has_secondary_binding() {
+            return MissAction::Accept { is_provisional };
+        }
+        if route.must_accept() {
+            return self.accept_handover(is_provisional);
+        }
+        if !is_plain_syn(self.service, self.kind) {
+            let Hop { node, route } = self.next_hop_to_binding(may_be_on_suspect);
+            if node != NO_NODE {
+                return MissAction::Forward { node, route };
+            }
+        }
+
+        if self.bindings.is_tentative || self.is_acceptor() {
+            return MissAction::Accept { is_provisional };
+        }
+        let acceptor = owners.newest;
+        // A new flow can start on any endpoint, so it prefers a local one to a node that does not answer.
+        if has_endpoints(self.service) && !acceptor.state.answers() {
+            return MissAction::Accept { is_provisional };
+        }
+        if acceptor.node != NO_NODE {
+            return MissAction::Forward { node: acceptor.node, route: Route::ACCEPT.marked_if(may_be_on_suspect) };
+        }
+        if self.kind == PacketKind::Datagram && owners.has_suspect {
+            return self.last_resort();
+        }
+        self.without_acceptor()
+    }
+
+    /// Returns the next hop of a SYN or a UDP datagram. Every new flow pays for this search, so it takes the second
+    /// sweep only if a node on the way requests it.
+    #[inline(always)]
+    fn next_hop_to_binding(&self, may_be_on_suspect: bool) -> Hop {
+        let Self { owners, route, sender, .. } = *self;
+        if route.is_second_sweep() {
+            return Hop { node: owners.next_owner.node, route: Route::second_sweep(may_be_on_suspect) };
+        }
+        let needs_second_sweep = route.requests_second_sweep() || self.needs_second_sweep();
+        if owners.next_primary.node != NO_NODE {
+            return Hop { node: owners.next_primary.node, route: Route::first_sweep(needs_second_sweep) };
+        }
+        if !needs_second_sweep {
+            return Hop { node: NO_NODE, route };
+        }
+        let mut first = owners.lowest_owner;
+        if route.requests_second_sweep() && !route.is_returned() {
+            // The sender may have a provisional binding, which only the second sweep finds.
+            first.add(sender, self.maps.node(sender).rank);
+        }
+        Hop { node: first.node, route: Route::second_sweep(may_be_on_suspect) }
+    }
+
+    /// Returns whether a firm session affinity on this node ends the search.
+    #[inline(always)]
+    fn firm_affinity_wins(&self) -> bool {
+        // A response belongs to the pod that opened the flow, wherever its sender's affinity is.
+        if self.kind == PacketKind::Datagram && self.service.flags & SERVICE_EGRESS != 0 {
+            return false;
+        }
+        // A flow that began before the client's affinity may be on another primary. Only the newest primary can afford
+        // to search for it, because the search ends there.
+        if self.owners.is_newest_primary && self.owners.next_primary.node != NO_NODE {
+            return false;
+        }
+        self.bindings.affinity == Affinity::Firm
+    }
+
+    /// Returns whether this node has a binding, and is not the newest primary. A search does not return to such a node
+    /// at its end, so the binding must take the packet as soon as the primaries have had their turn.
+    #[inline(always)]
+    fn has_secondary_binding(&self) -> bool {
+        self.bindings.any() && !self.owners.is_newest_primary
+    }
+
+    /// Returns whether this node has a reason to look for a binding beyond the firm ones on the primaries.
+    #[inline(always)]
+    fn needs_second_sweep(&self) -> bool {
+        self.owners.has_suspect_primary
+            || self.service.displaced_flows != 0
+            || self.has_secondary_binding()
+            || self.may_lack_reports()
+    }
+
+    /// Returns whether this node skips a Suspect owner that may have the client's binding.
+    #[inline(always)]
+    fn skips_suspect(&self) -> bool {
+        if self.owners.has_suspect_primary {
+            return true;
+        }
+        if !self.owners.has_suspect {
+            return false;
+        }
+        // The Suspect owner is a fallback, so it can only have a displaced flow.
+        self.service.displaced_flows & DISPLACED_ON_SUSPECT != 0 || self.may_lack_reports()
+    }
+
+    /// Returns whether there may be displaced flows that [`ServiceEntry::displaced_flows`] does not show.
+    #[inline(always)]
+    fn may_lack_reports(&self) -> bool {
+        since_disturbed(self.maps, self.now) < DISPLACED_REPORT_TIME || self.is_unsettled()
+    }
+
+    /// Returns whether this node's flow table, Maglev tables or node states may be outdated. If so, an unsuccessful
+    /// search does not prove that the flow does not exist.
+    #[inline(always)]
+    fn is_unsettled(&self) -> bool {
+        let Self { maps, service, kind, now, .. } = *self;
+        let is_table_new = elapsed(now, service.table_added) < ticks_of_ms(TABLES_SETTLE_MS);
+        agent_silence(maps.runtime(), now) > MAX_AGENT_SILENCE
+            || maps.runtime().policy & POLICY_COPYING != 0
+            || service.displaced_flows & DISPLACED_ON_UNSYNCED != 0
+            || since_disturbed(maps, now) < CATCH_UP_TIME
+            || (kind == PacketKind::Segment && is_table_new)
+    }
+
+    #[inline(always)]
+    fn is_acceptor(&self) -> bool {
+        has_endpoints(self.service) && self.owners.newest.node == self.maps.runtime().own_node as u16
+    }
+
+    /// Decides for a packet whose sender has ended the search, and has selected this node as the acceptor.
+    #[inline(always)]
+    fn accept_handover(&self, is_provisional: bool) -> MissAction {
+        if self.bindings.is_tentative || has_endpoints(self.service) {
+            return MissAction::Accept { is_provisional };
+        }
+        // The sender's tables list an endpoint here, so this node's view does not justify a rejection.
+        MissAction::Drop(Outcome::DropNoBackend)
+    }
+
+    /// Sends the packet to a Suspect owner, which may be alive and have the flow.
+    #[inline(always)]
+    fn last_resort(&self) -> MissAction {
+        match self.owners.suspect {
+            NO_NODE => MissAction::Drop(Outcome::DropSearchIncomplete),
+            node => MissAction::Forward { node, route: Route::LAST_RESORT },
         }
     }
 
-    if kind == PacketKind::IcmpError {
-        return MissAction::Drop(Outcome::DropIcmp);
-    }
-    if kind == PacketKind::Segment && is_incomplete {
-        return if must_accept { MissAction::Drop(Outcome::DropSearchIncomplete) } else { last_resort(&owners) };
-    }
-    let (acceptor, own_node) = (owners.newest, maps.runtime().own_node as u16);
-    // A new flow can start on any endpoint, so it prefers a local one to a node that does not answer.
-    let is_accepted_here = must_accept || acceptor.node == own_node || (may_be_new && !acceptor.state.answers());
-    if bindings.is_tentative || (service.local_endpoints.rows != 0 && is_accepted_here) {
-        MissAction::Accept { is_provisional }
-    } else if must_accept {
-        // The sender's tables list an endpoint here, so this node's view does not justify a rejection.
-        MissAction::Drop(Outcome::DropNoBackend)
-    } else if acceptor.state.answers() || (may_be_new && acceptor.node != NO_NODE) {
-        MissAction::Forward { node: acceptor.node, route: Route::ACCEPT.marked_if(may_be_on_suspect) }
-    } else if kind == PacketKind::Datagram && owners.has_suspect {
-        last_resort(&owners)
-    } else if service.flags & SERVICE_NO_ENDPOINTS != 0 {
-        MissAction::Reject
-    } else {
+    /// Decides for a packet that no node can accept. It is rejected only if Kubernetes lists no usable endpoint.
+    #[inline(always)]
+    fn without_acceptor(&self) -> MissAction {
+        if self.service.flags & SERVICE_NO_ENDPOINTS != 0 {
+            return MissAction::Reject;
+        }
         MissAction::Drop(Outcome::DropNoBackend)
     }
+}
+
+/// Returns whether this node has an endpoint that accepts new flows.
+#[inline(always)]
+fn has_endpoints(service: &ServiceEntry) -> bool {
+    service.local_endpoints.rows != 0
 }
 
 /// Returns whether the packet opens a connection that no session affinity can bind to another node.
@@ -269,45 +464,7 @@ fn is_plain_syn(service: &ServiceEntry, kind: PacketKind) -> bool {
 #[must_use]
 pub fn on_unknown_service(route: Route) -> Option<Route> {
     let is_searching = route.kind == PacketRoute::HandedOver && route != Route::LAST_RESORT;
-    (is_searching && !route.has(Route::RETURNED)).then_some(Route::search(route.state | Route::RETURNED))
-}
-
-/// Returns the next node to search for the flow, and the state bit that selects the search's first or second pass.
-/// Returns `None` if the search ends on this node.
-#[inline(always)]
-fn next_hop(owners: &OwnerSummary, packet: &Packet, needs_second_sweep: bool) -> Option<(u16, u8)> {
-    let (node, sweep) = if packet.route.has(Route::SECOND_SWEEP) {
-        (owners.next_owner.node, Route::SECOND_SWEEP)
-    } else if owners.next_primary.node != NO_NODE {
-        (owners.next_primary.node, 0)
-    } else if packet.kind == PacketKind::Segment && packet.route.kind == PacketRoute::Forwarded {
-        // A connection that is not on a primary is most likely on the first fallback.
-        (owners.first_listed, 0)
-    } else if needs_second_sweep {
-        (owners.lowest_owner.node, Route::SECOND_SWEEP)
-    } else {
-        (NO_NODE, 0)
-    };
-    (node != NO_NODE).then_some((node, sweep))
-}
-
-#[inline(always)]
-fn last_resort(owners: &OwnerSummary) -> MissAction {
-    match owners.suspect {
-        NO_NODE => MissAction::Drop(Outcome::DropSearchIncomplete),
-        node => MissAction::Forward { node, route: Route::LAST_RESORT },
-    }
-}
-
-/// Returns whether this node's flow table, Maglev tables or node states may be outdated. If so, an unsuccessful search
-/// does not prove that the flow does not exist.
-#[inline(always)]
-fn is_unsettled(maps: &impl Maps, service: &ServiceEntry, kind: PacketKind, now: Ticks) -> bool {
-    agent_silence(maps.runtime(), now) > MAX_AGENT_SILENCE
-        || maps.runtime().policy & POLICY_COPYING != 0
-        || service.displaced_flows & DISPLACED_ON_UNSYNCED != 0
-        || since_disturbed(maps, now) < CATCH_UP_TIME
-        || (kind == PacketKind::Segment && elapsed(now, service.table_added) < ticks_of_ms(TABLES_SETTLE_MS))
+    (is_searching && !route.is_returned()).then_some(Route::search(route.state | Route::RETURNED))
 }
 
 /// Returns whether this node's tables may list pods that no longer exist, so that a search must not end here.

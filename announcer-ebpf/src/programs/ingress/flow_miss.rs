@@ -82,8 +82,9 @@ extern "C" fn announcer_search_owners(packet: *mut PacketContext, service: *cons
     let (Some(packet), Some(service)) = (unsafe { (packet.as_mut(), service.as_ref()) }) else {
         return Outcome::DropMalformed as u32;
     };
-    let PacketContext { missed, bindings, owners, now, .. } = *packet;
-    let action = steering::search_owners(&SteeringMaps::new(tables, packet), service, &missed, bindings, owners, now);
+    let PacketContext { missed, bindings, now, .. } = *packet;
+    let maps = SteeringMaps::new(tables, packet);
+    let action = steering::search_owners(&maps, service, &missed, bindings, &packet.owners, now);
     apply(packet, action)
 }
 
