@@ -215,33 +215,37 @@ pub enum Selection {
 /// the search for such a TCP segment itself, which marks the segment as incomplete.
 #[inline(always)]
 pub fn select_node(maps: &impl Maps, service: &ServiceEntry, packet: &Packet, now: Ticks) -> Selection {
-    let mut node = service.newest.primary(packet.hash, |index| maps.slot(index));
-    let mut route = Route::DIRECT;
+    let primary = service.newest.primary(packet.hash, |index| maps.slot(index));
     let v6 = !service.key.addr.is_v4();
-    if node == NO_NODE || Reachability::for_family(maps.node(node).flags, v6) != Reachability::Up {
-        let OwnerSummary { newest, earlier, has_suspect, .. } =
-            maps.summarize(service, packet.hash, OwnerSummary::new(0, NO_NODE, true, v6));
-        let is_syn = packet.kind == PacketKind::Syn;
-        // A pod that is no longer ready keeps its connections, and only earlier tables list its node.
-        let prefers_earlier = !is_syn && !newest.state.answers() && earlier.state < newest.state;
-        let choice = if prefers_earlier { earlier } else { newest };
-        if choice.node == NO_NODE {
-            let is_unserved = service.flags & SERVICE_NO_ENDPOINTS != 0 && (is_syn || service.earlier_len == 0);
-            if is_unserved && packet.kind == PacketKind::Segment {
-                // This node may not know of a new endpoint yet. The flow miss resets the connection only if it is sure.
-                return Selection::Local;
-            }
-            return if is_unserved { Selection::Reject } else { Selection::Drop(Outcome::DropNodeUnreachable) };
-        }
-        node = choice.node;
-        if packet.kind == PacketKind::Segment {
-            if !choice.state.answers() {
-                route = Route::LAST_RESORT;
-            } else if has_suspect && elapsed(now, service.table_added) < search::CATCH_UP_TIME {
-                return Selection::Local;
-            }
-        }
+    if primary != NO_NODE && Reachability::for_family(maps.node(primary).flags, v6) == Reachability::Up {
+        return send_to(maps, primary, Route::DIRECT);
     }
+    let OwnerSummary { newest, earlier, has_suspect, .. } =
+        maps.summarize(service, packet.hash, OwnerSummary::new(0, NO_NODE, true, v6));
+    let is_syn = packet.kind == PacketKind::Syn;
+    let is_segment = packet.kind == PacketKind::Segment;
+    // A pod that is no longer ready keeps its connections, and only earlier tables list its node.
+    let prefers_earlier = !is_syn && !newest.state.answers() && earlier.state < newest.state;
+    let choice = if prefers_earlier { earlier } else { newest };
+    if choice.node == NO_NODE {
+        let may_have_flow = !is_syn && service.earlier_len != 0;
+        if may_have_flow || service.flags & SERVICE_NO_ENDPOINTS == 0 {
+            return Selection::Drop(Outcome::DropNodeUnreachable);
+        }
+        // This node may not know of a new endpoint yet. The flow miss resets a connection only if it is sure.
+        return if is_segment { Selection::Local } else { Selection::Reject };
+    }
+    if is_segment && !choice.state.answers() {
+        return send_to(maps, choice.node, Route::LAST_RESORT);
+    }
+    if is_segment && has_suspect && elapsed(now, service.table_added) < search::CATCH_UP_TIME {
+        return Selection::Local;
+    }
+    send_to(maps, choice.node, Route::DIRECT)
+}
+
+#[inline(always)]
+fn send_to(maps: &impl Maps, node: u16, route: Route) -> Selection {
     if maps.node(node).flags & NODE_SELF != 0 { Selection::Local } else { Selection::Forward { node, route } }
 }
 

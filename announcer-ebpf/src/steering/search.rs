@@ -166,14 +166,15 @@ pub fn find_owners(
     if route == Route::LAST_RESORT {
         return ControlFlow::Break(MissAction::Drop(Outcome::DropSearchIncomplete));
     }
-    if (is_plain_syn(service, kind) && has_endpoints(service))
-        || (kind == PacketKind::Syn && bindings.affinity == Affinity::Firm)
-    {
+    if is_plain_syn(service, kind) && has_endpoints(service) {
         return ControlFlow::Break(MissAction::Accept { is_provisional: false });
     }
+    if kind == PacketKind::Syn && bindings.affinity == Affinity::Firm {
+        return ControlFlow::Break(MissAction::Accept { is_provisional: false });
+    }
+    // An outdated node without a binding leaves the search to the sender, as if it did not know the Service.
     if is_outdated(maps.runtime(), now)
-        && !bindings.is_tentative
-        && bindings.affinity == Affinity::None
+        && !bindings.any()
         && sender != NO_NODE
         && let Some(route) = on_unknown_service(route)
     {
@@ -181,6 +182,7 @@ pub fn find_owners(
     }
     let own_node = maps.runtime().own_node as u16;
     let position = match route.kind {
+        // The sweep continues after the node that has had its turn: the one that returned the packet, or this one.
         PacketRoute::HandedOver => maps.node(if route.is_returned() { sender } else { own_node }).rank,
         _ => 0,
     };

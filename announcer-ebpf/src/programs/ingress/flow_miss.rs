@@ -31,11 +31,8 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *con
         // connection, its next packets must not find the entry of a closed one here.
         forget_stale(packet);
     }
-    // The Bloom filter may be wrong about the peer, or the peer may have sent the packet itself. Then a node must be
-    // selected first. This is checked only now, because a known flow is delivered no matter who sends its packets.
-    let is_peers_own =
-        || lookup::find_source(packet.flow.client).is_some_and(|found| found.kind != SourceKind::Router as u16);
-    if packet.origin == FROM_PEER && (!is_from_peer(hook) || is_peers_own()) {
+    // This is checked only now, because a known flow is delivered no matter who sends its packets.
+    if packet.origin == FROM_PEER && !is_forwarded_by_peer(hook, packet) {
         packet.tentative = 0;
         return next::SELECT_NODE;
     }
@@ -109,11 +106,14 @@ fn apply(packet: &mut PacketContext, action: MissAction) -> u32 {
     }
 }
 
-/// Returns whether the frame's source MAC belongs to a peer. Unlike the Bloom filter, this lookup has no false
-/// positives.
+/// Returns whether a peer has forwarded the packet, and has therefore selected this node. The Bloom filter may be wrong
+/// about the source MAC, or the peer may itself be the client.
 #[inline(always)]
-fn is_from_peer<H: Hook>(hook: H) -> bool {
+fn is_forwarded_by_peer<H: Hook>(hook: H, packet: &PacketContext) -> bool {
     let frame = hook.frame();
     // SAFETY: the length is checked before the header is read.
-    frame.has(ethernet::LEN) && handover_receive::find_peer(unsafe { ethernet::source(frame) }).is_some()
+    if !frame.has(ethernet::LEN) || handover_receive::find_peer(unsafe { ethernet::source(frame) }).is_none() {
+        return false;
+    }
+    lookup::find_source(packet.flow.client).is_none_or(|source| source.kind == SourceKind::Router as u16)
 }
