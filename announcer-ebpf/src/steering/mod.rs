@@ -1,14 +1,64 @@
 //! Steering: the decisions that take a packet to the node that has its flow.
 //!
-//! A flow's **primaries** are the nodes that the Service's Maglev tables select for it, one for each table. Its
-//! **owners** are the primaries and each table's fallbacks. The tables depend only on Kubernetes, so a flow keeps its
-//! owners while nodes fail and return. Node states only decide which owner gets a packet.
+//! Only the node whose pod serves a flow has an entry for it. The node through which a packet enters the cluster keeps
+//! no state, so it guesses: it looks up the flow's hash in the Service's Maglev table. The guess is wrong if
+//! the table has changed since the flow began, or if the flow began while that node did not answer. The node then has a
+//! *flow miss*, and must not simply give the packet to a pod, which would reset the connection.
 //!
-//! - [`select_node`] runs on the entry node, which keeps no state. It prefers the **acceptor**: the first Up node, or
-//!   else the first Stale node, among the newest table's primary and fallbacks.
-//! - [`on_flow_miss`] runs on a node that has no entry for the flow, and searches the other owners.
+//! Instead, the packet itself searches for its flow. The flow can only be on one of the few nodes that a table has ever
+//! listed for it, so the packet visits them one after the other, the likely ones first. It has no room for a list of
+//! the nodes that it has visited, and a position in a list would be useless while the nodes' tables differ. All nodes
+//! therefore follow one fixed order, and the packet carries only three bits of state ([`Route`]).
+//!
+//! - [`select_node`] makes the guess, on the entry node.
+//! - [`on_flow_miss`] continues or ends the search, on each node that has no entry for the flow. `search.rs` has the
+//!   rules for each kind of packet.
 //!
 //! The BPF programs gather the inputs and carry out the decision. The simulator calls the same functions.
+//!
+//! # Terms
+//!
+//! | Term | Meaning |
+//! | --- | --- |
+//! | primary | The node that a Maglev table selects for a flow. Each of a Service's earlier tables has one too. |
+//! | fallback | One of up to eight nodes of a table that take the primary's place if it does not answer. |
+//! | owner | A primary or fallback in any table. With egress or affinity across port ranges, any node with a pod. |
+//! | acceptor | The owner that takes a new flow: the first one in the newest table that is Up, or else Stale. |
+//! | displaced flow | A UDP flow or a session affinity on a node that is only its fallback. |
+//! | rank | A hash of a node's name, which is the same on all nodes. It gives the order of the search. |
+//! | sweep | A visit of owners by ascending rank. The first sweep visits the primaries, and the second all owners. |
+//! | incomplete | Describes a search that may have missed the flow, for example because it skipped a Suspect owner. |
+//!
+//! The tables depend only on Kubernetes, so a flow keeps its owners while nodes fail and return. Node states only
+//! decide which owner gets a packet.
+//!
+//! # Example
+//!
+//! A Service has pods on nodes 1, 3 and 4. For one connection, its table lists node 3 as the primary, and nodes 1 and 4
+//! as fallbacks. The connection begins while node 3 is Suspect, so node 1 accepts it. Node 3 then recovers, and a new
+//! pod on node 0 adds a table in which node 0 is the primary. By ascending rank, the owners are now 0, 4, 3 and 1.
+//!
+//! The client's next segment enters the cluster at node 5:
+//!
+//! | Node | Function | Decision | Route |
+//! | --- | --- | --- | --- |
+//! | 5 | [`select_node`] | The newest table's primary is Up: to node 0. | [`Route::DIRECT`] |
+//! | 0 | `next_hop_to_flow` | Flow miss. There is one other primary: to node 3. | first sweep |
+//! | 3 | `next_hop_to_flow` | Flow miss. No primary is left, and node 0 is the sender: to node 4. | second sweep |
+//! | 4 | `next_hop_to_flow` | Flow miss. Node 3 is next, but is the sender: to node 1. | second sweep |
+//! | 1 | | The flow is found, and its pod gets the segment. | |
+//!
+//! At each flow miss, [`find_owners`] first reduces the tables to an [`OwnerSummary`], and [`search_owners`] then calls
+//! `for_connection`, which asks `next_hop_to_flow`. No node remembers the result, so each segment takes the same hops.
+//!
+//! - **If node 1 does not have the flow either**, the search is complete. `for_connection` on node 1 sends the segment
+//!   to the acceptor, node 0, with [`Route::ACCEPT`]. There, `accept_handover` gives it to a pod, which resets the
+//!   connection.
+//! - **If node 1 is Suspect**, node 0 marks the search as incomplete, and the sweep ends on node 4. A reset could now
+//!   break a live connection, so `last_resort` sends the segment to node 1 with [`Route::LAST_RESORT`]. Without the
+//!   flow, node 1 drops the segment in [`find_owners`], and the client retransmits it.
+//!
+//! The test `segment_takes_hops_of_documented_example` follows all three cases.
 
 mod owners;
 mod search;

@@ -102,7 +102,7 @@ impl Lowest {
 #[repr(C)]
 pub struct OwnerSummary {
     /// The position of the search for the flow, which visits nodes in ascending order of rank. It is the rank that the
-    /// current pass has reached, or 0 at the start of a pass.
+    /// current sweep has reached, or 0 at the start of a sweep.
     position: u64,
     sender: u16,
     /// Whether this node has a local endpoint that can accept new flows. If not, this node is never stored in `newest`.
@@ -129,8 +129,7 @@ pub struct OwnerSummary {
     pub(super) is_newest_primary: bool,
     /// The next primary node to search: the responsive primary node with the lowest rank greater than `position`.
     pub(super) next_primary: Lowest,
-    /// The next node to search in the second pass: the responsive primary or fallback node with the lowest rank greater
-    /// than `position`.
+    /// The next node to search in the second sweep: the responsive owner with the lowest rank greater than `position`.
     pub(super) next_owner: Lowest,
     /// The lowest-ranked responsive primary or fallback node, other than this node and the sender.
     pub(super) lowest_owner: Lowest,

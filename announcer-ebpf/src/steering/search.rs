@@ -1,20 +1,20 @@
-//! The search for a flow after a flow miss.
+//! The search for a flow after a flow miss. The [parent module](super) has the terms and a worked example.
 //!
-//! The first sweep visits the flow's primaries, and the second sweep all of its owners. A sweep starts at the lowest
-//! rank, and each node forwards the packet to the next higher rank, skipping itself, the sender and nodes that do not
-//! answer. Ranks are the same on all nodes. The search therefore ends even if their tables differ, and it visits every
-//! owner that they all list.
+//! A sweep starts at the lowest rank, and each node forwards the packet to the next higher rank, skipping itself, the
+//! sender and nodes that do not answer. Ranks are the same on all nodes. The search therefore ends even if their tables
+//! differ, and it visits every owner that they all list.
 //!
 //! A node marks the packet as incomplete if an owner is Suspect, or if its own tables or node states may be outdated.
 //! If they are likely to be, it returns the packet to the sender, which continues the search with its own tables.
 //!
-//! | Packet | Sweeps | At the end |
-//! | --- | --- | --- |
-//! | SYN without session affinity | none | Accepted here, or by the acceptor if this node has no endpoint. |
-//! | UDP, SYN with session affinity | first; second if incomplete | Accepted by the acceptor. |
-//! | TCP segment | both | Accepted by the acceptor, whose pod resets the connection. |
-//! | TCP segment, incomplete | both | Sent to a Suspect owner as a last resort, or dropped. |
-//! | ICMP error | both | Dropped. |
+//! | Packet | Function | Sweeps | At the end |
+//! | --- | --- | --- | --- |
+//! | SYN without session affinity | [`find_owners`] | none | Accepted here, if this node has an endpoint. |
+//! | SYN without session affinity or a local endpoint | `for_binding` | none | Accepted by the acceptor. |
+//! | UDP, SYN with session affinity | `for_binding` | first; second on request | Accepted by the acceptor. |
+//! | TCP segment | `for_connection` | both | Accepted by the acceptor, whose pod resets the connection. |
+//! | TCP segment, incomplete | `for_connection` | both | Sent to a Suspect owner as a last resort, or dropped. |
+//! | ICMP error | [`search_owners`] | both | Dropped. |
 //!
 //! A UDP flow or a session affinity *binds* a client to a pod. A binding is *provisional* if a Suspect owner may already
 //! have one, and otherwise *firm*. The original binding wins, because a search looks for bindings in this order:

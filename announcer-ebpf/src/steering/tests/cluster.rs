@@ -137,6 +137,12 @@ impl Cluster {
     /// Sends a packet into the cluster at node `entry`. Returns the nodes that looked up its flow, in order, and the
     /// packet's final outcome.
     pub(super) fn send(&self, entry: u16, kind: PacketKind) -> (Vec<u16>, End) {
+        let (hops, end) = self.trace(entry, kind);
+        (hops.into_iter().map(|(node, _)| node).collect(), end)
+    }
+
+    /// Sends a packet like [`Self::send`], and also returns the route by which it reached each node.
+    pub(super) fn trace(&self, entry: u16, kind: PacketKind) -> (Vec<(u16, Route)>, End) {
         let mut packet = Packet { kind, hash: 0x1234_5678, route: Route::DIRECT, sender: NO_NODE };
         let first = &self.0[usize::from(entry)];
         let mut at = entry;
@@ -149,7 +155,7 @@ impl Cluster {
         }
         let mut path = Vec::new();
         loop {
-            path.push(at);
+            path.push((at, packet.route));
             assert!(path.len() <= MAX_HOPS, "the search does not end: {path:?}");
             let here = &self.0[usize::from(at)];
             let action = if here.lacks_service {

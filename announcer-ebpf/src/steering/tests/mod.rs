@@ -9,6 +9,7 @@ use self::cluster::{
 use super::{
     Affinity,
     PacketKind::{Datagram, IcmpError, Segment, Syn},
+    Route,
 };
 use crate::abi::{
     NO_NODE, NODE_DOWN, NODE_UP,
@@ -21,6 +22,30 @@ const ENTRY: u16 = 5;
 
 fn holds_flow(node: &mut Node) {
     node.has_flow = true;
+}
+
+/// The example in the documentation of [`crate::steering`].
+#[test]
+fn segment_takes_hops_of_documented_example() {
+    let cluster = || Cluster::new(&[&[0, 3, 1, 4], &[3, 1, 4]]);
+    let first_sweep = Route::search(0);
+    let second_sweep = Route::search(Route::SECOND_SWEEP);
+
+    let mut hops = vec![(0, Route::DIRECT), (3, first_sweep), (4, second_sweep), (1, second_sweep)];
+    assert_eq!(cluster().with_node(1, holds_flow).trace(ENTRY, Segment), (hops.clone(), Found(1)));
+
+    hops.push((0, Route::ACCEPT));
+    assert_eq!(cluster().trace(ENTRY, Segment), (hops, Accepted(0)), "no node has the flow");
+
+    let hops = vec![
+        (0, Route::DIRECT),
+        (3, Route::search(Route::INCOMPLETE)),
+        (4, Route::search(Route::SECOND_SWEEP | Route::INCOMPLETE)),
+        (1, Route::LAST_RESORT),
+    ];
+    let suspected = cluster().with_state(1, SUSPECT);
+    assert_eq!(suspected.trace(ENTRY, Segment), (hops.clone(), Dropped(DropSearchIncomplete)));
+    assert_eq!(suspected.with_node(1, holds_flow).trace(ENTRY, Segment), (hops, Found(1)));
 }
 
 #[test]
