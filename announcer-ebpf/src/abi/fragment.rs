@@ -42,10 +42,27 @@ pub struct FragmentEntry {
     /// The state of the search for the node that has the flow's entry. It is encoded in each fragment that this node
     /// forwards as part of that search.
     ///
-    /// At egress, the field holds the flow's [`super::FlowEntry::link`] instead.
+    /// An entry for a reply has no search state, and uses the field for [`Self::reply_link`].
     pub search: u8,
     /// Index of the node that the fragments are sent to.
     pub node: u16,
+}
+
+impl FragmentEntry {
+    /// Returns the entry for a pod's reply, whose later fragments leave with `vip` as their source. They are tunnelled
+    /// to `leader`, unless that is [`super::NO_NODE`]. For `link`, see [`Self::reply_link`].
+    #[inline(always)]
+    #[must_use]
+    pub const fn of_reply(vip: Addr, seen: Ticks, link: u16, leader: u16) -> Self {
+        Self { addr: vip, seen, route: PacketRoute::Local as u8, search: link as u8, node: leader }
+    }
+
+    /// Returns the interface through which a reply leaves, as in [`super::FlowEntry::link`], or 0 for any interface.
+    #[inline(always)]
+    #[must_use]
+    pub const fn reply_link(&self) -> u16 {
+        self.search as u16
+    }
 }
 
 /// The forwarding decision for a packet. Later fragments follow the decision for the first fragment.

@@ -60,7 +60,7 @@ fn link_of_requests(tables: *const Tables, packet: PacketPointer, header: &ip::H
         // SAFETY: the pointer refers to a valid map value.
         let first = unsafe { &*FRAGMENTS.get_ptr(fragment_key(header, v6))? };
         // The entry of a reply that returns through the leader names no interface.
-        let link = if first.search == 0 { link_slot() as u16 + 1 } else { first.search.into() };
+        let link = if first.reply_link() == 0 { link_slot() as u16 + 1 } else { first.reply_link() };
         return (elapsed(now, first.seen) <= ticks_of_ms(FRAGMENT_TIMEOUT_MS)).then_some(link);
     }
     let l4 = packet.part_at(header.header_len as usize);

@@ -12,7 +12,7 @@ pub(super) mod reply_by_leader;
 use announcer_ebpf::{
     abi::{
         Addr, BOTH_WAYS, FRAGMENT_TIMEOUT_MS, FlowEntry, FlowTableKey, FragmentEntry, FragmentKey, NO_NODE, Outcome,
-        PacketRoute, ReplyKey, TAIL_CALL_KNOWN_REPLY, Ticks, elapsed, hash_addr, ticks_of_ms,
+        ReplyKey, TAIL_CALL_KNOWN_REPLY, Ticks, elapsed, hash_addr, ticks_of_ms,
     },
     conntrack::{self, ReplyMatch, Segment},
     packet::{Frame, ethernet, ip, ipv4, ipv6, transport},
@@ -250,13 +250,7 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
     if header.fragment == ip::FIRST_FRAGMENT {
         // Later fragments take the same path.
         let link = if entry.leader == NO_NODE { entry.link } else { 0 };
-        let first = FragmentEntry {
-            addr: entry.vip,
-            seen: now,
-            route: PacketRoute::Local as u8,
-            search: link as u8,
-            node: leader,
-        };
+        let first = FragmentEntry::of_reply(entry.vip, now, link, leader);
         let _ = FRAGMENTS.insert(&fragment_key, &first, 0);
     }
     let change = HeaderRewrite {
@@ -293,7 +287,7 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
 #[inline(always)]
 fn hide_later_fragments(header: &ip::Header, key: &FragmentKey, vip: Addr, now: Ticks) {
     if header.fragment == ip::FIRST_FRAGMENT {
-        let first = FragmentEntry { addr: vip, seen: now, route: PacketRoute::Local as u8, search: 0, node: NO_NODE };
+        let first = FragmentEntry::of_reply(vip, now, 0, NO_NODE);
         let _ = FRAGMENTS.insert(key, first, 0);
     }
 }
@@ -374,7 +368,7 @@ fn later_fragment(skb: *mut __sk_buff, fragment_key: &FragmentKey, v6: bool) -> 
     let Some(now) = now() else { return Outcome::Expired as u32 };
     // SAFETY: the pointer refers to a valid map value.
     let (vip, seen, link, leader) =
-        unsafe { ((*first).addr, (*first).seen, u32::from((*first).search), (*first).node) };
+        unsafe { ((*first).addr, (*first).seen, u32::from((*first).reply_link()), (*first).node) };
     // Identifications are reused: this fragment may belong to a packet that has nothing to do with a VIP.
     if elapsed(now, seen) > ticks_of_ms(FRAGMENT_TIMEOUT_MS) {
         return NOT_OURS;
