@@ -2,7 +2,8 @@
 
 use announcer_ebpf::{
     abi::{
-        FlowKey, FragmentKey, NO_NODE, Outcome, PacketRoute, SERVICE_AFFINITY, ServiceEntry, ServiceKey, TablesHeader,
+        FlowKey, FragmentKey, MAX_OUTCOMES, NO_NODE, Outcome, PacketRoute, SERVICE_AFFINITY, ServiceEntry, ServiceKey,
+        TablesHeader,
     },
     checksum::pseudo_header,
     conntrack::Segment,
@@ -96,55 +97,71 @@ pub(crate) struct PacketContext {
     /// The client port that the pod (`endpoint`) saw for the client's previous connection to the VIP. It is set only if
     /// the new connection reuses that connection's source port, and is otherwise 0.
     pub(super) reopened_port: u16,
-    /// The result of [`Self::steered`] at the flow miss. It is set only for [`next::SEARCH`].
+    /// The result of [`Self::steered`] at the flow miss. It is set only for [`Step::Search`].
     pub(super) missed: Packet,
-    /// The client's bindings to local pods. They are set only for [`next::SEARCH`].
+    /// The client's bindings to local pods. They are set only for [`Step::Search`].
     pub(super) bindings: Bindings,
     /// Scratch space for selecting the node that gets the packet. It is stored here because it does not fit on the BPF
     /// stack.
     pub(super) owners: OwnerSummary,
 }
 
-/// Return codes that select the next processing step for a packet.
+/// What follows a step of the slow path: another [`Step`], or the packet's final [`Outcome`].
 ///
-/// Slow path functions do not call each other. Each one returns the code of the next step to
-/// [`super::ingress::slow_path`], which keeps the stack shallow.
-pub(super) mod next {
-    /// Slow path step: parse the packet's headers.
-    pub(in crate::programs) const PARSE: u32 = 64;
-    /// Slow path step: answer a peer's liveness message.
-    pub(in crate::programs) const LIVENESS: u32 = 74;
-    /// Slow path step: apply a peer's report of another node's health.
-    pub(in crate::programs) const NODE_STATE: u32 = 78;
-    /// Slow path step: answer a router's BFD control packet.
-    pub(in crate::programs) const BFD: u32 = 77;
-    /// Slow path step: answer a Neighbor Solicitation.
-    pub(in crate::programs) const NDP: u32 = 75;
-    /// Slow path step: check the source ranges for a frame that is not addressed to this interface's MAC.
-    pub(in crate::programs) const CHECK_SOURCE: u32 = 80;
-    /// Slow path step on the leader: select the backend node.
-    pub(in crate::programs) const SELECT_NODE: u32 = 65;
-    /// Slow path step on the backend node: look up the flow in the flow table.
-    pub(in crate::programs) const FIND_FLOW: u32 = 66;
-    /// Slow path step on the backend node: look up the bindings of a packet that has no flow entry.
-    pub(in crate::programs) const FLOW_MISS: u32 = 67;
-    /// Slow path step on the backend node: continue or end the search for the packet's flow.
-    pub(in crate::programs) const SEARCH: u32 = 79;
-    /// Slow path step on the backend node: select a pod for a new flow.
-    pub(in crate::programs) const SELECT_ENDPOINT: u32 = 68;
-    /// Slow path step on the backend node: find a client port that the selected pod does not already use with this
-    /// client.
-    pub(in crate::programs) const FIND_PORT: u32 = 69;
-    /// Slow path step on the backend node: create the flow entry.
-    pub(in crate::programs) const STORE_FLOW: u32 = 76;
-    /// Slow path step: deliver the packet to the selected pod.
-    pub(in crate::programs) const DELIVER: u32 = 70;
-    /// Slow path step: forward the packet to another node.
-    pub(in crate::programs) const FORWARD: u32 = 71;
-    /// Slow path step: reject the packet with a TCP reset or an ICMP error, or drop it silently.
-    pub(in crate::programs) const REJECT: u32 = 72;
-    /// Slow path step: reply with an ICMP error.
-    pub(in crate::programs) const ICMP_ERROR: u32 = 73;
+/// Steps are BPF global functions, and the verifier requires those to return a scalar. A struct does not count as one,
+/// even with `repr(transparent)`, so both enums are cast to this integer. Their values do not overlap.
+pub(super) type Next = u32;
+
+const _: () = assert!(Step::Parse as Next >= MAX_OUTCOMES);
+
+impl PartialEq<Step> for Next {
+    #[inline(always)]
+    fn eq(&self, step: &Step) -> bool {
+        *self == *step as Self
+    }
+}
+
+/// A step of the slow path. [`Self::Parse`] has the lowest value.
+///
+/// Steps do not call each other. Each one returns the [`Next`] one to [`super::ingress::slow_path`], which keeps the
+/// stack shallow.
+#[derive(Clone, Copy)]
+#[repr(u32)]
+pub(super) enum Step {
+    /// Parse the packet's headers.
+    Parse = 64,
+    /// Answer a peer's liveness message.
+    Liveness = 74,
+    /// Apply a peer's report of another node's health.
+    NodeState = 78,
+    /// Answer a router's BFD control packet.
+    Bfd = 77,
+    /// Answer a Neighbor Solicitation.
+    Ndp = 75,
+    /// Check the source ranges for a frame that is not addressed to this interface's MAC.
+    CheckSource = 80,
+    /// On the leader: select the backend node.
+    SelectNode = 65,
+    /// On the backend node: look up the flow in the flow table.
+    FindFlow = 66,
+    /// On the backend node: look up the bindings of a packet that has no flow entry.
+    FlowMiss = 67,
+    /// On the backend node: continue or end the search for the packet's flow.
+    Search = 79,
+    /// On the backend node: select a pod for a new flow.
+    SelectEndpoint = 68,
+    /// On the backend node: find a client port that the selected pod does not already use with this client.
+    FindPort = 69,
+    /// On the backend node: create the flow entry.
+    StoreFlow = 76,
+    /// Deliver the packet to the selected pod.
+    Deliver = 70,
+    /// Forward the packet to another node.
+    Forward = 71,
+    /// Reject the packet with a TCP reset or an ICMP error, or drop it silently.
+    Reject = 72,
+    /// Reply with an ICMP error.
+    IcmpError = 73,
 }
 
 impl PacketContext {
@@ -220,24 +237,24 @@ impl PacketContext {
 
     /// Records that the packet is to be forwarded to node `to`, and returns the next step.
     #[inline(always)]
-    pub(crate) fn set_forward(&mut self, to: u16, route: Route) -> u32 {
+    pub(crate) fn set_forward(&mut self, to: u16, route: Route) -> Next {
         (self.to_node, self.to_search, self.route) = (to, route.state, route.kind as u8);
-        next::FORWARD
+        Step::Forward as u32
     }
 
     /// Records that the packet is to be rejected, and returns the next step. `otherwise` is the outcome to report if
     /// the packet is dropped silently instead.
     #[inline(always)]
-    pub(super) fn set_reject(&mut self, otherwise: Outcome) -> u32 {
+    pub(super) fn set_reject(&mut self, otherwise: Outcome) -> Next {
         self.outcome = otherwise as u16;
-        next::REJECT
+        Step::Reject as u32
     }
 
     /// Records the ICMP error to send and the outcome to report, and returns the next step.
     #[inline(always)]
-    pub(super) fn set_icmp_error(&mut self, error: icmp::Error, outcome: Outcome) -> u32 {
+    pub(super) fn set_icmp_error(&mut self, error: icmp::Error, outcome: Outcome) -> Next {
         (self.icmp_type_code, self.icmp_rest, self.outcome) = (error.type_and_code, error.rest, outcome as u16);
-        next::ICMP_ERROR
+        Step::IcmpError as u32
     }
 
     #[inline(always)]

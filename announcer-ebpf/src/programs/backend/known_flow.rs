@@ -22,14 +22,14 @@ use crate::{
     programs::{
         counters::now,
         lookup::{endpoint, has_leader, link_slot, reply_leader, tables, tables_header},
-        packet_context::{PacketContext, next},
+        packet_context::{Next, PacketContext, Step},
     },
 };
 
-/// Finds the flow's pod, or returns [`next::FLOW_MISS`]. This is a BPF global function; see [`crate::programs::hook`].
+/// Finds the flow's pod, or returns [`Step::FlowMiss`]. This is a BPF global function; see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(crate) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
+pub(crate) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service: *const ServiceEntry) -> Next {
     if packet.is_null() || service.is_null() {
         return Outcome::DropMalformed as u32;
     }
@@ -45,12 +45,12 @@ pub(crate) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service
     }
     let by_port = find(&request_key(&packet.flow, BOTH_WAYS));
     packet.port_in_use = u8::from(by_port.is_some());
-    let Some(found) = find_request(&packet.flow, by_port) else { return next::FLOW_MISS };
+    let Some(found) = find_request(&packet.flow, by_port) else { return Step::FlowMiss as u32 };
     let Found { entry: found, half_open, direction } = found;
     (packet.stale, packet.direction) = (1 - half_open as u8, direction);
     // SAFETY: a map value. A copy of it would take too much of the stack.
     let entry = unsafe { &*found };
-    let Some(endpoint) = valid_endpoint(tables, entry.endpoint, entry.generation) else { return next::FLOW_MISS };
+    let Some(endpoint) = valid_endpoint(tables, entry.endpoint, entry.generation) else { return Step::FlowMiss as u32 };
     // SAFETY: the pointer refers to a valid map value.
     let ready = unsafe { (*endpoint).flags & ENDPOINT_READY != 0 };
     let table = Table::of(half_open != 0);
@@ -59,13 +59,13 @@ pub(crate) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service
         RequestMatch::PortTaken => {
             packet.taken_port = entry.port_at_pod;
             half_open::free(found);
-            return next::FLOW_MISS;
+            return Step::FlowMiss as u32;
         }
         RequestMatch::OtherFlow => {
             if packet.flow.protocol == ip::TCP && !entry.state.may_be_direct() {
                 (packet.endpoint, packet.reopened_port) = (entry.endpoint, entry.port_at_pod);
             }
-            return next::FLOW_MISS;
+            return Step::FlowMiss as u32;
         }
     }
     (packet.endpoint, packet.client_port, packet.outcome) =
@@ -75,7 +75,7 @@ pub(crate) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service
     if !packet.is_error() && steering::is_tentative(runtime, service, entry, table, packet.segment()) {
         if packet.tentative == 0 {
             packet.tentative = 1;
-            return next::FLOW_MISS;
+            return Step::FlowMiss as u32;
         }
         // The search is over, and this node has accepted the packet.
         if entry.state.is_provisional() && packet.provisional == 0 {
@@ -87,7 +87,7 @@ pub(crate) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service
     if !packet.is_error() && (is_moved || conntrack::request_needs_update(entry, table, packet.segment(), now)) {
         update_flow(packet, found, endpoint, half_open);
     }
-    next::DELIVER
+    Step::Deliver as u32
 }
 
 /// Marks a UDP flow as no longer provisional, and records the client's session affinity. Called once it is certain that

@@ -24,7 +24,7 @@ use crate::{
     programs::{
         ingress::select_node::is_in_source_ranges,
         lookup::{announcer_find_service, endpoint, find_vip, link_slot, maybe_vip, slot, tables, tables_header},
-        packet_context::{PacketContext, next},
+        packet_context::{Next, PacketContext, Step},
     },
 };
 
@@ -32,7 +32,7 @@ use crate::{
 /// and pod, through another VIP.
 pub(crate) const MAX_PORT_TRIES: u32 = 8;
 
-/// Checks whether the client may open a new flow. Returns [`next::SELECT_ENDPOINT`] if so, and otherwise a drop
+/// Checks whether the client may open a new flow. Returns [`Step::SelectEndpoint`] if so, and otherwise a drop
 /// outcome.
 ///
 /// The client's address must be in the Service's source ranges, and must not be a VIP without egress. The leader also
@@ -40,7 +40,7 @@ pub(crate) const MAX_PORT_TRIES: u32 = 8;
 /// [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(crate) extern "C" fn announcer_admit_client(packet: *const PacketContext, service: *const ServiceEntry) -> u32 {
+pub(crate) extern "C" fn announcer_admit_client(packet: *const PacketContext, service: *const ServiceEntry) -> Next {
     let Some(tables_header) = tables_header() else { return Outcome::Expired as u32 };
     if packet.is_null() || service.is_null() {
         return Outcome::DropMalformed as u32;
@@ -54,7 +54,7 @@ pub(crate) extern "C" fn announcer_admit_client(packet: *const PacketContext, se
     if maybe_vip(tables_header, hash_addr(flow.client)) && find_vip(flow.client).is_some() && !may_be_outgoing(flow) {
         return Outcome::DropMalformed as u32;
     }
-    next::SELECT_ENDPOINT
+    Step::SelectEndpoint as u32
 }
 
 /// Returns whether a flow from a VIP may be the outgoing flow of a pod, which a router has forwarded back to the
@@ -75,7 +75,7 @@ fn may_be_outgoing(flow: &FlowKey) -> bool {
 /// see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(crate) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
+pub(crate) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, service: *const ServiceEntry) -> Next {
     let Some(tables) = tables() else { return Outcome::Expired as u32 };
     if packet.is_null() || service.is_null() {
         return Outcome::DropMalformed as u32;
@@ -105,7 +105,7 @@ pub(crate) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, s
         (taken, _) => port_after(packet, taken),
     };
     forget_stale(packet);
-    next::FIND_PORT
+    Step::FindPort as u32
 }
 
 /// Searches a table of local endpoints for the pod of the endpoint `of`, which may belong to another port. Returns the
@@ -145,13 +145,13 @@ extern "C" fn announcer_compare_pod(base: u32, rows: u32, row: u32, of: u32) -> 
     if is_same { SAME_POD } else { OTHER_POD }
 }
 
-/// Chooses the client port that the pod will see. Returns [`next::FIND_PORT`] if another port must be tried.
+/// Chooses the client port that the pod will see. Returns [`Step::FindPort`] if another port must be tried.
 ///
 /// The client keeps its original port, unless it already uses that port to reach the same pod through another VIP. This
 /// is a BPF global function; see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(crate) extern "C" fn announcer_find_port(packet: *mut PacketContext) -> u32 {
+pub(crate) extern "C" fn announcer_find_port(packet: *mut PacketContext) -> Next {
     let Some(tables) = tables() else { return Outcome::Expired as u32 };
     if packet.is_null() {
         return Outcome::DropMalformed as u32;
@@ -190,13 +190,13 @@ pub(crate) extern "C" fn announcer_find_port(packet: *mut PacketContext) -> u32 
     }
     if is_taken {
         packet.client_port = port_after(packet, packet.client_port);
-        return next::FIND_PORT;
+        return Step::FindPort as u32;
     }
     if !has_replies {
         packet.reopened_port = 0;
     }
     packet.direction = if is_shared { REQUESTS } else { BOTH_WAYS };
-    next::STORE_FLOW
+    Step::StoreFlow as u32
 }
 
 /// Returns the next client port to try after a collision: a pseudo-random port of at least 32768. The original client
@@ -210,7 +210,7 @@ fn port_after(packet: &PacketContext, taken: u16) -> u16 {
 /// a BPF global function; see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(crate) extern "C" fn announcer_store_flow(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
+pub(crate) extern "C" fn announcer_store_flow(packet: *mut PacketContext, service: *const ServiceEntry) -> Next {
     let Some(tables) = tables() else { return Outcome::Expired as u32 };
     if packet.is_null() || service.is_null() {
         return Outcome::DropMalformed as u32;
@@ -249,7 +249,7 @@ pub(crate) extern "C" fn announcer_store_flow(packet: *mut PacketContext, servic
         // Many UDP clients send one packet from each port.
         keep_endpoint(packet, &entry);
     }
-    next::DELIVER
+    Step::Deliver as u32
 }
 
 /// Returns the client's session affinity entry, if its endpoint is on this node and ready.

@@ -14,12 +14,12 @@ use crate::programs::{
     backend::{known_flow::forget_stale, select_endpoint},
     hook::Hook,
     lookup::{self, tables},
-    packet_context::{FROM_PEER, PacketContext, next, row_hash},
+    packet_context::{FROM_PEER, Next, PacketContext, Step, row_hash},
 };
 
 /// Gathers the inputs of [`announcer_search`] for a packet whose flow is not in this node's flow table.
 #[inline(always)]
-pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
+pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const ServiceEntry) -> Next {
     let Some(tables) = tables() else { return Outcome::Expired as u32 };
     if packet.is_null() || service.is_null() {
         return Outcome::DropMalformed as u32;
@@ -34,7 +34,7 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *con
     // This is checked only now, because a known flow is delivered no matter who sends its packets.
     if packet.origin == FROM_PEER && !is_forwarded_by_peer(hook, packet) {
         packet.tentative = 0;
-        return next::SELECT_NODE;
+        return Step::SelectNode as u32;
     }
     packet.hash = row_hash(tables.cast(), service, &packet.flow);
     packet.bindings = Bindings {
@@ -46,7 +46,7 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *con
         },
     };
     packet.missed = packet.steered();
-    next::SEARCH
+    Step::Search as u32
 }
 
 /// Accepts, forwards, rejects or drops a packet after a flow miss.
@@ -55,7 +55,7 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *con
 /// the decision again for each combination of their values.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(super) extern "C" fn announcer_search(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
+pub(super) extern "C" fn announcer_search(packet: *mut PacketContext, service: *const ServiceEntry) -> Next {
     let Some(tables) = tables() else { return Outcome::Expired as u32 };
     if packet.is_null() || service.is_null() {
         return Outcome::DropMalformed as u32;
@@ -73,7 +73,7 @@ pub(super) extern "C" fn announcer_search(packet: *mut PacketContext, service: *
 /// separate BPF global function, so that the verifier does not check it for each path through the first step.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn announcer_search_owners(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
+extern "C" fn announcer_search_owners(packet: *mut PacketContext, service: *const ServiceEntry) -> Next {
     let Some(tables) = tables() else { return Outcome::Expired as u32 };
     // SAFETY: the caller passes valid map values.
     let (Some(packet), Some(service)) = (unsafe { (packet.as_mut(), service.as_ref()) }) else {
@@ -87,18 +87,18 @@ extern "C" fn announcer_search_owners(packet: *mut PacketContext, service: *cons
 
 /// Records `action` in the context, and returns the next step or the outcome.
 #[inline(always)]
-fn apply(packet: &mut PacketContext, action: MissAction) -> u32 {
+fn apply(packet: &mut PacketContext, action: MissAction) -> Next {
     match action {
         MissAction::Accept { is_provisional } => {
             packet.provisional = is_provisional.into();
             if packet.bindings.is_tentative {
-                return next::FIND_FLOW;
+                return Step::FindFlow as u32;
             }
             // If the flow of a segment was only evicted from the table, the pod knows the connection and it continues.
             // Otherwise, the pod resets it.
             let is_unknown = packet.missed.kind == PacketKind::Segment;
             packet.outcome = if is_unknown { Outcome::DeliveredUnknown } else { Outcome::DeliveredNew } as u16;
-            next::SELECT_ENDPOINT
+            Step::SelectEndpoint as u32
         }
         MissAction::Forward { node, route } => packet.set_forward(node, route),
         MissAction::Reject => packet.set_reject(Outcome::DropNoBackend),

@@ -15,7 +15,7 @@ use crate::{
         counters::now,
         hook::Hook,
         lookup::{is_by_udp, link_to, node, own_mac, tables, tables_header},
-        packet_context::{FROM_CLIENT, PacketContext},
+        packet_context::{FROM_CLIENT, Next, PacketContext},
         packet_pointer::PacketPointer,
     },
 };
@@ -33,7 +33,7 @@ enum Tunnel {
 
 /// Sends the packet to the node that was selected.
 #[inline(always)]
-pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
+pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> Next {
     if packet.is_null() {
         return Outcome::DropMalformed as u32;
     }
@@ -222,7 +222,7 @@ fn may_send_error(packet: &PacketContext) -> bool {
 /// A router would fragment an IPv4 packet without the Don't Fragment flag. The error makes the sender do so instead,
 /// from its next datagram on.
 #[inline(always)]
-fn reject_too_big(packet: &mut PacketContext, mtu: u32, is_fragmentable: bool) -> u32 {
+fn reject_too_big(packet: &mut PacketContext, mtu: u32, is_fragmentable: bool) -> Next {
     if !may_send_error(packet) {
         return Outcome::DropTooBig as u32;
     }

@@ -10,7 +10,7 @@ use crate::{
         counters::now,
         hook::Hook,
         lookup::find_vip,
-        packet_context::{FROM_CLIENT, PacketContext, next},
+        packet_context::{FROM_CLIENT, Next, PacketContext, Step},
     },
 };
 
@@ -25,7 +25,7 @@ pub(crate) fn first_fragment(packet: &PacketContext, now: u32) -> Option<Fragmen
 /// Handles a non-initial fragment addressed to a VIP. A fragment that arrives before the first fragment is dropped and
 /// counted; the client must retransmit the packet.
 #[inline(always)]
-pub(crate) fn later_fragment<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
+pub(crate) fn later_fragment<H: Hook>(hook: H, packet: *mut PacketContext) -> Next {
     if packet.is_null() {
         return Outcome::DropMalformed as u32;
     }
@@ -54,7 +54,7 @@ pub(crate) fn later_fragment<H: Hook>(hook: H, packet: *mut PacketContext) -> u3
         }
         Some(entry) => {
             (packet.to_node, packet.to_search, packet.route) = (entry.node, entry.search, entry.route);
-            next::FORWARD
+            Step::Forward as u32
         }
         None => without_first as u32,
     }

@@ -12,7 +12,7 @@ use crate::{
         counters::count_vip,
         hook::Hook,
         lookup::{find_vip, link_slot, maybe_peer, maybe_vip, must_decapsulate_in_tc, tables_header},
-        packet_context::{HANDED_OVER, HANDED_OVER_NEW, PacketContext, next},
+        packet_context::{HANDED_OVER, HANDED_OVER_NEW, Next, PacketContext, Step},
     },
 };
 
@@ -24,12 +24,12 @@ pub(crate) fn find_peer(mac: Mac) -> Option<*const PeerEntry> {
 
 /// Restores the original IP packet from a frame that a peer forwarded because the peer had no entry for the flow.
 ///
-/// Records the frame's origin in `packet`. Returns the next step, usually [`next::PARSE`], or the final outcome.
+/// Records the frame's origin in `packet`. Returns the next step, usually [`Step::Parse`], or the final outcome.
 ///
 /// Other software on the LAN may use the same experimental EtherTypes, so a frame that is neither from a peer nor to a
 /// VIP is passed to the kernel unchanged.
 #[inline(always)]
-pub(crate) fn receive<H: Hook>(hook: H, packet: &mut PacketContext, ether_type: u16) -> u32 {
+pub(crate) fn receive<H: Hook>(hook: H, packet: &mut PacketContext, ether_type: u16) -> Next {
     let frame = hook.frame();
     let Some(tables_header) = tables_header() else { return Outcome::NotOurs as u32 };
     if !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
@@ -37,7 +37,7 @@ pub(crate) fn receive<H: Hook>(hook: H, packet: &mut PacketContext, ether_type: 
     }
     // SAFETY: the frame length was checked to cover the header.
     if liveness::is_liveness_message(unsafe { frame.load(ethernet::LEN) }) {
-        return next::LIVENESS;
+        return Step::Liveness as u32;
     }
     // SAFETY: both headers are there, IPv6's after its length is checked; the rest are map values.
     unsafe {
@@ -68,7 +68,7 @@ pub(crate) fn receive<H: Hook>(hook: H, packet: &mut PacketContext, ether_type: 
         packet.sender = (*peer).node;
         packet.search = search;
     }
-    next::PARSE
+    Step::Parse as u32
 }
 
 /// Returns the outcome for a frame that has one of announcer's node-to-node EtherTypes, but does not come from a peer's

@@ -29,7 +29,7 @@ use super::{
     counters::count_outcome,
     hook::{GlobalFunctions, Hook, Tc},
     lookup::{link, maybe_peer, maybe_vip, own_mac, tables_header},
-    packet_context::{FROM_CLIENT, FROM_PEER, PacketContext, is_restored, next, reason},
+    packet_context::{FROM_CLIENT, FROM_PEER, Next, PacketContext, Step, is_restored, reason},
     packet_pointer::PacketPointer,
     responders::{arp, bfd, liveness},
 };
@@ -80,20 +80,26 @@ fn slow_path_action<H: Hook>(hook: H, outcome: u32, restored: bool) -> i32 {
 }
 
 /// Handles every frame that the fast path does not, and returns the outcome. Each step of the slow path returns the
-/// next step ([`next`]), which this function then executes.
+/// next step ([`Next`]), which this function then executes.
 #[inline(always)]
 pub(crate) fn slow_path<H: Hook>(hook: H) -> u32 {
     let Some(packet) = PACKET_CONTEXT.get_ptr_mut(0) else { return Outcome::NotOurs as u32 };
-    match hook.classify(packet) {
-        next::PARSE => {}
-        next::LIVENESS => {
-            let next = hook.answer_probe();
-            return if next == next::NODE_STATE { hook.receive_state() } else { next };
-        }
-        next::NDP => return hook.ndp(),
-        next::BFD => return hook.answer_bfd(),
-        next::CHECK_SOURCE => return hook.check_source(packet),
-        outcome => return outcome,
+    let next = hook.classify(packet);
+    if next == Step::Liveness {
+        let next = hook.answer_probe();
+        return if next == Step::NodeState { hook.receive_state() } else { next };
+    }
+    if next == Step::Ndp {
+        return hook.ndp();
+    }
+    if next == Step::Bfd {
+        return hook.answer_bfd();
+    }
+    if next == Step::CheckSource {
+        return hook.check_source(packet);
+    }
+    if next != Step::Parse {
+        return next;
     }
     let reason = hook.parse(packet);
     // SAFETY: this CPU's map value; no other program uses it meanwhile.
@@ -112,17 +118,17 @@ pub(crate) fn slow_path<H: Hook>(hook: H) -> u32 {
         _ if origin != FROM_CLIENT => Outcome::DropMalformed as u32,
         _ => hook.no_service(packet, reason),
     };
-    if next == next::FORWARD {
+    if next == Step::Forward {
         next = hook.forward(packet);
-    } else if next == next::DELIVER {
+    } else if next == Step::Deliver {
         next = hook.deliver(packet);
-    } else if next == next::REJECT {
+    } else if next == Step::Reject {
         // SAFETY: this CPU's map value, which no other program uses concurrently.
         let PacketContext { sender, outcome, .. } = unsafe { *packet };
         // A packet that was handed over arrived with another EtherType.
         next = if sender == NO_NODE || hook.set_packet_type() { hook.reject(packet) } else { u32::from(outcome) };
     }
-    if next == next::ICMP_ERROR {
+    if next == Step::IcmpError {
         next = hook.icmp_error(packet);
     }
     if local_proxy::is_delivery(next) {
@@ -146,17 +152,17 @@ pub(crate) fn slow_path<H: Hook>(hook: H) -> u32 {
 
 /// Decides the next step for a packet from another node, if this node has no entry for the packet's Service.
 #[inline(always)]
-fn unknown_service(packet: &mut PacketContext) -> u32 {
+fn unknown_service(packet: &mut PacketContext) -> Next {
     match steering::on_unknown_service(packet.steered().route) {
         Some(route) => packet.set_forward(packet.sender, route),
         None => Outcome::DropUnknownService as u32,
     }
 }
 
-/// Decides the next step for a packet addressed to a Service. Returns [`next::FORWARD`], [`next::DELIVER`],
-/// [`next::REJECT`] or a final outcome.
+/// Decides the next step for a packet addressed to a Service. Returns [`Step::Forward`], [`Step::Deliver`],
+/// [`Step::Reject`] or a final outcome.
 #[inline(always)]
-fn service_packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
+fn service_packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const ServiceEntry) -> Next {
     // SAFETY: map values; the context is this CPU's, as in `slow_path`.
     let from_other_node = unsafe {
         if (*service).flags & SERVICE_PASSTHROUGH != 0 {
@@ -171,53 +177,52 @@ fn service_packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const 
     // The result is not kept between the two uses, because the stack frame has no room for it.
     // SAFETY: the pointer refers to a valid map value.
     let has_socket = move || unsafe { (*service).flags } & SERVICE_LOCAL_PROXY != 0 && hook.has_socket(packet) != 0;
-    let mut next = if from_other_node || has_socket() { next::FIND_FLOW } else { next::SELECT_NODE };
+    let mut next = if from_other_node || has_socket() { Step::FindFlow as u32 } else { Step::SelectNode as u32 };
     // A packet from a peer's MAC can turn out to be sent by that peer itself. Then a node must be selected, which may
     // be this one. And a flow with a tentative entry is looked up again once it is accepted.
     for _ in 0..3 {
-        if next == next::SELECT_NODE {
+        if next == Step::SelectNode {
             // SAFETY: this CPU's map value, which no other program uses concurrently.
             unsafe { (*packet).origin = FROM_CLIENT };
             next = select_node::announcer_select_node(packet, service);
         }
-        if next == next::FIND_FLOW {
+        if next == Step::FindFlow {
             next = known_flow::announcer_find_flow(packet, service);
         }
-        if next == next::FLOW_MISS {
+        if next == Step::FlowMiss {
             if has_socket() {
                 return select_node::announcer_pass_through(packet, service);
             }
             next = hook.flow_miss(packet, service);
         }
-        if next == next::SEARCH {
+        if next == Step::Search {
             next = flow_miss::announcer_search(packet, service);
         }
-        if next != next::SELECT_NODE && next != next::FIND_FLOW {
+        if next != Step::SelectNode && next != Step::FindFlow {
             break;
         }
     }
     // SAFETY: this CPU's map value, which no other program uses concurrently.
     unsafe {
-        if (next == next::SELECT_ENDPOINT || next == next::REJECT) && (*packet).existing_only != 0 {
+        if (next == Step::SelectEndpoint || next == Step::Reject) && (*packet).existing_only != 0 {
             return wildcard::without_flow(&mut *packet);
         }
     }
-    if next == next::SELECT_ENDPOINT {
+    if next == Step::SelectEndpoint {
         next = select_endpoint::announcer_admit_client(packet, service);
     }
-    if next == next::SELECT_ENDPOINT {
+    if next == Step::SelectEndpoint {
         next = select_endpoint::announcer_select_endpoint(packet, service);
     }
     for _ in 0..select_endpoint::MAX_PORT_TRIES {
-        if next == next::FIND_PORT {
+        if next == Step::FindPort {
             next = select_endpoint::announcer_find_port(packet);
         }
     }
-    match next {
-        next::FIND_PORT => Outcome::DropPortsTaken as u32,
-        next::STORE_FLOW => select_endpoint::announcer_store_flow(packet, service),
-        next => next,
+    if next == Step::FindPort {
+        return Outcome::DropPortsTaken as u32;
     }
+    if next == Step::StoreFlow { select_endpoint::announcer_store_flow(packet, service) } else { next }
 }
 
 /// Returns 1 if the frame's source MAC matches the peer Bloom filter, and otherwise 0.
@@ -233,9 +238,9 @@ pub(crate) fn maybe_from_peer<H: Hook>(hook: H) -> u32 {
 }
 
 /// Determines whether a frame came from a client or from another node, and restores the client's original packet if it
-/// was encapsulated. Returns the next step, usually [`next::PARSE`], or the final outcome.
+/// was encapsulated. Returns the next step, usually [`Step::Parse`], or the final outcome.
 #[inline(always)]
-pub(crate) fn classify<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
+pub(crate) fn classify<H: Hook>(hook: H, packet: *mut PacketContext) -> Next {
     let frame = hook.frame();
     let Some(tables_header) = tables_header() else { return Outcome::NotOurs as u32 };
     if packet.is_null() || !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
@@ -247,30 +252,30 @@ pub(crate) fn classify<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
     *packet = PacketContext::new();
     if destination != own_mac(link(tables_header)) {
         // The only such frames that the datapath answers are neighbour solicitations for a VIP.
-        return if destination.is_group() && is_icmpv6(hook) { next::NDP } else { next::CHECK_SOURCE };
+        return if destination.is_group() && is_icmpv6(hook) { Step::Ndp as u32 } else { Step::CheckSource as u32 };
     }
     let next = if is_between_nodes(ether_type) {
         handover_receive::receive(hook, packet, ether_type)
     } else if !is_to_vip(hook, packet) {
         // A frame to a single MAC can have a multicast IPv6 destination (RFC 6085), so this can be a solicitation.
         if is_icmpv6(hook) {
-            return next::NDP;
+            return Step::Ndp as u32;
         }
         if bfd::is_control_packet(hook, tables_header) {
-            return next::BFD;
+            return Step::Bfd as u32;
         }
         if liveness::recognize(hook, packet) {
-            return next::LIVENESS;
+            return Step::Liveness as u32;
         }
         tunnel::decapsulate(hook, packet)
     } else if liveness::take_out_of_segment(hook) {
-        next::LIVENESS
+        Step::Liveness as u32
     } else {
-        next::PARSE
+        Step::Parse as u32
     };
     // SAFETY: the pointer refers to a valid map value.
     let is_expired = unsafe { (*tables_header).runtime.flags } & RUNTIME_EXPIRED != 0;
-    if next == next::PARSE && is_expired && !is_restored(packet.origin) { Outcome::Expired as u32 } else { next }
+    if next == Step::Parse && is_expired && !is_restored(packet.origin) { Outcome::Expired as u32 } else { next }
 }
 
 /// Returns whether a frame must be hidden from subsequent tc programs. This applies to:

@@ -12,15 +12,15 @@ use crate::{
     programs::{
         counters::now_by,
         lookup::tables,
-        packet_context::{PacketContext, next, row_hash},
+        packet_context::{Next, PacketContext, Step, row_hash},
     },
 };
 
-/// Selects the backend node. Returns [`next::FIND_FLOW`] if that is this node. This is a BPF global function; see
+/// Selects the backend node. Returns [`Step::FindFlow`] if that is this node. This is a BPF global function; see
 /// [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(crate) extern "C" fn announcer_select_node(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
+pub(crate) extern "C" fn announcer_select_node(packet: *mut PacketContext, service: *const ServiceEntry) -> Next {
     let Some(tables) = tables() else { return Outcome::Expired as u32 };
     if packet.is_null() || service.is_null() {
         return Outcome::DropMalformed as u32;
@@ -34,7 +34,7 @@ pub(crate) extern "C" fn announcer_select_node(packet: *mut PacketContext, servi
     let Some(now) = now_by(tables.cast()) else { return Outcome::Expired as u32 };
     let steered = packet.steered();
     match steering::select_node(&SteeringMaps::new(tables, packet), service, &steered, now) {
-        Selection::Local => next::FIND_FLOW,
+        Selection::Local => Step::FindFlow as u32,
         Selection::Forward { node, route } => packet.set_forward(node, route),
         Selection::Reject => packet.set_reject(Outcome::DropNoBackend),
         Selection::Drop(outcome) => outcome as u32,

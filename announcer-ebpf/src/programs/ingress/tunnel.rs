@@ -14,7 +14,7 @@ use super::handover_receive::find_peer;
 use crate::programs::{
     hook::Hook,
     lookup::{find_source, find_vip, is_own_address, link, maybe_vip, must_decapsulate_in_tc, tables_header},
-    packet_context::{FROM_TUNNEL, HANDED_OVER, HANDED_OVER_NEW, PacketContext, next},
+    packet_context::{FROM_TUNNEL, HANDED_OVER, HANDED_OVER_NEW, Next, PacketContext, Step},
 };
 
 /// Returns whether an address is a VIP. Unlike the Bloom filter, this lookup has no false positives.
@@ -24,9 +24,9 @@ fn is_vip(tables_header: *const TablesHeader, addr: Addr) -> bool {
 }
 
 /// Decapsulates a packet from a peer and records its origin in `packet`. Returns the next step, usually
-/// [`next::PARSE`], or the final outcome.
+/// [`Step::Parse`], or the final outcome.
 #[inline(always)]
-pub(crate) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> u32 {
+pub(crate) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> Next {
     const NOT_OURS: u32 = Outcome::NotOurs as u32;
     let frame = hook.frame();
     let Some(tables_header) = tables_header() else { return NOT_OURS };
@@ -160,5 +160,5 @@ pub(crate) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> u32 {
         packet.search = search;
         packet.from_ip_in_ip = u8::from(!by_udp);
     }
-    next::PARSE
+    Step::Parse as u32
 }

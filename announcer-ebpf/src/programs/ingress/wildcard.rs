@@ -7,7 +7,10 @@ use announcer_ebpf::{
 
 use crate::{
     maps::SERVICES,
-    programs::{lookup::announcer_find_service, packet_context::PacketContext},
+    programs::{
+        lookup::announcer_find_service,
+        packet_context::{Next, PacketContext},
+    },
 };
 
 /// Looks up the entry for the packet's port, or else the VIP's wildcard entry if that may accept the packet.
@@ -41,7 +44,7 @@ extern "C" fn announcer_find_wildcard(packet: *mut PacketContext) -> u32 {
 
 /// Returns the next step for a packet that must not create a flow, after the search has found none.
 #[inline(always)]
-pub(super) fn without_flow(packet: &mut PacketContext) -> u32 {
+pub(super) fn without_flow(packet: &mut PacketContext) -> Next {
     if steering::rejects_without_flow(packet.steered().kind) {
         packet.set_reject(Outcome::DropNoService)
     } else {

@@ -24,7 +24,7 @@ use crate::{
         lookup::{
             find_source, find_vip, is_own_address, link, link_slot, node, node_on, own_mac, tables, tables_header,
         },
-        packet_context::{PacketContext, next},
+        packet_context::{Next, PacketContext, Step},
         packet_pointer::PacketPointer,
     },
 };
@@ -47,9 +47,9 @@ fn find_message(frame: PacketPointer) -> Option<(PacketPointer, bool)> {
     part.has(LEN).then_some((part, headers != 0))
 }
 
-/// Authenticates and answers a liveness message. Returns the outcome, or [`next::NODE_STATE`].
+/// Authenticates and answers a liveness message. Returns the outcome, or [`Step::NodeState`].
 #[inline(always)]
-pub(crate) fn answer<H: Hook>(hook: H) -> u32 {
+pub(crate) fn answer<H: Hook>(hook: H) -> Next {
     let frame = hook.frame();
     let Some(tables_header) = tables_header() else { return Outcome::NotOurs as u32 };
     // Without a key, the frame belongs to another user of this experimental EtherType.
@@ -75,7 +75,7 @@ pub(crate) fn answer<H: Hook>(hook: H) -> u32 {
         return if by_udp { Outcome::NotOurs } else { Outcome::DropBadSignature } as u32;
     };
     if message.kind == STATE {
-        return next::NODE_STATE;
+        return Step::NodeState as u32;
     }
     let Some(now) = now() else { return Outcome::Expired as u32 };
     // SAFETY: the pointer refers to a valid map value, and only the datapath writes this field.

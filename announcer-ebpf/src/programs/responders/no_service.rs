@@ -11,12 +11,12 @@ use crate::programs::{
     counters::now,
     hook::Hook,
     lookup::find_vip,
-    packet_context::{PacketContext, reason},
+    packet_context::{Next, PacketContext, reason},
 };
 
 /// Handles a packet that belongs to no Service, for one of the reasons in [`reason`].
 #[inline(always)]
-pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, reason: u32) -> u32 {
+pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, reason: u32) -> Next {
     if packet.is_null() {
         return Outcome::DropMalformed as u32;
     }

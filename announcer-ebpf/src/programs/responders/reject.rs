@@ -21,7 +21,7 @@ use crate::{
         counters::now,
         hook::Hook,
         lookup::{link, own_mac, tables_header},
-        packet_context::PacketContext,
+        packet_context::{Next, PacketContext},
     },
 };
 
@@ -45,7 +45,7 @@ fn take_reply_budget(now: Ticks) -> bool {
 
 /// Rejects a packet for which there is no Service or no endpoint.
 #[inline(always)]
-pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
+pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> Next {
     let Some(tables_header) = tables_header() else { return Outcome::Expired as u32 };
     if packet.is_null() {
         return Outcome::DropMalformed as u32;
