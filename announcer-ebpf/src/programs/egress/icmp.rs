@@ -12,15 +12,14 @@ use aya_ebpf::{
     helpers::{bpf_l3_csum_replace, bpf_l4_csum_replace, bpf_skb_pull_data, bpf_skb_store_bytes},
 };
 
-use super::{BY_LEADER, Headers, REDIRECTED, headers, reply_by_leader, return_by_link};
+use super::{
+    BY_LEADER, Headers, MALFORMED, NOT_OURS, REDIRECTED, Translation, headers, reply_by_leader, return_by_link,
+};
 use crate::programs::{
     backend::{flow_table::find_reply, rewrite::rewrite_addr_with_helpers},
     lookup::tables,
     packet_pointer::PacketPointer,
 };
-
-const NOT_OURS: u32 = Outcome::ReplyNotOurs as u32;
-const MALFORMED: u32 = Outcome::DropReplyMalformed as u32;
 
 /// The original client-to-pod packet that is quoted in an ICMP error.
 struct Quoted {
@@ -37,7 +36,7 @@ struct Quoted {
 /// function; see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(crate) extern "C" fn announcer_translate_icmp_error(skb: *mut __sk_buff) -> u32 {
+pub(crate) extern "C" fn announcer_translate_icmp_error(skb: *mut __sk_buff) -> Translation {
     let Some(Headers { ip: header, v6 }) = headers(skb) else { return NOT_OURS };
     if header.fragment != ip::UNFRAGMENTED || header.protocol != if v6 { ip::ICMPV6 } else { ip::ICMP } {
         return NOT_OURS;

@@ -41,16 +41,20 @@ use crate::maps::{FRAGMENTS, TAIL_CALLS};
 
 const NOT_OURS: u32 = Outcome::ReplyNotOurs as u32;
 const MALFORMED: u32 = Outcome::DropReplyMalformed as u32;
+
+/// The result of translating an outgoing packet, as the integer that a BPF global function can return. It is an
+/// [`Outcome`], unless one of the flags below gives the lower bits another meaning.
+pub(crate) type Translation = u32;
 /// A flag that is OR-ed with an outcome in a return value if the packet is redirected to another interface.
-pub(crate) const REDIRECTED: u32 = 1 << 16;
+pub(crate) const REDIRECTED: Translation = 1 << 16;
 /// A flag in a return value which indicates that an ICMP "packet too big" error must be sent to the pod. The lower bits
 /// hold the tunnel MTU.
-const TOO_BIG: u32 = 1 << 17;
+const TOO_BIG: Translation = 1 << 17;
 /// A flag in a return value which indicates that the translated reply must be tunnelled to the leader. The lower bits
 /// hold the leader's node index.
-const BY_LEADER: u32 = 1 << 18;
+const BY_LEADER: Translation = 1 << 18;
 /// A return value indicating that the fast path found the reply's flow entry and no capture is running.
-const KNOWN: u32 = 1 << 19;
+const KNOWN: Translation = 1 << 19;
 
 /// Handles an outgoing packet. A packet that is not dropped continues to the next tc program.
 #[inline(always)]
@@ -109,7 +113,7 @@ pub(crate) fn linear(skb: *mut __sk_buff, len: usize) -> Option<PacketPointer> {
 }
 
 #[inline(always)]
-fn translate(skb: *mut __sk_buff) -> u32 {
+fn translate(skb: *mut __sk_buff) -> Translation {
     // SAFETY: the kernel passes a valid context.
     let protocol = unsafe { (*skb).protocol };
     if protocol == u32::from(ethernet::IPV4) {
@@ -136,7 +140,7 @@ fn translate(skb: *mut __sk_buff) -> u32 {
 /// Dispatches an outgoing packet to the handler for pod replies or for ICMP errors. An ICMP error about a pod's flow
 /// can come from the pod or from the node itself.
 #[inline(always)]
-fn dispatch<const V6: bool>(skb: *mut __sk_buff, source: Addr, icmp: bool) -> u32 {
+fn dispatch<const V6: bool>(skb: *mut __sk_buff, source: Addr, icmp: bool) -> Translation {
     if icmp {
         return icmp::announcer_translate_icmp_error(skb);
     }
@@ -171,7 +175,7 @@ pub(crate) fn headers(skb: *mut __sk_buff) -> Option<Headers> {
 /// be a local endpoint. This is a BPF global function; see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
+extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> Translation {
     let Some(Headers { ip: header, v6 }) = headers(skb) else { return NOT_OURS };
     let fragment_key = fragment_key(&header, v6);
     if header.fragment == ip::LATER_FRAGMENT {
@@ -339,7 +343,7 @@ pub(crate) unsafe fn reply_key(header: &ip::Header, l4: PacketPointer) -> ReplyK
 /// `link` identifies that interface; see [`FlowEntry::link`]. Returns the outcome. The result includes [`REDIRECTED`]
 /// if the reply was redirected, instead of following the node's routing table.
 #[inline(never)]
-fn return_by_link(skb: *mut __sk_buff, link: u32, v6: u32) -> u32 {
+fn return_by_link(skb: *mut __sk_buff, link: u32, v6: u32) -> Translation {
     const BY_ROUTE: u32 = Outcome::ReplyTranslated as u32;
     let Some(tables_header) = tables_header() else { return BY_ROUTE };
     if link == 0 {
@@ -363,7 +367,7 @@ fn return_by_link(skb: *mut __sk_buff, link: u32, v6: u32) -> u32 {
 
 /// Changes the source address of a non-initial fragment of a pod's reply to the VIP.
 #[inline(always)]
-fn later_fragment(skb: *mut __sk_buff, fragment_key: &FragmentKey, v6: bool) -> u32 {
+fn later_fragment(skb: *mut __sk_buff, fragment_key: &FragmentKey, v6: bool) -> Translation {
     let Some(first) = FRAGMENTS.get_ptr(fragment_key) else { return NOT_OURS };
     let Some(now) = now() else { return Outcome::Expired as u32 };
     // SAFETY: the pointer refers to a valid map value.

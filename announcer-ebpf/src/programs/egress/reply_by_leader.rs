@@ -13,7 +13,7 @@ use aya_ebpf::{
     helpers::bpf_redirect,
 };
 
-use super::{Headers, REDIRECTED, headers};
+use super::{Headers, MALFORMED, REDIRECTED, Translation, headers};
 use crate::{
     maps::PACKET_CONTEXT,
     programs::{
@@ -81,7 +81,7 @@ pub(crate) fn max_len(tables: *const Tables, leader: u16) -> u32 {
 /// another interface. This is a BPF global function; see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(crate) extern "C" fn announcer_reply_by_leader(skb: *mut __sk_buff, leader: u16) -> u32 {
+pub(crate) extern "C" fn announcer_reply_by_leader(skb: *mut __sk_buff, leader: u16) -> Translation {
     let Some(tables) = tables() else { return Outcome::ReplyTranslated as u32 };
     let node = node(tables, leader);
     let link = link_to(tables.cast(), node);
@@ -89,7 +89,7 @@ pub(crate) extern "C" fn announcer_reply_by_leader(skb: *mut __sk_buff, leader: 
     let v6 = unsafe { (*skb).protocol } == u32::from(ethernet::IPV6);
     let (len, protocol) = (Tc(skb).len() - ethernet::LEN as u32, if v6 { ip::IPV6_IN_IP } else { ip::IPV4_IN_IP });
     if !forward::encapsulate(Tc(skb), len, link, node, protocol) {
-        return Outcome::DropReplyMalformed as u32;
+        return MALFORMED;
     }
     // SAFETY: map values; the kernel passes a valid context.
     let (flags, index, own_index) = unsafe { ((*node).flags, (*link).ifindex, (*skb).ifindex) };
@@ -123,7 +123,6 @@ pub(crate) fn send_too_big_to_pod(skb: *mut __sk_buff, max_len: u32) -> i32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn announcer_reply_too_big(skb: *mut __sk_buff, max_len: u32) -> u32 {
-    const MALFORMED: u32 = Outcome::DropReplyMalformed as u32;
     let (Some(Headers { ip: header, v6 }), Some(packet)) = (headers(skb), PACKET_CONTEXT.get_ptr_mut(0)) else {
         return MALFORMED;
     };
