@@ -42,7 +42,7 @@ pub(super) async fn run(
     loop {
         let mut wakeup = driver.next_wakeup();
         if driver.platform().attachments.is_loading() {
-            wakeup = wakeup.min(Moment(clock.now().0 + LOAD_POLL_INTERVAL));
+            wakeup = wakeup.min(clock.now() + LOAD_POLL_INTERVAL);
         }
         tokio::select! {
             ExitRequest { signal, context } = &mut exit_request, if received_signal.is_none() => {

@@ -162,7 +162,7 @@ impl Conflicts {
             let timeout = if check.host.is_some() { CONFLICT_PROBE_TIMEOUT } else { PROBE_TIMEOUT };
             let host = check.host.clone().filter(|_| target == Target::ConflictingHost);
             queries.push(AddressQuery { vip: *vip, host, timeout });
-            check.phase = Phase::Probing(target, Moment(now.0 + timeout + PROBE_END_DELAY));
+            check.phase = Phase::Probing(target, now + timeout + PROBE_END_DELAY);
         }
         queries
     }
@@ -187,7 +187,7 @@ impl Conflicts {
         }
         let is_new = known_mac != Some(host.mac);
         check.host = Some(host);
-        check.phase = Phase::Conflict(Moment(now.0 + interval));
+        check.phase = Phase::Conflict(now + interval);
         is_new
     }
 
@@ -216,7 +216,7 @@ impl Conflicts {
         let next = |check: &AddressCheck| match check.phase {
             Phase::Conflict(until) => Some(until),
             Phase::Probing(_, end) if end > now => Some(end),
-            Phase::Probing(..) => Some(Moment(now.0 + LATE_PROBE_INTERVAL)),
+            Phase::Probing(..) => Some(now + LATE_PROBE_INTERVAL),
             Phase::Due(_) | Phase::Free => None,
         };
         self.checks.values().filter_map(next).min()

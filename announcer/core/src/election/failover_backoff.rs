@@ -37,7 +37,7 @@ impl FailoverBackoff {
     /// Returns the next time at which a candidate's turn to take over a VIP ends, and the next candidate's turn begins.
     /// Returns `None` if no VIP is waiting for a failover.
     pub(super) fn next_end(&self, now: Moment) -> Option<Moment> {
-        let end = |since: &Moment| Moment(since.0 + FIRST_TURN * ((2 << turns_within(now.since(*since))) - 1));
+        let end = |since: &Moment| *since + FIRST_TURN * ((2 << turns_within(now.since(*since))) - 1);
         self.0.values().map(end).min()
     }
 }

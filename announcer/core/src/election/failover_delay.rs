@@ -32,11 +32,11 @@ impl Fault {
 
     /// Returns when the delay ends, if this node first sees the fault at `now`.
     fn delay_end(self, now: Moment) -> Moment {
-        Moment(match self {
-            Self::Silent(since) => since.0 + PASSTHROUGH_FAILOVER_DELAY,
-            Self::Partitioned => now.0 + PASSTHROUGH_FAILOVER_DELAY.saturating_sub(PARTITION_DELAY),
-            Self::NoCarrier => now.0 + PASSTHROUGH_FAILOVER_DELAY,
-        })
+        match self {
+            Self::Silent(since) => since + PASSTHROUGH_FAILOVER_DELAY,
+            Self::Partitioned => now + PASSTHROUGH_FAILOVER_DELAY.saturating_sub(PARTITION_DELAY),
+            Self::NoCarrier => now + PASSTHROUGH_FAILOVER_DELAY,
+        }
     }
 }
 
@@ -66,7 +66,7 @@ impl FailoverDelays {
 
     /// Makes a running timer count from `start` at the earliest.
     pub(super) fn postpone(&mut self, vip: IpAddr, start: Moment) {
-        self.0.entry(vip).and_modify(|(_, end)| *end = Moment(start.0 + PASSTHROUGH_FAILOVER_DELAY).max(*end));
+        self.0.entry(vip).and_modify(|(_, end)| *end = (start + PASSTHROUGH_FAILOVER_DELAY).max(*end));
     }
 
     /// Whether no node may take over `vip` yet.

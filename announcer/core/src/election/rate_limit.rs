@@ -45,7 +45,7 @@ struct Bucket {
 
 impl Bucket {
     fn next_token_at(&self) -> Moment {
-        Moment(self.full_at.0.saturating_sub(FAILOVER_TOKEN_INTERVAL * (BURST - 1)))
+        self.full_at - FAILOVER_TOKEN_INTERVAL * (BURST - 1)
     }
 }
 
@@ -73,11 +73,11 @@ impl RateLimit {
         }
         if is_new_failure {
             // The bucket must remain, to show when the next leader's claim arrives.
-            bucket.full_at = bucket.full_at.max(Moment(now.0 + FAILOVER_TOKEN_INTERVAL));
+            bucket.full_at = bucket.full_at.max(now + FAILOVER_TOKEN_INTERVAL);
         } else if now < bucket.next_token_at() {
             return false;
         } else {
-            bucket.full_at = Moment(bucket.full_at.max(now).0 + FAILOVER_TOKEN_INTERVAL);
+            bucket.full_at = bucket.full_at.max(now) + FAILOVER_TOKEN_INTERVAL;
         }
         bucket.claimed_term = term.saturating_add(1);
         true

@@ -36,11 +36,11 @@ impl ReachabilityTimers {
             // A peer that is Up only because it renews its Lease is listed too: this node is no witness for it.
             let is_silent = state.membership.datapath_of(peer).liveness == Liveness::Dead;
             if is_silent || matches!(node_state, Some(NodeState::Suspect | NodeState::Down)) {
-                let due = old.suspects.get(peer).copied().unwrap_or(Moment(now.0 + REPORT_DELAY));
+                let due = old.suspects.get(peer).copied().unwrap_or(now + REPORT_DELAY);
                 self.suspects.insert(peer.clone(), due);
             }
             if is_silent && node_state == Some(NodeState::Suspect) && has_witness(state, peer, now) {
-                let due = Moment(now.0 + PARTITION_DELAY + detection_time);
+                let due = now + PARTITION_DELAY + detection_time;
                 self.partitioned_from.insert(peer.clone(), old.partitioned_from.get(peer).copied().unwrap_or(due));
             }
         }

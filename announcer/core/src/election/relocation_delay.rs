@@ -51,7 +51,7 @@ impl RelocationDelays {
         });
         if !is_unchanged {
             let pod_nodes = pod_nodes.iter().map(|node| (*node).to_owned()).collect();
-            self.0.insert(vip, Timer { pod_nodes, term, ends: Moment(now.0 + RELOCATION_DELAY) });
+            self.0.insert(vip, Timer { pod_nodes, term, ends: now + RELOCATION_DELAY });
         }
         if self.0.get(&vip).is_some_and(|timer| now < timer.ends) {
             Affinity::Stay

@@ -126,7 +126,7 @@ impl NextTables {
         let table_use = TableUse { flows: &flows, ..inputs.table_use };
         let step = history.advance(&Inputs { table_use, ..inputs });
         let awaits_merge = peers.is_some_and(|peers| peers.has_recent_table(inputs.ticks));
-        let merge_at = awaits_merge.then_some(Moment(inputs.now.0 + MERGE_AFTER));
+        let merge_at = awaits_merge.then_some(inputs.now + MERGE_AFTER);
         Self {
             history,
             changed: step.changed || merged,

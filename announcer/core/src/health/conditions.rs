@@ -105,7 +105,7 @@ impl HealthConditions {
         let batch = (start, next.map_or(Bound::Unbounded, Bound::Excluded));
         let services = managed_among(state, &state.objects.services.range(batch).map(|(name, _)| name).collect());
         let pause = if next.is_some() { Duration::ZERO } else { INTERVAL };
-        self.next_assessment = Moment(now.0 + pause + INTERVAL_PER_SERVICE * services.len() as u32);
+        self.next_assessment = now + pause + INTERVAL_PER_SERVICE * services.len() as u32;
         self.next_service = next.cloned();
 
         // If findings were merged, a condition's message would change with the other Services in its batch.

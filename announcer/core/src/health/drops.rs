@@ -98,7 +98,7 @@ impl DropMonitor {
         vips: &BTreeMap<IpAddr, VipCounters>,
         now: Moment,
     ) -> Vec<Problem> {
-        self.next_sample = Moment(now.0 + SAMPLE_INTERVAL);
+        self.next_sample = now + SAMPLE_INTERVAL;
         let count = |of: Outcome| outcomes.iter().find(|(outcome, _)| *outcome == of).map_or(0, |(_, count)| *count);
         let mut faults = Vec::new();
         for (trend, fault) in self.faults.iter_mut().zip(FAULTS) {

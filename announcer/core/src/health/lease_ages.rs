@@ -15,6 +15,6 @@ const NOW: Moment = Moment(Duration::from_secs(10 * 365 * 86_400));
 ///
 /// Afterwards, `now.since(heartbeat.observed)` is the age of a node's report.
 pub fn set_lease_ages(state: &mut ClusterState, age_of: impl Fn(&str) -> Option<Duration>) -> Moment {
-    state.membership.date_heartbeats(|renew_time| Moment(NOW.0.saturating_sub(age_of(renew_time).unwrap_or(NOW.0))));
+    state.membership.date_heartbeats(|renew_time| NOW - age_of(renew_time).unwrap_or(NOW.0));
     NOW
 }

@@ -65,7 +65,11 @@ mod unreadable;
 mod update;
 pub mod whole_ip;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    ops::{Add, Sub},
+    sync::Arc,
+    time::Duration,
+};
 
 pub use self::{
     bgp::{
@@ -127,5 +131,22 @@ impl Moment {
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
+    }
+}
+
+impl Add<Duration> for Moment {
+    type Output = Self;
+
+    fn add(self, duration: Duration) -> Self {
+        Self(self.0 + duration)
+    }
+}
+
+impl Sub<Duration> for Moment {
+    type Output = Self;
+
+    /// Returns the moment `duration` earlier, or the start of the clock if that is later.
+    fn sub(self, duration: Duration) -> Self {
+        Self(self.0.saturating_sub(duration))
     }
 }

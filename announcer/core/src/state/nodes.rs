@@ -111,7 +111,7 @@ pub struct Heartbeat {
 impl Heartbeat {
     /// Returns the first moment at which the heartbeat is older than [`HEARTBEAT_TIMEOUT`].
     pub(super) fn expiry(&self) -> Moment {
-        Moment(self.observed.0 + HEARTBEAT_TIMEOUT + Duration::from_millis(1))
+        self.observed + HEARTBEAT_TIMEOUT + Duration::from_millis(1)
     }
 }
 
@@ -470,7 +470,7 @@ impl AgentAbsence {
     /// Returns when the agent has been absent for `time`, or the start of this agent's clock if that is later.
     #[must_use]
     pub fn after(self, time: Duration) -> Moment {
-        Moment((self.noticed_at.0 + time).saturating_sub(self.lasted))
+        self.noticed_at + time - self.lasted
     }
 }
 

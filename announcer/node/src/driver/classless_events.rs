@@ -21,7 +21,7 @@ impl ClasslessEvents {
         let (before, mut events) = (std::mem::take(&mut self.0), Vec::new());
         let Some(ignored) = IgnoredServices::of(state) else { return events };
         for &(name, service) in &ignored.pending {
-            let mut due = before.get(&service.uid).copied().unwrap_or(Some(Moment(now.0 + SET_AFTER)));
+            let mut due = before.get(&service.uid).copied().unwrap_or(Some(now + SET_AFTER));
             if due.take_if(|due| *due <= now).is_some() {
                 events.push(ObjectEvent {
                     subject: EventSubject::Service { name: name.clone(), uid: service.uid.clone() },

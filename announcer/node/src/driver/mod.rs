@@ -199,7 +199,7 @@ impl<P: Platform> Driver<P> {
         let now = self.platform.now();
         let wakeup = self.controller.next_wakeup(now);
         match self.phase {
-            Phase::Draining(_) => wakeup.min(Moment(now.0 + drain::CHECK_INTERVAL)),
+            Phase::Draining(_) => wakeup.min(now + drain::CHECK_INTERVAL),
             Phase::Running | Phase::Exited(_) => wakeup,
         }
     }
@@ -322,7 +322,7 @@ impl<P: Platform> Driver<P> {
         }
 
         let took = self.record_duration(Stage::Total, now);
-        self.controller.on_reconciled(took, Moment(now.0 + took));
+        self.controller.on_reconciled(took, now + took);
     }
 
     /// Requests the kernel's routes to all peers, and returns whether none is outstanding.
@@ -504,7 +504,7 @@ impl<P: Platform> Driver<P> {
 
     /// Reverts other processes' changes to the maps and the attached programs.
     fn repair_datapath(&mut self, now: Moment) {
-        self.next_repair = Moment(now.0 + REPAIR_INTERVAL);
+        self.next_repair = now + REPAIR_INTERVAL;
         if !self.platform.are_maps_pinned(&self.maps.sync) {
             self.phase = Phase::Exited(Exit::MapsUnpinned);
             return;

@@ -56,7 +56,7 @@ impl EgressPods {
             if sources.get(&pod.ip()).is_some_and(|source| source.vip == entry.vip.ip()) {
                 continue;
             }
-            let at = scheduled.get(pod).copied().unwrap_or(Moment(pass.now.0 + REMOVAL_DELAY));
+            let at = scheduled.get(pod).copied().unwrap_or(pass.now + REMOVAL_DELAY);
             self.removals.insert(*pod, at);
             if pass.now < at {
                 pass.recheck_at(Some(at));

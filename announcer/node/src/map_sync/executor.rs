@@ -60,7 +60,7 @@ impl SyncPass {
 
     /// Schedules another sync pass for when the entries that were replaced until now are free again.
     pub(super) fn retry_soon(&mut self) {
-        self.recheck_at(Some(Moment(self.now.0 + Duration::from_secs(1))));
+        self.recheck_at(Some(self.now + Duration::from_secs(1)));
     }
 }
 

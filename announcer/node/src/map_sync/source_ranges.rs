@@ -13,7 +13,7 @@ use std::{
 
 use announcer_core::{
     forwarding::Forwarding,
-    state::{Moment, PrefixList, SourceFilter},
+    state::{PrefixList, SourceFilter},
 };
 use announcer_ebpf::abi::{
     MAX_RANGES, MAX_SERVICES, RANGES_DENY, SERVICE_SOURCE_RANGES, ServiceEntry, Ticks, ticks_of_ms,
@@ -153,7 +153,7 @@ impl Ranges {
             self.retired.push_back((pass.ticks, index, group.keys));
         }
         if self.is_full && !self.retired.is_empty() {
-            pass.recheck_at(Some(Moment(pass.now.0 + RETRY_DELAY)));
+            pass.recheck_at(Some(pass.now + RETRY_DELAY));
         }
     }
 

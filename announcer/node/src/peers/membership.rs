@@ -96,7 +96,7 @@ impl ConnectedAgents {
     pub fn wakes_at(&self, interval: Duration) -> Option<Moment> {
         let due = |peer: &LivePeer| {
             let answer = if peer.is_probed { ANSWER_TIMEOUT } else { Duration::ZERO };
-            Moment(peer.last_seen.0 + probe_after(interval) + answer)
+            peer.last_seen + probe_after(interval) + answer
         };
         self.alive.values().map(due).min()
     }

@@ -48,7 +48,7 @@ struct AnnouncedPeer {
 impl AnnouncedPeer {
     /// Returns when the update `number` must be sent to the peer, or `None` if the peer has acknowledged it.
     fn due(&self, number: u64, min_interval: Duration) -> Option<Moment> {
-        let after = |(sent, at): (u64, Moment)| Moment(at.0 + if sent < number { min_interval } else { RESEND_AFTER });
+        let after = |(sent, at): (u64, Moment)| at + if sent < number { min_interval } else { RESEND_AFTER };
         (self.confirmed < number).then(|| self.sent.map(after).unwrap_or_default())
     }
 }

@@ -272,11 +272,11 @@ impl PeerProtocol {
     /// [`Self::tick`].
     pub fn take_due_snapshot(&mut self, now: Moment) -> Option<PeerSnapshot> {
         if !self.changed.is_empty() {
-            self.snapshot_due.get_or_insert(Moment(now.0 + SNAPSHOT_DEBOUNCE).max(self.next_snapshot_not_before));
+            self.snapshot_due.get_or_insert((now + SNAPSHOT_DEBOUNCE).max(self.next_snapshot_not_before));
         }
         self.snapshot_due.take_if(|due| *due <= now)?;
         let peers = u32::try_from(self.addresses.len()).unwrap_or(u32::MAX);
-        self.next_snapshot_not_before = Moment(now.0 + MAX_SNAPSHOT_INTERVAL.min(SNAPSHOT_INTERVAL_PER_PEER * peers));
+        self.next_snapshot_not_before = now + MAX_SNAPSHOT_INTERVAL.min(SNAPSHOT_INTERVAL_PER_PEER * peers);
         self.take_snapshot()
     }
 

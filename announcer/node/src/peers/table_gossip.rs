@@ -92,7 +92,7 @@ struct TableRef {
 
 impl PeerHistories {
     fn wakes_at(&self) -> Moment {
-        self.requested_at.map_or(self.digest_at, |at| self.digest_at.min(Moment(at.0 + RETRY_AFTER)))
+        self.requested_at.map_or(self.digest_at, |at| self.digest_at.min(at + RETRY_AFTER))
     }
 }
 
@@ -144,7 +144,7 @@ impl TableGossip {
         // A digest that is already due within the spread reports this change too. Drawing again would move it forward
         // at every change, so that the number of datagrams would grow with the rate of changes.
         for peer in self.peers.values_mut().filter(|peer| peer.digest_at.since(now) > spread) {
-            peer.digest_at = Moment(now.0 + spread.mul_f64(self.random.random()));
+            peer.digest_at = now + spread.mul_f64(self.random.random());
         }
         self.wake_by(now);
     }
@@ -199,7 +199,7 @@ impl TableGossip {
         for node in due {
             let spread = self.random.random_range(0.8..1.0);
             if let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.digest_at <= now) {
-                peer.digest_at = Moment(now.0 + interval.mul_f64(spread));
+                peer.digest_at = now + interval.mul_f64(spread);
                 messages.push((node.clone(), PeerMessage::TableDigest(digest.clone())));
             }
             if self.peers[&node].requested_at.is_some_and(|at| now.since(at) >= RETRY_AFTER) {
@@ -239,7 +239,7 @@ impl TableGossip {
         peer.requested_at = is_incomplete.then_some(now);
         let request = is_incomplete.then_some(PeerMessage::TableRequest(TableRequest { after: peer.version, tables }));
         if is_incomplete {
-            self.wake_by(Moment(now.0 + RETRY_AFTER));
+            self.wake_by(now + RETRY_AFTER);
         }
         request
     }

@@ -190,7 +190,7 @@ impl History {
             self.adding_since = None;
         } else {
             let only_adds = !self.weights.is_empty() && inputs.weights.only_adds_to(&self.weights);
-            let due = Moment(self.adding_since.unwrap_or(inputs.now).0 + ADDITION_BATCH_DELAY);
+            let due = self.adding_since.unwrap_or(inputs.now) + ADDITION_BATCH_DELAY;
             if only_adds && inputs.now < due {
                 self.adding_since.get_or_insert(inputs.now);
                 step.recheck_at = Some(due);
@@ -201,7 +201,7 @@ impl History {
                 self.weights = inputs.weights.clone();
                 step.changed = true;
             } else {
-                step.recheck_at = Some(Moment(inputs.now.0 + ADDITION_BATCH_DELAY));
+                step.recheck_at = Some(inputs.now + ADDITION_BATCH_DELAY);
             }
         }
         step

@@ -129,7 +129,7 @@ impl Port {
     }
 
     fn record(&mut self, client: IpAddr, Connection { progress, idle }: Connection, now: Moment) {
-        let last = Moment(now.0.saturating_sub(idle));
+        let last = now - idle;
         let mut first = self.failing.remove(&client).map_or(last, |failures| failures.first);
         self.working.remove(&client);
         if progress == Progress::Completed {

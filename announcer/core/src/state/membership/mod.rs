@@ -277,7 +277,7 @@ impl Membership {
         let is_silent = self.datapath_of(node).liveness == Liveness::Dead;
         let is_confirmed = is_leaving || is_silent && object.is_some_and(|object| !object.ready);
         // Behind a stalled watch, the Node may have become Ready again.
-        if is_confirmed { self.unless_paused(Moment(since.0 + DOWN_AFTER)) } else { None }
+        if is_confirmed { self.unless_paused(since + DOWN_AFTER) } else { None }
     }
 
     /// Whether `node` may be alive and able to announce VIPs, even if this node cannot reach it.
@@ -430,7 +430,7 @@ impl Membership {
     /// Returns the time at which the cluster state becomes stale, unless the watch delivers another of this node's
     /// heartbeats.
     fn view_end(&self) -> Option<Moment> {
-        self.heartbeats.get(&self.node_name).map(|own| Moment(own.observed.0 + VIEW_GRACE))
+        self.heartbeats.get(&self.node_name).map(|own| own.observed + VIEW_GRACE)
     }
 
     /// Whether no datapath answers this node's probes, although at least one of the probed nodes still sends
@@ -451,14 +451,14 @@ impl Membership {
     /// node's own heartbeats.
     #[must_use]
     pub(super) fn next_liveness_timeout(&self, objects: &Objects, now: Moment) -> Option<Moment> {
-        let end_of_isolation = self.silent_since.map(|since| Moment(since.0 + MAX_ISOLATION));
+        let end_of_isolation = self.silent_since.map(|since| since + MAX_ISOLATION);
         // The election must also rerun when the cluster state would become stale. If it is stale then, this node stops
         // preempting live leaders. Otherwise, later timeouts start to apply.
-        let view_end = self.view_end().map(|end| Moment(end.0 + Duration::from_millis(1)));
+        let view_end = self.view_end().map(|end| end + Duration::from_millis(1));
         let of_nodes = self.heartbeats.keys().flat_map(|node| self.state_timeouts(objects, node));
         let unreachable = self.alive_but_unreachable.iter().filter_map(|node| self.heartbeats.get(node));
         let of_nodes = of_nodes.chain(unreachable.map(Heartbeat::expiry));
-        let sole_survivor_at = self.alone_since.map(|since| Moment(since.0 + SOLE_SURVIVOR_DELAY));
+        let sole_survivor_at = self.alone_since.map(|since| since + SOLE_SURVIVOR_DELAY);
         of_nodes
             .chain(sole_survivor_at)
             .chain(end_of_isolation)
@@ -580,7 +580,7 @@ impl Membership {
             if was_alive || *node == self.node_name {
                 heartbeat.observed = now;
             } else {
-                heartbeat.observed = Moment(heartbeat.observed.0 + now.since(end));
+                heartbeat.observed = heartbeat.observed + now.since(end);
             }
         }
     }

@@ -126,7 +126,7 @@ impl AllocationSchedule {
 
     /// Starts the cooldown after an IP allocation run that finished at `now` and lasted `took`.
     fn cool_down(&mut self, now: Moment, took: Duration) {
-        self.not_before = Moment(now.0 + (took * COOLDOWN_FACTOR).min(MAX_COOLDOWN));
+        self.not_before = now + (took * COOLDOWN_FACTOR).min(MAX_COOLDOWN);
     }
 
     /// Records the start of an IP allocation run at `now`. The run covers all changes so far.
@@ -163,7 +163,7 @@ impl AllocationSchedule {
             return None;
         }
         let waits = is_writing && !self.has_new_request && now.since(self.planned_at) < MAX_AGE_WHILE_WRITING;
-        let at = if waits { self.not_before.max(Moment(now.0 + CHECK_INTERVAL)) } else { self.not_before };
+        let at = if waits { self.not_before.max(now + CHECK_INTERVAL) } else { self.not_before };
         let changed = if self.is_up_to_date { self.leaders_due.map(|due| due.max(at)) } else { Some(at) };
         changed.into_iter().chain(self.recheck_at).min()
     }
@@ -178,7 +178,7 @@ impl AllocationSchedule {
     /// policies.
     fn set_leaders(&mut self, leaders: u64, now: Moment) {
         if std::mem::replace(&mut self.leaders, leaders) != leaders {
-            self.leaders_due.get_or_insert(Moment(now.0 + LEADERS_DELAY));
+            self.leaders_due.get_or_insert(now + LEADERS_DELAY);
         }
     }
 }

@@ -41,6 +41,6 @@ impl AllocationRun {
         let changes_in = plan.recheck_at.and_then(|at| u64::try_from(at - settings.unix_time).ok());
         let unsettled = announceable.is_unsettled().then_some(RECHECK_INTERVAL);
         let recheck_in = unsettled.into_iter().chain(changes_in.map(Duration::from_secs)).min();
-        AllocationResult { plan, recheck_at: recheck_in.map(|after| Moment(now.0 + after)) }
+        AllocationResult { plan, recheck_at: recheck_in.map(|after| now + after) }
     }
 }

@@ -27,7 +27,7 @@ impl AnnouncementHolds {
         let (leader, term) = state.leader(vip);
         let applies = leader == Some(&state.node_name) && plan.vips.get(&vip).is_some_and(|vip| vip.passthrough);
         if applies {
-            self.by_vip.insert(vip, (term, Moment(now.0 + HOLD_DURATION)));
+            self.by_vip.insert(vip, (term, now + HOLD_DURATION));
         }
         applies
     }

@@ -62,7 +62,7 @@ impl DatapathTimers {
         effects: &mut Effects,
         now: Moment,
     ) {
-        self.next_hold_timer_restart = Moment(now.0 + MAX_HOLD_TIMER_INTERVAL.min(self.hold_time / 10));
+        self.next_hold_timer_restart = now + MAX_HOLD_TIMER_INTERVAL.min(self.hold_time / 10);
         if is_programmed || !maps.has_expired() {
             effects.push(Effect::RestartHoldTimer);
         }

@@ -46,17 +46,17 @@ impl Debounce {
         if change.loss || change.completed {
             self.no_later_than(now);
         } else if only_endpoints(change) {
-            let due = Moment(now.0 + ENDPOINTS_DELAY).min(Moment(first_change.0 + MAX_ENDPOINTS_DELAY));
+            let due = (now + ENDPOINTS_DELAY).min(first_change + MAX_ENDPOINTS_DELAY);
             // Further endpoints postpone the reconcile, unless another change needs it sooner.
             self.due = Some(self.due.map_or(due, |old| if old.since(now) > DELAY { due } else { old }));
         } else {
-            self.no_later_than(Moment(now.0 + DELAY).max(self.cooldown_until));
+            self.no_later_than((now + DELAY).max(self.cooldown_until));
         }
     }
 
     /// Starts the cooldown after a reconcile that finished at `now` and lasted `took`.
     pub(super) fn reconciled(&mut self, now: Moment, took: Duration) {
-        self.cooldown_until = Moment(now.0 + (took * COOLDOWN_FACTOR).min(MAX_COOLDOWN));
+        self.cooldown_until = now + (took * COOLDOWN_FACTOR).min(MAX_COOLDOWN);
     }
 
     /// Schedules a reconcile no later than `at`.
@@ -71,7 +71,7 @@ impl Debounce {
 
     /// Schedules a retry after a map update failed at `now`.
     pub(super) fn failed(&mut self, now: Moment) {
-        self.no_later_than(Moment(now.0 + RETRY_DELAY));
+        self.no_later_than(now + RETRY_DELAY);
     }
 
     /// Returns when the next reconcile is due, or `None` if none is scheduled.

@@ -45,7 +45,7 @@ impl HolderRepeats {
         if self.due <= now {
             effects.perform(Action::ForgetHolderWrites);
             self.delay = (2 * self.delay).clamp(FIRST_REPEAT_DELAY, MAX_REPEAT_DELAY);
-            self.due = Moment(now.0 + self.delay);
+            self.due = now + self.delay;
         }
         Some(self.due)
     }

@@ -155,7 +155,7 @@ impl Controller {
             node_states: NodeStates::default(),
             links_revision: 0,
             timers: DatapathTimers::new(settings.hold_time, now),
-            next_scan: Moment(now.0 + SCAN_INTERVAL),
+            next_scan: now + SCAN_INTERVAL,
             effects: Effects::default(),
             settings,
         }
@@ -192,7 +192,7 @@ impl Controller {
             self.timers.restart_hold_timer(self.is_programmed, maps, &mut self.effects, now);
         }
         if self.next_scan <= now {
-            self.next_scan = Moment(now.0 + SCAN_INTERVAL);
+            self.next_scan = now + SCAN_INTERVAL;
             self.effects.push(Effect::ScanFlows);
         }
         if self.snapshots.take_due(&self.state, now) {
@@ -229,7 +229,7 @@ impl Controller {
 
     /// Returns when [`Self::tick`] must run next, even if no event arrives.
     pub(super) fn next_wakeup(&self, now: Moment) -> Moment {
-        let periodic = Moment(now.0 + MAX_IDLE).min(self.next_scan).min(self.timers.next_hold_timer_restart());
+        let periodic = (now + MAX_IDLE).min(self.next_scan).min(self.timers.next_hold_timer_restart());
         if !self.state.is_complete() {
             return periodic;
         }
@@ -574,7 +574,7 @@ impl Controller {
     pub(super) fn on_peer_tables(&mut self, tables: BTreeMap<NodeName, Arc<NodeTables>>, now: Moment) {
         self.peer_tables.receive(tables, &self.settings.node_name, now);
         // New tables are merged only after a delay: by then, this node has probably computed them itself.
-        self.debounce.no_later_than(Moment(now.0 + table_sync::MERGE_AFTER));
+        self.debounce.no_later_than(now + table_sync::MERGE_AFTER);
     }
 
     /// Handles an ARP or NDP message in which another host claims `vip`. `mac` is that host's MAC address, and `link`
@@ -632,7 +632,7 @@ impl Controller {
     /// Handles the end of a flow table scan. `has_backlog` is true if the scan could not remove all expired flows.
     pub(super) fn on_flows_scanned(&mut self, has_backlog: bool, maps: &MapsAt<'_, impl Store>, now: Moment) {
         if has_backlog {
-            self.next_scan = Moment(now.0 + BUSY_SCAN_INTERVAL);
+            self.next_scan = now + BUSY_SCAN_INTERVAL;
         }
         self.publish_tables(maps.sync, now);
         if self.peer_tables.is_any_unneeded(&self.state, self.settings.hold_time, maps.ticks(), now) {

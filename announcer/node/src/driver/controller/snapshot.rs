@@ -36,7 +36,7 @@ impl SnapshotSchedule {
         let objects =
             u32::try_from(endpoints + state.objects.services.len() + state.objects.nodes.len()).unwrap_or(u32::MAX);
         let interval = (INTERVAL_PER_OBJECT * objects).clamp(MIN_INTERVAL, MAX_INTERVAL);
-        *self = Self { revisions: revisions(state), not_before: Moment(now.0 + interval) };
+        *self = Self { revisions: revisions(state), not_before: now + interval };
         true
     }
 }

@@ -85,7 +85,7 @@ impl WatchMonitor {
         };
         let is_waiting = both.iter().any(|one| one.differs_since.is_some())
             || self.published_digests() != Some(state.revisions.versions.digests());
-        self.next_check = is_waiting.then(|| Moment(now.0 + interval(state) / 4));
+        self.next_check = is_waiting.then(|| now + interval(state) / 4);
         lacks_services || lacks_endpoints || lacks_configuration
     }
 

@@ -167,7 +167,7 @@ impl Sessions {
         if self.next_path_use.is_none_or(|at| at > now) {
             return;
         }
-        self.next_path_use = Some(Moment(now.0 + PATH_INTERVAL));
+        self.next_path_use = Some(now + PATH_INTERVAL);
         let addresses = self.peers.values().flat_map(|peer| &peer.addresses).filter(|address| address.is_ipv4());
         for address in addresses.copied().collect::<Vec<_>>() {
             self.push(SocketAddr::new(address, self.port), Content::Hello(Hello { challenge: None, answer: None }));
@@ -207,7 +207,7 @@ impl Sessions {
         for node in due {
             let spread = self.random.random_range(0.75..1.25);
             let Some(peer) = self.peers.get_mut(&node) else { continue };
-            peer.hello_at = Moment(now.0 + peer.hello_pause.max(FIRST_HELLO_PAUSE).mul_f64(spread));
+            peer.hello_at = now + peer.hello_pause.max(FIRST_HELLO_PAUSE).mul_f64(spread);
             peer.hello_pause = (peer.hello_pause * 2).clamp(FIRST_HELLO_PAUSE, max_pause);
             let challenge = peer.challenge(&mut self.random, now);
             let port = self.port;
@@ -229,7 +229,7 @@ impl Sessions {
     /// Resumes sending hellos to a peer whose agent has become unresponsive.
     pub fn on_peer_silent(&mut self, node: &str, now: Moment) {
         if let Some(peer) = self.peers.get_mut(node) {
-            peer.hello_at = Moment(now.0 + FIRST_HELLO_PAUSE);
+            peer.hello_at = now + FIRST_HELLO_PAUSE;
             peer.hello_pause = FIRST_HELLO_PAUSE;
             self.next_hello = Some(self.next_hello.map_or(peer.hello_at, |at| at.min(peer.hello_at)));
         }
@@ -325,7 +325,7 @@ impl Sessions {
         let mut is_new_run = false;
         if answered {
             peer.challenge = None;
-            peer.hello_at = Moment(now.0 + PROOF_PAUSE);
+            peer.hello_at = now + PROOF_PAUSE;
             if let Some(session) = peer.session.as_mut().filter(|session| session.run == run) {
                 session.address = from;
             } else {
