@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use super::routes::ServedAddress;
 use crate::{
     election::{
+        delays::brief_suspicions,
         eligibility::{Ineligible, is_last_resort, may_lead},
-        failover_delay::brief_suspicions,
         ranking::{Fitness, Ranking},
         rendezvous::vip_rank,
     },

@@ -11,7 +11,7 @@ use std::{
     net::IpAddr,
 };
 
-use super::{Reason, candidates::Candidate, relocation_delay::Affinity, rendezvous, vip_inputs::VipInputs};
+use super::{Reason, candidates::Candidate, delays::Affinity, rendezvous, vip_inputs::VipInputs};
 
 /// The node that is selected as a VIP's leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,9 +6,9 @@ use super::{
     ElectionSettings, Reason, VipDecision,
     assign::Assignment,
     candidates::CandidateIndex,
+    delays::{RateLimit, Role},
     eligibility::{Ineligible, may_lead},
     placement::Placement,
-    rate_limit::{RateLimit, Role},
     vip_inputs::VipInputs,
 };
 use crate::state::{ClusterState, Moment, NodeState, VipLease};

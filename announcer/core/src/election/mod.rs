@@ -16,14 +16,14 @@
 //! | Situation | Rule | Module |
 //! | --- | --- | --- |
 //! | A Suspect leader has all usable endpoints | It keeps the VIP until it is Down. | `vip_inputs` |
-//! | The leader of a passthrough VIP is Suspect, partitioned or without carrier | It keeps the VIP for 3 s. | `failover_delay` |
+//! | The leader of a passthrough VIP is Suspect, partitioned or without carrier | It keeps the VIP for 3 s. | `delays` |
 //! | The leader of a passthrough VIP has no agent | It keeps the VIP until the Service changes, for most of the hold time. | `agentless_leader` |
 //! | A node's service proxy is not ready | It takes over no passthrough VIP if another node can. | `ranking` |
 //! | A node reports that its interface for the VIP is isolated | It loses the VIP if another node's is connected, in passthrough mode after 3 s. | `ranking` |
 //! | A node reports that it is impaired | It takes over no VIP, and keeps no `dsr` VIP, if another node can. | `ranking` |
 //! | This node reaches no peer and no gateway | It announces the `dsr` VIPs of its own endpoints, without a claim. | `decide` |
 //! | A partition separates a node from endpoints | It is not a candidate if another reaches more of them. | `reachability` |
-//! | The traffic policy is `Local`, or one node has all ready endpoints | A node with a ready endpoint is preferred, and replaces a healthy leader after 30 s. | `placement`, `relocation_delay` |
+//! | The traffic policy is `Local`, or one node has all ready endpoints | A node with a ready endpoint is preferred, and replaces a healthy leader after 30 s. | `placement`, `delays` |
 
 pub mod additional_links;
 mod agentless_leader;
@@ -34,19 +34,16 @@ mod candidates;
 #[cfg(test)]
 mod cluster_fixture;
 mod decide;
+pub(crate) mod delays;
 pub mod eligibility;
 pub(crate) mod exposure;
-mod failover_backoff;
-pub(crate) mod failover_delay;
 #[cfg(test)]
 mod fixtures;
 pub mod keyless_failover;
 pub(crate) mod local_endpoints;
 mod placement;
 pub(crate) mod ranking;
-mod rate_limit;
 mod reachability;
-mod relocation_delay;
 pub(crate) mod rendezvous;
 #[cfg(test)]
 mod tests;
@@ -64,12 +61,9 @@ use self::{
     assign::assign,
     candidates::CandidateIndex,
     decide::Decisions,
-    failover_backoff::FailoverBackoff,
-    failover_delay::FailoverDelays,
+    delays::{FailoverBackoff, FailoverDelays, RateLimit, RelocationDelays, Role},
     placement::Placement,
-    rate_limit::{RateLimit, Role},
     reachability::ReachabilityTimers,
-    relocation_delay::RelocationDelays,
     vip_inputs::VipInputsBuilder,
 };
 use crate::state::{ClusterState, Moment, NodeState, Reachability};
@@ -326,7 +320,7 @@ fn next_check(
         state.next_liveness_timeout(now),
     ];
     // BGP routes are planned after each election, and change when a suspicion is no longer brief.
-    let suspicion_ends = failover_delay::brief_suspicions(state, now).map(|(_, end)| end);
+    let suspicion_ends = delays::brief_suspicions(state, now).map(|(_, end)| end);
     timer_ends.into_iter().flatten().chain(suspicion_ends).min()
 }
 

@@ -3,8 +3,11 @@
 use std::{collections::BTreeSet, net::IpAddr, rc::Rc};
 
 use super::{
-    ElectionTimers, candidates::Candidates, failover_delay::Fault, placement::Placement, reachability::Partitions,
-    relocation_delay::Affinity,
+    ElectionTimers,
+    candidates::Candidates,
+    delays::{Affinity, Fault},
+    placement::Placement,
+    reachability::Partitions,
 };
 use crate::state::{ClusterState, Liveness, Moment, NodeState};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::{
     election::{
         Election, ElectionCache, ElectionSettings, ElectionTimers, Reason,
-        failover_delay::brief_suspicions,
+        delays::brief_suspicions,
         fixtures::{at, become_node, node, place_pods, report, service, state, use_passthrough, vip},
         plan,
         tests::{NOW, decision, kill},
