@@ -17,7 +17,7 @@ pub(super) fn kept<'a>(
     settings: &ElectionSettings,
     now: Moment,
 ) -> Option<&'a str> {
-    let leader = state.leader(vip).0?;
+    let leader = state.leader(vip).node?;
     let absence = state.membership.datapath_of(leader).agent_absence?;
     let changed_at = lease.services.iter().filter_map(|name| state.revisions.versions.changed_at(name)).max();
     let is_kept = now < deadline(absence, settings)

@@ -72,7 +72,7 @@ impl<'a> AnnounceableCheck<'a> {
     /// Returns the leader of `vip`, or `None` if there is none or it is about to be replaced.
     #[must_use]
     pub fn leader(&self, vip: IpAddr) -> Option<&'a str> {
-        self.state.leader(vip).0.filter(|leader| may_lead(self.state, leader, self.now).is_ok())
+        self.state.leader(vip).node.filter(|leader| may_lead(self.state, leader, self.now).is_ok())
     }
 
     /// Returns the name of a policy that selects one of the Services but enables neither `loadBalancerIPs` nor

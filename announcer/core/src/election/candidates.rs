@@ -392,7 +392,7 @@ impl<'a> CandidateIndex<'a> {
         // An agent can hold its first election before it has listed the BGP objects.
         let may_be_selected = || {
             !state.objects.knows_bgp()
-                && state.leader(vip).0.is_none()
+                && state.leader(vip).node.is_none()
                 && state.membership.heartbeats().values().any(|heartbeat| !heartbeat.report.bgp_sessions.is_empty())
         };
         self.networks_of(vip).is_empty()

@@ -11,7 +11,7 @@ use super::{
     placement::Placement,
     vip_inputs::VipInputs,
 };
-use crate::state::{ClusterState, Moment, NodeState, VipLease};
+use crate::state::{ClusterState, Leadership, Moment, NodeState, VipLease};
 
 pub(super) struct Decisions<'d, 'a> {
     state: &'a ClusterState,
@@ -60,7 +60,7 @@ impl<'d, 'a> Decisions<'d, 'a> {
         lease: &VipLease,
     ) -> VipDecision {
         let leader = assignment.leader;
-        let (current_leader, term) = self.state.leader(vip.vip);
+        let Leadership { node: current_leader, term } = self.state.leader(vip.vip);
         let own_name = self.state.node_name.as_str();
         let reason = match current_leader {
             Some(current_leader) if current_leader == leader => Reason::LeaderStays,
@@ -134,7 +134,7 @@ impl<'d, 'a> Decisions<'d, 'a> {
 
     /// Returns the decision for a VIP whose leader is Suspect but is not replaced yet.
     pub(super) fn with_suspect_leader(&self, vip: IpAddr) -> VipDecision {
-        let (current_leader, term) = self.state.leader(vip);
+        let Leadership { node: current_leader, term } = self.state.leader(vip);
         VipDecision {
             leader: current_leader.map(str::to_owned),
             term,
@@ -157,9 +157,8 @@ impl<'d, 'a> Decisions<'d, 'a> {
         settings: &ElectionSettings,
     ) {
         let (state, own_name) = (self.state, self.state.node_name.as_str());
-        let ((Some(leader), term), Some(lease)) = (state.leader(vip), state.objects.served_vip_lease(vip)) else {
-            return;
-        };
+        let Leadership { node: Some(leader), term } = state.leader(vip) else { return };
+        let Some(lease) = state.objects.served_vip_lease(vip) else { return };
         if decision.take_over || state.node_state(leader, self.now).is_none_or(NodeState::is_responding) {
             return;
         }
@@ -183,7 +182,7 @@ impl<'d, 'a> Decisions<'d, 'a> {
 
     /// Returns the decision for a VIP that no node can take over.
     pub(super) fn without_successor(&self, vip: IpAddr, lease: &VipLease, reason: Reason) -> VipDecision {
-        let (current_leader, term) = self.state.leader(vip);
+        let Leadership { node: current_leader, term } = self.state.leader(vip);
         let leader = current_leader.filter(|node| reason == Reason::NoCandidate && self.may_stay(node, vip, lease));
         let own_name = self.state.node_name.as_str();
         let leads = leader == Some(own_name);

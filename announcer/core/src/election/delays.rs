@@ -17,7 +17,7 @@ use std::{
 
 use super::{Reason, VipDecision};
 use crate::state::{
-    ClusterState, Liveness, Moment, NodeState,
+    ClusterState, Leadership, Liveness, Moment, NodeState,
     timers::{FAILOVER_TOKEN_INTERVAL, FIRST_TURN, PARTITION_DELAY, PASSTHROUGH_FAILOVER_DELAY, RELOCATION_DELAY},
 };
 
@@ -236,11 +236,12 @@ pub(super) enum Role {
 
 impl Role {
     /// Returns the node that has the role, and its term.
-    fn holder(self, state: &ClusterState) -> (Option<&str>, u64) {
+    fn holder(self, state: &ClusterState) -> Leadership<'_> {
         match self {
             Self::Leader(vip) => state.leader(vip),
             Self::Allocator => {
-                state.objects.allocator_lease.as_ref().map_or((None, 0), |lease| (lease.holder.as_deref(), lease.term))
+                let Some(lease) = &state.objects.allocator_lease else { return Leadership::default() };
+                Leadership { node: lease.holder.as_deref(), term: lease.term }
             }
         }
     }
@@ -276,7 +277,7 @@ impl RateLimit {
     pub(super) fn observe(&mut self, state: &ClusterState, now: Moment) {
         self.0.retain(|_, bucket| now < bucket.full_at);
         for (role, bucket) in &mut self.0 {
-            let (_, term) = role.holder(state);
+            let term = role.holder(state).term;
             if bucket.term.0 != term {
                 bucket.term = (term, now);
             }
@@ -285,7 +286,7 @@ impl RateLimit {
 
     /// Returns whether this node may take over `role` now. If so, the caller must do so.
     pub(super) fn try_claim(&mut self, state: &ClusterState, role: Role, now: Moment) -> bool {
-        let (leader, term) = role.holder(state);
+        let Leadership { node: leader, term } = role.holder(state);
         let bucket = self.0.entry(role).or_default();
         let suspected_since = leader.and_then(|leader| state.membership.suspected_since(leader));
         let is_new_failure = suspected_since.is_some_and(|since| bucket.term.1 < since && since <= now);
@@ -349,7 +350,7 @@ mod tests {
                     limit.try_claim(&state, Role::Leader(vip(0)), now),
                     "planning the same claim again needs no token"
                 );
-                state.observe_claim(vip(0), &node(1), state.leader(vip(0)).1 + 2, now);
+                state.observe_claim(vip(0), &node(1), state.leader(vip(0)).term + 2, now);
                 times.push(second - 100);
             } else {
                 assert_eq!(limit.next_end(now), Some(at(second / 10 * 10 + 11)));

@@ -37,7 +37,7 @@ impl KeylessFailovers {
         }
         let is_failover = |decision: &VipDecision| decision.take_over && decision.reason == Reason::LeaderDead;
         for (vip, _) in election.vips.iter().filter(|(_, decision)| is_failover(decision)) {
-            if let Some(leader) = state.leader(*vip).0.filter(|leader| *leader != state.node_name) {
+            if let Some(leader) = state.leader(*vip).node.filter(|leader| *leader != state.node_name) {
                 self.0.entry(*vip).or_insert_with(|| (leader.to_owned(), now));
             }
         }

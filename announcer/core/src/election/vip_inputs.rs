@@ -9,7 +9,7 @@ use super::{
     placement::Placement,
     reachability::Partitions,
 };
-use crate::state::{ClusterState, Liveness, Moment, NodeState};
+use crate::state::{ClusterState, Leadership, Liveness, Moment, NodeState};
 
 /// The inputs to the choice of one VIP's leader.
 pub(super) struct VipInputs<'a> {
@@ -69,7 +69,7 @@ impl<'a> VipInputsBuilder<'a> {
         placement: &Placement<'a>,
         timers: &mut ElectionTimers,
     ) -> VipInputs<'a> {
-        let (leader, term) = self.state.leader(vip);
+        let Leadership { node: leader, term } = self.state.leader(vip);
         let partitioned = self.partitioned(&candidates, placement);
         let pod_nodes = pod_nodes(&candidates, &partitioned, placement);
         let current_leader = leader.filter(|node| candidates.nodes.contains_key(node) && !partitioned.contains(node));
@@ -136,7 +136,7 @@ impl<'a> VipInputsBuilder<'a> {
 
     /// Returns the VIP's leader if there is no sign that it is alive.
     fn failed_leader(&self, vip: IpAddr) -> Option<&'a str> {
-        self.state.leader(vip).0.filter(|leader| !self.state.membership.may_be_alive(leader, self.now))
+        self.state.leader(vip).node.filter(|leader| !self.state.membership.may_be_alive(leader, self.now))
     }
 
     /// Whether `node` reports that all of its interfaces are down, or that an interface in the subnet of `vip` is down

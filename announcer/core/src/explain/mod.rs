@@ -354,7 +354,7 @@ impl<'a> Chain<'a> {
         let leader = self
             .state
             .leader(vip)
-            .0
+            .node
             .map(ToString::to_string)
             .filter(|leader| advertisers.is_empty() || is_on_link(leader));
         if !advertisers.is_empty() {

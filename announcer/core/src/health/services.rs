@@ -282,7 +282,7 @@ impl ServiceCheck<'_, '_> {
             return !lacks_route;
         }
         // If no node has taken over from a failed leader, that leader's fault is the cause.
-        let leader = self.state.leader(vip).0;
+        let leader = self.state.leader(vip).node;
         let faults = leader.map(|leader| self.nodes.faults(leader)).unwrap_or_default();
         let is_explained = leader.is_some_and(|leader| self.nodes.has_outage(leader));
         subject.effects.extend(faults);

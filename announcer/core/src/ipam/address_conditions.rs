@@ -69,7 +69,7 @@ impl<'a, 's> AddressConditions<'a, 's> {
     /// Service. Even if conflict detection is disabled, the allocator waits until a node is elected to announce the
     /// address. A single status update can then contain both the address and the name of that node.
     pub(super) fn probe_verdict(&self, named: NamedService<'_>, ip: IpAddr) -> ProbeVerdict {
-        let Some(check) = self.announceable.filter(|_| self.state.leader(ip).0.is_none()) else {
+        let Some(check) = self.announceable.filter(|_| self.state.leader(ip).node.is_none()) else {
             return ProbeVerdict::Free;
         };
         if self.conflict_detection && self.conflicts.withheld(ip).is_some() {

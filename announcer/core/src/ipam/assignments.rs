@@ -468,7 +468,7 @@ impl ServiceClaim<'_> {
 
 /// Whether another host uses `ip` and, as a result, no node announces the address.
 pub(super) fn has_address_conflict(state: &ClusterState, ip: IpAddr) -> bool {
-    state.objects.vip_leases.get(&ip).is_some_and(|lease| lease.conflict.is_some()) && state.leader(ip).0.is_none()
+    state.objects.vip_leases.get(&ip).is_some_and(|lease| lease.conflict.is_some()) && state.leader(ip).node.is_none()
 }
 
 fn has_in_status((_, service): NamedService<'_>, ip: IpAddr) -> bool {

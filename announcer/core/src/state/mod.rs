@@ -77,7 +77,7 @@ pub use self::{
         BgpPeerAddress, BgpPeerConfig, GracefulRestart, RouteAttributes, ShownStatus,
     },
     cilium::{CiliumSettings, CiliumXdp},
-    claims::Claims,
+    claims::{Claims, Leadership},
     cluster::ClusterState,
     dhcp::{AllowedLeases, DhcpAnswer, DhcpClientId, DhcpLease, UnacceptableReply},
     endpoint_slices::SliceEndpoints,

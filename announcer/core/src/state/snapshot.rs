@@ -160,8 +160,8 @@ fn pairs<'m, K: Clone + 'm, V: Clone + 'm>(map: impl IntoIterator<Item = (&'m K,
 mod tests {
     use super::*;
     use crate::state::{
-        BgpClusterConfig, BgpPeerConfig, Block, Endpoint, LinkReport, Moment, NodeReport, Protocol, ServicePort,
-        VipLease, event::LinkTable,
+        BgpClusterConfig, BgpPeerConfig, Block, Endpoint, Leadership, LinkReport, Moment, NodeReport, Protocol,
+        ServicePort, VipLease, event::LinkTable,
     };
 
     fn state() -> ClusterState {
@@ -241,7 +241,7 @@ mod tests {
             after.apply(event, Moment::default());
         }
         assert_eq!(after, before);
-        assert_eq!(after.leader([192, 0, 2, 1].into()), (Some("n2"), 4));
+        assert_eq!(after.leader([192, 0, 2, 1].into()), Leadership { node: Some("n2"), term: 4 });
     }
 
     #[test]

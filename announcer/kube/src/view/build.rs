@@ -9,7 +9,7 @@ use announcer_core::{
     ipam::{IpamSettings, preview::Preview},
     problem::{ObjectKind, Severity},
     state::{
-        BgpPeerAddress, ClusterState, ForwardingMode, Heartbeat, Liveness, Moment, NodeState, ObjectName,
+        BgpPeerAddress, ClusterState, ForwardingMode, Heartbeat, Leadership, Liveness, Moment, NodeState, ObjectName,
         ReportedSession, Resolver, Service, ServiceForwarding,
     },
 };
@@ -128,7 +128,7 @@ impl<'s> Source<'s> {
         let routes = RouteCheck::new(self.state, self.now);
         let mut vips = Vec::new();
         for (&address, lease) in self.state.objects.served_vip_leases() {
-            let (leader, term) = self.state.leader(address);
+            let Leadership { node: leader, term } = self.state.leader(address);
             let is_passthrough = self.resolver.is_passthrough_vip(address, lease);
             let mut vip = VipView {
                 address,

@@ -2,7 +2,10 @@
 
 use std::{fmt::Write, time::Duration};
 
-use announcer_core::{forwarding::table_history::Table, state::NodeState};
+use announcer_core::{
+    forwarding::table_history::Table,
+    state::{Leadership, NodeState},
+};
 use announcer_schedule::{NodeId, WARM_UP, node_name};
 
 use super::Oracle;
@@ -151,7 +154,7 @@ impl World {
         for (frontend, tables, _) in
             agent.driver.maps().histories().filter(|(frontend, ..)| frontend.protocol.number() == 6)
         {
-            let (leader, term) = state.leader(frontend.vip);
+            let Leadership { node: leader, term } = state.leader(frontend.vip);
             let answers = if node.answers_arp(frontend.vip, self.now) { "*" } else { "" };
             let _infallible = write!(view, " | {} {}{answers}@{term}", frontend.vip, leader.unwrap_or("-"));
             for table in tables.tables() {

@@ -96,6 +96,6 @@ impl World {
 
     fn highest_term(&self, vip: IpAddr) -> Option<u64> {
         let agents = self.nodes.iter().filter_map(|node| node.agent.as_ref());
-        agents.map(|agent| agent.driver.state().leader(vip).1).max()
+        agents.map(|agent| agent.driver.state().leader(vip).term).max()
     }
 }

@@ -14,6 +14,20 @@ use super::{
     timers::{RECENT_FAILOVER, RECORDED_LEADER_KEPT_FOR},
 };
 
+/// A leader and its term. The default stands for a VIP that has never had a leader.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Leadership<'a> {
+    /// `None` if there has been no leader yet, or the last one has released the VIP.
+    pub node: Option<&'a str>,
+    pub term: u64,
+}
+
+impl Claim {
+    fn leadership(&self) -> Leadership<'_> {
+        Leadership { node: Some(&self.node), term: self.term }
+    }
+}
+
 /// What this node knows of each VIP's leadership in addition to the VIP's Lease.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Claims {
@@ -38,23 +52,28 @@ impl Claims {
         self.recent_failovers.contains_key(&vip)
     }
 
-    /// Returns the VIP's leader and election term as known to this node, or `(None, 0)` if the VIP has never had a
-    /// leader.
+    /// Returns the VIP's leader and election term as known to this node.
     #[must_use]
-    pub(super) fn leader<'s>(&'s self, objects: &'s Objects, vip: IpAddr) -> (Option<&'s str>, u64) {
-        let recorded = objects.served_vip_lease(vip).map_or((None, 0), |lease| (lease.holder.as_deref(), lease.term));
-        let claim = self.unrecorded.get(&vip).filter(|leader| leader.term > recorded.1);
-        let (leader, term) = claim.map_or(recorded, |leader| (Some(leader.node.as_str()), leader.term));
+    pub(super) fn leader<'s>(&'s self, objects: &'s Objects, vip: IpAddr) -> Leadership<'s> {
+        let mut newest = Leadership::default();
+        if let Some(lease) = objects.served_vip_lease(vip) {
+            newest = Leadership { node: lease.holder.as_deref(), term: lease.term };
+        }
+        if let Some(claim) = self.unrecorded.get(&vip)
+            && claim.term > newest.term
+        {
+            newest = claim.leadership();
+        }
         match self.released_terms.get(&vip) {
-            Some(released) if *released >= term => (None, *released),
-            _ => (leader, term),
+            Some(&term) if term >= newest.term => Leadership { node: None, term },
+            _ => newest,
         }
     }
 
     /// Returns the VIP leadership claims that have been neither superseded by another claim nor released by the leader.
     pub(super) fn current(&self, objects: &Objects) -> impl Iterator<Item = (IpAddr, &Claim)> {
-        let all = self.unrecorded.iter().map(|(vip, leader)| (*vip, leader));
-        all.filter(|(vip, leader)| self.leader(objects, *vip) == (Some(leader.node.as_str()), leader.term))
+        let all = self.unrecorded.iter().map(|(vip, claim)| (*vip, claim));
+        all.filter(|(vip, claim)| self.leader(objects, *vip) == claim.leadership())
     }
 
     /// Returns the other nodes' leadership claims that this agent must relay to its peers.
@@ -85,7 +104,7 @@ impl Claims {
     /// Records a claim if it wins against the current one, and returns whether it does.
     pub(super) fn adopt(&mut self, objects: &Objects, vip: IpAddr, node: &str, term: u64, now: Moment) -> bool {
         let recorded_term = objects.served_vip_lease(vip).map_or(0, |lease| lease.term);
-        let (leader, known_term) = self.leader(objects, vip);
+        let Leadership { node: leader, term: known_term } = self.leader(objects, vip);
         let wins_tie = term > recorded_term && leader.is_some_and(|leader| node < leader);
         if term < known_term || term == known_term && !wins_tie {
             return false;
@@ -105,7 +124,7 @@ impl Claims {
     /// Remembers the leader of a VIP whose Lease was deleted, so that the leader does not change if the Lease is
     /// re-created.
     pub(super) fn keep_leader_of_deleted_lease(&mut self, objects: &Objects, vip: IpAddr, now: Moment) {
-        if let (Some(node), term) = self.leader(objects, vip) {
+        if let Leadership { node: Some(node), term } = self.leader(objects, vip) {
             let node = node.to_owned();
             self.unrecorded.insert(vip, Claim { node, term, received_at: now });
         }

@@ -17,13 +17,13 @@ fn state(holder: &str, term: u64) -> ClusterState {
 fn leadership_claim_with_higher_term_wins_and_vip_lease_breaks_ties() {
     let mut state = state("n1", 3);
     assert!(!state.observe_claim(VIP, "n2", 3, at(0)));
-    assert_eq!(state.leader(VIP), (Some("n1"), 3));
+    assert_eq!(state.leader(VIP), Leadership { node: Some("n1"), term: 3 });
     assert!(state.observe_claim(VIP, "n3", 4, at(0)));
     assert!(state.observe_claim(VIP, "n2", 4, at(0)), "the first node by name wins, regardless of arrival order");
     assert!(!state.observe_claim(VIP, "n3", 4, at(0)));
-    assert_eq!(state.leader(VIP), (Some("n2"), 4));
+    assert_eq!(state.leader(VIP), Leadership { node: Some("n2"), term: 4 });
     state.objects.vip_leases.insert(VIP, VipLease { holder: Some("n3".to_owned()), term: 4, ..VipLease::default() });
-    assert_eq!(state.leader(VIP), (Some("n3"), 4));
+    assert_eq!(state.leader(VIP), Leadership { node: Some("n3"), term: 4 });
 }
 
 #[test]
@@ -31,7 +31,7 @@ fn leader_learned_from_peer_is_kept_until_vip_lease_is_updated() {
     let mut state = state("n1", 3);
     state.observe_claim(VIP, "n2", 4, at(0));
     state.claims.prune(&state.objects, at(3_600));
-    assert_eq!(state.leader(VIP), (Some("n2"), 4));
+    assert_eq!(state.leader(VIP), Leadership { node: Some("n2"), term: 4 });
     state.objects.vip_leases.insert(VIP, VipLease { holder: Some("n2".to_owned()), term: 4, ..VipLease::default() });
     state.claims.prune(&state.objects, at(59));
     assert!(!state.claims.unrecorded().is_empty());
@@ -44,7 +44,7 @@ fn vip_keeps_its_leader_when_its_lease_is_recreated() {
     let mut state = state("n2", 7);
     state.claims.keep_leader_of_deleted_lease(&state.objects, VIP, at(0));
     state.objects.vip_leases.insert(VIP, VipLease::default());
-    assert_eq!(state.leader(VIP), (Some("n2"), 7));
+    assert_eq!(state.leader(VIP), Leadership { node: Some("n2"), term: 7 });
 }
 
 #[test]
@@ -53,11 +53,15 @@ fn manual_edit_of_vip_lease_does_not_change_leader() {
         let mut state = state("n2", 7);
         let edited = VipLease { holder: holder.map(str::to_owned), term, ..VipLease::default() };
         state.apply_vip_lease(VIP, edited, Delivery::Watch, at(0));
-        assert_eq!(state.leader(VIP), (Some("n2"), 7.max(term + 1)), "{holder:?} {term}");
+        assert_eq!(state.leader(VIP), Leadership { node: Some("n2"), term: 7.max(term + 1) }, "{holder:?} {term}");
     }
     let mut state = state("n2", 7);
     state.apply_vip_lease(VIP, VipLease { term: 7, ..VipLease::default() }, Delivery::Watch, at(0));
-    assert_eq!(state.leader(VIP), (None, 7), "a Lease without a holder in the same term releases the VIP");
+    assert_eq!(
+        state.leader(VIP),
+        Leadership { node: None, term: 7 },
+        "a Lease without a holder in the same term releases the VIP"
+    );
 }
 
 #[test]
@@ -90,10 +94,10 @@ fn unreachable_node_stays_eligible_as_leader_if_it_just_claimed_vip() {
 fn lease_holder_wins_when_two_nodes_claim_vip_in_same_election_term() {
     let mut winner = state("n1", 7);
     assert!(winner.observe_datapath_claim(VIP, "n2", 7, at(0)));
-    assert_eq!(winner.leader(VIP), (Some("n1"), 8));
+    assert_eq!(winner.leader(VIP), Leadership { node: Some("n1"), term: 8 });
     let mut loser = state("n2", 7);
     assert!(!loser.observe_datapath_claim(VIP, "n2", 7, at(0)));
-    assert_eq!(loser.leader(VIP), (Some("n2"), 7));
+    assert_eq!(loser.leader(VIP), Leadership { node: Some("n2"), term: 7 });
 }
 
 fn held(holder: Option<&str>, term: u64) -> VipLease {
@@ -117,7 +121,7 @@ fn peers_relay_leadership_claim_until_vip_lease_records_it() {
     assert!(n1.state.node_update(&report(1)).relayed_claims.is_empty());
     assert!(n1.receive(Some(NodeUpdate { report: report(2), ..NodeUpdate::default() })).any());
     n1.run_until(600);
-    assert_eq!(n1.state.leader(VIP), (Some("n2"), 8));
+    assert_eq!(n1.state.leader(VIP), Leadership { node: Some("n2"), term: 8 });
     assert_eq!(n1.state.node_update(&report(2)), relaying("n2", 8));
     n1.write_vip_lease(held(Some("n2"), 8));
     assert!(n1.state.node_update(&report(1)).relayed_claims.is_empty());
@@ -141,10 +145,16 @@ fn leadership_claim_relayed_by_third_node_does_not_prove_leader_is_alive() {
     n1.probe(dead(None, false));
     n1.write_vip_lease(held(Some("n1"), 7));
     n1.receive(Some(relaying("n2", 8)));
-    assert!(n1.state.leader(VIP) == (Some("n2"), 8) && !n1.state.membership.may_be_alive("n2", n1.now));
+    assert!(
+        n1.state.leader(VIP) == Leadership { node: Some("n2"), term: 8 }
+            && !n1.state.membership.may_be_alive("n2", n1.now)
+    );
     n1.write_vip_lease(held(Some("n1"), 9));
     n1.list(Some(held(Some("n2"), 10)));
-    assert!(n1.state.leader(VIP) == (Some("n2"), 10) && !n1.state.membership.may_be_alive("n2", n1.now));
+    assert!(
+        n1.state.leader(VIP) == Leadership { node: Some("n2"), term: 10 }
+            && !n1.state.membership.may_be_alive("n2", n1.now)
+    );
 }
 
 proptest! {
@@ -167,7 +177,7 @@ proptest! {
                 (1, _) => n1.receive(Some(claiming(2))),
                 _ => n1.list(Some(held(holder, term))),
             };
-            prop_assert_eq!(n1.state.leader(VIP), (None, 2));
+            prop_assert_eq!(n1.state.leader(VIP), Leadership { node: None, term: 2 });
             prop_assert!(n1.state.node_update(&report(1)).relayed_claims.is_empty());
         }
     }

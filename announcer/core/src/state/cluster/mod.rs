@@ -9,9 +9,9 @@ use std::{
 use ipnet::IpNet;
 
 use super::{
-    AllocatorLease, BgpPeerConfig, CiliumXdp, Claims, ForwardingSettings, Host, Mac, Membership, Moment, NodeReport,
-    NodeState, NodeUpdate, ObjectName, Objects, Peering, Policy, ProxyHealth, ProxyProbes, ProxyState, Revisions,
-    Service, VipLease,
+    AllocatorLease, BgpPeerConfig, CiliumXdp, Claims, ForwardingSettings, Host, Leadership, Mac, Membership, Moment,
+    NodeReport, NodeState, NodeUpdate, ObjectName, Objects, Peering, Policy, ProxyHealth, ProxyProbes, ProxyState,
+    Revisions, Service, VipLease,
     admission::{Admission, next_admission},
     bgp_peers, endpoint_slices,
     event::{ChangeSet, Delivery, Kind, Lease, StateEvent, WatchUpdate},
@@ -78,10 +78,9 @@ impl ClusterState {
         self.membership.next_liveness_timeout(&self.objects, now)
     }
 
-    /// Returns the VIP's leader and election term as known to this node, or `(None, 0)` if the VIP has never had a
-    /// leader.
+    /// Returns the VIP's leader and election term as known to this node.
     #[must_use]
-    pub fn leader(&self, vip: IpAddr) -> (Option<&str>, u64) {
+    pub fn leader(&self, vip: IpAddr) -> Leadership<'_> {
         self.claims.leader(&self.objects, vip)
     }
 
@@ -623,7 +622,7 @@ impl ClusterState {
 
     /// Stores a new version of the VIP's Lease. Returns whether it differs from the previous version.
     pub(super) fn apply_vip_lease(&mut self, vip: IpAddr, lease: VipLease, delivery: Delivery, now: Moment) -> bool {
-        let leader_before = self.leader(vip).0.map(str::to_owned);
+        let leader_before = self.leader(vip).node.map(str::to_owned);
         let old = self.objects.vip_leases.get(&vip);
         let is_changed = old != Some(&lease);
         self.claims.on_lease_changed(vip, old, &lease, now);
@@ -631,7 +630,7 @@ impl ClusterState {
         if self.objects.vip_leases.insert(vip, lease).is_none() {
             return true;
         }
-        if let Some(leader) = self.leader(vip).0.map(str::to_owned)
+        if let Some(leader) = self.leader(vip).node.map(str::to_owned)
             && Some(&leader) != leader_before.as_ref()
             && leader != self.node_name
         {
@@ -662,7 +661,7 @@ impl ClusterState {
 
     /// Records a leadership claim that `node` has just sent for `vip`. Returns whether the leader or the term changed.
     pub fn observe_claim(&mut self, vip: IpAddr, node: &str, term: u64, now: Moment) -> bool {
-        let was_leader = self.leader(vip).0 == Some(node);
+        let was_leader = self.leader(vip).node == Some(node);
         let is_adopted = self.adopt_claim(vip, node, term, now);
         if is_adopted && !was_leader {
             self.membership.mark_alive(node, now);
@@ -673,7 +672,7 @@ impl ClusterState {
     /// Records a leadership claim without marking `node` as alive, because the claim may be old. Returns whether the
     /// leader or the election term changed.
     pub(super) fn adopt_claim(&mut self, vip: IpAddr, node: &str, term: u64, now: Moment) -> bool {
-        let was_leader = self.leader(vip).0 == Some(node);
+        let was_leader = self.leader(vip).node == Some(node);
         let is_adopted = self.claims.adopt(&self.objects, vip, node, term, now);
         if is_adopted && !was_leader && node != self.node_name {
             self.claims.on_failover(vip);
@@ -690,7 +689,7 @@ impl ClusterState {
     pub(super) fn observe_datapath_claim(&mut self, vip: IpAddr, node: &str, term: u64, now: Moment) -> bool {
         let is_own = |lease: &VipLease| lease.term == term && lease.holder.as_ref() == Some(&self.node_name);
         if node == self.node_name
-            || self.leader(vip).1 != term
+            || self.leader(vip).term != term
             || !self.objects.vip_leases.get(&vip).is_some_and(is_own)
         {
             return self.observe_claim(vip, node, term, now);

@@ -3,7 +3,7 @@ use crate::{
     election::{Election, ElectionCache, ElectionSettings},
     forwarding::{DatapathOptions, Planner},
     state::{
-        AllocatorLease, Condition, Ingress, Lease, Service, StateEvent, WatchUpdate,
+        AllocatorLease, Condition, Ingress, Leadership, Lease, Service, StateEvent, WatchUpdate,
         fixtures::{Observer, VIP},
     },
 };
@@ -50,7 +50,10 @@ fn vip_stays_served_by_same_leader_while_its_lease_is_deleted() {
     let plan = Planner::default().plan(&n1.state, &election, DatapathOptions::default());
     assert!(election.vips.contains_key(&VIP) && plan.vips.contains_key(&VIP));
     n1.write_vip_lease(VipLease { holder: None, term: 0, ..lease() });
-    assert_eq!((n1.state.objects.served_vip_leases().count(), n1.state.leader(VIP)), (1, (Some("n2"), 7)));
+    assert_eq!(
+        (n1.state.objects.served_vip_leases().count(), n1.state.leader(VIP)),
+        (1, Leadership { node: Some("n2"), term: 7 })
+    );
 }
 
 #[test]

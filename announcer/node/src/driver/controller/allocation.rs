@@ -95,7 +95,7 @@ impl AllocationSchedule {
         if self.leaders_generation.replace(generation) != Some(generation) {
             let vips = election.vips.iter().map(|(vip, decision)| {
                 // Between being elected and claiming the VIP, a node runs duplicate address detection.
-                (*vip, decision.leader.is_none(), state.leader(*vip).0.is_none())
+                (*vip, decision.leader.is_none(), state.leader(*vip).node.is_none())
             });
             self.set_leaderless(vips.filter(|(_, first, second)| *first || *second).collect());
             self.set_leaders(leaders_hash(state, now), now);
@@ -186,7 +186,7 @@ impl AllocationSchedule {
 /// Returns a hash that changes whenever a VIP's leader or a node's eligibility changes.
 fn leaders_hash(state: &ClusterState, now: Moment) -> u64 {
     let mut hasher = DefaultHasher::new();
-    state.objects.vip_leases.keys().for_each(|vip| state.leader(*vip).0.hash(&mut hasher));
+    state.objects.vip_leases.keys().for_each(|vip| state.leader(*vip).node.hash(&mut hasher));
     state.membership.heartbeats().keys().for_each(|node| may_lead(state, node, now).is_ok().hash(&mut hasher));
     hasher.finish()
 }

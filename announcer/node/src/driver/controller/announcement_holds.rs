@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use announcer_core::{
     forwarding::Forwarding,
-    state::{ClusterState, Moment},
+    state::{ClusterState, Leadership, Moment},
 };
 
 /// Maximum time for a new leader's claim to reach a node that has reconnected.
@@ -24,7 +24,7 @@ pub(super) struct AnnouncementHolds {
 impl AnnouncementHolds {
     /// Starts a hold, if `vip` is in passthrough mode and this node is its leader. Returns whether it does.
     pub(super) fn hold(&mut self, vip: IpAddr, state: &ClusterState, plan: &Forwarding, now: Moment) -> bool {
-        let (leader, term) = state.leader(vip);
+        let Leadership { node: leader, term } = state.leader(vip);
         let applies = leader == Some(&state.node_name) && plan.vips.get(&vip).is_some_and(|vip| vip.passthrough);
         if applies {
             self.by_vip.insert(vip, (term, now + HOLD_DURATION));
@@ -55,6 +55,6 @@ impl AnnouncementHolds {
     }
 
     pub(super) fn is_held(&self, vip: IpAddr, state: &ClusterState) -> bool {
-        self.by_vip.get(&vip).is_some_and(|(term, _)| *term == state.leader(vip).1)
+        self.by_vip.get(&vip).is_some_and(|(term, _)| *term == state.leader(vip).term)
     }
 }

@@ -127,7 +127,7 @@ impl AddressConflicts {
             let Some(decision) = election.vips.get_mut(vip) else { continue };
             *decision = VipDecision {
                 leader: None,
-                term: state.leader(*vip).1,
+                term: state.leader(*vip).term,
                 leader_links: BTreeSet::new(),
                 take_over: false,
                 record: false,

@@ -74,7 +74,7 @@ impl Failovers {
             vips.get(vip).is_some_and(|decision| decision.term == failover.term && !decision.leader_links.is_empty())
         });
         for (vip, decision) in vips.iter().filter(|(_, decision)| decision.take_over) {
-            if let Some(from) = state.leader(*vip).0.filter(|from| from != me) {
+            if let Some(from) = state.leader(*vip).node.filter(|from| from != me) {
                 self.by_vip.insert(*vip, Failover { from: from.into(), term: decision.term });
             }
         }

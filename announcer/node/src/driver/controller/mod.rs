@@ -181,7 +181,7 @@ impl Controller {
     /// Whether another node has claimed a VIP that this node still announces.
     fn has_lost_vip(&self) -> bool {
         let mut announced = self.forwarding.vips.iter().filter(|(_, vip)| !vip.leader_links.is_empty());
-        announced.any(|(vip, _)| self.state.leader(*vip).0.is_some_and(|leader| leader != self.state.node_name))
+        announced.any(|(vip, _)| self.state.leader(*vip).node.is_some_and(|leader| leader != self.state.node_name))
     }
 
     /// Runs the timers, and returns whether the caller must call [`Self::reconcile`] now. `unix_time` is in seconds.
