@@ -63,7 +63,7 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
 
     fn assign(mut self) -> BTreeMap<IpAddr, Assignment<'a>> {
         let is_passed_on = |vip: &&VipInputs<'_>| vip.current_leader.is_none() && vip.turns_passed > 0;
-        let open = std::mem::take(&mut self.vips).into_iter().filter(|vip| !vip.in_grace_period);
+        let open = std::mem::take(&mut self.vips).into_iter().filter(|vip| vip.grace_period.is_none());
         let (passed_on, vips): (Vec<_>, Vec<_>) = open.partition(is_passed_on);
         for (vip, current_leader) in vips.iter().filter_map(|vip| Some((vip.vip, vip.current_leader?))) {
             self.set_leader(vip, current_leader, None);

@@ -161,7 +161,8 @@ impl Cluster {
         }
         state.set_own_report(&report);
         let mut taken = Vec::new();
-        for (index, (vip, decision)) in election.vips.iter().enumerate().filter(|(_, (_, decision))| decision.take_over)
+        for (index, (vip, decision)) in
+            election.vips.iter().enumerate().filter(|(_, (_, decision))| decision.take_over.is_ok())
         {
             let (vip, node, term) = (*vip, node(n), decision.term);
             state.apply(StateEvent::LeaderClaimed { vip, node, term }, self.now);

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use super::{
-    ElectionSettings, Reason, VipDecision,
+    ElectionSettings, Reason, Refusal, VipDecision,
     assign::Assignment,
     candidates::CandidateIndex,
     delays::{RateLimit, Role},
@@ -19,8 +19,8 @@ pub(super) struct Decisions<'d, 'a> {
     index: &'d CandidateIndex<'a>,
     rate_limit: &'d mut RateLimit,
     is_isolated: bool,
-    /// Whether this node is impaired, or its watches may have missed changes.
-    is_in_doubt: bool,
+    /// Whether this node's watches may have missed changes.
+    may_be_outdated: bool,
     /// Whether this node may start a failback. Only one VIP fails back at a time, so this is true only if the VIP
     /// Leases already record all of this node's earlier failovers.
     may_fail_back: bool,
@@ -34,21 +34,16 @@ impl<'d, 'a> Decisions<'d, 'a> {
         index: &'d CandidateIndex<'a>,
         rate_limit: &'d mut RateLimit,
     ) -> Self {
-        let is_recorded =
-            |vip: &IpAddr, term: u64| state.objects.vip_leases.get(vip).is_none_or(|lease| lease.term >= term);
-        let mut own = state.claims.unrecorded().iter().filter(|(_, leader)| leader.node == state.node_name);
-        let may_fail_back = own.all(|(vip, leader)| is_recorded(vip, leader.term));
-        let is_in_doubt = settings.may_be_outdated
-            || !state.membership.is_view_current_at(now)
-            || state.membership.is_impaired(&state.node_name);
+        let mut own_claims = state.claims.unrecorded().iter().filter(|(_, claim)| claim.node == state.node_name);
+        let leases = &state.objects.vip_leases;
         Self {
             state,
             now,
             index,
             rate_limit,
-            is_in_doubt,
             is_isolated: state.membership.is_isolated(now),
-            may_fail_back,
+            may_be_outdated: settings.may_be_outdated || !state.membership.is_view_current_at(now),
+            may_fail_back: own_claims.all(|(vip, claim)| leases.get(vip).is_none_or(|lease| lease.term >= claim.term)),
         }
     }
 
@@ -59,87 +54,139 @@ impl<'d, 'a> Decisions<'d, 'a> {
         assignment: Assignment<'_>,
         lease: &VipLease,
     ) -> VipDecision {
-        let leader = assignment.leader;
-        let Leadership { node: current_leader, term } = self.state.leader(vip.vip);
+        debug_assert!(vip.candidates.nodes.contains_key(assignment.leader));
+        let Leadership { node: current_leader, mut term } = self.state.leader(vip.vip);
         let own_name = self.state.node_name.as_str();
-        let reason = match current_leader {
-            Some(current_leader) if current_leader == leader => Reason::LeaderStays,
-            None => Reason::Vacant,
-            Some(_) if vip.current_leader.is_some() => assignment.preemption.unwrap_or(Reason::LeaderOverloaded),
-            Some(current_leader) if vip.partitioned.contains(current_leader) => Reason::LeaderPartitioned,
-            Some(current_leader) if self.state.membership.may_be_alive(current_leader, self.now) => {
-                Reason::LeaderIneligible
-            }
-            Some(_) => Reason::LeaderDead,
-        };
-        // A live leader keeps answering until the new leader takes over, so that there is no gap.
-        let yielding = match reason {
-            Reason::LeaderStays | Reason::Vacant | Reason::LeaderDead => None,
-            _ => current_leader,
-        };
-        let take_over = leader == own_name
-            && reason != Reason::LeaderStays
-            && !self.is_isolated
-            && !vip.must_wait
-            && yielding.is_none_or(|current_leader| {
-                reason == Reason::LeaderPartitioned || self.may_take_from(current_leader, vip.vip)
-            })
-            && (reason != Reason::FailBack || std::mem::take(&mut self.may_fail_back))
-            && self.rate_limit.try_claim(self.state, Role::Leader(vip.vip), self.now);
-        let leads = take_over || current_leader == Some(own_name) && reason == Reason::LeaderStays;
-        let term = if take_over { term.saturating_add(1) } else { term };
-        let announce = if leads {
+        let reason = self.reason(vip, assignment, current_leader);
+        // A live leader keeps answering until its successor takes over, so that there is no gap. It also still records
+        // its claim, because the successor may be waiting for that.
+        let live_leader = current_leader.filter(|_| reason != Reason::LeaderDead);
+        let mut leader = live_leader.unwrap_or(assignment.leader);
+        let take_over = self.take_over(vip, assignment.leader, live_leader, reason);
+        if take_over.is_ok() {
+            leader = own_name;
+            term = term.saturating_add(1);
+        }
+        let announces = take_over.is_ok() || live_leader == Some(own_name);
+        let leader_links = if !announces {
+            BTreeSet::new()
+        } else if assignment.leader == own_name {
             let links = vip.candidates.nodes.get(own_name).into_iter().flat_map(|candidate| &candidate.links);
             links.map(|link| (*link).to_owned()).collect()
-        } else if yielding == Some(own_name) {
-            self.index.own_links(vip.vip, lease)
         } else {
-            BTreeSet::new()
+            self.index.own_links(vip.vip, lease)
         };
-        let leader = if take_over { leader } else { yielding.unwrap_or(leader) };
         VipDecision {
             leader: Some(leader.to_owned()),
             term,
-            leader_links: announce,
+            leader_links,
             take_over,
-            // Update the Lease even during a pending failover: the next leader may be waiting for the Lease to name
-            // this node.
-            record: (leads || yielding == Some(own_name)) && !is_recorded(lease, own_name, term),
+            record: announces && !is_recorded(lease, own_name, term),
             release: false,
             reason,
         }
     }
 
-    /// Whether this node may take over `vip` from `current_leader`, a leader that is still alive.
+    /// Returns why the VIP stays on `current_leader`, or moves to the assigned node.
+    fn reason(&self, vip: &VipInputs<'_>, assignment: Assignment<'_>, current_leader: Option<&str>) -> Reason {
+        match current_leader {
+            None => Reason::Vacant,
+            Some(node) if node == assignment.leader => Reason::LeaderStays,
+            Some(_) if vip.current_leader.is_some() => assignment.preemption.unwrap_or(Reason::LeaderOverloaded),
+            Some(node) if vip.partitioned.contains(node) => Reason::LeaderPartitioned,
+            Some(node) if self.state.membership.may_be_alive(node, self.now) => Reason::LeaderIneligible,
+            Some(_) => Reason::LeaderDead,
+        }
+    }
+
+    /// Decides whether this node takes over a VIP that is assigned to `assigned`. If it does, that counts against the
+    /// limits on failbacks and failovers.
+    fn take_over(
+        &mut self,
+        vip: &VipInputs<'_>,
+        assigned: &str,
+        live_leader: Option<&str>,
+        reason: Reason,
+    ) -> Result<(), Refusal> {
+        if reason == Reason::LeaderStays {
+            return Err(Refusal::LeaderStays);
+        }
+        if assigned != self.state.node_name {
+            return Err(self.why_not_assigned(vip));
+        }
+        if self.is_isolated {
+            return Err(Refusal::Isolated);
+        }
+        if let Some(refusal) = vip.wait {
+            return Err(refusal);
+        }
+        // The agents report a partition directly to each other, so a stalled watch cannot be its cause.
+        if let Some(leader) = live_leader
+            && reason != Reason::LeaderPartitioned
+        {
+            self.check_preemption(leader, vip.vip)?;
+        }
+        if reason == Reason::FailBack {
+            if !self.may_fail_back {
+                return Err(Refusal::FailBackInProgress);
+            }
+            self.may_fail_back = false;
+        }
+        self.rate_limit.try_claim(self.state, Role::Leader(vip.vip), self.now)
+    }
+
+    fn why_not_assigned(&self, vip: &VipInputs<'_>) -> Refusal {
+        let own_name = self.state.node_name.as_str();
+        if vip.candidates.nodes.contains_key(own_name) {
+            return if vip.partitioned.contains(own_name) {
+                Refusal::ReachesTooFewEndpoints
+            } else {
+                Refusal::NotItsTurn
+            };
+        }
+        match may_lead(self.state, own_name, self.now) {
+            Ok(_) => Refusal::NotCandidate,
+            Err(reason) => Refusal::Ineligible(reason),
+        }
+    }
+
+    /// Checks whether this node may take `vip` from `leader`, which is alive.
     ///
-    /// This node does not preempt a leader that took over recently. That failover may be based on state that this node
-    /// has not received yet, and reverting it would make the VIP flap until the nodes converge. This node also does not
-    /// preempt any leader while it is impaired, its interface is isolated, or its watches may have missed changes. Nor
-    /// does it preempt one that still reports it as unreachable, as after a reboot, because that leader would take the
-    /// VIP back.
-    ///
-    /// No restriction applies if the leader reports that it is ineligible or partitioned, because the agents send
-    /// those reports directly to each other.
-    fn may_take_from(&self, current_leader: &str, vip: IpAddr) -> bool {
-        let may_be_behind = self.is_in_doubt
-            || self.state.claims.has_recent_failover(vip)
-            || !self.index.reports_it_can_lead(&self.state.node_name, vip);
+    /// The leader may hold the VIP because of a change that this node has not seen yet. It would then take the VIP
+    /// back, and the VIP would flap until the nodes converge.
+    fn check_preemption(&self, leader: &str, vip: IpAddr) -> Result<(), Refusal> {
         let membership = &self.state.membership;
-        let is_suspected = membership.agent_state(current_leader).is_running()
-            && membership
-                .report_of(current_leader)
-                .is_some_and(|report| report.reachability.suspects.contains(&self.state.node_name));
-        !(may_be_behind || is_suspected) || !self.index.reports_it_can_lead(current_leader, vip)
+        let own_name = &self.state.node_name;
+        // A leader that reports a fault of its own is waiting to be replaced.
+        if !self.index.reports_it_can_lead(leader, vip) {
+            return Ok(());
+        }
+        if self.may_be_outdated {
+            return Err(Refusal::MayBeOutdated);
+        }
+        if self.state.claims.has_recent_failover(vip) {
+            return Err(Refusal::RecentFailover);
+        }
+        if !self.index.reports_it_can_lead(own_name, vip) {
+            return Err(Refusal::OwnFault);
+        }
+        // After this node has rebooted, it reaches the leader before the leader's probes have noticed its return.
+        if membership.agent_state(leader).is_running()
+            && membership.report_of(leader).is_some_and(|report| report.reachability.suspects.contains(own_name))
+        {
+            return Err(Refusal::SuspectedByLeader);
+        }
+        Ok(())
     }
 
     /// Returns the decision for a VIP whose leader is Suspect but is not replaced yet.
-    pub(super) fn with_suspect_leader(&self, vip: IpAddr) -> VipDecision {
+    pub(super) fn with_suspect_leader(&self, vip: IpAddr, refusal: Refusal) -> VipDecision {
         let Leadership { node: current_leader, term } = self.state.leader(vip);
         VipDecision {
             leader: current_leader.map(str::to_owned),
             term,
             leader_links: BTreeSet::new(),
-            take_over: false,
+            take_over: Err(refusal),
             record: false,
             release: false,
             reason: Reason::LeaderSuspect,
@@ -156,10 +203,11 @@ impl<'d, 'a> Decisions<'d, 'a> {
         decision: &mut VipDecision,
         settings: &ElectionSettings,
     ) {
-        let (state, own_name) = (self.state, self.state.node_name.as_str());
+        let state = self.state;
+        let own_name = state.node_name.as_str();
         let Leadership { node: Some(leader), term } = state.leader(vip) else { return };
         let Some(lease) = state.objects.served_vip_lease(vip) else { return };
-        if decision.take_over || state.node_state(leader, self.now).is_none_or(NodeState::is_responding) {
+        if decision.take_over.is_ok() || state.node_state(leader, self.now).is_none_or(NodeState::is_responding) {
             return;
         }
         let placement = Placement::of(state, vip, lease, settings.cilium_first);
@@ -190,7 +238,7 @@ impl<'d, 'a> Decisions<'d, 'a> {
             leader: leader.map(str::to_owned),
             term,
             leader_links: if leads { self.index.own_links(vip, lease) } else { BTreeSet::new() },
-            take_over: false,
+            take_over: Err(Refusal::NoSuccessor),
             record: leads && !is_recorded(lease, own_name, term),
             release: current_leader == Some(own_name) && !leads,
             reason,

@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use super::{Reason, VipDecision};
+use super::{Reason, Refusal, VipDecision};
 use crate::state::{
     ClusterState, Leadership, Liveness, Moment, NodeState,
     timers::{FAILOVER_TOKEN_INTERVAL, FIRST_TURN, PARTITION_DELAY, PASSTHROUGH_FAILOVER_DELAY, RELOCATION_DELAY},
@@ -284,26 +284,26 @@ impl RateLimit {
         }
     }
 
-    /// Returns whether this node may take over `role` now. If so, the caller must do so.
-    pub(super) fn try_claim(&mut self, state: &ClusterState, role: Role, now: Moment) -> bool {
+    /// Takes a token for a claim of `role` in the next term.
+    pub(super) fn try_claim(&mut self, state: &ClusterState, role: Role, now: Moment) -> Result<(), Refusal> {
         let Leadership { node: leader, term } = role.holder(state);
         let bucket = self.0.entry(role).or_default();
         let suspected_since = leader.and_then(|leader| state.membership.suspected_since(leader));
         let is_new_failure = suspected_since.is_some_and(|since| bucket.term.1 < since && since <= now);
         // A claim is planned repeatedly until its Lease is written or duplicate address detection has ended.
         if bucket.claimed_term > term {
-            return true;
+            return Ok(());
         }
         if is_new_failure {
             // The bucket must remain, to show when the next leader's claim arrives.
             bucket.full_at = bucket.full_at.max(now + FAILOVER_TOKEN_INTERVAL);
         } else if now < bucket.next_token_at() {
-            return false;
+            return Err(Refusal::RateLimited);
         } else {
             bucket.full_at = bucket.full_at.max(now) + FAILOVER_TOKEN_INTERVAL;
         }
         bucket.claimed_term = term.saturating_add(1);
-        true
+        Ok(())
     }
 
     /// Returns the next time at which an empty bucket gets a token.
@@ -345,9 +345,9 @@ mod tests {
                 limit.observe(&state, now);
             }
             let now = at(second + 1);
-            if limit.try_claim(&state, Role::Leader(vip(0)), now) {
+            if limit.try_claim(&state, Role::Leader(vip(0)), now).is_ok() {
                 assert!(
-                    limit.try_claim(&state, Role::Leader(vip(0)), now),
+                    limit.try_claim(&state, Role::Leader(vip(0)), now).is_ok(),
                     "planning the same claim again needs no token"
                 );
                 state.observe_claim(vip(0), &node(1), state.leader(vip(0)).term + 2, now);

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use super::{Election, Reason, VipDecision};
+use super::{Election, Reason};
 use crate::state::{ClusterState, Moment};
 
 /// The VIPs that this node took over while the agents had no key to authenticate messages to each other. Each entry
@@ -35,9 +35,12 @@ impl KeylessFailovers {
             self.0.clear();
             return BTreeSet::new();
         }
-        let is_failover = |decision: &VipDecision| decision.take_over && decision.reason == Reason::LeaderDead;
-        for (vip, _) in election.vips.iter().filter(|(_, decision)| is_failover(decision)) {
-            if let Some(leader) = state.leader(*vip).node.filter(|leader| *leader != state.node_name) {
+        for (vip, decision) in &election.vips {
+            if decision.take_over.is_ok()
+                && decision.reason == Reason::LeaderDead
+                && let Some(leader) = state.leader(*vip).node
+                && leader != state.node_name
+            {
                 self.0.entry(*vip).or_insert_with(|| (leader.to_owned(), now));
             }
         }
@@ -54,7 +57,10 @@ impl KeylessFailovers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{Heartbeat, Liveness, Peering};
+    use crate::{
+        election::{Refusal, VipDecision},
+        state::{Heartbeat, Liveness, Peering},
+    };
 
     const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
     const HOLD_TIME: Duration = Duration::from_secs(600);
@@ -75,7 +81,7 @@ mod tests {
             leader: Some("n1".to_owned()),
             term: 5,
             leader_links: ["eth0".to_owned()].into(),
-            take_over: true,
+            take_over: Ok(()),
             record: true,
             release: false,
             reason: Reason::LeaderDead,
@@ -87,7 +93,7 @@ mod tests {
     fn record(state: &mut ClusterState, election: &mut Election) {
         state.observe_claim(VIP, "n1", 5, at(30));
         for decision in election.vips.values_mut() {
-            (decision.take_over, decision.reason) = (false, Reason::LeaderStays);
+            (decision.take_over, decision.reason) = (Err(Refusal::LeaderStays), Reason::LeaderStays);
         }
     }
 

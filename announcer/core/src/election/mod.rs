@@ -62,6 +62,7 @@ use self::{
     candidates::CandidateIndex,
     decide::Decisions,
     delays::{FailoverBackoff, FailoverDelays, RateLimit, RelocationDelays, Role},
+    eligibility::Ineligible,
     placement::Placement,
     reachability::ReachabilityTimers,
     vip_inputs::VipInputsBuilder,
@@ -127,13 +128,13 @@ pub struct Election {
 pub struct VipDecision {
     /// The current or incoming leader. `None` if no node announces the VIP.
     pub leader: Option<String>,
-    /// The leader's election term. If `take_over` is set, this is the term of the new claim.
+    /// The leader's election term. If this node takes over, this is the term of the new claim.
     pub term: u64,
     /// The local interfaces on which this node announces the VIP. Empty if another node is the leader.
     pub leader_links: BTreeSet<String>,
-    /// Whether this node takes over the VIP. It then programs its datapath, sends gratuitous ARP, sends its claim to
-    /// the other agents, and updates the Lease, in that order.
-    pub take_over: bool,
+    /// `Ok` if this node takes over the VIP, and otherwise the reason that it does not. A node that takes over programs
+    /// its datapath, sends gratuitous ARP, sends its claim to the other agents, and updates the Lease, in that order.
+    pub take_over: Result<(), Refusal>,
     /// Whether this node must record its leadership in the VIP Lease.
     pub record: bool,
     /// Whether this node must clear the Lease's holder, because it is no longer the leader and has no successor.
@@ -147,6 +148,47 @@ impl VipDecision {
     pub fn is_vacant(&self) -> bool {
         self.leader.is_none() || self.reason == Reason::Vacant
     }
+}
+
+/// The reason that this node does not take over a VIP.
+///
+/// A [`Reason`] says why the VIP moves or stays, and is the same on all nodes that have the same state. A refusal is
+/// about this node alone. The agent logs each change of it at debug level.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Refusal {
+    /// Another host may be using the VIP. The driver decides this after the election.
+    AddressConflict,
+    /// No node can take over. The decision's [`Reason`] says why.
+    NoSuccessor,
+    /// The leader is Suspect, but no other node has a usable endpoint.
+    LeaderHasAllEndpoints,
+    /// The VIP is in passthrough mode, and its leader's fault has lasted for less than 3 s.
+    PassthroughDelay,
+    /// The leader, which may be this node, has no reason to give up the VIP.
+    LeaderStays,
+    /// This node may not be the leader for any VIP.
+    Ineligible(Ineligible),
+    /// No policy selects this node with a working interface, it lacks a required local endpoint, or it has a drawback
+    /// that another node does not have. See the modules `candidates` and `ranking`.
+    NotCandidate,
+    /// Another candidate ranks higher, or this node's turn has passed.
+    NotItsTurn,
+    /// This node reaches no peer, although one of them seems to be running.
+    Isolated,
+    /// The leader or another candidate would reach the VIP's endpoints at least as well.
+    ReachesTooFewEndpoints,
+    /// The leader is alive, and this node's watches may have missed changes.
+    MayBeOutdated,
+    /// The leader is alive and has only just taken over, perhaps because of a change that this node has not seen yet.
+    RecentFailover,
+    /// The leader is alive, and this node reports that it is impaired, or that its interface for the VIP is isolated.
+    OwnFault,
+    /// The leader is alive, and still reports this node as unreachable, so it would take the VIP back.
+    SuspectedByLeader,
+    /// VIPs fail back one at a time, and a Lease does not record this node's previous claim yet.
+    FailBackInProgress,
+    /// This node has taken over the VIP too often.
+    RateLimited,
 }
 
 /// The reason for a VIP's election result.
@@ -253,16 +295,14 @@ pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, time
     let mut vips = BTreeMap::new();
     for inputs in &with_candidates {
         let vip = inputs.vip;
-        match (state.objects.served_vip_lease(vip), assignments.get(&vip)) {
-            (Some(lease), Some(assignment)) => {
-                vips.insert(vip, decisions.with_candidates(inputs, *assignment, lease));
-            }
-            _ if inputs.in_grace_period => {
-                vips.insert(vip, decisions.with_suspect_leader(vip));
-            }
-            _ => {
-                without_candidates.insert(vip, Reason::NoCandidate);
-            }
+        if let Some(refusal) = inputs.grace_period {
+            vips.insert(vip, decisions.with_suspect_leader(vip, refusal));
+        } else if let Some(lease) = state.objects.served_vip_lease(vip)
+            && let Some(assignment) = assignments.get(&vip)
+        {
+            vips.insert(vip, decisions.with_candidates(inputs, *assignment, lease));
+        } else {
+            without_candidates.insert(vip, Reason::NoCandidate);
         }
     }
     for (vip, reason) in without_candidates {
@@ -278,7 +318,7 @@ pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, time
     let node_states = state.node_states(now);
     let allocator_turns = state.allocator_turns(now);
     let (is_allocator, mut take_allocator) = elect_allocator(state, allocator_turns, now);
-    if take_allocator.is_some() && !timers.rate_limit.try_claim(state, Role::Allocator, now) {
+    if take_allocator.is_some() && timers.rate_limit.try_claim(state, Role::Allocator, now).is_err() {
         take_allocator = None;
     }
     let solicitation_links = state

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr, rc::Rc};
 
 use super::{
-    ElectionTimers,
+    ElectionTimers, Refusal,
     candidates::Candidates,
     delays::{Affinity, Fault},
     placement::Placement,
@@ -29,13 +29,12 @@ pub(super) struct VipInputs<'a> {
     pub(super) affinity: Affinity,
     /// See [`Placement::is_passthrough`].
     pub(super) is_passthrough: bool,
-    /// Whether the current leader keeps the VIP although it is Suspect. Either it hosts all usable endpoints, so that
-    /// no other node could serve the VIP, or the failover delay of a passthrough VIP is running.
-    pub(super) in_grace_period: bool,
+    /// The reason that the current leader keeps the VIP although it is Suspect, if it does. No node is assigned then.
+    pub(super) grace_period: Option<Refusal>,
     /// Number of candidates that had their turn to take over the VIP, but did not do so in time.
     pub(super) turns_passed: usize,
-    /// Whether this node must not take over the VIP yet, so that other candidates can do so first.
-    pub(super) must_wait: bool,
+    /// The reason that this node lets its turn pass, if it does.
+    pub(super) wait: Option<Refusal>,
 }
 
 /// Builds the inputs to the choice of each VIP's leader (a [`VipInputs`]) during one election.
@@ -58,7 +57,7 @@ impl<'a> VipInputsBuilder<'a> {
     /// ([`Placement::active`]).
     pub(super) fn depends_on_active_nodes(&self, vip: IpAddr) -> bool {
         !self.partitions.is_empty()
-            || self.failed_leader(vip).is_some()
+            || self.state.leader(vip).node.is_some_and(|leader| !self.state.membership.may_be_alive(leader, self.now))
             || self.state.membership.may_be_sole_survivor(self.now)
     }
 
@@ -73,11 +72,7 @@ impl<'a> VipInputsBuilder<'a> {
         let partitioned = self.partitioned(&candidates, placement);
         let pod_nodes = pod_nodes(&candidates, &partitioned, placement);
         let current_leader = leader.filter(|node| candidates.nodes.contains_key(node) && !partitioned.contains(node));
-        let should_move = current_leader.is_some_and(|current_leader| {
-            !pod_nodes.contains(current_leader) && self.state.membership.is_alive(current_leader, self.now)
-        }) && !pod_nodes.is_empty()
-            && !placement.is_passthrough
-            && self.is_connected;
+        let should_move = current_leader.is_some_and(|leader| self.should_move(leader, &pod_nodes, placement));
         let affinity = timers.relocations.observe(vip, &pod_nodes, should_move.then_some(term), self.now);
         let turns_passed = timers.backoff.turns_passed(vip, self.now);
         let mut inputs = VipInputs {
@@ -88,55 +83,89 @@ impl<'a> VipInputsBuilder<'a> {
             current_leader,
             affinity,
             is_passthrough: placement.is_passthrough,
-            in_grace_period: false,
+            grace_period: None,
             turns_passed,
-            must_wait: false,
+            wait: None,
         };
-        let mut fault = None;
-        let failed = self.failed_leader(vip);
-        if let Some(failed) = failed {
-            fault = Fault::silence_of(self.state, failed, self.now);
-            if self.state.claims.has_recent_failover(vip) {
-                // The suspicion may be older than the leader's claim.
-                fault = fault.map(|_| Fault::Silent(self.now));
-            }
-            inputs.in_grace_period = placement.only_node == Some(failed)
-                && self.state.node_state(failed, self.now) == Some(NodeState::Suspect);
-            inputs.must_wait = self.reaches_no_endpoint_unlike_others(&inputs.candidates, placement);
-        } else if let Some(leader) = leader.filter(|leader| inputs.partitioned.contains(leader)) {
-            fault = Some(Fault::Partitioned);
-            // Reports lag behind the probes, so this node's own probes must confirm that it would do better.
-            let answers =
-                |node: &&&str| self.is_own(node) || self.state.membership.datapath_of(node).liveness == Liveness::Alive;
-            let reached = placement.active.iter().filter(answers).count();
-            inputs.must_wait = reached <= self.partitions.count_reached(leader, &placement.active);
-        } else if placement.is_passthrough
-            && current_leader.is_none()
-            && leader.is_some_and(|leader| self.has_lost_carrier(leader, vip))
-        {
-            // A leader that is still a candidate has another interface. Its unplugged one must not use up the delay.
-            fault = Some(Fault::NoCarrier);
-        }
-        let delaying_fault = if placement.is_passthrough { fault } else { None };
-        timers.delays.observe(vip, term, delaying_fault, self.now);
-        if failed.is_some() {
+        let Some(leader) = leader else {
+            timers.delays.observe(vip, term, None, self.now);
+            return inputs;
+        };
+        let has_failed = !self.state.membership.may_be_alive(leader, self.now);
+        let fault = if placement.is_passthrough { self.fault_of(leader, has_failed, &inputs) } else { None };
+        timers.delays.observe(vip, term, fault, self.now);
+        if has_failed {
             // While this node was isolated, the leader may have recovered, or another node may have taken over.
             timers.delays.postpone(vip, self.state.membership.rejoined_at());
         }
-        if timers.delays.is_running(vip, self.now) {
-            inputs.must_wait = true;
-            inputs.in_grace_period |= failed.is_some();
+        let is_delayed = timers.delays.is_running(vip, self.now);
+        if has_failed && self.has_all_endpoints(leader, placement) {
+            inputs.grace_period = Some(Refusal::LeaderHasAllEndpoints);
+        } else if has_failed && is_delayed {
+            inputs.grace_period = Some(Refusal::PassthroughDelay);
+        } else if is_delayed {
+            inputs.wait = Some(Refusal::PassthroughDelay);
+        } else if self.reaches_too_few_endpoints(leader, has_failed, &inputs, placement) {
+            inputs.wait = Some(Refusal::ReachesTooFewEndpoints);
         }
         inputs
     }
 
-    fn is_own(&self, node: &str) -> bool {
-        node == self.state.node_name
+    /// Whether the VIP should move from `leader`, a candidate, to one of the `pod_nodes`.
+    fn should_move(&self, leader: &str, pod_nodes: &BTreeSet<&str>, placement: &Placement<'_>) -> bool {
+        if pod_nodes.is_empty() || pod_nodes.contains(leader) || placement.is_passthrough {
+            return false;
+        }
+        self.is_connected && self.state.membership.is_alive(leader, self.now)
     }
 
-    /// Returns the VIP's leader if there is no sign that it is alive.
-    fn failed_leader(&self, vip: IpAddr) -> Option<&'a str> {
-        self.state.leader(vip).node.filter(|leader| !self.state.membership.may_be_alive(leader, self.now))
+    /// Returns the fault of `leader` that may end by itself, if it has one.
+    fn fault_of(&self, leader: &str, has_failed: bool, inputs: &VipInputs<'_>) -> Option<Fault> {
+        if has_failed {
+            let silence = Fault::silence_of(self.state, leader, self.now)?;
+            // A node that has just claimed the VIP was alive then, even if this node has suspected it for longer.
+            let has_just_claimed = self.state.claims.has_recent_failover(inputs.vip);
+            return Some(if has_just_claimed { Fault::Silent(self.now) } else { silence });
+        }
+        if inputs.partitioned.contains(leader) {
+            return Some(Fault::Partitioned);
+        }
+        // A leader that is still a candidate has another interface. Its unplugged one must not use up the delay.
+        if inputs.current_leader.is_none() && self.has_lost_carrier(leader, inputs.vip) {
+            return Some(Fault::NoCarrier);
+        }
+        None
+    }
+
+    /// Whether no other node than the failed `leader` could serve the VIP, and the leader may still return.
+    fn has_all_endpoints(&self, leader: &str, placement: &Placement<'_>) -> bool {
+        placement.only_node == Some(leader) && self.state.node_state(leader, self.now) == Some(NodeState::Suspect)
+    }
+
+    /// Whether this node would be a poor replacement for a `leader` that has failed or is partitioned.
+    fn reaches_too_few_endpoints(
+        &self,
+        leader: &str,
+        has_failed: bool,
+        inputs: &VipInputs<'_>,
+        placement: &Placement<'_>,
+    ) -> bool {
+        if has_failed {
+            return self.reaches_no_endpoint_unlike_others(&inputs.candidates, placement);
+        }
+        if !inputs.partitioned.contains(leader) {
+            return false;
+        }
+        // Reports lag behind the probes, so this node's own probes must confirm that it would do better.
+        let membership = &self.state.membership;
+        let nodes = placement.active.iter();
+        let reached =
+            nodes.filter(|node| self.is_own(node) || membership.datapath_of(node).liveness == Liveness::Alive);
+        reached.count() <= self.partitions.count_reached(leader, &placement.active)
+    }
+
+    fn is_own(&self, node: &str) -> bool {
+        node == self.state.node_name
     }
 
     /// Whether `node` reports that all of its interfaces are down, or that an interface in the subnet of `vip` is down

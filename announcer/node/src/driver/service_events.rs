@@ -150,7 +150,7 @@ mod tests {
             leader: Some("n1".to_owned()),
             term,
             leader_links: BTreeSet::new(),
-            take_over: false,
+            take_over: Err(announcer_core::election::Refusal::LeaderStays),
             record: true,
             release: false,
             reason,

@@ -41,7 +41,7 @@ fn dead_leader_without_successor_is_not_shown_as_leader() {
 }
 
 /// Returns a cluster in which n1 is the leader for two VIPs that should fail back to n0.
-fn before_failback() -> ClusterState {
+pub(super) fn before_failback() -> ClusterState {
     let mut state = state(2, &[Some(1); 2], at(NOW));
     label(&mut state, 0, "role", "edge");
     let policy = state.objects.policies.get_mut("all").unwrap();
@@ -52,7 +52,7 @@ fn before_failback() -> ClusterState {
 #[test]
 fn next_failback_waits_until_lease_records_previous_one() {
     let mut state = before_failback();
-    let taken = |state: &ClusterState| [0, 1].map(|n| decision(state, n).take_over);
+    let taken = |state: &ClusterState| [0, 1].map(|n| decision(state, n).take_over.is_ok());
     assert_eq!(taken(&state), [true, false]);
     state.observe_claim(vip(0), &node(0), 2, at(NOW));
     assert_eq!(taken(&state), [false, false]);
@@ -76,7 +76,7 @@ fn node_that_may_be_behind_preempts_only_leader_that_reports_fault() {
             (NodeReport { links: vec![LinkReport { addresses: Vec::new(), ..link() }], ..report(1) }, true),
         ] {
             state.membership.heartbeats_mut().get_mut(&node(1)).unwrap().report = report.clone();
-            assert_eq!(plan_at(&state, now).vips[&vip(0)].take_over, is_preempted, "at {now} s: {report:?}");
+            assert_eq!(plan_at(&state, now).vips[&vip(0)].take_over.is_ok(), is_preempted, "at {now} s: {report:?}");
         }
     }
 }

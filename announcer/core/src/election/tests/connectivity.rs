@@ -3,7 +3,7 @@
 use crate::{
     election::{
         ElectionSettings, ElectionTimers,
-        fixtures::{at, node, state, use_passthrough, vip},
+        fixtures::{at, node, place_pods, state, use_passthrough, vip},
         plan,
         tests::{NOW, decision, kill, plan_at, successors},
     },
@@ -37,14 +37,14 @@ fn isolated_leader_loses_vip_only_if_another_node_is_connected() {
 #[test]
 fn isolated_leader_loses_vip_without_api_server() {
     // At that time, this node's own heartbeat is overdue.
-    assert!(plan_at(&cluster(&[Connected, Isolated], 1), NOW + 16).vips[&vip(0)].take_over);
+    assert!(plan_at(&cluster(&[Connected, Isolated], 1), NOW + 16).vips[&vip(0)].take_over.is_ok());
 }
 
 #[test]
 fn isolated_node_takes_over_if_no_other_node_can() {
     let mut state = cluster(&[Isolated, Connected], 1);
     kill(&mut state, 1);
-    assert!(decision(&state, 0).take_over);
+    assert!(decision(&state, 0).take_over.is_ok());
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn only_interfaces_in_subnet_of_vip_count() {
         let eth1 = LinkReport { name: "eth1".to_owned(), addresses: other_subnet.clone(), ..leader.links[0].clone() };
         leader.links.push(eth1);
         leader.connectivity.insert("eth1".to_owned(), of_eth1);
-        assert_eq!(decision(&state, 0).take_over, moves);
+        assert_eq!(decision(&state, 0).take_over.is_ok(), moves);
     }
 }
 
@@ -66,7 +66,7 @@ fn isolated_node_takes_no_vip_from_overloaded_leader_whose_agent_restarts() {
         let mut state = cluster(&[own, Connected], 8);
         let restarting = DatapathHealth { is_agent_silent: true, ..DatapathHealth::default() };
         state.membership.datapaths_mut().insert(node(1), restarting);
-        assert_eq!(plan_at(&state, NOW).vips.values().any(|decision| decision.take_over), takes_over);
+        assert_eq!(plan_at(&state, NOW).vips.values().any(|decision| decision.take_over.is_ok()), takes_over);
     }
 }
 
@@ -74,9 +74,10 @@ fn isolated_node_takes_no_vip_from_overloaded_leader_whose_agent_restarts() {
 fn isolated_leader_keeps_passthrough_vip_for_three_seconds() {
     let mut state = cluster(&[Connected, Isolated], 1);
     use_passthrough(&mut state, 0);
+    place_pods(&mut state, 0, &[0, 1], at(NOW));
     let mut timers = ElectionTimers::default();
     for (seconds, takes_over) in [(0, false), (2, false), (3, true)] {
         let election = plan(&state, at(NOW + seconds), &ElectionSettings::default(), &mut timers);
-        assert_eq!(election.vips[&vip(0)].take_over, takes_over, "after {seconds} s");
+        assert_eq!(election.vips[&vip(0)].take_over.is_ok(), takes_over, "after {seconds} s");
     }
 }

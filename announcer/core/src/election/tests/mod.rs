@@ -8,6 +8,7 @@ mod partition;
 mod passthrough;
 mod placement;
 mod preference;
+mod refusals;
 mod timers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,7 +44,7 @@ pub(super) fn successors(state: &ClusterState, nodes: usize) -> BTreeMap<IpAddr,
         let mut theirs = state.clone();
         become_node(&mut theirs, n);
         for (ip, decision) in plan_at(&theirs, NOW).vips {
-            if decision.take_over {
+            if decision.take_over.is_ok() {
                 successors.entry(ip).or_default().push(node(n));
             }
         }
@@ -75,7 +76,7 @@ fn vip_without_leader_goes_to_highest_ranked_node_in_first_election_term() {
 fn leader_keeps_vip_and_other_nodes_do_not_announce_it() {
     let state = state(3, &[Some(0), Some(1)], at(NOW));
     let (mine, theirs) = (decision(&state, 0), decision(&state, 1));
-    assert_eq!((mine.reason, mine.take_over, mine.leader_links.len()), (Reason::LeaderStays, false, 1));
+    assert_eq!((mine.reason, mine.take_over.is_ok(), mine.leader_links.len()), (Reason::LeaderStays, false, 1));
     assert_eq!((theirs.leader, theirs.leader_links.len()), (Some(node(1)), 0));
 }
 
@@ -83,11 +84,11 @@ fn leader_keeps_vip_and_other_nodes_do_not_announce_it() {
 fn leader_is_replaced_after_25_seconds_without_heartbeat() {
     let mut state = state(2, &[Some(1)], at(NOW));
     state.membership.heartbeats_mut().get_mut(&node(1)).unwrap().observed = at(NOW - 25);
-    assert!(!decision(&state, 0).take_over);
+    assert!(decision(&state, 0).take_over.is_err());
     let check = plan_at(&state, NOW).next_check.unwrap();
     let decision =
         plan(&state, check, &ElectionSettings::default(), &mut ElectionTimers::default()).vips[&vip(0)].clone();
-    assert_eq!((decision.take_over, decision.term, decision.reason), (true, 2, Reason::LeaderDead));
+    assert_eq!((decision.take_over.is_ok(), decision.term, decision.reason), (true, 2, Reason::LeaderDead));
 }
 
 #[test]
@@ -105,7 +106,7 @@ fn node_with_stale_cluster_state_keeps_vips_and_declares_no_node_dead() {
     }
     let election = plan_at(&state, NOW);
     assert_eq!(election.node_states.values().filter(|state| state.is_responding()).count(), 3);
-    assert!(election.vips.values().all(|decision| !decision.take_over));
+    assert!(election.vips.values().all(|decision| decision.take_over.is_err()));
     assert_eq!(election.vips[&vip(0)].leader_links.len(), 1);
     assert_eq!(election.next_check, None);
 }
@@ -144,7 +145,7 @@ fn ineligible_leader_keeps_announcing_vip_until_successor_takes_over() {
         state.objects.nodes.insert(node(0), object.clone());
         let old = decision(&state, 0);
         assert_eq!(
-            (old.reason, old.take_over, old.leader_links.len()),
+            (old.reason, old.take_over.is_ok(), old.leader_links.len()),
             (Reason::LeaderIneligible, false, 1),
             "{object:?}"
         );
@@ -238,7 +239,7 @@ fn policy_with_pool_announces_only_ips_of_that_pool() {
         state.objects.pools.insert(name.to_owned(), Pool { blocks, ..Pool::default() });
     }
     state.objects.policies.get_mut("all").unwrap().pools.names.insert("lan".to_owned());
-    assert_eq!((decision(&state, 0).reason, decision(&state, 1).take_over), (Reason::NoPolicy, true));
+    assert_eq!((decision(&state, 0).reason, decision(&state, 1).take_over.is_ok()), (Reason::NoPolicy, true));
 }
 
 #[test]
@@ -247,7 +248,7 @@ fn external_ip_is_announced_only_if_policy_enables_it() {
     state.objects.services.get_mut(&service(0)).unwrap().external_ips = [vip(0)].into();
     assert_eq!(decision(&state, 0).reason, Reason::NoPolicy);
     state.objects.policies.insert("external".to_owned(), Policy { external_ips: true, ..Policy::default() });
-    assert!(decision(&state, 0).take_over);
+    assert!(decision(&state, 0).take_over.is_ok());
 }
 
 #[test]
@@ -258,7 +259,7 @@ fn policy_selects_service_by_real_name_and_ignores_spoofed_name_label() {
     // A label of the same name on another Service must not make it selected.
     let spoofed = ("io.kubernetes.service.name".to_owned(), "s1".to_owned());
     state.objects.services.get_mut(&service(0)).unwrap().labels.extend([spoofed]);
-    assert_eq!((decision(&state, 0).take_over, decision(&state, 1).take_over), (false, true));
+    assert_eq!((decision(&state, 0).take_over.is_ok(), decision(&state, 1).take_over.is_ok()), (false, true));
 }
 
 #[test]
@@ -276,7 +277,7 @@ fn carrier_loss_stops_announcements_and_triggers_failover() {
     let mut state = state(2, &[Some(0)], at(NOW));
     state.host.links.get_mut("eth0").unwrap().up = false;
     let own = decision(&state, 0);
-    assert_eq!((own.take_over, own.leader_links.len()), (false, 0));
+    assert_eq!((own.take_over.is_ok(), own.leader_links.len()), (false, 0));
     state.membership.heartbeats_mut().get_mut(&node(0)).unwrap().report.links[0].up = false;
     assert_eq!(successors(&state, 2), BTreeMap::from([(vip(0), vec![node(1)])]));
 }
@@ -386,8 +387,8 @@ proptest! {
             let election = plan_at(&state, NOW);
             reasons.insert(election.vips.values().map(|decision| decision.reason).collect());
             for (ip, decision) in &election.vips {
-                *taking.entry(*ip).or_default() += usize::from(decision.take_over);
-                if !decision.take_over {
+                *taking.entry(*ip).or_default() += usize::from(decision.take_over.is_ok());
+                if decision.take_over.is_err() {
                     leading.entry(*ip).or_default().insert(decision.leader.clone());
                 }
             }

@@ -194,7 +194,7 @@ fn elect_all(state: &mut ClusterState, timers: &mut [ElectionTimers], seconds: u
     for (n, timers) in timers.iter_mut().enumerate() {
         become_node(state, n);
         let election = plan(state, at(seconds), &ElectionSettings::default(), timers);
-        failovers.extend(election.vips.into_iter().filter(|(_, decision)| decision.take_over));
+        failovers.extend(election.vips.into_iter().filter(|(_, decision)| decision.take_over.is_ok()));
     }
     let mut reasons = BTreeMap::new();
     for (vip, decision) in failovers {

@@ -75,7 +75,7 @@ fn vip_moves_to_preferred_node_only_with_failback() {
     let mut taker = state.clone();
     become_node(&mut taker, 2);
     taker.observe_claim(vip(0), &node(2), 2, at(NOW));
-    assert!(plan_at(&taker, NOW).vips.values().all(|next| !next.take_over), "the Lease does not record it yet");
+    assert!(plan_at(&taker, NOW).vips.values().all(|next| next.take_over.is_err()), "the Lease does not record it yet");
     let after = settled(state, 3);
     assert!(after.objects.vip_leases.values().all(|lease| lease.holder == Some(node(2))));
 }
@@ -105,7 +105,7 @@ fn may_lead(state: &ClusterState, settings: &ElectionSettings) -> BTreeSet<usize
             .iter_mut()
             .for_each(|(other, heartbeat)| heartbeat.report.ready = *other == node(*n));
         become_node(&mut theirs, *n);
-        plan(&theirs, at(NOW), settings, &mut ElectionTimers::default()).vips[&vip(0)].take_over
+        plan(&theirs, at(NOW), settings, &mut ElectionTimers::default()).vips[&vip(0)].take_over.is_ok()
     };
     (0..state.objects.nodes.len()).filter(alone).collect()
 }
@@ -235,7 +235,7 @@ proptest! {
             for (ip, decision) in plan_at(&after, NOW).vips {
                 let is_its_own = before.objects.vip_leases[&ip].holder == Some(node(lost));
                 // With failback, a VIP may also move when another node gets free capacity.
-                let moves = decision.take_over && decision.reason != Reason::FailBack;
+                let moves = decision.take_over.is_ok() && decision.reason != Reason::FailBack;
                 prop_assert!(!moves || is_its_own, "{} {:?}", ip, decision);
             }
         }

@@ -23,7 +23,7 @@ fn elect(state: &mut ClusterState, timers: &mut ElectionTimers, seconds: u64) ->
 
 /// Returns the second in which this node takes over the first VIP, if it does within a minute after `start`.
 fn failover_time(state: &mut ClusterState, timers: &mut ElectionTimers, start: u64) -> Option<u64> {
-    (start..start + 60).find(|seconds| elect(state, timers, *seconds).vips[&vip(0)].take_over)
+    (start..start + 60).find(|seconds| elect(state, timers, *seconds).vips[&vip(0)].take_over.is_ok())
 }
 
 /// Returns the sorted times at which the first three nodes would take over if no other node did.
@@ -37,7 +37,7 @@ fn turns(state: &mut ClusterState) -> [Option<u64>; 3] {
 }
 
 /// Makes the failure detector declare the nodes in `dead` dead at [`NOW`], and all others alive.
-fn declare_dead(state: &mut ClusterState, dead: &[usize]) {
+pub(super) fn declare_dead(state: &mut ClusterState, dead: &[usize]) {
     let verdicts = (1..state.objects.nodes.len()).map(|n| {
         let liveness = if dead.contains(&n) { Liveness::Dead } else { Liveness::Alive };
         (node(n), DatapathHealth { liveness, ..Default::default() })

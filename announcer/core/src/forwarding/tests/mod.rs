@@ -11,7 +11,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    election::{Reason, VipDecision},
+    election::{Reason, Refusal, VipDecision},
     state::{
         Block, Endpoint, Heartbeat, Link, LinkReport, NodeReport, NodeState, Policy, Pool, Reach, ServicePort,
         TrafficPolicy, VipLease,
@@ -255,7 +255,7 @@ fn election_result_sets_leader_and_term_in_vip_map_entry() {
         leader: Some("n1".into()),
         term: 5,
         leader_links: BTreeSet::from(["eth0".to_owned()]),
-        take_over: true,
+        take_over: Ok(()),
         record: true,
         release: false,
         reason: Reason::LeaderDead,
@@ -271,7 +271,7 @@ fn arp_is_passed_to_cilium_only_while_vip_has_no_leader() {
     let cases = [(true, Reason::Vacant, true), (true, Reason::LeaderStays, false), (false, Reason::Vacant, false)];
     for (announces, reason, is_passed) in cases {
         let (leader, leader_links) = (Some("n2".into()), BTreeSet::new());
-        let (term, take_over, record, release) = (5, false, false, false);
+        let (term, take_over, record, release) = (5, Err(Refusal::NotItsTurn), false, false);
         election.vips.insert(VIP, VipDecision { leader, term, leader_links, take_over, record, release, reason });
         state.objects.cilium.announces = announces;
         assert_eq!(plan(&state, &election).vips[&VIP].pass_requests, is_passed, "{announces}, {reason:?}");

@@ -9,7 +9,7 @@ use std::{
 
 use announcer_core::{
     address_conflict::{Candidate, ConflictRecord, Conflicts, describe_conflict},
-    election::{Election, Reason, VipDecision},
+    election::{Election, Reason, Refusal, VipDecision},
     ipam::{EventSeverity, EventSubject, ObjectEvent},
     problem::ProblemKind,
     state::{ClusterState, ConflictingHost, Moment},
@@ -129,7 +129,7 @@ impl AddressConflicts {
                 leader: None,
                 term: state.leader(*vip).term,
                 leader_links: BTreeSet::new(),
-                take_over: false,
+                take_over: Err(Refusal::AddressConflict),
                 record: false,
                 ..decision.clone()
             };

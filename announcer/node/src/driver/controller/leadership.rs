@@ -73,7 +73,7 @@ impl Failovers {
         self.by_vip.retain(|vip, failover| {
             vips.get(vip).is_some_and(|decision| decision.term == failover.term && !decision.leader_links.is_empty())
         });
-        for (vip, decision) in vips.iter().filter(|(_, decision)| decision.take_over) {
+        for (vip, decision) in vips.iter().filter(|(_, decision)| decision.take_over.is_ok()) {
             if let Some(from) = state.leader(*vip).node.filter(|from| from != me) {
                 self.by_vip.insert(*vip, Failover { from: from.into(), term: decision.term });
             }

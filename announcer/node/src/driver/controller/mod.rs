@@ -306,7 +306,7 @@ impl Controller {
             self.planner.update(&mut self.forwarding, &self.state, &self.election, is_election_new, options);
         if self.programmed_at.is_none() {
             // After a reboot, the Leases may not record yet that other nodes have taken over.
-            for (vip, _) in self.election.vips.iter().filter(|(_, decision)| !decision.take_over) {
+            for (vip, _) in self.election.vips.iter().filter(|(_, decision)| decision.take_over.is_err()) {
                 self.holds.hold(*vip, &self.state, &self.forwarding, now);
             }
         }
