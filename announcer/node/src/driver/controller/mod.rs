@@ -13,6 +13,7 @@ mod effects;
 mod leadership;
 mod node_states;
 mod peer_tables;
+mod refusal_log;
 mod release_guard;
 mod report;
 mod snapshot;
@@ -52,6 +53,7 @@ use self::{
     leadership::{Failovers, HolderRepeats},
     node_states::NodeStates,
     peer_tables::PeerTables,
+    refusal_log::RefusalLog,
     release_guard::ReleaseGuard,
     snapshot::SnapshotSchedule,
     watch_monitor::WatchMonitor,
@@ -97,6 +99,7 @@ pub(super) struct Controller {
     /// Whether something outside the cluster state has changed, so that the next reconcile must skip no work.
     is_reconcile_forced: bool,
     conflicts: AddressConflicts,
+    refusals: RefusalLog,
     failovers: Failovers,
     holder_repeats: HolderRepeats,
     holds: AnnouncementHolds,
@@ -139,6 +142,7 @@ impl Controller {
             is_endpoint_update: false,
             is_reconcile_forced: false,
             conflicts: AddressConflicts::new(settings.conflict_detection),
+            refusals: RefusalLog::default(),
             failovers: Failovers::default(),
             holder_repeats: HolderRepeats::default(),
             holds: AnnouncementHolds::default(),
@@ -297,6 +301,9 @@ impl Controller {
         let settings = self.election_settings();
         let is_elected_new = self.election_cache.update(&mut self.elected, &self.state, now, &settings);
         let is_election_new = self.withhold_conflicting_vips(is_elected_new, &inputs.probing, maps.sync, now);
+        if is_election_new {
+            self.refusals.update(&self.election);
+        }
         self.holds.observe(&self.state, &self.forwarding, now);
         self.update_node_states(maps.sync, now);
         // The plan depends on the claims. They hold even if the Leases cannot be written.
