@@ -5,11 +5,7 @@
 //! where a move resets its connections. Anchored VIPs use up a node's capacity, but they are never moved to balance the
 //! load, and never cause another VIP to be moved. A rollout or a failover therefore does not affect other VIPs.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::{cmp::Reverse, collections::BTreeMap, net::IpAddr};
 
 use super::{Reason, candidates::Candidate, delays::Affinity, rendezvous, vip_inputs::VipInputs};
 
@@ -51,20 +47,21 @@ struct LoadGroup<'s, 'a> {
 impl<'s, 'a> LoadGroup<'s, 'a> {
     fn new(vips: Vec<&'s VipInputs<'a>>, load_percent: u32) -> Option<Self> {
         let nodes = &vips.first()?.candidates.nodes;
-        let preferences: BTreeSet<u32> = nodes.values().map(|candidate| candidate.preference).collect();
-        let nodes_with =
-            |preference: u32| nodes.values().filter(|candidate| candidate.preference == preference).count();
-        let bounds = preferences
+        let mut node_counts: BTreeMap<u32, usize> = BTreeMap::new();
+        for candidate in nodes.values() {
+            *node_counts.entry(candidate.preference).or_default() += 1;
+        }
+        let bounds = node_counts
             .into_iter()
-            .map(|preference| (preference, load_bound(vips.len(), nodes_with(preference), load_percent)))
+            .map(|(preference, count)| (preference, load_bound(vips.len(), count, load_percent)))
             .collect();
         Some(Self { vips, nodes, bounds, load: BTreeMap::new(), assignments: BTreeMap::new() })
     }
 
     fn assign(mut self) -> BTreeMap<IpAddr, Assignment<'a>> {
-        let is_passed_on = |vip: &&VipInputs<'_>| vip.current_leader.is_none() && vip.turns_passed > 0;
         let open = std::mem::take(&mut self.vips).into_iter().filter(|vip| vip.grace_period.is_none());
-        let (passed_on, vips): (Vec<_>, Vec<_>) = open.partition(is_passed_on);
+        let (passed_on, vips): (Vec<_>, Vec<_>) =
+            open.partition(|vip| vip.current_leader.is_none() && vip.turns_passed > 0);
         for (vip, current_leader) in vips.iter().filter_map(|vip| Some((vip.vip, vip.current_leader?))) {
             self.set_leader(vip, current_leader, None);
         }
@@ -78,7 +75,7 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
             .filter(|vip| vip.current_leader.is_none())
             .for_each(|vip| self.assign_to_best(vip));
         self.relieve_overloaded(&free);
-        while self.fail_back(&free) {}
+        self.fail_back(&free);
         // If the first candidates failed to take over a VIP, assign it to the next one, even if that node is at its
         // limit. The load is rebalanced later.
         passed_on.iter().for_each(|vip| self.assign_to_best(vip));
@@ -151,15 +148,16 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
     /// weight and free capacity. If `better_than` is set, the result must also rank above that node.
     fn first_with_capacity(&self, vip: IpAddr, better_than: Option<&str>) -> Option<&'a str> {
         let (highest, _) = self.bounds.last_key_value()?;
-        let has_capacity =
-            |node: &str, candidate: &Candidate<'_>| candidate.preference == *highest && self.overload(node) == 0;
-        let successors =
-            self.nodes.iter().filter(|(node, candidate)| candidate.agent.is_running() && has_capacity(node, candidate));
-        let first = successors.map(|(node, _)| rendezvous::vip_rank(vip, node)).min()?;
-        let is_most_preferred =
-            |node: &&str| self.nodes.get(node).is_some_and(|candidate| candidate.preference == *highest);
-        let rank_to_beat = better_than.filter(is_most_preferred).map(|node| rendezvous::vip_rank(vip, node));
-        rank_to_beat.is_none_or(|rank| first < rank).then_some(first.1)
+        let preferred = self.nodes.iter().filter(|(_, candidate)| candidate.preference == *highest);
+        let free = preferred.filter(|(node, candidate)| candidate.agent.is_running() && self.overload(node) == 0);
+        let first = free.map(|(node, _)| rendezvous::vip_rank(vip, node)).min()?;
+        if let Some(node) = better_than
+            && self.preference(node) == *highest
+            && rendezvous::vip_rank(vip, node) <= first
+        {
+            return None;
+        }
+        Some(first.1)
     }
 
     /// Moves VIPs away from each node that is the leader for more of `vips` than its limit allows. The node first loses
@@ -186,28 +184,27 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
         }
     }
 
-    /// Moves VIPs with failback enabled to a better node. Returns whether any moved.
+    /// Moves VIPs with failback enabled to better nodes.
     ///
-    /// Every move strictly improves a VIP's leader, so repeated calls terminate.
-    fn fail_back(&mut self, vips: &[&VipInputs<'a>]) -> bool {
-        let mut moved = false;
-        for vip in vips.iter().filter(|vip| vip.candidates.fail_back) {
-            let Some(Assignment { leader, preemption }) = self.assignments.get(&vip.vip).copied() else { continue };
-            if let Some(node) = self.first_with_capacity(vip.vip, Some(leader)) {
-                self.set_leader(
-                    vip.vip,
-                    node,
-                    if vip.current_leader == Some(leader) { Some(Reason::FailBack) } else { preemption },
-                );
-                moved = true;
+    /// A move frees capacity for another, so this takes several rounds. They end, because every move strictly improves
+    /// a VIP's leader.
+    fn fail_back(&mut self, vips: &[&VipInputs<'a>]) {
+        let mut has_moved = true;
+        while has_moved {
+            has_moved = false;
+            for vip in vips.iter().filter(|vip| vip.candidates.fail_back) {
+                let Some(&Assignment { leader, preemption }) = self.assignments.get(&vip.vip) else { continue };
+                let Some(node) = self.first_with_capacity(vip.vip, Some(leader)) else { continue };
+                let reason = if vip.current_leader == Some(leader) { Some(Reason::FailBack) } else { preemption };
+                self.set_leader(vip.vip, node, reason);
+                has_moved = true;
             }
         }
-        moved
     }
 }
 
 /// Returns the maximum number of VIPs per node: `percent` percent of the average number of VIPs per node, rounded up.
 fn load_bound(vips: usize, nodes: usize, percent: u32) -> usize {
-    let (vips, nodes, percent) = (vips as u128, nodes.max(1) as u128, u128::from(percent.max(100)));
-    usize::try_from((vips * percent).div_ceil(nodes * 100)).unwrap_or(usize::MAX)
+    let total = vips as u128 * u128::from(percent.max(100));
+    usize::try_from(total.div_ceil(nodes.max(1) as u128 * 100)).unwrap_or(usize::MAX)
 }

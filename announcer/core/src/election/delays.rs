@@ -15,11 +15,29 @@ use std::{
     time::Duration,
 };
 
-use super::{Reason, Refusal, VipDecision};
+use super::{Reason, Refusal, VipDecision, reachability::ReachabilityTimers};
 use crate::state::{
-    ClusterState, Leadership, Liveness, Moment, NodeState,
+    ClusterState, Leadership, Moment, NodeState,
     timers::{FAILOVER_TOKEN_INTERVAL, FIRST_TURN, PARTITION_DELAY, PASSTHROUGH_FAILOVER_DELAY, RELOCATION_DELAY},
 };
+
+/// The timers that carry over from one election to the next.
+#[derive(Debug, Clone, Default)]
+pub struct ElectionTimers {
+    pub(super) backoff: FailoverBackoff,
+    pub(super) delays: FailoverDelays,
+    pub(super) rate_limit: RateLimit,
+    pub(super) relocations: RelocationDelays,
+    pub(super) reachability: ReachabilityTimers,
+}
+
+impl ElectionTimers {
+    /// Ends the delays of the VIPs that have no candidate, so that they restart if there is one again.
+    pub(super) fn retain(&mut self, has_candidates: impl Fn(&IpAddr) -> bool) {
+        self.relocations.0.retain(|vip, _| has_candidates(vip));
+        self.delays.0.retain(|vip, _| has_candidates(vip));
+    }
+}
 
 /// A fault of a leader that may end by itself.
 #[derive(Debug, Clone, Copy)]
@@ -36,9 +54,10 @@ impl Fault {
     /// Returns the fault of `node` if it is Suspect because it does not answer probes. An expired heartbeat does not
     /// count, because it takes much longer than the delay.
     pub(super) fn silence_of(state: &ClusterState, node: &str, now: Moment) -> Option<Self> {
-        let is_silent = state.membership.datapath_of(node).liveness == Liveness::Dead
-            && state.node_state(node, now) == Some(NodeState::Suspect);
-        if is_silent { state.membership.suspected_since(node).map(Self::Silent) } else { None }
+        if !state.membership.is_silent(node) || state.node_state(node, now) != Some(NodeState::Suspect) {
+            return None;
+        }
+        state.membership.suspected_since(node).map(Self::Silent)
     }
 
     /// Returns when the delay ends, if this node first sees the fault at `now`.
@@ -63,10 +82,15 @@ pub(crate) fn brief_suspicions(state: &ClusterState, now: Moment) -> impl Iterat
 /// survive a short outage, because TCP retransmits.
 ///
 /// One timer per VIP runs for as long as its leader has any [`Fault`], even if the kind of fault changes.
-///
-/// The passthrough VIPs whose leader has a fault, each with the leader's term and the end of the delay.
 #[derive(Debug, Clone, Default)]
-pub(super) struct FailoverDelays(BTreeMap<IpAddr, (u64, Moment)>);
+pub(super) struct FailoverDelays(BTreeMap<IpAddr, Delay>);
+
+#[derive(Debug, Clone)]
+struct Delay {
+    /// The term of the leader that has the fault.
+    term: u64,
+    end: Moment,
+}
 
 impl FailoverDelays {
     /// Records the current fault of the node that leads `vip` in `term`. `None` resets the timer.
@@ -75,28 +99,24 @@ impl FailoverDelays {
             self.0.remove(&vip);
             return;
         };
-        if self.0.get(&vip).is_none_or(|(started_in, _)| *started_in != term) {
-            self.0.insert(vip, (term, fault.delay_end(now)));
+        if self.0.get(&vip).is_none_or(|delay| delay.term != term) {
+            self.0.insert(vip, Delay { term, end: fault.delay_end(now) });
         }
     }
 
     /// Makes a running timer count from `start` at the earliest.
     pub(super) fn postpone(&mut self, vip: IpAddr, start: Moment) {
-        self.0.entry(vip).and_modify(|(_, end)| *end = (start + PASSTHROUGH_FAILOVER_DELAY).max(*end));
+        self.0.entry(vip).and_modify(|delay| delay.end = delay.end.max(start + PASSTHROUGH_FAILOVER_DELAY));
     }
 
     /// Whether no node may take over `vip` yet.
     pub(super) fn is_running(&self, vip: IpAddr, now: Moment) -> bool {
-        self.0.get(&vip).is_some_and(|(_, end)| now < *end)
-    }
-
-    pub(super) fn retain(&mut self, keep: impl Fn(IpAddr) -> bool) {
-        self.0.retain(|vip, _| keep(*vip));
+        self.0.get(&vip).is_some_and(|delay| now < delay.end)
     }
 
     /// Returns the next time at which a delay ends.
     pub(super) fn next_end(&self, now: Moment) -> Option<Moment> {
-        self.0.values().map(|(_, end)| *end).filter(|end| now < *end).min()
+        self.0.values().map(|delay| delay.end).filter(|end| now < *end).min()
     }
 }
 
@@ -123,19 +143,22 @@ impl FailoverBackoff {
         state: &ClusterState,
         now: Moment,
     ) {
-        // No node takes over a VIP with an address conflict. The first candidate withholds it and keeps probing.
-        let has_conflict =
-            |vip: &IpAddr| state.objects.vip_leases.get(vip).is_some_and(|lease| lease.conflict.is_some());
-        let vips = vips.iter().filter(|(vip, decision)| needs_failover(decision) && !has_conflict(vip));
-        let vips = vips.filter(|(vip, _)| !delays.is_running(**vip, now));
-        self.0 = vips.map(|(vip, _)| (*vip, self.0.get(vip).copied().unwrap_or(now))).collect();
+        let before = std::mem::take(&mut self.0);
+        for (vip, decision) in vips {
+            if !needs_failover(decision) || delays.is_running(*vip, now) {
+                continue;
+            }
+            // No node takes over a VIP with an address conflict. The first candidate withholds it and keeps probing.
+            if state.objects.vip_leases.get(vip).is_none_or(|lease| lease.conflict.is_none()) {
+                self.0.insert(*vip, before.get(vip).copied().unwrap_or(now));
+            }
+        }
     }
 
     /// Returns the next time at which a candidate's turn to take over a VIP ends, and the next candidate's turn begins.
     /// Returns `None` if no VIP is waiting for a failover.
     pub(super) fn next_end(&self, now: Moment) -> Option<Moment> {
-        let end = |since: &Moment| *since + FIRST_TURN * ((2 << turns_within(now.since(*since))) - 1);
-        self.0.values().map(end).min()
+        self.0.values().map(|&since| since + FIRST_TURN * ((2 << turns_within(now.since(since))) - 1)).min()
     }
 }
 
@@ -212,11 +235,6 @@ impl RelocationDelays {
         }
     }
 
-    /// Removes the timers of the VIPs for which `is_kept` returns false.
-    pub(super) fn retain(&mut self, is_kept: impl Fn(IpAddr) -> bool) {
-        self.0.retain(|vip, _| is_kept(*vip));
-    }
-
     /// Returns the next time at which a VIP's [`Affinity`] changes.
     pub(super) fn next_end(&self, now: Moment) -> Option<Moment> {
         let pending = self.0.values().filter(|timer| timer.term.is_some() || timer.pod_nodes.is_empty());
@@ -236,7 +254,7 @@ pub(super) enum Role {
 
 impl Role {
     /// Returns the node that has the role, and its term.
-    fn holder(self, state: &ClusterState) -> Leadership<'_> {
+    pub(super) fn holder(self, state: &ClusterState) -> Leadership<'_> {
         match self {
             Self::Leader(vip) => state.leader(vip),
             Self::Allocator => {
@@ -262,8 +280,10 @@ struct Bucket {
     full_at: Moment,
     /// The term of this node's latest claim.
     claimed_term: u64,
-    /// The role's current term, and when this node first saw it.
-    term: (u64, Moment),
+    /// The role's current term.
+    term: u64,
+    /// When this node first saw `term`.
+    term_seen_at: Moment,
 }
 
 impl Bucket {
@@ -273,13 +293,14 @@ impl Bucket {
 }
 
 impl RateLimit {
-    /// Records the current terms. Call this at the start of each election.
+    /// Records the current terms, at the start of an election.
     pub(super) fn observe(&mut self, state: &ClusterState, now: Moment) {
         self.0.retain(|_, bucket| now < bucket.full_at);
         for (role, bucket) in &mut self.0 {
             let term = role.holder(state).term;
-            if bucket.term.0 != term {
-                bucket.term = (term, now);
+            if bucket.term != term {
+                bucket.term = term;
+                bucket.term_seen_at = now;
             }
         }
     }
@@ -289,11 +310,12 @@ impl RateLimit {
         let Leadership { node: leader, term } = role.holder(state);
         let bucket = self.0.entry(role).or_default();
         let suspected_since = leader.and_then(|leader| state.membership.suspected_since(leader));
-        let is_new_failure = suspected_since.is_some_and(|since| bucket.term.1 < since && since <= now);
+        let is_new_failure = suspected_since.is_some_and(|since| bucket.term_seen_at < since && since <= now);
         // A claim is planned repeatedly until its Lease is written or duplicate address detection has ended.
         if bucket.claimed_term > term {
             return Ok(());
         }
+        debug_assert!(bucket.claimed_term == 0 || bucket.term == term, "each election begins with `observe`");
         if is_new_failure {
             // The bucket must remain, to show when the next leader's claim arrives.
             bucket.full_at = bucket.full_at.max(now + FAILOVER_TOKEN_INTERVAL);
@@ -317,7 +339,7 @@ mod tests {
     use super::*;
     use crate::{
         election::fixtures::{at, node, state, vip},
-        state::{DatapathHealth, StateEvent},
+        state::{DatapathHealth, Liveness, StateEvent},
     };
 
     #[test]

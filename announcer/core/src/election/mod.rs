@@ -56,18 +56,17 @@ use std::{
     time::Duration,
 };
 
-pub use self::cache::ElectionCache;
 use self::{
     assign::assign,
     candidates::CandidateIndex,
     decide::Decisions,
-    delays::{FailoverBackoff, FailoverDelays, RateLimit, RelocationDelays, Role},
+    delays::{RateLimit, Role},
     eligibility::Ineligible,
     placement::Placement,
-    reachability::ReachabilityTimers,
     vip_inputs::VipInputsBuilder,
 };
-use crate::state::{ClusterState, Moment, NodeState, Reachability};
+pub use self::{cache::ElectionCache, delays::ElectionTimers};
+use crate::state::{ClusterState, Leadership, Moment, NodeState, Reachability};
 
 /// Leader election settings. They must be the same on every node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -253,16 +252,6 @@ impl fmt::Display for Reason {
     }
 }
 
-/// The timers that carry over from one election to the next.
-#[derive(Debug, Clone, Default)]
-pub struct ElectionTimers {
-    backoff: FailoverBackoff,
-    delays: FailoverDelays,
-    rate_limit: RateLimit,
-    relocations: RelocationDelays,
-    reachability: ReachabilityTimers,
-}
-
 /// Elects the leader of each VIP, and updates `timers`. Deterministic: nodes with the same state and timers get the
 /// same result. `state` must be [complete](ClusterState::is_complete).
 #[must_use]
@@ -285,10 +274,7 @@ pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, time
             }
         }
     }
-    let has_candidates =
-        |vip: IpAddr| state.objects.served_vip_lease(vip).is_some() && !without_candidates.contains_key(&vip);
-    timers.relocations.retain(has_candidates);
-    timers.delays.retain(has_candidates);
+    timers.retain(|vip| state.objects.served_vip_lease(*vip).is_some() && !without_candidates.contains_key(vip));
     let assignments = assign(&with_candidates, settings.load_percent);
     timers.rate_limit.observe(state, now);
     let mut decisions = Decisions::new(state, now, settings, &index, &mut timers.rate_limit);
@@ -317,10 +303,10 @@ pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, time
     }
     let node_states = state.node_states(now);
     let allocator_turns = state.allocator_turns(now);
-    let (is_allocator, mut take_allocator) = elect_allocator(state, allocator_turns, now);
-    if take_allocator.is_some() && timers.rate_limit.try_claim(state, Role::Allocator, now).is_err() {
-        take_allocator = None;
-    }
+    let holds_lease = Role::Allocator.holder(state).node == Some(state.node_name.as_str());
+    // An allocator that is leaving continues until another node takes over.
+    let is_allocator = holds_lease && is_member(state, &state.node_name, now);
+    let take_allocator = claim_allocator(state, allocator_turns, &mut timers.rate_limit, now);
     let solicitation_links = state
         .objects
         .served_vip_leases()
@@ -369,25 +355,28 @@ fn is_member(state: &ClusterState, node: &str, now: Moment) -> bool {
     state.membership.may_be_alive(node, now) && state.objects.nodes.get(node).is_some_and(|object| !object.deleting)
 }
 
-/// Returns whether this node is the IP allocator, and the election term to use if this node should take over that role.
-/// `turns` is the result of [`ClusterState::allocator_turns`].
-fn elect_allocator(state: &ClusterState, turns: usize, now: Moment) -> (bool, Option<u64>) {
-    let is_eligible = |node: &str| {
-        let stays = state.membership.heartbeats().get(node).is_some_and(|heartbeat| !heartbeat.report.leaving);
-        is_member(state, node, now) && stays && !state.membership.agent_state(node).is_absent()
-    };
-    let holder = state.objects.allocator_lease.as_ref().and_then(|lease| lease.holder.as_deref());
-    if let Some(holder) = holder.filter(|holder| turns == 0 && is_eligible(holder)) {
-        return (holder == state.node_name, None);
+/// Whether `node` is eligible to be the allocator.
+fn may_allocate(state: &ClusterState, node: &str, now: Moment) -> bool {
+    is_member(state, node, now)
+        && state.membership.report_of(node).is_some_and(|report| !report.leaving)
+        && !state.membership.agent_state(node).is_absent()
+}
+
+/// Returns the term in which this node takes over as the allocator, or `None` if it does not. `turns` is the result of
+/// [`ClusterState::allocator_turns`].
+fn claim_allocator(state: &ClusterState, turns: usize, rate_limit: &mut RateLimit, now: Moment) -> Option<u64> {
+    let Leadership { node: holder, term } = Role::Allocator.holder(state);
+    if turns == 0 && holder.is_some_and(|holder| may_allocate(state, holder, now)) {
+        return None;
     }
-    let is_candidate = |node: &&str| is_eligible(node) && (turns == 0 || holder != Some(node));
+    let nodes = state.membership.heartbeats().keys().map(String::as_str);
     let mut candidates: Vec<&str> =
-        state.membership.heartbeats().keys().map(String::as_str).filter(is_candidate).collect();
+        nodes.filter(|node| holder != Some(*node) && may_allocate(state, node, now)).collect();
     candidates.sort_unstable_by_key(|node| rendezvous::allocator_rank(node));
-    let term = state.objects.allocator_lease.as_ref().map_or(0, |lease| lease.term).saturating_add(1);
-    // An allocator that is leaving continues until another node takes over.
-    (
-        holder == Some(state.node_name.as_str()) && is_member(state, &state.node_name, now),
-        candidates.iter().take(turns.max(1)).any(|node| *node == state.node_name).then_some(term),
-    )
+    candidates.truncate(turns.max(1));
+    if !candidates.contains(&state.node_name.as_str()) {
+        return None;
+    }
+    rate_limit.try_claim(state, Role::Allocator, now).ok()?;
+    Some(term.saturating_add(1))
 }

@@ -16,7 +16,7 @@ use std::{
 };
 
 use crate::state::{
-    ClusterState, Liveness, Moment, NodeState, Reachability,
+    ClusterState, Moment, NodeState, Reachability,
     timers::{PARTITION_DELAY, REPORT_DELAY},
 };
 
@@ -34,7 +34,7 @@ impl ReachabilityTimers {
         for peer in state.membership.heartbeats().keys().filter(|node| **node != state.node_name) {
             let node_state = state.node_state(peer, now);
             // A peer that is Up only because it renews its Lease is listed too: this node is no witness for it.
-            let is_silent = state.membership.datapath_of(peer).liveness == Liveness::Dead;
+            let is_silent = state.membership.is_silent(peer);
             if is_silent || matches!(node_state, Some(NodeState::Suspect | NodeState::Down)) {
                 let due = old.suspects.get(peer).copied().unwrap_or(now + REPORT_DELAY);
                 self.suspects.insert(peer.clone(), due);
@@ -44,17 +44,19 @@ impl ReachabilityTimers {
                 self.partitioned_from.insert(peer.clone(), old.partitioned_from.get(peer).copied().unwrap_or(due));
             }
         }
-        let listed = |timers: &BTreeMap<String, Moment>| {
-            let due = timers.iter().filter(|(_, due)| **due <= now);
-            due.take(Reachability::MAX_NODES).map(|(peer, _)| peer.clone()).collect()
-        };
-        Reachability { suspects: listed(&self.suspects), partitioned_from: listed(&self.partitioned_from) }
+        Reachability { suspects: listed(&self.suspects, now), partitioned_from: listed(&self.partitioned_from, now) }
     }
 
     /// Returns the next time at which an unreachable peer is due to be listed in this node's heartbeat report.
     pub(super) fn next_end(&self, now: Moment) -> Option<Moment> {
         self.suspects.values().chain(self.partitioned_from.values()).copied().filter(|due| *due > now).min()
     }
+}
+
+/// Returns the peers whose timer has ended, as far as they fit into a report.
+fn listed(timers: &BTreeMap<String, Moment>, now: Moment) -> BTreeSet<String> {
+    let ended = timers.iter().filter(|(_, end)| **end <= now);
+    ended.take(Reachability::MAX_NODES).map(|(peer, _)| peer.clone()).collect()
 }
 
 /// Whether a third node states in its heartbeat report that it can reach `peer`. That node must be Up, and its agent
@@ -103,10 +105,14 @@ impl<'a> Partitions<'a> {
 
     /// Counts the nodes in `targets` that `node` may be able to reach, according to the heartbeat reports.
     pub(super) fn count_reached(&self, node: &str, targets: &BTreeSet<&str>) -> usize {
-        let reported = self.state.membership.heartbeats().get(node).map(|heartbeat| &heartbeat.report.reachability);
-        let may_reach = |target: &str| {
-            !self.pairs.contains(&(node, target)) && reported.is_some_and(|reported| reported.may_reach(target))
-        };
-        targets.iter().filter(|target| **target == node || may_reach(target)).count()
+        let report = self.state.membership.report_of(node);
+        let mut count = 0;
+        for &target in targets {
+            let is_reported = report.is_some_and(|report| report.reachability.may_reach(target));
+            if target == node || is_reported && !self.pairs.contains(&(node, target)) {
+                count += 1;
+            }
+        }
+        count
     }
 }

@@ -44,13 +44,13 @@ pub(super) struct VipInputsBuilder<'a> {
     partitions: Partitions<'a>,
     /// Whether this node is connected to its peers and the API server, and therefore learns of changes in pod
     /// placement.
-    is_connected: bool,
+    sees_pod_changes: bool,
 }
 
 impl<'a> VipInputsBuilder<'a> {
     pub(super) fn new(state: &'a ClusterState, now: Moment) -> Self {
-        let is_connected = !state.membership.is_isolated(now) && state.membership.is_view_current_at(now);
-        Self { state, now, partitions: Partitions::new(state), is_connected }
+        let sees_pod_changes = !state.membership.is_isolated(now) && state.membership.is_view_current_at(now);
+        Self { state, now, partitions: Partitions::new(state), sees_pod_changes }
     }
 
     /// Whether the choice of a leader for `vip` depends on which nodes host its active endpoints
@@ -116,7 +116,7 @@ impl<'a> VipInputsBuilder<'a> {
         if pod_nodes.is_empty() || pod_nodes.contains(leader) || placement.is_passthrough {
             return false;
         }
-        self.is_connected && self.state.membership.is_alive(leader, self.now)
+        self.sees_pod_changes && self.state.membership.is_alive(leader, self.now)
     }
 
     /// Returns the fault of `leader` that may end by itself, if it has one.
@@ -184,22 +184,24 @@ impl<'a> VipInputsBuilder<'a> {
 
     /// Whether this node reaches none of the VIP's endpoints, while another candidate may reach one.
     fn reaches_no_endpoint_unlike_others(&self, candidates: &Candidates<'_>, placement: &Placement<'_>) -> bool {
-        let may_reach_one =
-            |node: &str| !self.is_own(node) && self.partitions.count_reached(node, &placement.active) > 0;
-        !placement.active.iter().any(|node| self.is_own(node) || self.state.membership.is_alive(node, self.now))
-            && candidates.successors().any(may_reach_one)
+        if placement.active.iter().any(|node| self.is_own(node) || self.state.membership.is_alive(node, self.now)) {
+            return false;
+        }
+        candidates
+            .successors()
+            .any(|node| !self.is_own(node) && self.partitions.count_reached(node, &placement.active) > 0)
     }
 
     fn partitioned(&self, candidates: &Candidates<'a>, placement: &Placement<'_>) -> BTreeSet<&'a str> {
         if self.partitions.is_empty() {
             return BTreeSet::new();
         }
-        let reached = |node: &str| self.partitions.count_reached(node, &placement.active);
-        let best = candidates.successors().map(reached).max().unwrap_or(0);
+        let active = &placement.active;
+        let best = candidates.successors().map(|node| self.partitions.count_reached(node, active)).max().unwrap_or(0);
         // In passthrough mode, a failover would also reset the connections to the endpoints that the leader does reach.
         let required = if placement.is_passthrough { best.min(1) } else { best };
-        let nodes = candidates.nodes.keys().copied();
-        nodes.filter(|node| self.partitions.separate(node, &placement.active) && reached(node) < required).collect()
+        let separated = candidates.nodes.keys().copied().filter(|node| self.partitions.separate(node, active));
+        separated.filter(|node| self.partitions.count_reached(node, active) < required).collect()
     }
 }
 

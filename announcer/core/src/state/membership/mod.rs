@@ -177,9 +177,7 @@ impl Membership {
         }
         // The last report of a failed node or agent may still show a session.
         self.heartbeats.iter().any(|(other, heartbeat)| {
-            heartbeat.report.has_established_session()
-                && self.agent_state(other).is_running()
-                && self.datapath_of(other).liveness != Liveness::Dead
+            heartbeat.report.has_established_session() && self.agent_state(other).is_running() && !self.is_silent(other)
         })
     }
 
@@ -274,8 +272,7 @@ impl Membership {
         }
         let is_leaving = self.heartbeats.get(node).is_some_and(|heartbeat| heartbeat.report.leaving);
         // Without probes, an expired Lease and a NotReady Node may both mean only that the node lost the API server.
-        let is_silent = self.datapath_of(node).liveness == Liveness::Dead;
-        let is_confirmed = is_leaving || is_silent && object.is_some_and(|object| !object.ready);
+        let is_confirmed = is_leaving || self.is_silent(node) && object.is_some_and(|object| !object.ready);
         // Behind a stalled watch, the Node may have become Ready again.
         if is_confirmed { self.unless_paused(since + DOWN_AFTER) } else { None }
     }
@@ -314,6 +311,11 @@ impl Membership {
     #[must_use]
     pub fn datapath_of(&self, node: &str) -> DatapathHealth {
         self.datapaths.get(node).copied().unwrap_or_default()
+    }
+
+    /// Whether the failure detector's verdict on `node` is Dead.
+    pub(crate) fn is_silent(&self, node: &str) -> bool {
+        self.datapath_of(node).liveness == Liveness::Dead
     }
 
     /// Returns the state of the agent on `node`.
