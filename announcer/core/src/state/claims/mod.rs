@@ -89,14 +89,16 @@ impl Claims {
     ) -> BTreeMap<IpAddr, (String, u64)> {
         let mut relayed = BTreeMap::new();
         for (vip, claim) in self.current(objects) {
-            let is_unrecorded = objects.served_vip_lease(vip).is_some_and(|lease| lease.term < claim.term);
-            let is_delivered = membership.node_update_of(&claim.node).is_some_and(|sent| {
-                sent.report.reachability.partitioned_from.is_empty()
-                    && sent.claims.get(&vip).is_some_and(|term| *term >= claim.term)
-            });
-            if claim.node != own_name && is_unrecorded && !is_delivered {
-                relayed.insert(vip, (claim.node.clone(), claim.term));
+            if claim.node == own_name || objects.served_vip_lease(vip).is_none_or(|lease| lease.term >= claim.term) {
+                continue;
             }
+            if let Some(sent) = membership.node_update_of(&claim.node)
+                && sent.report.reachability.partitioned_from.is_empty()
+                && sent.claims.get(&vip).is_some_and(|term| *term >= claim.term)
+            {
+                continue;
+            }
+            relayed.insert(vip, (claim.node.clone(), claim.term));
         }
         relayed
     }
@@ -104,9 +106,9 @@ impl Claims {
     /// Records a claim if it wins against the current one, and returns whether it does.
     pub(super) fn adopt(&mut self, objects: &Objects, vip: IpAddr, node: &str, term: u64, now: Moment) -> bool {
         let recorded_term = objects.served_vip_lease(vip).map_or(0, |lease| lease.term);
-        let Leadership { node: leader, term: known_term } = self.leader(objects, vip);
-        let wins_tie = term > recorded_term && leader.is_some_and(|leader| node < leader);
-        if term < known_term || term == known_term && !wins_tie {
+        let known = self.leader(objects, vip);
+        let wins_tie = term > recorded_term && known.node.is_some_and(|leader| node < leader);
+        if term < known.term || term == known.term && !wins_tie {
             return false;
         }
         self.insert(vip, node, term, now);
@@ -117,7 +119,10 @@ impl Claims {
     /// server event.
     pub(super) fn expire_recent_failovers(&mut self, now: Moment) -> bool {
         let before = self.recent_failovers.len();
-        self.recent_failovers.retain(|_, since| now.since(*since.get_or_insert(now)) < RECENT_FAILOVER);
+        self.recent_failovers.retain(|_, first_event| {
+            let since = *first_event.get_or_insert(now);
+            now.since(since) < RECENT_FAILOVER
+        });
         self.recent_failovers.len() < before
     }
 
@@ -133,11 +138,12 @@ impl Claims {
     /// Removes leadership records that are no longer needed: old claims that the VIP Leases now record, and entries in
     /// `released_terms` that a later election term has superseded.
     pub(super) fn prune(&mut self, objects: &Objects, now: Moment) {
-        let (leases, deleted) = (&objects.vip_leases, &objects.deleted_vip_leases);
-        self.unrecorded.retain(|vip, leader| {
-            now.since(leader.received_at) < RECORDED_LEADER_KEPT_FOR
+        let leases = &objects.vip_leases;
+        let deleted = &objects.deleted_vip_leases;
+        self.unrecorded.retain(|vip, claim| {
+            now.since(claim.received_at) < RECORDED_LEADER_KEPT_FOR
                 || deleted.contains_key(vip)
-                || leases.get(vip).is_some_and(|lease| lease.term < leader.term)
+                || leases.get(vip).is_some_and(|lease| lease.term < claim.term)
         });
         self.released_terms.retain(|vip, term| {
             deleted.contains_key(vip)
@@ -169,7 +175,7 @@ impl Claims {
         }
         let term = old.term.max(new.term.saturating_add(1));
         // The former Lease takes precedence over a claim with the same term.
-        if self.unrecorded.get(&vip).is_none_or(|leader| leader.term < term || leader.term == old.term) {
+        if self.unrecorded.get(&vip).is_none_or(|claim| claim.term < term || claim.term == old.term) {
             self.insert(vip, node, term, now);
         }
     }

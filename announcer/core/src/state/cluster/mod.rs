@@ -590,7 +590,7 @@ impl ClusterState {
                 }
                 let state_before = self.node_state(&node, now);
                 let mut change =
-                    self.membership.apply_heartbeat(&node, (resource_version, renew_time, report), delivery, now);
+                    self.membership.apply_heartbeat(&node, resource_version, renew_time, report, delivery, now);
                 change.heartbeats |= self.node_state(&node, now) != state_before;
                 change
             }

@@ -144,21 +144,24 @@ impl Membership {
     /// itself is always Up or Stale.
     #[must_use]
     pub(super) fn node_state(&self, objects: &Objects, node: &str, now: Moment) -> Option<NodeState> {
-        let heartbeat = self.heartbeats.get(node)?;
+        let report = self.report_of(node)?;
         if let Some(since) = self.suspected_since(node).filter(|since| *since <= now) {
             let is_down = self.down_at(objects, node, since).is_some_and(|at| at <= now);
             return Some(if is_down { NodeState::Down } else { NodeState::Suspect });
         }
-        if self.has_packet_loss(node) && !self.has_packet_loss(&self.node_name)
-            || self.is_silent_without_witness(node, now)
-        {
+        // If this node loses frames too, the network may be the cause, and no node is better than another.
+        if self.has_packet_loss(node) && !self.has_packet_loss(&self.node_name) {
+            return Some(NodeState::Suspect);
+        }
+        if self.is_silent_without_witness(node, now) {
             return Some(NodeState::Suspect);
         }
         if !self.has_evidence(node) {
             return None;
         }
-        let is_current = heartbeat.report.ready && !heartbeat.report.is_outdated && !self.agent_state(node).is_absent();
-        Some(if is_current && !self.lacks_return_path(node) { NodeState::Up } else { NodeState::Stale })
+        let is_stale =
+            !report.ready || report.is_outdated || self.agent_state(node).is_absent() || self.lacks_return_path(node);
+        Some(if is_stale { NodeState::Stale } else { NodeState::Up })
     }
 
     /// Whether `node` has diagnosed a fault of its own. It then takes no VIP from a live leader, and keeps its `dsr` VIPs
@@ -202,7 +205,7 @@ impl Membership {
     /// alive, so that it keeps its VIPs. A live node is not necessarily eligible as a leader.
     #[must_use]
     pub fn is_alive(&self, node: &str, now: Moment) -> bool {
-        self.heartbeats.contains_key(node) && self.suspected_since(node).is_none_or(|since| now < since)
+        self.contains(node) && self.suspected_since(node).is_none_or(|since| now < since)
     }
 
     /// Returns when `node` became Suspect, on this agent's clock.
@@ -252,13 +255,13 @@ impl Membership {
     /// the node's datapath works and that a firewall drops the probes.
     fn is_renewed_despite_silence(&self, node: &str, heartbeat: &Heartbeat) -> bool {
         let datapath = self.datapath_of(node);
-        let is_newer =
-            |renewed: Moment| datapath.silent_since.is_none_or(|since| renewed.since(since) >= RENEWAL_MARGIN);
+        if !datapath.may_be_filtered || !heartbeat.report.ready || !is_after(heartbeat.renewed, datapath.silent_since) {
+            return false;
+        }
         // A watch that resumes delivers old renewals. If the agent does not respond either, or a new agent has not sent
         // its report yet, it takes a second renewal to show that the first was not from before a reboot.
         let has_lost_agent = self.connection_to(node) != Liveness::Unknown && self.node_update_of(node).is_none();
-        let is_confirmed = !has_lost_agent || heartbeat.renewed_before.is_some_and(is_newer);
-        datapath.may_be_filtered && heartbeat.report.ready && heartbeat.renewed.is_some_and(is_newer) && is_confirmed
+        !has_lost_agent || is_after(heartbeat.renewed_before, datapath.silent_since)
     }
 
     /// Returns when `node`, which became Suspect at `since`, is declared Down. Returns `None` if Kubernetes does not
@@ -270,7 +273,7 @@ impl Membership {
         if is_out_of_service || objects.is_node_deleted(node) {
             return Some(since);
         }
-        let is_leaving = self.heartbeats.get(node).is_some_and(|heartbeat| heartbeat.report.leaving);
+        let is_leaving = self.report_of(node).is_some_and(|report| report.leaving);
         // Without probes, an expired Lease and a NotReady Node may both mean only that the node lost the API server.
         let is_confirmed = is_leaving || self.is_silent(node) && object.is_some_and(|object| !object.ready);
         // Behind a stalled watch, the Node may have become Ready again.
@@ -279,22 +282,26 @@ impl Membership {
 
     /// Whether `node` may be alive and able to announce VIPs, even if this node cannot reach it.
     ///
-    /// This check prevents two partitioned nodes from declaring each other dead and repeatedly taking over each other's
-    /// VIPs. If a majority of the nodes cannot reach `node`, they still take over its VIPs, because `node` may have
-    /// failed since it was last known to be alive. The nodes in the minority then leave those VIPs to the majority.
-    /// The majority does not count if it suspects this node too, as when only the probes are lost.
+    /// Suppose that n1 and n2 cannot reach each other, but both reach the clients. If each took the other for failed,
+    /// they would keep taking each other's VIPs. Indirect evidence therefore counts too.
     #[must_use]
     pub fn may_be_alive(&self, node: &str, now: Moment) -> bool {
         if self.is_alive(node, now) {
             return true;
         }
+        // A third node reaches it.
         if self.own_report().is_some_and(|own| own.reachability.partitioned_from.contains(node)) {
             return true;
         }
-        let has_expired = self.contains(node) && !self.has_recent_heartbeat(node, now);
-        self.alive_but_unreachable.contains(node)
-            && !has_expired
-            && (!self.is_suspected_by_majority(node) || self.is_suspected_by_majority(&self.node_name))
+        if !self.alive_but_unreachable.contains(node) {
+            return false;
+        }
+        // It has made a claim while it was unreachable, but may have failed since. Its Lease then expires, or a
+        // majority suspects it. A majority that suspects this node too proves nothing, as when only probes are lost.
+        if self.contains(node) && !self.has_recent_heartbeat(node, now) {
+            return false;
+        }
+        !self.is_suspected_by_majority(node) || self.is_suspected_by_majority(&self.node_name)
     }
 
     /// Whether more than half of all nodes report that they cannot reach `node`.
@@ -394,18 +401,23 @@ impl Membership {
         self.alone_since.is_some() && self.datapaths.keys().any(|node| self.is_silent_without_witness(node, now))
     }
 
+    /// Whether this node suspects `node` although the failure detector has no verdict on it.
+    ///
+    /// The detector declares a peer dead only if another peer or a gateway answers meanwhile. A sole survivor has no
+    /// such witness, so it waits for [`SOLE_SURVIVOR_DELAY`] instead.
     fn is_silent_without_witness(&self, node: &str, now: Moment) -> bool {
-        let Some(since) = self.alone_since.filter(|since| now.since(*since) >= SOLE_SURVIVOR_DELAY) else {
+        let Some(since) = self.alone_since else { return false };
+        if now.since(since) < SOLE_SURVIVOR_DELAY || self.has_packet_loss(&self.node_name) {
             return false;
-        };
-        let renewed = self.heartbeats.get(node).and_then(|heartbeat| heartbeat.renewed);
-        // A peer that has never answered may only be too distant for probes.
-        let is_missed =
-            self.silent_datapaths.contains(node) || !self.is_watch_confirmed(now) && !self.is_connected(node);
-        is_missed
-            && !self.has_packet_loss(&self.node_name)
-            && self.datapaths.get(node).is_some_and(|datapath| datapath.liveness == Liveness::Unknown)
-            && renewed.is_none_or(|renewed| renewed.since(since) < RENEWAL_MARGIN)
+        }
+        if self.datapaths.get(node).is_none_or(|datapath| datapath.liveness != Liveness::Unknown) {
+            return false;
+        }
+        if self.heartbeats.get(node).is_some_and(|heartbeat| is_after(heartbeat.renewed, self.alone_since)) {
+            return false;
+        }
+        // A peer that has never answered may only be too distant for probes, unless everything else is silent too.
+        self.silent_datapaths.contains(node) || !self.is_watch_confirmed(now) && !self.is_connected(node)
     }
 
     /// Returns the time against which heartbeat timeouts are evaluated. This is normally `now`. While the cluster state
@@ -447,7 +459,6 @@ impl Membership {
     }
 
     /// Returns the next time at which a timeout changes the state of a node, or changes whether this node is isolated.
-    /// The caller must rerun the leader election at that time.
     ///
     /// Returns `None` if no timeout is pending, or if timeouts are paused because the watch is not delivering this
     /// node's own heartbeats.
@@ -496,15 +507,18 @@ impl Membership {
         self.node_update_of(node).map_or(from_lease, |node_update| node_update.report.clone())
     }
 
+    /// Stores a version of the heartbeat Lease of `node`. A new `renew_time` restarts the node's timeout.
     pub(super) fn apply_heartbeat(
         &mut self,
         node: &str,
-        (resource_version, renew_time, report): (String, String, NodeReport),
+        resource_version: String,
+        renew_time: String,
+        report: NodeReport,
         delivery: Delivery,
         now: Moment,
     ) -> ChangeSet {
-        let (had_recent_heartbeat, was_watch_confirmed) =
-            (self.has_recent_heartbeat(node, now), self.is_watch_confirmed(now));
+        let had_recent_heartbeat = self.has_recent_heartbeat(node, now);
+        let was_watch_confirmed = self.is_watch_confirmed(now);
         if node == self.node_name
             && delivery == Delivery::List
             && let Some(own) = &mut self.own_report
@@ -539,7 +553,8 @@ impl Membership {
         heartbeat.renew_time = renew_time;
         // A list does not show when the Lease was renewed. It restarts the timeout, but makes no node Up.
         heartbeat.is_only_listed = renewed.is_none() && (heartbeat.is_only_listed || !had_recent_heartbeat);
-        if heartbeat.renewed.is_some_and(|last| renewed.is_some() && now.since(last) >= HEARTBEAT_INTERVAL / 2) {
+        // Two renewals in quick succession come from a delayed watch, and count as one.
+        if renewed.is_some() && heartbeat.renewed.is_some_and(|last| now.since(last) >= HEARTBEAT_INTERVAL / 2) {
             heartbeat.renewed_before = heartbeat.renewed;
         }
         if renewed.is_some() || !had_recent_heartbeat {
@@ -564,9 +579,8 @@ impl Membership {
         // Reconcile again, to expire former addresses and to check whether unreachable nodes still renew their Leases.
         let has_former_addresses = self.own_report.as_ref().is_some_and(|own| !own.former_addresses.is_empty());
         let heartbeats = has_former_addresses || !self.alive_but_unreachable.is_empty();
-        let datapaths = &self.datapaths;
         self.alive_but_unreachable
-            .retain(|node| datapaths.get(node).is_some_and(|datapath| datapath.liveness == Liveness::Dead));
+            .retain(|node| self.datapaths.get(node).is_some_and(|datapath| datapath.liveness == Liveness::Dead));
         ChangeSet { heartbeats, ..ChangeSet::default() }
     }
 
@@ -646,7 +660,8 @@ impl Membership {
             let before = self.datapath_of(node).liveness;
             if datapath.liveness == Liveness::Dead {
                 loss |= before != Liveness::Dead;
-                // The start of the silence would be too early: this node may have been isolated for most of it.
+                // If this node has been isolated, the silence began long before the verdict, and shows little about the
+                // peer. The time until Down therefore counts from the verdict, or from an earlier suspicion.
                 dead_since.insert(node.clone(), self.suspected_since(node).map_or(now, |since| since.min(now)));
             }
             let has_answered = before == Liveness::Alive || self.silent_datapaths.contains(node);
@@ -658,7 +673,8 @@ impl Membership {
             if self.datapaths.get(node).is_some_and(|old| old.liveness == Liveness::Dead && !old.may_be_filtered) {
                 // The node may have renewed its Lease during a partition and rebooted since. If its kernel answers
                 // again, only a later renewal shows that its datapath works.
-                (heartbeat.renewed, heartbeat.renewed_before) = (None, None);
+                heartbeat.renewed = None;
+                heartbeat.renewed_before = None;
             }
         }
         self.dead_since = dead_since;
@@ -669,12 +685,11 @@ impl Membership {
         if !is_alone && self.silent_since.is_some() {
             self.rejoined_at = now;
         }
-        self.alone_since = is_alone.then(|| self.alone_since.unwrap_or(now));
-        let is_silent = is_alone && !self.silent_datapaths.is_empty();
-        self.silent_since = is_silent.then(|| self.silent_since.unwrap_or(now));
-        let datapaths = &self.datapaths;
+        self.alone_since = if is_alone { self.alone_since.or(Some(now)) } else { None };
+        let has_lost_all = is_alone && !self.silent_datapaths.is_empty();
+        self.silent_since = if has_lost_all { self.silent_since.or(Some(now)) } else { None };
         self.alive_but_unreachable
-            .retain(|node| datapaths.get(node).is_none_or(|datapath| datapath.liveness == Liveness::Dead));
+            .retain(|node| self.datapaths.get(node).is_none_or(|datapath| datapath.liveness == Liveness::Dead));
         ChangeSet { peers: changed, loss, ..ChangeSet::default() }
     }
 
@@ -756,6 +771,11 @@ impl Membership {
     pub(crate) fn set_dead_since(&mut self, node: String, since: Moment) {
         self.dead_since.insert(node, since);
     }
+}
+
+/// Whether there is a `renewal` that cannot have been in flight already when the silence began, if there is one.
+fn is_after(renewal: Option<Moment>, silent_since: Option<Moment>) -> bool {
+    renewal.is_some_and(|renewal| silent_since.is_none_or(|since| renewal.since(since) >= RENEWAL_MARGIN))
 }
 
 fn macs(report: &NodeReport) -> BTreeSet<Mac> {

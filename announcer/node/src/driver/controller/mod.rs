@@ -295,6 +295,7 @@ impl Controller {
     /// The caller must first deliver all pending datapath events to the controller, because they may include replies to
     /// duplicate address detection probes.
     pub(super) fn reconcile(&mut self, inputs: &HostInputs, maps: &MapsAt<'_, impl Store>, now: Moment) {
+        debug_assert!(self.state.is_complete(), "an election or a plan needs all lists");
         self.cilium_first = inputs.cilium_first;
         self.admit();
         self.state.observe_proxies(inputs.proxies, !maps.has_expired());

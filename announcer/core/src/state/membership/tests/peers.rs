@@ -55,11 +55,11 @@ fn new_problem_needs_reconcile_only_if_node_is_not_ready() {
             let mut peering = peering(Liveness::Alive, ready);
             let node_update = NodeUpdate { report: report.clone(), ..NodeUpdate::default() };
             peering.peers.get_mut("n2").unwrap().node_update = Some(Arc::new(node_update));
-            let lease = (String::new(), String::new(), report.clone());
+            let watch = crate::state::event::Delivery::Watch;
             let changes = [
                 state.set_own_report(&report),
                 state.apply_peers(peering, now).any(),
-                state.membership.apply_heartbeat("n3", lease, crate::state::event::Delivery::Watch, now).any(),
+                state.membership.apply_heartbeat("n3", String::new(), String::new(), report.clone(), watch, now).any(),
             ];
             assert!(state.membership.heartbeats().values().all(|heartbeat| heartbeat.report == report));
             changes
