@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use announcer_core::state::Mac;
+use announcer_core::state::{Mac, timers::KEYLESS_REPEAT_INTERVAL};
 
 /// When to send each of the initial ARP or NDP announcements, measured from when this node takes over the VIP.
 ///
@@ -21,9 +21,6 @@ const INITIAL_ANNOUNCEMENTS: [Duration; 6] = [
 ];
 /// Interval between refresh announcements. Shorter than typical MAC table ageing (300 s) and ARP cache timeouts.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval between announcements of a VIP while its previous leader still answers ARP or NDP requests for it. Each
-/// announcement stops the previous leader from replying for 10 s.
-const REPEAT_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum jitter subtracted from the refresh interval, to spread out the announcements of VIPs that failed over
 /// together.
 const MAX_JITTER: Duration = Duration::from_secs(10);
@@ -53,7 +50,7 @@ pub struct LinkDevice {
 #[derive(Debug, Default)]
 pub struct Schedule {
     entries: BTreeMap<VipOnLink, Entry>,
-    /// VIPs that are announced every [`REPEAT_INTERVAL`].
+    /// VIPs that are announced every [`KEYLESS_REPEAT_INTERVAL`].
     repeated: BTreeSet<IpAddr>,
 }
 
@@ -97,10 +94,10 @@ impl Schedule {
         }
     }
 
-    /// Sets the VIPs that are announced every `REPEAT_INTERVAL`.
+    /// Sets the VIPs that are announced every `KEYLESS_REPEAT_INTERVAL`.
     pub fn set_repeated(&mut self, vips: BTreeSet<IpAddr>, now: Duration) {
         for (_, entry) in self.entries.iter_mut().filter(|(vip_on_link, _)| vips.contains(&vip_on_link.vip)) {
-            entry.next = entry.next.min(now + REPEAT_INTERVAL);
+            entry.next = entry.next.min(now + KEYLESS_REPEAT_INTERVAL);
         }
         self.repeated = vips;
     }
@@ -131,7 +128,7 @@ impl Schedule {
             entry.last = now;
             entry.next = match INITIAL_ANNOUNCEMENTS.iter().find(|after| **after > age) {
                 Some(after) if !entry.device.is_tentative => entry.since + *after,
-                _ if is_repeated => now + REPEAT_INTERVAL,
+                _ if is_repeated => now + KEYLESS_REPEAT_INTERVAL,
                 _ => now + REFRESH_INTERVAL - jitter(vip_on_link.vip),
             };
         }

@@ -5,14 +5,12 @@ use std::time::Duration;
 
 use announcer_core::{
     election::{Reason, eligibility},
-    state::{ClusterState, Moment},
+    state::{ClusterState, Moment, timers::DRAIN_TIMEOUT},
 };
 use tracing::{info, warn};
 
 use super::{controller::Controller, idle_timer::IdleTimer};
 
-/// Maximum time to wait for other nodes to take over. Shorter than the pod's termination grace period.
-const FAILOVER_TIMEOUT: Duration = Duration::from_secs(7);
 /// Time without client packets after which routers are assumed to have processed the route withdrawal.
 const DRAIN_IDLE_TIME: Duration = Duration::from_secs(1);
 /// Maximum interval between checks of a drain's progress.
@@ -52,7 +50,7 @@ impl Drain {
         client_packets: u64,
         now: Moment,
     ) -> bool {
-        let has_timed_out = now.since(self.since) >= FAILOVER_TIMEOUT;
+        let has_timed_out = now.since(self.since) >= DRAIN_TIMEOUT;
         let still_led = controller.election().vips.values().filter(|decision| !decision.leader_links.is_empty());
         let waiting = still_led.filter(|decision| decision.reason != Reason::NoCandidate).count();
         if waiting > 0 && has_timed_out {

@@ -3,15 +3,12 @@
 //! A former leader's announcement would attract the new leader's connections, and kube-proxy or Cilium would reset
 //! them. A hold belongs to a term, so it never delays a failover to this node.
 
-use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr};
 
 use announcer_core::{
     forwarding::Forwarding,
-    state::{ClusterState, Leadership, Moment},
+    state::{ClusterState, Leadership, Moment, timers::ANNOUNCEMENT_HOLD},
 };
-
-/// Maximum time for a new leader's claim to reach a node that has reconnected.
-const HOLD_DURATION: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
 pub(super) struct AnnouncementHolds {
@@ -27,7 +24,7 @@ impl AnnouncementHolds {
         let Leadership { node: leader, term } = state.leader(vip);
         let applies = leader == Some(&state.node_name) && plan.vips.get(&vip).is_some_and(|vip| vip.passthrough);
         if applies {
-            self.by_vip.insert(vip, (term, now + HOLD_DURATION));
+            self.by_vip.insert(vip, (term, now + ANNOUNCEMENT_HOLD));
         }
         applies
     }

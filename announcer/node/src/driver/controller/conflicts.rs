@@ -12,7 +12,7 @@ use announcer_core::{
     election::{Election, Reason, Refusal, VipDecision},
     ipam::{EventSeverity, EventSubject, ObjectEvent},
     problem::ProblemKind,
-    state::{ClusterState, ConflictingHost, Moment},
+    state::{ClusterState, ConflictingHost, Moment, timers::CORRECTION_INTERVAL},
     status_reason::StatusReason,
 };
 
@@ -27,9 +27,6 @@ use crate::{
 
 /// Minimum interval between gratuitous ARPs that defend an IP address (DEFEND_INTERVAL, RFC 5227 section 2.4 (c)).
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum interval between the bursts of gratuitous ARP or Neighbor Advertisements that this node sends when another
-/// node announces one of this node's VIPs.
-const CORRECTION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The address conflicts of this node's VIPs.
 #[derive(Debug, Default)]
