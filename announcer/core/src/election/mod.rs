@@ -1,17 +1,66 @@
 //! Leader election: which node answers ARP and NDP for a VIP, and which node takes over in a failover.
 //!
-//! A failover begins when the failure detector's verdict makes the leader [Suspect](NodeState::Suspect). [`plan`] then
-//! selects the next leader, and the controller applies the result: maps first, then gratuitous ARP, then the Lease.
+//! # The idea
 //!
-//! Every node computes the same leader from the same state, so there is no voting. [`plan`] determines each VIP's
-//! leader and this node's actions.
+//! A vote needs a majority, and a Lease needs the API server. Both are slow, and either may be missing just when a node
+//! fails. There is therefore no vote: every node runs [`plan`] on its own copy of the cluster state, and nodes with the
+//! same state pick the same successor. That node acts first, and informs the others afterwards.
 //!
-//! The VIP's leader stays while it is eligible and within the load bound. Otherwise, the highest-ranked
-//! candidate claims the VIP with the next term, notifies its peers, and records the claim in the VIP's Lease. The
-//! former leader yields as soon as it sees the higher term from any source. A brief split brain is harmless, since both
-//! leaders forward identically.
+//! The price is that nodes with different states may pick different successors. In `dsr` mode, two leaders are
+//! harmless, because both forward a packet to the same pod, and the higher term soon ends the split brain. If each node
+//! expects another to act, the candidates take turns. The remaining rules keep such disagreements rare and slow.
 //!
-//! Faults and the placement of a VIP's endpoints modify these rules:
+//! # Terms
+//!
+//! | Term | Meaning |
+//! | --- | --- |
+//! | leader | The node that answers ARP and NDP for a VIP. |
+//! | eligible | Describes a node that may be a leader at all; see [`eligibility::may_lead`]. |
+//! | candidate | An eligible node that a policy selects for the VIP, and that has a working interface for it. |
+//! | claim | A node's statement that it is the leader for a VIP in some term. It takes effect without the API server. |
+//! | term | A counter for each VIP, which each new leader increases. The claim with the highest term wins. |
+//! | VIP Lease, holder | The Lease that stores a claim, and the leader that it names. A newer claim overrides it. |
+//! | release | A VIP Lease without a holder, written by a leader that stops without a successor. |
+//! | turn | The time in which one candidate is expected to take over, before the next one does. |
+//! | preempt | To take a VIP from a leader that is alive. A *failback* preempts for a node that a policy prefers. |
+//! | partition | Two nodes cannot reach each other, although a third reaches both. The user docs call it a split. |
+//! | allocator | The agent that assigns IPs. It is elected here too, but acts only once it holds its Lease. |
+//!
+//! [`membership`](crate::state::membership) defines a node's conditions, such as Suspect, impaired and isolated, and
+//! [`timers`](crate::state::timers) has the durations.
+//!
+//! # Example: the leader loses power
+//!
+//! n1 is the leader for a `dsr` VIP in term 4. n2 and n3 have the Service's pods. n1 loses power, and n2 and n3 each
+//! run steps 1 to 5:
+//!
+//! 1. The probes to n1 go unanswered for the detection time, while another peer answers. The failure detector
+//!    (`ProbedPeer::update` in the node crate) reports n1 as dead, and `Membership::apply_datapaths` stores that
+//!    verdict. It counts as a loss, so the driver reconciles immediately.
+//! 2. `Membership::node_state` makes n1 Suspect, so that new flows avoid it. Nothing shows that n1 is only partitioned,
+//!    so `Membership::may_be_alive` is false, and [`eligibility::may_lead`] rejects it.
+//! 3. `CandidateIndex::candidates` finds the candidates n2 and n3.
+//! 4. `VipInputsBuilder::of` looks for a reason to wait. There would be one if n1 had the only pod, or in passthrough
+//!    mode.
+//! 5. `LoadGroup::best` orders the candidates by preference, pods, load and rendezvous hash. Suppose that n2 is first.
+//! 6. On n3, `Decisions::take_over` returns [`Refusal::NotItsTurn`], and `FailoverBackoff::update` starts n2's turn of
+//!    1 s. On n2, it passes every check, and the [`VipDecision`] has term 5.
+//! 7. On n2, the driver's `Failovers::claim` enters the claim in the local state. `Driver::reconcile` then writes the
+//!    maps and sends gratuitous ARP, which restores the traffic. After that, it passes the claim to the peers and
+//!    to the VIP Lease.
+//! 8. On n3, `Claims::adopt` accepts term 5 from n2's message or `Claims::leader` reads it from the Lease, whichever
+//!    arrives first. The next election finds that the leader stays. Without either, n3 would claim the VIP after 1 s.
+//!
+//! Had n1 only lost its cable, it would return as the leader of term 4. n2 therefore keeps sending yield requests to
+//! n1's datapath, which stops answering when it sees term 5, even without an agent. The VIP stays on n2, unless n2 is
+//! overloaded or a policy asks for failback.
+//!
+//! To find out why a node did not take over, set `ANNOUNCER_LOG=debug`, and look for its [`Refusal`] in the log.
+//!
+//! # Other situations
+//!
+//! A leader stays while it is a candidate and within the load bound. Faults and the placement of a VIP's endpoints
+//! modify that rule:
 //!
 //! | Situation | Rule | Module |
 //! | --- | --- | --- |

@@ -1,4 +1,4 @@
-//! The states of a node. [`membership`](super::membership) decides them, and lists the transitions.
+//! The states of a node. [`membership`](super::membership) decides them, and has the table of all conditions.
 
 /// Taint that an administrator sets on a node that is known to be powered off.
 pub const OUT_OF_SERVICE_TAINT: &str = "node.kubernetes.io/out-of-service";
@@ -13,7 +13,7 @@ pub enum NodeState {
     Up,
     /// The node forwards traffic, but its datapath may be outdated.
     Stale,
-    /// The node does not respond, but may return with its flows intact.
+    /// The node does not respond or loses frames, but may return with its flows intact.
     Suspect,
     /// The node does not respond, and Kubernetes confirms that it has failed or left.
     Down,

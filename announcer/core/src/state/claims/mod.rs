@@ -1,5 +1,8 @@
 //! Tracks each VIP's leader, from its Lease or from a newer leadership claim that is not in the Lease yet.
 //!
+//! A node that takes over a VIP cannot wait for the API server, which may be slow or down. It sends a claim directly to
+//! the other agents, and updates the Lease afterwards. Claims and Leases therefore arrive in any order.
+//!
 //! A claim consists of an election term and a node, and the highest term wins. If two claims have the same term, the
 //! one in the Lease wins, because only one node can have written it. If neither is in the Lease, the node whose name
 //! sorts first wins.

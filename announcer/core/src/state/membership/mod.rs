@@ -1,30 +1,45 @@
 //! Decides the state of each node, from this node's probes, the node's heartbeat Lease and its Node object.
 //!
-//! | Query | Answers |
+//! A silent node may have lost power, or may be back in 200 ms. Suspect is therefore only a suspicion, and may cause
+//! only reversible actions: moving a VIP, steering new flows, dropping a packet. Down is a fact, and allows resetting
+//! the connections that the node may have owned.
+//!
+//! # Terms
+//!
+//! | Term | Meaning |
 //! | --- | --- |
-//! | [`node_state`](super::ClusterState::node_state) | Can this node send traffic to the node? |
-//! | [`Membership::is_alive`] | Is there no evidence that the node has failed? |
-//! | [`Membership::is_impaired`] | Does the node report a fault of its own, so that it should attract no traffic? |
-//! | [`Membership::may_be_alive`] | May the node serve clients, even if this node cannot reach it? Leaders and BGP next hops depend on this. |
-//! | [`Membership::agent_state`] | Can the node's agent act? A datapath forwards without its agent. |
-//! | [`Membership::is_connected`] | Do the agents exchange claims and tables? They never do without a peer key. |
-//! | [`Membership::is_isolated`], [`Membership::is_view_current_at`] | Has this node itself lost the network, or its watch? |
+//! | verdict | What the failure detector concludes from its probes of a peer's datapath: Alive, Dead or none. |
+//! | witness | A peer or gateway that answers while another peer does not. Without one, the fault may be this node's. |
+//! | heartbeat | The Lease that each agent renews every 10 s. An agent also writes a heartbeat to its own datapath, whose age the replies to probes carry. |
+//! | report | A node's interfaces, readiness and faults. It travels in the heartbeat Lease, and directly between agents. |
+//! | connected | Describes two agents that exchange reports, claims and tables. They never do without a peer key. |
+//! | view | This node's copy of the Kubernetes objects. It is *current* while the watch is known to work. |
+//! | alive | Describes a node that *responds* (see below), or has no state yet: [`Membership::is_alive`]. |
+//! | may be alive | Alive, or known to be running behind a partition: [`Membership::may_be_alive`]. Leaders and BGP next hops depend on this. |
 //!
-//! Suspect is only a suspicion, and may cause only reversible actions: moving a VIP, steering new flows, dropping a
-//! packet. Down is a fact, and allows resetting the connections that the node may have owned.
+//! # A node's conditions
 //!
-//! | From | To | When |
-//! | --- | --- | --- |
-//! | (agent start) | no state | There is no probe verdict, and the heartbeat Lease has only been listed. |
-//! | any | Up | The node *responds*, its agent is not absent, and it reports ready. |
-//! | any | Stale | The node *responds*, but its agent has been absent for 30 s, or it reports not ready or outdated. |
-//! | any | Stale | The node *responds*, but has lost its BGP sessions and its gateway, and another node has a session. |
-//! | no state, Up, Stale | Suspect | The node does not *respond*. Without a verdict, that takes 25 s. |
-//! | Up, Stale | Suspect | The node reports packet loss, and this node has none. |
-//! | no state, Up, Stale | Suspect | No peer and no gateway has answered for 3 s, and the node has not renewed its Lease since. |
-//! | Suspect | Down | After 60 s, if it does not answer probes and its Node is not Ready, or its last report says that it is leaving. |
-//! | Suspect | Down | Immediately, if its Node is deleted or tainted out-of-service. |
-//! | Down | Suspect | The Node no longer meets the condition for Down. |
+//! This table has all of them. Each node judges for itself, so nodes may disagree. A node has at most one of the first
+//! four, its [state](super::ClusterState::node_state). It has none while there is no verdict and its Lease has only
+//! been listed.
+//!
+//! | Condition | Begins when | Ends when | Forbids | Decided by |
+//! | --- | --- | --- | --- | --- |
+//! | Up | The node responds, and none of the next three applies. | One of them applies. | Nothing | `node_state` |
+//! | Stale | The node responds, but reports that it is not ready, its agent is absent, it is outdated, or it lacks a return path. | None of these holds. | New flows, unless no node is Up. A node that is not ready is not eligible for VIPs; for the other causes, see their rows. | `node_state` |
+//! | Suspect | (a) The node does not respond. (b) It reports packet loss, and this node has none. (c) This node is the sole survivor. | The cause ends, or the node is Down. | New flows, unless no other node can serve them; resetting a connection that it may have. With (a), VIPs too, unless it may be alive. | `node_state` |
+//! | Down | The node is Suspect by (a), and its Node is deleted or tainted out-of-service. Or (a) has lasted 60 s, and the node was leaving, or its verdict is Dead and its Node is not Ready. | The node responds, or its Node no longer confirms the failure. | As Suspect, but its connections may be reset. | `down_at` |
+//! | agent unresponsive | The agent does not answer this agent, or has written no heartbeat to its datapath for 1.5 s. | It does both again. | Taking over VIPs | `agent_state` |
+//! | agent absent | The agent has written no heartbeat to its datapath for 30 s. | It writes one. | Keeping VIPs, except in passthrough mode; being the allocator | `agent_state` |
+//! | impaired | The node reports packet loss, is outdated, or lacks a return path: it has lost its BGP sessions and its gateway, and another node has a session. | None of these holds. | Preempting a leader; VIPs and routes that another node can serve, except for those it has in passthrough mode | `is_impaired` |
+//! | may be outdated | This node's view is not current, or at least half of the agents have had newer objects for 0.5 s. | Its own heartbeat arrives; the objects agree, or a list confirms them. | Preempting a leader | `is_view_current_at`, and the driver's `watch_monitor` |
+//! | outdated | Its peers have newer Services or endpoints, and the node has waited 2 s for a list. | The list arrives, or the objects agree. | As Stale and impaired; ending a search for a flow | The driver's `watch_monitor` |
+//! | isolated | All peers have stopped answering this node, but one has no verdict and an unexpired Lease. | A peer answers, all Leases expire, or after 60 s. | Taking over VIPs | `is_isolated` |
+//! | sole survivor | No peer and no gateway has answered this node for 3 s, and a peer has not renewed its Lease since. | A peer answers, or each renews its Lease. | Nothing. The node announces the `dsr` VIPs of its own pods, without a claim. | `may_be_sole_survivor` |
+//! | unsynced | A peer becomes Suspect while it is not connected, so it may use Maglev tables that this node lacks. | It is no longer Suspect. | Resets for the Services with an endpoint on it | The driver's `NodeStates` |
+//! | disturbed | This node may lack a peer's tables or changes: it has booted, its agent has exited or stalled, it is isolated, impaired or not ready, or a peer has not seen it as Up. | 8 s after the cause | Any reset after a flow miss | The driver's `NodeStates`, and `steering` in the datapath |
+//!
+//! # Evidence
 //!
 //! Whether a node *responds* depends on the failure detector's verdict:
 //!
