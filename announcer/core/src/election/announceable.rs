@@ -36,7 +36,7 @@ pub struct AnnounceableCheck<'a> {
     state: &'a ClusterState,
     now: Moment,
     index: RefCell<CandidateIndex<'a>>,
-    is_unsettled: Cell<bool>,
+    has_unknown: Cell<bool>,
 }
 
 impl std::fmt::Debug for AnnounceableCheck<'_> {
@@ -52,15 +52,15 @@ impl<'a> AnnounceableCheck<'a> {
             state,
             now,
             index: RefCell::new(CandidateIndex::new(state, now, settings)),
-            is_unsettled: Cell::new(false),
+            has_unknown: Cell::new(false),
         }
     }
 
     /// Whether any check has returned [`Announceable::Unknown`]. If so, the caller should repeat the checks in a few
     /// seconds.
     #[must_use]
-    pub fn is_unsettled(&self) -> bool {
-        self.is_unsettled.get()
+    pub fn has_unknown(&self) -> bool {
+        self.has_unknown.get()
     }
 
     /// Returns the time at which node eligibility is evaluated.
@@ -111,7 +111,7 @@ impl<'a> AnnounceableCheck<'a> {
             Ok(_) => {
                 let obstacles = index.obstacles(vip, &lease, self.now);
                 if obstacles.iter().any(|(node, obstacle)| self.may_pass_soon(node, *obstacle)) {
-                    self.is_unsettled.set(true);
+                    self.has_unknown.set(true);
                     return Announceable::Unknown;
                 }
                 Announceable::No(format!("no node can announce {vip}: {}", describe(self.state, &obstacles)))

@@ -54,7 +54,7 @@ impl Fault {
     /// Returns the fault of `node` if it is Suspect because it does not answer probes. An expired heartbeat does not
     /// count, because it takes much longer than the delay.
     pub(super) fn silence_of(state: &ClusterState, node: &str, now: Moment) -> Option<Self> {
-        if !state.membership.is_silent(node) || state.node_state(node, now) != Some(NodeState::Suspect) {
+        if !state.membership.has_dead_verdict(node) || state.node_state(node, now) != Some(NodeState::Suspect) {
             return None;
         }
         state.membership.suspected_since(node).map(Self::Silent)

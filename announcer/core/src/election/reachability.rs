@@ -34,7 +34,7 @@ impl ReachabilityTimers {
         for peer in state.membership.heartbeats().keys().filter(|node| **node != state.node_name) {
             let node_state = state.node_state(peer, now);
             // A peer that is Up only because it renews its Lease is listed too: this node is no witness for it.
-            let is_silent = state.membership.is_silent(peer);
+            let is_silent = state.membership.has_dead_verdict(peer);
             if is_silent || matches!(node_state, Some(NodeState::Suspect | NodeState::Down)) {
                 let due = old.suspects.get(peer).copied().unwrap_or(now + REPORT_DELAY);
                 self.suspects.insert(peer.clone(), due);

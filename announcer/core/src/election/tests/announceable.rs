@@ -13,7 +13,7 @@ use crate::{
 /// Returns the reason why the first VIP is not announced, or `None` if the check must be repeated.
 fn cause(state: &ClusterState, seconds: u64) -> Option<String> {
     let check = AnnounceableCheck::new(state, at(seconds), &ElectionSettings::default());
-    match (check.check(vip(0), &[service(0)].into()), check.is_unsettled()) {
+    match (check.check(vip(0), &[service(0)].into()), check.has_unknown()) {
         (Announceable::No(cause), false) => Some(cause),
         (Announceable::Unknown, true) => None,
         other => panic!("{other:?}"),

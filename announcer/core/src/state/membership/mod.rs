@@ -195,7 +195,9 @@ impl Membership {
         }
         // The last report of a failed node or agent may still show a session.
         self.heartbeats.iter().any(|(other, heartbeat)| {
-            heartbeat.report.has_established_session() && self.agent_state(other).is_running() && !self.is_silent(other)
+            heartbeat.report.has_established_session()
+                && self.agent_state(other).is_running()
+                && !self.has_dead_verdict(other)
         })
     }
 
@@ -250,7 +252,7 @@ impl Membership {
         }
     }
 
-    /// Returns `timeout`, or `None` if the cluster state becomes stale before then.
+    /// Returns `timeout`, or `None` if the view stops being current before then.
     fn unless_paused(&self, timeout: Moment) -> Option<Moment> {
         self.is_view_current_at(timeout).then_some(timeout)
     }
@@ -290,7 +292,7 @@ impl Membership {
         }
         let is_leaving = self.report_of(node).is_some_and(|report| report.leaving);
         // Without probes, an expired Lease and a NotReady Node may both mean only that the node lost the API server.
-        let is_confirmed = is_leaving || self.is_silent(node) && object.is_some_and(|object| !object.ready);
+        let is_confirmed = is_leaving || self.has_dead_verdict(node) && object.is_some_and(|object| !object.ready);
         // Behind a stalled watch, the Node may have become Ready again.
         if is_confirmed { self.unless_paused(since + DOWN_AFTER) } else { None }
     }
@@ -336,7 +338,7 @@ impl Membership {
     }
 
     /// Whether the failure detector's verdict on `node` is Dead.
-    pub(crate) fn is_silent(&self, node: &str) -> bool {
+    pub(crate) fn has_dead_verdict(&self, node: &str) -> bool {
         self.datapath_of(node).liveness == Liveness::Dead
     }
 
@@ -374,7 +376,7 @@ impl Membership {
     }
 
     /// Returns the latest update from the agent on `node`. Returns `None` if the agent is not responding, because
-    /// the update may then be stale.
+    /// the update may then be old.
     #[must_use]
     pub fn node_update_of(&self, node: &str) -> Option<&Arc<NodeUpdate>> {
         self.peering.peers.get(node).filter(|peer| peer.agent == Liveness::Alive)?.node_update.as_ref()
@@ -435,15 +437,15 @@ impl Membership {
         self.silent_datapaths.contains(node) || !self.is_watch_confirmed(now) && !self.is_connected(node)
     }
 
-    /// Returns the time against which heartbeat timeouts are evaluated. This is normally `now`. While the cluster state
-    /// is stale, it is the time at which the state became stale, which pauses the timeouts.
+    /// Returns the time against which heartbeat timeouts are evaluated. This is normally `now`. While the view is not
+    /// current, it is the time at which the view ended, which pauses the timeouts.
     #[must_use]
     pub fn view_time(&self, now: Moment) -> Moment {
         self.view_end().map_or(now, |end| now.min(end))
     }
 
-    /// Whether the cluster state counts as up to date until `at`. If it does, a timeout that expires at that time can
-    /// be trusted, because it was not caused by a stalled watch.
+    /// Whether the view is current until `at`. If it is, a timeout that expires at that time can be trusted, because it
+    /// was not caused by a stalled watch.
     #[must_use]
     pub fn is_view_current_at(&self, at: Moment) -> bool {
         self.view_time(at) == at
@@ -456,7 +458,7 @@ impl Membership {
         self.is_view_current_at(now) && self.heartbeats.get(&self.node_name).is_some_and(|own| !own.is_only_listed)
     }
 
-    /// Returns the time at which the cluster state becomes stale, unless the watch delivers another of this node's
+    /// Returns the time at which the view stops being current, unless the watch delivers another of this node's
     /// heartbeats.
     fn view_end(&self) -> Option<Moment> {
         self.heartbeats.get(&self.node_name).map(|own| own.observed + VIEW_GRACE)
@@ -480,8 +482,8 @@ impl Membership {
     #[must_use]
     pub(super) fn next_liveness_timeout(&self, objects: &Objects, now: Moment) -> Option<Moment> {
         let end_of_isolation = self.silent_since.map(|since| since + MAX_ISOLATION);
-        // The election must also rerun when the cluster state would become stale. If it is stale then, this node stops
-        // preempting live leaders. Otherwise, later timeouts start to apply.
+        // The election must also rerun when the view would end. If it has ended then, this node stops preempting live
+        // leaders. Otherwise, later timeouts start to apply.
         let view_end = self.view_end().map(|end| end + Duration::from_millis(1));
         let of_nodes = self.heartbeats.keys().flat_map(|node| self.state_timeouts(objects, node));
         let unreachable = self.alive_but_unreachable.iter().filter_map(|node| self.heartbeats.get(node));
@@ -601,7 +603,7 @@ impl Membership {
 
     /// Resumes heartbeat timeouts after the watch has delivered this node's own heartbeat at `now`.
     ///
-    /// If the cluster state was stale, the timeout restarts for each node that was alive when the state became stale.
+    /// If the view had ended, the timeout restarts for each node that was alive at that time.
     /// Nodes whose heartbeat had already timed out remain timed out.
     fn resume_view(&mut self, now: Moment) {
         let Some(end) = self.view_end().filter(|end| *end < now) else { return };

@@ -39,8 +39,8 @@ impl AllocationRun {
         let announceable = AnnounceableCheck::new(&state, now, &election_settings);
         let plan = ipam::plan_and_check(&state, &settings, Some(&announceable), &health);
         let changes_in = plan.recheck_at.and_then(|at| u64::try_from(at - settings.unix_time).ok());
-        let unsettled = announceable.is_unsettled().then_some(RECHECK_INTERVAL);
-        let recheck_in = unsettled.into_iter().chain(changes_in.map(Duration::from_secs)).min();
+        let recheck_unknown = announceable.has_unknown().then_some(RECHECK_INTERVAL);
+        let recheck_in = recheck_unknown.into_iter().chain(changes_in.map(Duration::from_secs)).min();
         AllocationResult { plan, recheck_at: recheck_in.map(|after| now + after) }
     }
 }

@@ -38,16 +38,16 @@ impl NodeStates {
     /// Whether this node may be missing a Maglev table that another node has used to assign flows. A table is missing
     /// if this node has neither computed nor received it.
     pub(super) fn may_lack_tables(&self, state: &ClusterState, peer_tables: &PeerTables, now: Moment) -> bool {
-        let is_view_stale = !state.membership.is_view_current_at(now);
+        let is_view_current = state.membership.is_view_current_at(now);
         // Without the peer protocol, no tables ever arrive, and waiting for them would prevent all resets.
         let awaits_tables = |node: &str| state.membership.peering().error.is_none() && !peer_tables.has_received(node);
-        let is_unsynced = |(node, known): (&String, &NodeState)| {
-            known.is_responding() && !state.membership.is_connected(node) && (is_view_stale || awaits_tables(node))
+        let may_have_other_tables = |(node, known): (&String, &NodeState)| {
+            known.is_responding() && !state.membership.is_connected(node) && (!is_view_current || awaits_tables(node))
         };
         self.reaches_no_peer(state, now)
             || state.membership.is_impaired(&state.node_name)
             || self.unsynced.iter().any(|node| !has_no_newer_endpoints(state, node, now))
-            || self.known.iter().any(is_unsynced)
+            || self.known.iter().any(may_have_other_tables)
             || peer_tables.differing_for(TABLES_DELAY, now).any(|peer| state.membership.is_connected(peer))
     }
 
