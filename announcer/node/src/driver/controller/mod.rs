@@ -382,7 +382,7 @@ impl Controller {
             cilium_first: self.cilium_first,
             detection_time: self.settings.detection_time,
             hold_time: self.settings.hold_time,
-            may_be_outdated: self.watches.health.is_in_doubt,
+            may_be_outdated: self.watches.health.may_be_outdated,
             ..ElectionSettings::default()
         }
     }

@@ -6,9 +6,9 @@
 //!
 //! | State | Begins | Effect |
 //! | --- | --- | --- |
-//! | in doubt | At least half of the agents have had a newer digest for 0.5 s. | The node preempts no leader. |
+//! | may be outdated | At least half of the agents have had a newer digest for 0.5 s. | The node preempts no leader. |
 //! | listing | That has lasted for 2 s, or any other difference for 10 s. Each further list waits twice as long. | All watches restart. |
-//! | outdated | The node is in doubt, and the list has not arrived after 2 s. | The node is Stale and impaired. |
+//! | outdated | The node may be outdated, and the list has not arrived after 2 s. | The node is Stale and impaired. |
 //!
 //! A difference in the configuration makes no node outdated: the node still forwards to the right pods, and the agents'
 //! versions or settings may be the cause.
@@ -37,7 +37,7 @@ enum Agreement {
 /// What the monitor has concluded. Each change needs a reconcile.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct WatchHealth {
-    pub(super) is_in_doubt: bool,
+    pub(super) may_be_outdated: bool,
     pub(super) is_outdated: bool,
     /// Whether a recent list has contained changes that the watches had missed.
     pub(super) was_stalled: bool,
@@ -79,7 +79,8 @@ impl WatchMonitor {
         let lacks_configuration = self.configuration.update(state, |digests| digests.configuration, now);
         let both = [&self.services, &self.endpoints];
         self.health = WatchHealth {
-            is_in_doubt: both.iter().any(|one| one.health.is_in_doubt) || self.configuration.health.is_in_doubt,
+            may_be_outdated: both.iter().any(|one| one.health.may_be_outdated)
+                || self.configuration.health.may_be_outdated,
             is_outdated: both.iter().any(|one| one.health.is_outdated),
             was_stalled: both.iter().any(|one| one.health.was_stalled),
         };
@@ -191,10 +192,11 @@ impl Comparison {
         let is_confirmed = self.lists > 0 && self.requested.is_none();
         // After a change, the peers may wait for a whole interval before they send their digests.
         let is_quiet = now.since(self.changed_at) >= 2 * interval;
-        let is_in_doubt = agreement == Agreement::Minority && differs_for >= interval / 2 && is_quiet && !is_confirmed;
+        let may_be_outdated =
+            agreement == Agreement::Minority && differs_for >= interval / 2 && is_quiet && !is_confirmed;
         self.health = WatchHealth {
-            is_in_doubt,
-            is_outdated: is_in_doubt
+            may_be_outdated,
+            is_outdated: may_be_outdated
                 && self.requested.is_some_and(|(at, _)| now.since(at.max(self.in_majority_at)) >= 2 * interval),
             was_stalled: self.stalled_at.is_some_and(|at| now.since(at) < REPORTED_FOR),
         };
@@ -257,7 +259,7 @@ mod tests {
         let mut monitor = Comparison::default();
         for second in 0..10 {
             assert_eq!(monitor.compare(1, Agreement::Minority, MIN_INTERVAL, at(second)), second == 2);
-            assert_eq!((monitor.health.is_in_doubt, monitor.health.is_outdated), (second >= 2, second >= 4));
+            assert_eq!((monitor.health.may_be_outdated, monitor.health.is_outdated), (second >= 2, second >= 4));
         }
         monitor.on_listed(2, at(10));
         monitor.compare(2, Agreement::Unanimous, MIN_INTERVAL, at(10));
