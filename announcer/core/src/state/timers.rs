@@ -63,11 +63,12 @@ pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(25);
 ///
 /// A node whose watch stalls would otherwise see all Leases expire, and take over all VIPs.
 pub const VIEW_GRACE: Duration = Duration::from_secs(15);
-/// Minimum time between a node's first unanswered probe and a Lease renewal for the renewal to prove that the node is
-/// alive.
+/// Maximum time that a working watch is assumed to take to deliver a change.
 ///
-/// An earlier renewal may already have been in flight when the node failed, and would delay the failover by 25 s.
-pub(crate) const RENEWAL_MARGIN: Duration = Duration::from_secs(1);
+/// A Lease renewal that arrives this soon after a node fell silent may have been in flight when the node failed, and
+/// would delay the failover by 25 s. A node that preempted a new leader this soon may not have received the cause of
+/// the failover yet, and would revert it.
+pub(crate) const WATCH_LATENCY: Duration = Duration::from_secs(1);
 /// How long a node must be Suspect before it is Down, provided that its Node object is not Ready.
 ///
 /// A short outage would otherwise reset the connections to the node's pods.
@@ -107,10 +108,6 @@ pub(crate) const FIRST_TURN: Duration = Duration::from_secs(1);
 ///
 /// Two nodes that disagree would otherwise take the VIP from each other as fast as their claims travel.
 pub(crate) const FAILOVER_TOKEN_INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum time for which the watches must deliver events before a failover to another node is no longer recent.
-///
-/// A node that has not received the cause of the failover yet would otherwise revert it.
-pub(crate) const RECENT_FAILOVER: Duration = Duration::from_secs(1);
 /// How long a claim is kept even if the VIP Lease already records it.
 ///
 /// The claim would otherwise be lost if another node's watch lags, or if the Lease is deleted and re-created.
@@ -170,7 +167,7 @@ const _: () = {
     assert!(HEARTBEAT_INTERVAL.as_millis() + VIEW_GRACE.as_millis() <= HEARTBEAT_TIMEOUT.as_millis());
     assert!(ALLOCATOR_RENEW_INTERVAL.as_millis() + VIEW_GRACE.as_millis() <= ALLOCATOR_TIMEOUT.as_millis());
     // A node whose probes are filtered can renew its Lease twice before it would be Down.
-    assert!(RENEWAL_MARGIN.as_millis() + 2 * HEARTBEAT_INTERVAL.as_millis() < DOWN_AFTER.as_millis());
+    assert!(WATCH_LATENCY.as_millis() + 2 * HEARTBEAT_INTERVAL.as_millis() < DOWN_AFTER.as_millis());
     // All nodes report a failed peer before any of them takes the failure for a partition.
     assert!(REPORT_DELAY.as_millis() < PARTITION_DELAY.as_millis());
     // The time to report a partition counts towards the delay of a passthrough VIP, which ends while the leader is

@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use super::{
     Claim, Membership, Moment, Objects, VipLease,
-    timers::{RECENT_FAILOVER, RECORDED_LEADER_KEPT_FOR},
+    timers::{RECORDED_LEADER_KEPT_FOR, WATCH_LATENCY},
 };
 
 /// A leader and its term. The default stands for a VIP that has never had a leader.
@@ -124,7 +124,7 @@ impl Claims {
         let before = self.recent_failovers.len();
         self.recent_failovers.retain(|_, first_event| {
             let since = *first_event.get_or_insert(now);
-            now.since(since) < RECENT_FAILOVER
+            now.since(since) < WATCH_LATENCY
         });
         self.recent_failovers.len() < before
     }

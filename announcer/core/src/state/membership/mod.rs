@@ -71,8 +71,8 @@ use super::{
     former_addresses,
     node_state::OUT_OF_SERVICE_TAINT,
     timers::{
-        DELETED_HEARTBEAT_KEPT_FOR, DOWN_AFTER, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, MAX_ISOLATION, RENEWAL_MARGIN,
-        SOLE_SURVIVOR_DELAY, VIEW_GRACE,
+        DELETED_HEARTBEAT_KEPT_FOR, DOWN_AFTER, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, MAX_ISOLATION,
+        SOLE_SURVIVOR_DELAY, VIEW_GRACE, WATCH_LATENCY,
     },
 };
 
@@ -792,7 +792,7 @@ impl Membership {
 
 /// Whether there is a `renewal` that cannot have been in flight already when the silence began, if there is one.
 fn is_after(renewal: Option<Moment>, silent_since: Option<Moment>) -> bool {
-    renewal.is_some_and(|renewal| silent_since.is_none_or(|since| renewal.since(since) >= RENEWAL_MARGIN))
+    renewal.is_some_and(|renewal| silent_since.is_none_or(|since| renewal.since(since) >= WATCH_LATENCY))
 }
 
 fn macs(report: &NodeReport) -> BTreeSet<Mac> {
