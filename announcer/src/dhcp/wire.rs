@@ -170,4 +170,14 @@ mod tests {
             assert_eq!(reply(&frame[..length]), None, "{length} bytes");
         }
     }
+
+    #[test]
+    fn dhcp_frame_has_expected_ip_header_and_valid_udp_checksum() {
+        let frame = frame(&request(), Mac([2, 0, 0, 0, 0, 1]));
+        assert_eq!(frame[12..14], [8, 0]);
+        assert_eq!(frame[14..34], [69, 0, 1, 72, 0, 0, 64, 0, 64, 17, 57, 166, 0, 0, 0, 0, 255, 255, 255, 255]);
+        assert_eq!(frame[38..40], 308_u16.to_be_bytes());
+        let with_pseudo_header = [&[0, 17, 1, 52][..], &frame[26..]].concat();
+        assert_eq!(announcer_ebpf::checksum::of(&with_pseudo_header), 0);
+    }
 }

@@ -10,6 +10,8 @@
 mod address_probe;
 pub mod client_probe;
 mod frame;
+#[cfg(test)]
+mod golden;
 mod icmpv6;
 mod mld_queries;
 mod multicast;

@@ -1,5 +1,6 @@
 //! Tests of the failure detector on a simulated LAN.
 
+mod golden;
 mod scale;
 mod state;
 mod timing;
