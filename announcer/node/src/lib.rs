@@ -7,6 +7,7 @@
 pub mod announcements;
 pub mod attach_schedule;
 pub mod driver;
+pub mod encode;
 pub mod map_sync;
 pub mod peers;
 pub mod recent_writes;

@@ -4,11 +4,12 @@ use announcer_core::{
     dhcp::{DhcpMessage, DhcpReply, MessageKind, ReplyKind},
     state::Mac,
 };
+use announcer_node::encode::{BROADCAST, Ethernet};
 use smoltcp::{
     phy::ChecksumCapabilities,
     wire::{
-        DhcpMessageType, DhcpOption, DhcpPacket, DhcpRepr, EthernetAddress, EthernetFrame, EthernetProtocol,
-        EthernetRepr, IpProtocol, Ipv4Address, Ipv4Packet, Ipv4Repr, UdpPacket, UdpRepr,
+        DhcpMessageType, DhcpOption, DhcpPacket, DhcpRepr, EthernetAddress, EthernetFrame, Ipv4Address, Ipv4Packet,
+        UdpPacket, UdpRepr,
     },
 };
 
@@ -62,33 +63,11 @@ pub(super) fn frame(message: &DhcpMessage, from: Mac) -> Vec<u8> {
         rebind_duration: None,
         additional_options: if is_request { &host } else { &[] },
     };
-    let length = dhcp.buffer_len().max(MIN_SIZE);
-    let udp = UdpRepr { src_port: CLIENT_PORT, dst_port: SERVER_PORT };
-    let ip = Ipv4Repr {
-        src_addr: none,
-        dst_addr: Ipv4Address::BROADCAST,
-        next_header: IpProtocol::Udp,
-        payload_len: udp.header_len() + length,
-        hop_limit: 64,
-    };
-    let ethernet = EthernetRepr {
-        src_addr: EthernetAddress(from.0),
-        dst_addr: EthernetAddress::BROADCAST,
-        ethertype: EthernetProtocol::Ipv4,
-    };
-    let mut frame = vec![0; ethernet.buffer_len() + ip.buffer_len() + ip.payload_len];
-    let mut outer = EthernetFrame::new_unchecked(&mut frame);
-    ethernet.emit(&mut outer);
-    let mut packet = Ipv4Packet::new_unchecked(outer.payload_mut());
-    ip.emit(&mut packet, &ChecksumCapabilities::default());
-    let mut datagram = UdpPacket::new_unchecked(packet.payload_mut());
-    let write = |payload: &mut [u8]| {
-        // The buffer is at least as long as the message, so this cannot fail.
-        let _ = dhcp.emit(&mut DhcpPacket::new_unchecked(payload));
-    };
-    let (source, destination) = (ip.src_addr.into(), ip.dst_addr.into());
-    udp.emit(&mut datagram, &source, &destination, length, write, &ChecksumCapabilities::default());
-    frame
+    let mut payload = vec![0; dhcp.buffer_len().max(MIN_SIZE)];
+    // The buffer is at least as long as the message, so this cannot fail.
+    let _ = dhcp.emit(&mut DhcpPacket::new_unchecked(payload.as_mut_slice()));
+    let headers = Ethernet { from, to: BROADCAST }.ip(none.into(), Ipv4Address::BROADCAST.into());
+    headers.udp(UdpRepr { src_port: CLIENT_PORT, dst_port: SERVER_PORT }, &payload, &ChecksumCapabilities::default())
 }
 
 /// Parses a DHCP server reply. Returns `None` for any other frame.

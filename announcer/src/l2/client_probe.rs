@@ -379,7 +379,7 @@ mod tests {
     fn arp_and_ndp_replies_for_other_addresses_are_ignored() {
         for (vip, other) in [("192.0.2.9", "192.0.2.8"), ("2001:db8::9", "2001:db8::8")] {
             let answer = match ip(vip) {
-                IpAddr::V4(vip) => super::super::frame::gratuitous(vip, LEADER, super::super::Form::Reply).to_vec(),
+                IpAddr::V4(vip) => super::super::frame::gratuitous(vip, LEADER, super::super::ArpForm::Reply),
                 IpAddr::V6(vip) => super::super::icmpv6::advertisement(vip, LEADER),
             };
             assert_eq!((answer_for(ip(vip), &answer), answer_for(ip(other), &answer)), (Some(LEADER), None), "{vip}");

@@ -3,15 +3,17 @@
 use std::net::Ipv6Addr;
 
 use announcer_core::state::Mac;
-use pnet::packet::{ip::IpNextHeaderProtocols, util::ipv6_checksum};
+use announcer_node::encode::{Ethernet, group_mac, solicited_node};
+use smoltcp::wire::{
+    EthernetAddress, IPV6_LINK_LOCAL_ALL_NODES, Icmpv6Packet, IpProtocol, NdiscNeighborFlags, NdiscRepr,
+};
 
-/// The link-local all-nodes multicast address, ff02::1.
-const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
-/// Hop limit of Neighbor Discovery messages. Hosts accept only 255, which proves that no router forwarded the message.
-const NDP_HOP_LIMIT: u8 = 255;
+/// The ICMPv6 type of an MLDv1 report. smoltcp knows only MLDv2.
+const MLD_REPORT: u8 = 131;
+/// Length of an MLDv1 message in bytes.
+const MLD_LEN: usize = 24;
 /// Hop limit of MLD reports, which must not leave the local link.
 const MLD_HOP_LIMIT: u8 = 1;
-const HOP_BY_HOP: u8 = 0;
 const ICMPV6: u8 = 58;
 /// Hop-by-Hop Options header with the MLD Router Alert option (RFC 2711) and two bytes of padding.
 const ROUTER_ALERT: [u8; 8] = [ICMPV6, 0, 5, 2, 0, 0, 1, 0];
@@ -19,22 +21,17 @@ const ROUTER_ALERT: [u8; 8] = [ICMPV6, 0, 5, 2, 0, 0, 1, 0];
 /// Builds an unsolicited Neighbor Advertisement with the Override flag that maps `vip` to `mac` (RFC 4861 section
 /// 7.2.6).
 pub(super) fn advertisement(vip: Ipv6Addr, mac: Mac) -> Vec<u8> {
-    let (advertisement, overrides) = (136, 0x20);
-    let target_mac = [2, 1];
-    let message = [&[advertisement, 0, 0, 0, overrides, 0, 0, 0][..], &vip.octets(), &target_mac, &mac.0].concat();
-    frame(mac, [vip, ALL_NODES], NDP_HOP_LIMIT, &[], message)
+    let lladdr = Some(EthernetAddress(mac.0).into());
+    let message = NdiscRepr::NeighborAdvert { flags: NdiscNeighborFlags::OVERRIDE, target_addr: vip, lladdr };
+    Ethernet { from: mac, to: group_mac(IPV6_LINK_LOCAL_ALL_NODES) }.ndp(vip, IPV6_LINK_LOCAL_ALL_NODES, message)
 }
 
 /// Builds a Duplicate Address Detection probe for `vip` (RFC 4862 section 5.4.2). It is unicast if `host` is set, and
 /// multicast otherwise. Hosts reply to the all-nodes address.
 pub(super) fn probe(vip: Ipv6Addr, mac: Mac, host: Option<Mac>) -> Vec<u8> {
-    let solicitation = 135;
-    let message = [&[solicitation, 0, 0, 0, 0, 0, 0, 0][..], &vip.octets()].concat();
-    let mut frame = frame(mac, [Ipv6Addr::UNSPECIFIED, solicited_node(vip)], NDP_HOP_LIMIT, &[], message);
-    if let Some(host) = host {
-        frame[..6].copy_from_slice(&host.0);
-    }
-    frame
+    let group = solicited_node(vip);
+    let message = NdiscRepr::NeighborSolicit { target_addr: vip, lladdr: None };
+    Ethernet { from: mac, to: host.unwrap_or(group_mac(group)) }.ndp(Ipv6Addr::UNSPECIFIED, group, message)
 }
 
 /// Builds an MLDv1 report (RFC 2710), which makes switches with MLD snooping forward `group` to this node. All such
@@ -45,34 +42,13 @@ pub(super) fn probe(vip: Ipv6Addr, mac: Mac, host: Option<Mac>) -> Vec<u8> {
 ///
 /// `source` is the link-local address, or `::` if there is none.
 pub(super) fn report(group: Ipv6Addr, source: Ipv6Addr, mac: Mac) -> Vec<u8> {
-    let report = 131;
-    let message = [&[report, 0, 0, 0, 0, 0, 0, 0][..], &group.octets()].concat();
-    frame(mac, [source, group], MLD_HOP_LIMIT, &ROUTER_ALERT, message)
-}
-
-/// The solicited-node multicast address of `vip` (RFC 4291 section 2.7.1).
-pub(super) fn solicited_node(vip: Ipv6Addr) -> Ipv6Addr {
-    let [.., a, b, c] = vip.octets();
-    Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]))
-}
-
-/// The Ethernet address of an IPv6 multicast group (RFC 2464 section 7).
-pub(super) fn group_mac(group: Ipv6Addr) -> Mac {
-    let [.., a, b, c, d] = group.octets();
-    Mac([0x33, 0x33, a, b, c, d])
-}
-
-/// Builds an Ethernet frame that carries the IPv6 `extension` header and the ICMPv6 `message`, and sets the ICMPv6
-/// checksum.
-fn frame(mac: Mac, [source, group]: [Ipv6Addr; 2], hop_limit: u8, extension: &[u8], mut message: Vec<u8>) -> Vec<u8> {
-    let sum = ipv6_checksum(&message, 1, &[], &source, &group, IpNextHeaderProtocols::Icmpv6);
-    message[2..4].copy_from_slice(&sum.to_be_bytes());
-    // All messages are shorter than 100 bytes.
-    let length = u8::try_from(extension.len() + message.len()).unwrap_or(u8::MAX);
-    let next = if extension.is_empty() { ICMPV6 } else { HOP_BY_HOP };
-    let ethernet = [&group_mac(group).0[..], &mac.0, &[0x86, 0xdd]].concat();
-    let ip = [&[0x60, 0, 0, 0, 0, length, next, hop_limit][..], &source.octets(), &group.octets()].concat();
-    [ethernet, ip, extension.to_vec(), message].concat()
+    let mut message = Icmpv6Packet::new_unchecked([0; MLD_LEN]);
+    message.set_msg_type(MLD_REPORT.into());
+    message.set_mcast_addr(group);
+    message.fill_checksum(&source, &group);
+    let payload = [&ROUTER_ALERT[..], &message.into_inner()].concat();
+    let headers = Ethernet { from: mac, to: group_mac(group) }.ip(source.into(), group.into());
+    headers.with_hop_limit(MLD_HOP_LIMIT).frame(IpProtocol::HopByHop, &payload)
 }
 
 #[cfg(test)]

@@ -30,11 +30,10 @@ use std::{
 use announcer_core::state::Mac;
 use announcer_node::announcements::{Due, LinkDevice, Schedule, VipOnLink};
 use announcer_node::driver::AddressProbe;
+use announcer_node::encode::{ArpForm, group_mac, solicited_node};
 
 use self::{
     address_probe::AddressProbes,
-    frame::Form,
-    icmpv6::{group_mac, solicited_node},
     mld_queries::QueryListeners,
     multicast::Group,
     socket::{PacketIo, Sockets},
@@ -240,7 +239,7 @@ fn run(commands: &mpsc::Receiver<Command>, shared: &Shared, io: &mut impl Packet
 /// Builds the gratuitous ARP frames or the unsolicited Neighbor Advertisement for `vip`.
 fn announcement(vip: IpAddr, mac: Mac) -> Vec<Vec<u8>> {
     match vip {
-        IpAddr::V4(vip) => [Form::Request, Form::Reply].map(|form| frame::gratuitous(vip, mac, form).to_vec()).into(),
+        IpAddr::V4(vip) => [ArpForm::Request, ArpForm::Reply].map(|form| frame::gratuitous(vip, mac, form)).into(),
         IpAddr::V6(vip) => vec![icmpv6::advertisement(vip, mac)],
     }
 }
@@ -248,7 +247,7 @@ fn announcement(vip: IpAddr, mac: Mac) -> Vec<Vec<u8>> {
 /// Builds the ARP or DAD probe for `vip`. It is unicast to `host` if given, and otherwise sent to all hosts.
 fn probe(vip: IpAddr, mac: Mac, host: Option<Mac>) -> Vec<u8> {
     match vip {
-        IpAddr::V4(vip) => frame::probe(vip, mac, host).to_vec(),
+        IpAddr::V4(vip) => frame::probe(vip, mac, host),
         IpAddr::V6(vip) => icmpv6::probe(vip, mac, host),
     }
 }

@@ -3,7 +3,6 @@
 use std::net::{IpAddr, SocketAddr};
 
 use announcer_core::state::Mac;
-use announcer_ebpf::checksum;
 use announcer_ebpf::{
     abi::Addr,
     handover::wire,
@@ -13,6 +12,12 @@ use announcer_ebpf::{
         transport,
     },
 };
+use smoltcp::{
+    phy::ChecksumCapabilities,
+    wire::{EthernetFrame, UdpRepr},
+};
+
+use crate::encode::{Ethernet, IpHeaders, TcpHeader};
 
 /// The EtherType of liveness frames, in host byte order.
 pub const ETHER_TYPE: u16 = u16::from_be(wire::ETHER_TYPE_HANDOVER);
@@ -59,8 +64,7 @@ pub fn write(from: Mac, to: Mac, message: &LivenessMessage, key: [u64; 2]) -> Ve
     let tag = message.tag(key, ethernet_mac(from), ethernet_mac(to));
     let first = u64::from(message.kind) | u64::from(message.silence) << 32;
     let words = [first, message.nonce, message.vip.high, message.vip.low, message.term, tag, 0];
-    let header = [&to.0[..], &from.0, &ETHER_TYPE.to_be_bytes()].concat();
-    header.into_iter().chain(words.into_iter().flat_map(u64::to_le_bytes)).collect()
+    Ethernet { from, to }.frame(ETHER_TYPE.into(), words.map(u64::to_le_bytes).as_flattened())
 }
 
 /// Encapsulates the message of a liveness frame in UDP. `port` is both the source and the destination port.
@@ -68,13 +72,9 @@ pub fn write(from: Mac, to: Mac, message: &LivenessMessage, key: [u64; 2]) -> Ve
 /// The format is that of the tunnels that are used behind hypervisor firewalls; see [`wire::UDP_TUNNEL_LEN`].
 pub fn in_udp(frame: &[u8], from: IpAddr, to: IpAddr, port: u16) -> Vec<u8> {
     let payload = [&[wire::TUNNEL_MARK, wire::PROTOCOL_LIVENESS, 0, 0], &frame[ethernet::LEN..]].concat();
-    let [len, port] = [(transport::UDP_LEN + payload.len()) as u16, port].map(u16::to_be_bytes);
-    let mut udp = [&port[..], &port, &len, &[0, 0], &payload].concat();
-    if to.is_ipv6() {
-        let sum = transport_checksum(&octets(from), &octets(to), ip::UDP, &udp);
-        udp[transport::UDP_CHECKSUM..][..2].copy_from_slice(&if sum == 0 { u16::MAX } else { sum }.to_ne_bytes());
-    }
-    ip_frame(frame, from, to, ip::UDP, &udp)
+    // The UDP checksum is optional only over IPv4.
+    let checksums = if to.is_ipv4() { ChecksumCapabilities::ignored() } else { ChecksumCapabilities::default() };
+    ip_headers(frame, from, to).udp(UdpRepr { src_port: port, dst_port: port }, &payload, &checksums)
 }
 
 /// Encapsulates the IP packet of a frame in IP-in-IP (RFC 2003, RFC 2473), and pads the outer packet to at least `len`
@@ -83,7 +83,7 @@ pub fn in_ip(frame: &[u8], from: IpAddr, to: IpAddr, protocol: u8, len: u16) -> 
     let mut inner = frame[ethernet::LEN..].to_vec();
     let outer_len = if to.is_ipv4() { ipv4::MIN_LEN } else { ipv6::LEN };
     inner.resize(usize::from(len).saturating_sub(outer_len).max(inner.len()), 0);
-    ip_frame(frame, from, to, protocol, &inner)
+    ip_headers(frame, from, to).frame(protocol.into(), &inner)
 }
 
 /// A synthetic TCP SYN or ACK from a client to a Service, with a liveness message as its payload (see
@@ -99,55 +99,25 @@ pub struct ClientSegment {
 impl ClientSegment {
     pub fn around(&self, frame: &[u8]) -> Vec<u8> {
         let message = &frame[ethernet::LEN..];
-        let (client, service) = (self.client, self.service);
-        let (sequence, acknowledged) =
-            if self.flags == transport::SYN { (0, 0) } else { (1 + message.len() as u32, 1_u32) };
-        let ports = [client.port().to_be_bytes(), service.port().to_be_bytes()].concat();
-        let digest = wire::source_digest(Addr::from(client.ip()).as_v4(), client.port().to_be());
-        let (header_len, window) = (5 << 4, digest.to_ne_bytes());
-        let mut tcp = [
-            &ports[..],
-            &sequence.to_be_bytes(),
-            &acknowledged.to_be_bytes(),
-            &[header_len, self.flags],
-            &window,
-            &[0, 0],
-            &wire::PROBE_IN_SEGMENT.to_ne_bytes(),
-            message,
-        ]
-        .concat();
-        let sum = transport_checksum(&octets(client.ip()), &octets(service.ip()), ip::TCP, &tcp);
-        tcp[transport::TCP_CHECKSUM..][..2].copy_from_slice(&sum.to_ne_bytes());
-        ip_frame(frame, client.ip(), service.ip(), ip::TCP, &tcp)
+        let is_first = self.flags == transport::SYN;
+        let digest = wire::source_digest(Addr::from(self.client.ip()).as_v4(), self.client.port().to_be());
+        let header = TcpHeader {
+            from_port: self.client.port(),
+            to_port: self.service.port(),
+            sequence: if is_first { 0 } else { 1 + message.len() as u32 },
+            acknowledged: if is_first { 0 } else { 1 },
+            flags: self.flags,
+            window: u16::from_be(digest),
+            urgent_pointer: u16::from_be(wire::PROBE_IN_SEGMENT),
+        };
+        ip_headers(frame, self.client.ip(), self.service.ip()).tcp(header, message)
     }
 }
 
-/// Computes the checksum of a TCP, UDP or ICMPv6 message whose checksum field is zero, in network byte order.
-///
-/// The pseudo headers of IPv4 (RFC 9293 section 3.1) and IPv6 (RFC 8200 section 8.1) differ only in order and padding.
-pub(super) fn transport_checksum(from: &[u8], to: &[u8], protocol: u8, message: &[u8]) -> u16 {
-    checksum::of(&[from, to, &[0, protocol], &(message.len() as u16).to_be_bytes(), message].concat())
-}
-
-fn octets(ip: IpAddr) -> Vec<u8> {
-    match ip {
-        IpAddr::V4(ip) => ip.octets().to_vec(),
-        IpAddr::V6(ip) => ip.octets().to_vec(),
-    }
-}
-
-/// Builds a frame with the MAC addresses of `frame` and an IP packet. Both addresses must be of the same family.
-fn ip_frame(frame: &[u8], from: IpAddr, to: IpAddr, protocol: u8, payload: &[u8]) -> Vec<u8> {
-    let (macs, addresses) = (&frame[..ethernet::ETHER_TYPE], [octets(from), octets(to)].concat());
-    if to.is_ipv6() {
-        let len = (payload.len() as u16).to_be_bytes();
-        return [macs, &IPV6, &[0x60, 0, 0, 0], &len, &[protocol, ip::DEFAULT_TTL], &addresses, payload].concat();
-    }
-    let len = ((ipv4::MIN_LEN + payload.len()) as u16).to_be_bytes();
-    let mut ip = [&[0x45, 0][..], &len, &[0, 0, 0x40, 0, ip::DEFAULT_TTL, protocol, 0, 0], &addresses].concat();
-    let sum = checksum::of(&ip);
-    ip[10..12].copy_from_slice(&sum.to_ne_bytes());
-    [macs, &IPV4, &ip, payload].concat()
+/// Returns headers with the MAC addresses of `frame` and the given IP addresses.
+fn ip_headers(frame: &[u8], from: IpAddr, to: IpAddr) -> IpHeaders {
+    let frame = EthernetFrame::new_unchecked(frame);
+    Ethernet { from: Mac(frame.src_addr().0), to: Mac(frame.dst_addr().0) }.ip(from, to)
 }
 
 /// Parses a liveness frame. Returns `None` for any other frame.

@@ -4,19 +4,17 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use announcer_core::state::Mac;
+use smoltcp::wire::{EthernetAddress, NdiscRepr};
 
 use super::{
-    frames::{FrameKind, IPV6, mac, transport_checksum},
+    frames::{FrameKind, IPV6, mac},
     targets::{OwnPort, PeerAddress},
 };
+use crate::encode::{ArpForm, BROADCAST, Ethernet, group_mac, solicited_node};
 
-const BROADCAST: Mac = Mac([0xff; 6]);
 const ARP: [u8; 2] = [0x08, 0x06];
 const ICMPV6: u8 = 58;
-const SOLICITATION: u8 = 135;
 pub const ADVERTISEMENT: u8 = 136;
-/// Hop limit required by Neighbor Discovery, which shows that a packet was not forwarded by a router.
-const HOP_LIMIT: u8 = 255;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KernelProbe {
@@ -32,7 +30,7 @@ pub fn to_host(peer: &PeerAddress, port: &OwnPort) -> Option<KernelProbe> {
     match peer.ip {
         _ if peer.is_routed || peer.ip.is_unspecified() => None,
         IpAddr::V4(ip) => Some(arp(peer.mac, ip, port.mac, port.ipv4?)),
-        IpAddr::V6(ip) => Some(solicitation((peer.mac, ip), ip, port.mac, port.link_local?)),
+        IpAddr::V6(ip) => Some(solicitation(peer.mac, ip, ip, port.mac, port.link_local?)),
     }
 }
 
@@ -41,27 +39,20 @@ pub fn to_gateway(gateway: IpAddr, port: &OwnPort) -> Option<KernelProbe> {
     match gateway {
         IpAddr::V4(ip) => Some(arp(BROADCAST, ip, port.mac, port.ipv4?)),
         IpAddr::V6(ip) => {
-            let [.., a, b, c] = ip.octets();
-            let group = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]));
-            Some(solicitation((Mac([0x33, 0x33, 0xff, a, b, c]), group), ip, port.mac, port.link_local?))
+            let group = solicited_node(ip);
+            Some(solicitation(group_mac(group), group, ip, port.mac, port.link_local?))
         }
     }
 }
 
 fn arp(to: Mac, target: Ipv4Addr, own_mac: Mac, address: Ipv4Addr) -> KernelProbe {
-    let (ethernet_ipv4, request) = ([0, 1, 8, 0, 6, 4], [0, 1]);
-    let sender = [&own_mac.0[..], &address.octets()].concat();
-    let frame = [&to.0[..], &own_mac.0, &ARP, &ethernet_ipv4, &request, &sender, &[0; 6], &target.octets()].concat();
+    let frame = Ethernet { from: own_mac, to }.arp(ArpForm::Request, address, target);
     KernelProbe { kind: FrameKind::Arp, frame }
 }
 
-fn solicitation((mac, to): (Mac, Ipv6Addr), target: Ipv6Addr, own_mac: Mac, source: Ipv6Addr) -> KernelProbe {
-    let source_option = [1, 1];
-    let mut message = [&[SOLICITATION, 0, 0, 0, 0, 0, 0, 0][..], &target.octets(), &source_option, &own_mac.0].concat();
-    let sum = transport_checksum(&source.octets(), &to.octets(), ICMPV6, &message);
-    message[2..4].copy_from_slice(&sum.to_ne_bytes());
-    let ip = [0x60, 0, 0, 0, 0, 32, ICMPV6, HOP_LIMIT];
-    let frame = [&mac.0[..], &own_mac.0, &IPV6, &ip, &source.octets(), &to.octets(), &message].concat();
+fn solicitation(to_mac: Mac, to: Ipv6Addr, target: Ipv6Addr, own_mac: Mac, source: Ipv6Addr) -> KernelProbe {
+    let message = NdiscRepr::NeighborSolicit { target_addr: target, lladdr: Some(EthernetAddress(own_mac.0).into()) };
+    let frame = Ethernet { from: own_mac, to: to_mac }.ndp(source, to, message);
     KernelProbe { kind: FrameKind::Ndp, frame }
 }
 
@@ -138,7 +129,7 @@ mod tests {
         assert_eq!(parse_answer(&reply, PEER), None);
         assert_eq!(parse_answer(&reply[..30], OWN), None);
         let target: Ipv6Addr = "2001:db8::2".parse().unwrap();
-        let mut advertisement = solicitation((OWN, "fe80::1".parse().unwrap()), target, PEER, target).frame;
+        let mut advertisement = solicitation(OWN, "fe80::1".parse().unwrap(), target, PEER, target).frame;
         assert_eq!(parse_answer(&advertisement, OWN), None);
         advertisement[54] = ADVERTISEMENT;
         assert_eq!(parse_answer(&advertisement, OWN), Some((target.into(), PEER)));
