@@ -17,13 +17,13 @@ use super::{
     firewall_trial::FirewallTrials,
     frames::{self, Frame, FrameKind},
     gateway_check::GatewayCheck,
+    interface::Interface,
     kernel_probe,
     loss::OwnLoss,
     outbox::{Outbox, Outgoing},
-    path::ProbePhase,
     path_check::PathCheck,
-    peer::{ProbedPeer, Segments},
-    segment::Segment,
+    peer::{Interfaces, ProbedPeer},
+    stream::ProbePhase,
     targets::{OwnPort, ProbeTargets},
     timing::{DEBOUNCE, FORGET_AFTER, FULL_MESH_NODES, KERNEL_LISTEN, PATH_CHECK_INTERVAL, STALL_THRESHOLD, Timing},
     translation_probe::TranslationProbe,
@@ -42,7 +42,7 @@ pub struct FailureDetector {
     stalled: Duration,
     /// The next deadline, on the detector's clock.
     next: Option<Moment>,
-    segments: Segments,
+    interfaces: Interfaces,
     peers: BTreeMap<NodeName, ProbedPeer>,
     /// Node names, keyed by local interface and peer MAC address.
     nodes_by_mac: BTreeMap<String, BTreeMap<Mac, NodeName>>,
@@ -75,7 +75,7 @@ impl FailureDetector {
             now: Moment::default(),
             stalled: Duration::ZERO,
             next: None,
-            segments: Segments::new(),
+            interfaces: Interfaces::new(),
             peers: BTreeMap::new(),
             nodes_by_mac: BTreeMap::new(),
             routed_nodes: BTreeMap::new(),
@@ -127,19 +127,19 @@ impl FailureDetector {
         (self.outbox.key, self.outbox.tunnel_port, self.outbox.uses_tunnels) =
             (key, targets.tunnel_port, targets.uses_tunnels);
         let is_same = |old: &OwnPort, new: &OwnPort| (old.index, old.mac) == (new.index, new.mac);
-        let mut segments = std::mem::take(&mut self.segments);
-        segments.retain(|name, segment| targets.links.get(name).is_some_and(|port| is_same(&segment.port, port)));
+        let mut interfaces = std::mem::take(&mut self.interfaces);
+        interfaces.retain(|name, interface| targets.links.get(name).is_some_and(|port| is_same(&interface.port, port)));
         // Probes that were sent on an interface that has since been replaced will not be answered.
         for peer in self.peers.values_mut() {
-            peer.paths.retain(|name, _| segments.contains_key(name));
+            peer.streams.retain(|name, _| interfaces.contains_key(name));
             peer.skip_until = Moment::default();
         }
         for (name, port) in &targets.links {
-            let segment = segments.entry(name.clone()).or_insert_with(|| Segment::new(*port, self.timing));
-            segment.port = *port;
-            segment.set_gateways(targets.gateways.get(name));
+            let interface = interfaces.entry(name.clone()).or_insert_with(|| Interface::new(*port, self.timing));
+            interface.port = *port;
+            interface.set_gateways(targets.gateways.get(name));
         }
-        self.segments = segments;
+        self.interfaces = interfaces;
         self.nodes_by_mac.clear();
         self.routed_nodes.clear();
         let have_states_changed = targets.states != self.targets.states;
@@ -151,11 +151,11 @@ impl FailureDetector {
             }
             peer.closely_watched = closely_watched.contains(node);
             peer.untargeted_since = None;
-            peer.paths.retain(|link, path| addresses.get(link) == Some(&path.address));
+            peer.streams.retain(|link, stream| addresses.get(link) == Some(&stream.address));
             for (link, address) in addresses {
-                let Some(segment) = self.segments.get_mut(link) else { continue };
-                segment.is_routed = address.is_routed;
-                peer.add_path(link, *address);
+                let Some(interface) = self.interfaces.get_mut(link) else { continue };
+                interface.is_routed = address.is_routed;
+                peer.add_stream(link, *address);
                 if address.is_routed {
                     self.routed_nodes.insert(address.term(), node.clone());
                 } else {
@@ -168,7 +168,7 @@ impl FailureDetector {
             if targets.nodes.contains_key(node) {
                 return true;
             }
-            peer.paths.clear();
+            peer.streams.clear();
             now.since(*peer.untargeted_since.get_or_insert(now)) < FORGET_AFTER
         });
         self.path_checks.retain(|node, _| targets.paths.contains_key(node));
@@ -186,7 +186,7 @@ impl FailureDetector {
     pub fn probe_now(&mut self, node: &str) {
         let Some(peer) = self.peers.get_mut(node) else { return };
         peer.skip_until = Moment::default();
-        peer.paths.values_mut().for_each(|path| path.is_urgent = true);
+        peer.streams.values_mut().for_each(|stream| stream.is_urgent = true);
     }
 
     /// Handles a frame received on an interface. Returns whether it is a valid reply to one of this node's probes.
@@ -198,7 +198,7 @@ impl FailureDetector {
     }
 
     fn on_datapath_answer(&mut self, name: &str, frame: &Frame) -> Option<()> {
-        let segment = self.segments.get_mut(name).filter(|segment| segment.port.mac == frame.to)?;
+        let interface = self.interfaces.get_mut(name).filter(|interface| interface.port.mac == frame.to)?;
         let message = &frame.message;
         let node = if message.is_routed() {
             self.routed_nodes.get(&message.term)?
@@ -223,7 +223,7 @@ impl FailureDetector {
         }
         let agent_silence = Duration::from_nanos(u64::from(message.silence) << TICK_SHIFT);
         let before = peer.health;
-        segment.on_answer(peer.on_answer(name, message.nonce, agent_silence, self.now, self.stalled)?);
+        interface.on_answer(peer.on_answer(name, message.nonce, agent_silence, self.now, self.stalled)?);
         if peer.health.liveness == Liveness::Alive && before.liveness != Liveness::Alive {
             self.yield_requests.on_peer_back(node, self.now);
             if before.liveness == Liveness::Dead && peer.closely_watched && !watch_ring::is_full_mesh(&self.targets) {
@@ -263,14 +263,14 @@ impl FailureDetector {
     }
 
     fn on_kernel_answer(&mut self, name: &str, frame: &[u8]) -> Option<()> {
-        let segment = self.segments.get_mut(name)?;
-        let (address, from) = kernel_probe::parse_answer(frame, segment.port.mac)?;
-        let is_gateway = segment.on_kernel_answer(address, from);
+        let interface = self.interfaces.get_mut(name)?;
+        let (address, from) = kernel_probe::parse_answer(frame, interface.port.mac)?;
+        let is_gateway = interface.on_kernel_answer(address, from);
         let node = self.nodes_by_mac.get(name).and_then(|nodes_by_mac| nodes_by_mac.get(&from));
         let peer = node.and_then(|node| self.peers.get_mut(node));
-        let path = peer.and_then(|peer| peer.paths.get_mut(name)).filter(|path| path.address.ip == address);
-        if let Some(sent_at) = path.and_then(|path| path.on_kernel_answer()) {
-            segment.on_answer(sent_at);
+        let stream = peer.and_then(|peer| peer.streams.get_mut(name)).filter(|stream| stream.address.ip == address);
+        if let Some(sent_at) = stream.and_then(|stream| stream.on_kernel_answer()) {
+            interface.on_answer(sent_at);
             return Some(());
         }
         is_gateway.then_some(())
@@ -282,20 +282,20 @@ impl FailureDetector {
         self.update_own_loss();
         self.check_gateways();
         self.check_paths();
-        self.segments.values_mut().for_each(|segment| segment.needs_witness = self.own_loss.is_in_doubt);
+        self.interfaces.values_mut().for_each(|interface| interface.needs_witness = self.own_loss.is_in_doubt);
         let is_full_mesh = watch_ring::is_full_mesh(&self.targets);
         let mut urgent = false;
         for (node, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.skip_until <= now) {
             let before = peer.health;
-            peer.update(&self.segments, self.own_loss.is_in_doubt, now, self.stalled);
+            peer.update(&self.interfaces, self.own_loss.is_in_doubt, now, self.stalled);
             if peer.health != before {
                 self.changed.get_or_insert(now);
                 urgent |= peer.health.liveness == Liveness::Dead;
             }
             if peer.phase == ProbePhase::Overdue {
-                for name in peer.paths.keys() {
-                    if let Some(segment) = self.segments.get_mut(name) {
-                        segment.needs_witness = true;
+                for name in peer.streams.keys() {
+                    if let Some(interface) = self.interfaces.get_mut(name) {
+                        interface.needs_witness = true;
                     }
                 }
             }
@@ -313,15 +313,15 @@ impl FailureDetector {
                 no_later_than(Some(peer.skip_until));
                 continue;
             }
-            no_later_than(peer.send_probes(&mut self.segments, now, &mut self.outbox));
-            no_later_than(peer.send_states(&self.targets.states, &self.segments, now, &mut self.outbox));
+            no_later_than(peer.send_probes(&mut self.interfaces, now, &mut self.outbox));
+            no_later_than(peer.send_states(&self.targets.states, &self.interfaces, now, &mut self.outbox));
         }
         self.yield_requests.tick(now, |vip, failover| {
-            let (name, transport) = self.peers.get(&failover.from)?.best_path(now)?;
-            let segment = self.segments.get(name)?;
+            let (name, transport) = self.peers.get(&failover.from)?.best_stream(now)?;
+            let interface = self.interfaces.get(name)?;
             let message =
                 LivenessMessage { kind: YIELD_REQUEST, silence: 0, nonce: 0, vip: vip.into(), term: failover.term };
-            Some(self.outbox.send_message(name, &segment.port, transport, message))
+            Some(self.outbox.send_message(name, &interface.port, transport, message))
         });
         no_later_than(self.yield_requests.wakes_at());
         no_later_than(self.gateway_check.due);
@@ -349,7 +349,7 @@ impl FailureDetector {
 
     fn check_gateways(&mut self) {
         let before = self.gateway_check.results.clone();
-        self.gateway_check.tick(self.targets.checks_gateways, &mut self.segments, self.now, &mut self.outbox);
+        self.gateway_check.tick(self.targets.checks_gateways, &mut self.interfaces, self.now, &mut self.outbox);
         if self.gateway_check.results != before {
             self.events.push(StateEvent::Gateways(self.gateway_check.results.clone()));
         }
@@ -363,11 +363,11 @@ impl FailureDetector {
         }
         self.own_loss.update(
             self.peers.values().filter_map(|peer| peer.loss_score(now)),
-            self.segments.values().filter_map(|segment| segment.gateway_loss.recent(max_age, now)),
+            self.interfaces.values().filter_map(|interface| interface.gateway_loss.recent(max_age, now)),
         );
         if self.own_loss.needs_gateway {
-            for (name, segment) in &mut self.segments {
-                segment.measure_loss(name, now, &mut self.outbox);
+            for (name, interface) in &mut self.interfaces {
+                interface.measure_loss(name, now, &mut self.outbox);
             }
         }
         if self.own_loss.is_lossy != was_lossy {
@@ -422,21 +422,21 @@ impl FailureDetector {
                 reach.remote && reach.address.is_ipv6() && self.targets.links.get(link) == Some(port)
             })
         };
-        let kinds = |name: &String, segment: &Segment| {
+        let kinds = |name: &String, interface: &Interface| {
             let mut paths = self.targets.paths.values().flat_map(BTreeMap::keys);
             let is_tried = self.firewall_trials.run_on(name)
                 || self.translation_probe.is_waiting()
                 || paths.any(|path| path.is_tunnel(self.targets.uses_tunnels) && path.link == *name);
             [
-                (FrameKind::Datapath, !segment.is_routed),
-                (FrameKind::DatapathByUdp, segment.is_routed || self.targets.uses_tunnels || is_tried),
-                (FrameKind::DatapathByUdpV6, has_ipv6_tunnel(&segment.port)),
-                (FrameKind::Arp, is_recent(segment.arp_sent_at)),
-                (FrameKind::Ndp, is_recent(segment.ndp_sent_at)),
+                (FrameKind::Datapath, !interface.is_routed),
+                (FrameKind::DatapathByUdp, interface.is_routed || self.targets.uses_tunnels || is_tried),
+                (FrameKind::DatapathByUdpV6, has_ipv6_tunnel(&interface.port)),
+                (FrameKind::Arp, is_recent(interface.arp_sent_at)),
+                (FrameKind::Ndp, is_recent(interface.ndp_sent_at)),
             ]
         };
-        let sockets = self.segments.iter().flat_map(|(name, segment)| {
-            kinds(name, segment).map(|(kind, is_wanted)| (name, segment.port, kind, is_wanted))
+        let sockets = self.interfaces.iter().flat_map(|(name, interface)| {
+            kinds(name, interface).map(|(kind, is_wanted)| (name, interface.port, kind, is_wanted))
         });
         sockets.filter(|(.., is_wanted)| *is_wanted).map(|(name, port, kind, _)| ((name.clone(), kind), port)).collect()
     }

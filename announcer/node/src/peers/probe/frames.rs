@@ -45,7 +45,7 @@ pub struct Frame {
     pub from: Mac,
     pub to: Mac,
     pub message: LivenessMessage,
-    /// Whether this is the reply to a [`ClientSegment`] that arrived with another source than it was sent with.
+    /// Whether this is the reply to a [`ClientPacket`] that arrived with another source than it was sent with.
     pub was_translated: bool,
     /// Whether this is a reply over UDP that has passed no router.
     pub was_bridged: bool,
@@ -89,14 +89,14 @@ pub fn in_ip(frame: &[u8], from: IpAddr, to: IpAddr, protocol: u8, len: u16) -> 
 /// A synthetic TCP SYN or ACK from a client to a Service, with a liveness message as its payload (see
 /// [`wire::PROBE_IN_SEGMENT`]). It is used to detect hypervisor firewalls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ClientSegment {
+pub struct ClientPacket {
     pub client: SocketAddr,
     pub service: SocketAddr,
     /// The TCP flags, either SYN or ACK.
     pub flags: u8,
 }
 
-impl ClientSegment {
+impl ClientPacket {
     pub fn around(&self, frame: &[u8]) -> Vec<u8> {
         let message = &frame[ethernet::LEN..];
         let is_first = self.flags == transport::SYN;

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use announcer_core::state::{Connectivity, Moment};
 
-use super::{outbox::Outbox, peer::Segments};
+use super::{outbox::Outbox, peer::Interfaces};
 
 /// Interval between ARP or NDP probes to the gateways while the check runs.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -26,7 +26,7 @@ pub(super) struct GatewayCheck {
 
 impl GatewayCheck {
     /// Sends the probes that are due, and updates the verdict. The check runs only while `is_needed`.
-    pub(super) fn tick(&mut self, is_needed: bool, segments: &mut Segments, now: Moment, outbox: &mut Outbox) {
+    pub(super) fn tick(&mut self, is_needed: bool, interfaces: &mut Interfaces, now: Moment, outbox: &mut Outbox) {
         if !is_needed {
             *self = Self::default();
             return;
@@ -35,12 +35,12 @@ impl GatewayCheck {
             return;
         }
         self.results.clear();
-        for (name, segment) in segments {
-            if let Some(missed) = segment.missed_gateway_probes().filter(|_| self.sent >= MAX_MISSED) {
+        for (name, interface) in interfaces {
+            if let Some(missed) = interface.missed_gateway_probes().filter(|_| self.sent >= MAX_MISSED) {
                 let result = if missed < MAX_MISSED { Connectivity::Connected } else { Connectivity::Isolated };
                 self.results.insert(name.clone(), result);
             }
-            segment.check_gateways(name, now, outbox);
+            interface.check_gateways(name, now, outbox);
         }
         self.sent = self.sent.saturating_add(1);
         self.due = Some(Moment(now.0 + PROBE_INTERVAL));
@@ -53,7 +53,7 @@ mod tests {
 
     use super::*;
     use crate::peers::probe::{
-        segment::Segment,
+        interface::Interface,
         simulation::{LINK, SECOND_LINK, address, mac_of, targets},
         timing::Timing,
     };
@@ -61,23 +61,23 @@ mod tests {
     #[test]
     fn each_interface_with_gateway_gets_its_own_verdict() {
         let (port, gateway) = (targets(0, 1).links[LINK], IpAddr::from(address(9)));
-        let mut segments = Segments::new();
+        let mut interfaces = Interfaces::new();
         for name in [LINK, SECOND_LINK, "without-gateway"] {
-            segments.insert(name.to_owned(), Segment::new(port, Timing::default()));
+            interfaces.insert(name.to_owned(), Interface::new(port, Timing::default()));
         }
         for name in [LINK, SECOND_LINK] {
-            segments.get_mut(name).unwrap().set_gateways(Some(&[gateway].into()));
+            interfaces.get_mut(name).unwrap().set_gateways(Some(&[gateway].into()));
         }
         let (mut check, mut outbox) = (GatewayCheck::default(), Outbox::new(0));
         for round in 0..4 {
             assert!(check.results.is_empty(), "verdict after {round} probes");
-            check.tick(true, &mut segments, Moment(PROBE_INTERVAL * round), &mut outbox);
-            segments.get_mut(LINK).unwrap().on_kernel_answer(gateway, mac_of(9));
+            check.tick(true, &mut interfaces, Moment(PROBE_INTERVAL * round), &mut outbox);
+            interfaces.get_mut(LINK).unwrap().on_kernel_answer(gateway, mac_of(9));
         }
         assert_eq!(check.results.keys().collect::<Vec<_>>(), [LINK, SECOND_LINK]);
         assert_eq!(check.results[LINK], Connectivity::Connected);
         assert_eq!(check.results[SECOND_LINK], Connectivity::Isolated);
-        check.tick(false, &mut segments, Moment(PROBE_INTERVAL * 4), &mut outbox);
+        check.tick(false, &mut interfaces, Moment(PROBE_INTERVAL * 4), &mut outbox);
         assert!(check.results.is_empty());
     }
 }

@@ -25,24 +25,24 @@
 //! The detector also informs other datapaths. Probes to a peer that is not alive carry the flag `NOT_UP`, and a
 //! datapath whose agent is not running receives the state of every node.
 //!
-//! All decisions are made in the pure `detector`, which evaluates each `peer` from the `pending` probes on its `path`
-//! through each interface (`segment`). `yield_requests` notifies former leaders of a failover, and `path_check` finds
+//! All decisions are made in the pure `detector`, which evaluates each `peer` from the `pending` probes in its `stream`
+//! through each `interface`. `yield_requests` notifies former leaders of a failover, and `path_check` finds
 //! out which of several paths to a peer work.
 
 mod detector;
 mod firewall_trial;
 pub mod frames;
 mod gateway_check;
+mod interface;
 pub mod kernel_probe;
 mod loss;
 mod outbox;
-mod path;
 mod path_check;
 mod peer;
 mod pending;
-mod segment;
 #[cfg(test)]
 mod simulation;
+mod stream;
 mod target_plan;
 mod targets;
 #[cfg(test)]

@@ -6,7 +6,7 @@ use announcer_ebpf::{
 };
 
 use super::{
-    frames::{self, ClientSegment, FrameKind},
+    frames::{self, ClientPacket, FrameKind},
     kernel_probe::KernelProbe,
     targets::{OwnPort, PeerAddress},
 };
@@ -29,7 +29,7 @@ pub(super) enum Transport {
     /// Over UDP inside an IP-in-IP packet with this protocol number, which is padded to `len` bytes.
     IpInIp { protocol: u8, len: u16 },
     /// Inside a synthetic client TCP segment to a Service.
-    Segment(ClientSegment),
+    ClientPacket(ClientPacket),
 }
 
 #[derive(Debug)]
@@ -106,7 +106,7 @@ impl Outbox {
                 self.push(link, by_udp, frames::in_ip(&frame, from, to.ip, protocol, len));
             }
             // The reply arrives over UDP.
-            (Transport::Segment(segment), ..) => self.push(link, FrameKind::DatapathByUdp, segment.around(&frame)),
+            (Transport::ClientPacket(packet), ..) => self.push(link, FrameKind::DatapathByUdp, packet.around(&frame)),
             _ => self.push(link, FrameKind::Datapath, frame),
         }
         nonce

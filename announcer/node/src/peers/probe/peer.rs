@@ -9,9 +9,9 @@ use announcer_core::state::{
 use announcer_ebpf::packet::liveness::{LivenessMessage, NOT_UP, STATE};
 
 use super::{
+    interface::Interface,
     outbox::Outbox,
-    path::{PeerPath, PeerState, ProbePhase},
-    segment::Segment,
+    stream::{PeerState, ProbePhase, ProbeStream},
     targets::PeerAddress,
     timing::{
         DEAD_WITNESSED, FLAP_WINDOW, MAX_RECOVERY_ANSWERS, MAX_ROUTED_RTT, PROBE_HINT_AFTER, RECOVERY_ANSWERS,
@@ -20,7 +20,7 @@ use super::{
 };
 
 /// The probe state of each local interface, keyed by interface name.
-pub(super) type Segments = BTreeMap<String, Segment>;
+pub(super) type Interfaces = BTreeMap<String, Interface>;
 
 #[derive(Debug, Default)]
 pub(super) struct ProbedPeer {
@@ -28,8 +28,8 @@ pub(super) struct ProbedPeer {
     /// The health reported to the agent.
     pub(super) health: DatapathHealth,
     pub(super) phase: ProbePhase,
-    /// The paths to the peer, by local interface.
-    pub(super) paths: BTreeMap<String, PeerPath>,
+    /// The probe streams to the peer, by local interface.
+    pub(super) streams: BTreeMap<String, ProbeStream>,
     /// Whether this node probes the peer at the short interval. In large clusters, that applies only to a subset of the
     /// peers.
     pub(super) closely_watched: bool,
@@ -61,14 +61,14 @@ impl ProbedPeer {
 
     /// Starts probing the peer on the interface `link`, unless it is already probed there. The peer's health does not
     /// change until those probes have a result.
-    pub(super) fn add_path(&mut self, link: &str, address: PeerAddress) {
-        let new = || PeerPath::new(address, self.timing, self.health.may_be_filtered);
-        self.paths.entry(link.to_owned()).or_insert_with(new);
+    pub(super) fn add_stream(&mut self, link: &str, address: PeerAddress) {
+        let new = || ProbeStream::new(address, self.timing, self.health.may_be_filtered);
+        self.streams.entry(link.to_owned()).or_insert_with(new);
     }
 
     /// Whether the probe with this nonce on the given interface is still unanswered.
     pub(super) fn is_pending(&self, link: &str, nonce: u64) -> bool {
-        self.paths.get(link).is_some_and(|path| path.probes.is_pending(nonce))
+        self.streams.get(link).is_some_and(|stream| stream.probes.is_pending(nonce))
     }
 
     /// Handles a datapath reply. Returns the probe's send time, or `None` if no such probe is pending.
@@ -82,23 +82,23 @@ impl ProbedPeer {
         now: Moment,
         stalled: Duration,
     ) -> Option<Moment> {
-        let path = self.paths.get_mut(link)?;
-        let sent_at = path.probes.on_answer(nonce)?;
+        let stream = self.streams.get_mut(link)?;
+        let sent_at = stream.probes.on_answer(nonce)?;
         (self.agent_silence, self.is_reported) = (Some(agent_silence), false);
-        let is_late = path.address.is_routed && now.since(sent_at) > self.timing.probe_timeout;
+        let is_late = stream.address.is_routed && now.since(sent_at) > self.timing.probe_timeout;
         self.is_distant = is_late && self.health.liveness != Liveness::Alive;
         if self.is_distant {
             self.health = DatapathHealth::default();
             return Some(sent_at);
         }
-        path.answers_in_row = path.answers_in_row.saturating_add(1);
+        stream.answers_in_row = stream.answers_in_row.saturating_add(1);
         if self.health.liveness == Liveness::Dead {
-            if path.answers_in_row < self.recovery_answers {
+            if stream.answers_in_row < self.recovery_answers {
                 return Some(sent_at);
             }
             self.recovered_at = Some(now);
         }
-        self.paths.values_mut().for_each(PeerPath::reset_kernel_probes);
+        self.streams.values_mut().for_each(ProbeStream::reset_kernel_probes);
         let absence = self
             .health
             .agent_absence
@@ -114,30 +114,31 @@ impl ProbedPeer {
 
     /// Updates the peer's probing phase and health based on its unanswered probes. `now` is on the detector's clock,
     /// which is `stalled` behind the agent's clock. `has_own_loss` is whether this node may be losing frames.
-    pub(super) fn update(&mut self, segments: &Segments, has_own_loss: bool, now: Moment, stalled: Duration) {
+    pub(super) fn update(&mut self, interfaces: &Interfaces, has_own_loss: bool, now: Moment, stalled: Duration) {
         if has_own_loss {
             self.recovery_answers = 1;
         }
-        for (name, path) in &mut self.paths {
-            if let Some(segment) = segments.get(name) {
-                path.update(segment, now);
+        for (name, stream) in &mut self.streams {
+            if let Some(interface) = interfaces.get(name) {
+                stream.update(interface, now);
             }
         }
         let was_kernel_silent = self.health.liveness == Liveness::Dead && !self.health.may_be_filtered;
         self.phase = if self.health.liveness == Liveness::Dead {
             ProbePhase::Settled
-        } else if self.paths.is_empty() {
+        } else if self.streams.is_empty() {
             self.health = DatapathHealth::default();
             ProbePhase::Settled
-        } else if self.paths.values().any(|path| !path.is_silent(now)) {
+        } else if self.streams.values().any(|stream| !stream.is_silent(now)) {
             ProbePhase::Answering
         } else if has_own_loss && self.silence(now) < self.timing.max_silence_with_loss() {
             ProbePhase::Overdue
         } else {
-            self.update_silent(segments, now, stalled)
+            self.update_silent(interfaces, now, stalled)
         };
-        if self.health.liveness == Liveness::Dead && !self.paths.is_empty() {
-            let may_be_filtered = self.paths_in(segments).any(|(segment, path)| path.may_be_filtered(segment));
+        if self.health.liveness == Liveness::Dead && !self.streams.is_empty() {
+            let may_be_filtered =
+                self.streams_on(interfaces).any(|(interface, stream)| stream.may_be_filtered(interface));
             self.health.may_be_filtered = may_be_filtered;
             if was_kernel_silent && may_be_filtered {
                 // The peer may have rebooted, so what its agent reported earlier proves nothing.
@@ -146,34 +147,37 @@ impl ProbedPeer {
         }
     }
 
-    /// Returns the loss score of the best path, or `None` if there are too few recent replies for one.
+    /// Returns the loss score of the best stream, or `None` if there are too few recent replies for one.
     pub(super) fn loss_score(&self, now: Moment) -> Option<usize> {
         if !self.closely_watched {
             return None;
         }
-        self.paths.values().filter_map(|path| path.probes.loss.recent(self.timing.max_silence_with_loss(), now)).min()
+        self.streams
+            .values()
+            .filter_map(|stream| stream.probes.loss.recent(self.timing.max_silence_with_loss(), now))
+            .min()
     }
 
-    fn paths_in<'a>(&'a self, segments: &'a Segments) -> impl Iterator<Item = (&'a Segment, &'a PeerPath)> {
-        self.paths.iter().filter_map(|(name, path)| Some((segments.get(name)?, path)))
+    fn streams_on<'a>(&'a self, interfaces: &'a Interfaces) -> impl Iterator<Item = (&'a Interface, &'a ProbeStream)> {
+        self.streams.iter().filter_map(|(name, stream)| Some((interfaces.get(name)?, stream)))
     }
 
     /// Updates the health of a peer that does not answer on any interface, and returns its new probing phase.
     ///
     /// The peer is declared dead only if at least one local interface is known to work. This is not required of every
     /// interface, because some may have no traffic that could show that they work.
-    fn update_silent(&mut self, segments: &Segments, now: Moment, stalled: Duration) -> ProbePhase {
+    fn update_silent(&mut self, interfaces: &Interfaces, now: Moment, stalled: Duration) -> ProbePhase {
         let silence = self.silence(now);
         let may_be_distant = self.health.liveness == Liveness::Unknown
             && silence < MAX_ROUTED_RTT
-            && self.paths.values().any(|path| path.address.is_routed);
-        if may_be_distant || !self.paths.values().all(|path| path.probes.has_timed_out(now)) {
+            && self.streams.values().any(|stream| stream.address.is_routed);
+        if may_be_distant || !self.streams.values().all(|stream| stream.probes.has_timed_out(now)) {
             return ProbePhase::Overdue;
         }
         self.is_distant = false;
         if self
-            .paths_in(segments)
-            .any(|(segment, path)| path.probes.missed_with_witness(segment, now) >= DEAD_WITNESSED)
+            .streams_on(interfaces)
+            .any(|(interface, stream)| stream.probes.missed_with_witness(interface, now) >= DEAD_WITNESSED)
         {
             let is_flapping = self.recovered_at.is_some_and(|recovered_at| now.since(recovered_at) < FLAP_WINDOW);
             self.recovery_answers =
@@ -186,27 +190,34 @@ impl ProbedPeer {
             return ProbePhase::Overdue;
         }
         self.health = DatapathHealth::default();
-        let has_witness = self.paths_in(segments).any(|(segment, _)| segment.is_working(now));
+        let has_witness = self.streams_on(interfaces).any(|(interface, _)| interface.is_working(now));
         if has_witness { ProbePhase::Overdue } else { ProbePhase::Settled }
     }
 
     /// Returns how long the peer has been unresponsive on all interfaces.
     fn silence(&self, now: Moment) -> Duration {
-        let each =
-            self.paths.values().map(|path| path.probes.silent_since(now).map_or(Duration::ZERO, |at| now.since(at)));
+        let each = self
+            .streams
+            .values()
+            .map(|stream| stream.probes.silent_since(now).map_or(Duration::ZERO, |at| now.since(at)));
         each.min().unwrap_or_default()
     }
 
     /// Whether to notify the other nodes now that this peer may have failed. Returns true only once per outage.
     pub(super) fn needs_probe_hint(&mut self, now: Moment) -> bool {
-        let missed = self.paths.values().all(|path| path.probes.missed(now).count() >= PROBE_HINT_AFTER);
+        let missed = self.streams.values().all(|stream| stream.probes.missed(now).count() >= PROBE_HINT_AFTER);
         let is_new = self.closely_watched && !self.is_reported && self.phase == ProbePhase::Overdue && missed;
         self.is_reported |= is_new;
         is_new
     }
 
-    /// Sends the probes that are due on each path. Returns when the next one is due.
-    pub(super) fn send_probes(&mut self, segments: &mut Segments, now: Moment, outbox: &mut Outbox) -> Option<Moment> {
+    /// Sends the probes that are due in each stream. Returns when the next one is due.
+    pub(super) fn send_probes(
+        &mut self,
+        interfaces: &mut Interfaces,
+        now: Moment,
+        outbox: &mut Outbox,
+    ) -> Option<Moment> {
         let state = PeerState {
             phase: self.phase,
             is_dead: self.health.liveness == Liveness::Dead,
@@ -218,13 +229,15 @@ impl ProbedPeer {
                 && self.phase != ProbePhase::Answering
                 || self.health.liveness == Liveness::Dead,
         };
-        let paths = self.paths.iter_mut();
-        let due_at = paths
-            .filter_map(|(name, path)| Some(path.send_probes(state, (name, segments.get_mut(name)?), now, outbox)))
+        let streams = self.streams.iter_mut();
+        let due_at = streams
+            .filter_map(|(name, stream)| {
+                Some(stream.send_probes(state, (name, interfaces.get_mut(name)?), now, outbox))
+            })
             .min();
         let is_quiet = !self.closely_watched
             && self.health.liveness == Liveness::Alive
-            && self.paths.values().all(|path| path.probes.is_empty());
+            && self.streams.values().all(|stream| stream.probes.is_empty());
         self.skip_until = if is_quiet { due_at.unwrap_or_default() } else { Moment::default() };
         due_at
     }
@@ -234,7 +247,7 @@ impl ProbedPeer {
     pub(super) fn send_states(
         &mut self,
         states: &BTreeMap<IpAddr, NodeState>,
-        segments: &Segments,
+        interfaces: &Interfaces,
         now: Moment,
         outbox: &mut Outbox,
     ) -> Option<Moment> {
@@ -245,12 +258,12 @@ impl ProbedPeer {
             return None;
         }
         if self.states_due_at <= now {
-            let (name, path) = self.paths.iter().min_by_key(|(_, path)| path.is_silent(now))?;
-            let port = &segments.get(name)?.port;
-            for (ip, state) in states.iter().filter(|(ip, _)| **ip != path.address.ip) {
-                let (silence, term) = (if state.is_responding() { 0 } else { NOT_UP }, path.address.term());
+            let (name, stream) = self.streams.iter().min_by_key(|(_, stream)| stream.is_silent(now))?;
+            let port = &interfaces.get(name)?.port;
+            for (ip, state) in states.iter().filter(|(ip, _)| **ip != stream.address.ip) {
+                let (silence, term) = (if state.is_responding() { 0 } else { NOT_UP }, stream.address.term());
                 let message = LivenessMessage { kind: STATE, silence, nonce: 0, vip: (*ip).into(), term };
-                outbox.send_message(name, port, path.transport(), message);
+                outbox.send_message(name, port, stream.transport(), message);
             }
             self.states_due_at = Moment(now.0 + STATES_INTERVAL);
         }
@@ -261,11 +274,13 @@ impl ProbedPeer {
     ///
     /// Returns `None` if the peer is not alive. Also returns `None` if the peer is on another L2 segment, because it
     /// then announces different VIPs than this node.
-    pub(super) fn best_path(&self, now: Moment) -> Option<(&str, (&PeerAddress, bool))> {
+    pub(super) fn best_stream(&self, now: Moment) -> Option<(&str, (&PeerAddress, bool))> {
         if self.health.liveness != Liveness::Alive {
             return None;
         }
-        let paths = self.paths.iter().filter(|(_, path)| !path.address.is_routed);
-        paths.min_by_key(|(_, path)| path.is_silent(now)).map(|(link, path)| (link.as_str(), path.transport()))
+        let streams = self.streams.iter().filter(|(_, stream)| !stream.address.is_routed);
+        streams
+            .min_by_key(|(_, stream)| stream.is_silent(now))
+            .map(|(link, stream)| (link.as_str(), stream.transport()))
     }
 }

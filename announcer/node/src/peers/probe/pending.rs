@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use announcer_core::state::Moment;
 
 use super::{
+    interface::Interface,
     loss::LossScore,
-    segment::Segment,
     timing::{DEAD_MISSED, Timing},
 };
 
@@ -86,8 +86,8 @@ impl PendingProbes {
     }
 
     /// Counts the missed probes that were sent while the interface was known to work.
-    pub(super) fn missed_with_witness(&self, segment: &Segment, now: Moment) -> usize {
-        self.missed(now).filter(|sent_at| segment.worked_at(*sent_at)).count()
+    pub(super) fn missed_with_witness(&self, interface: &Interface, now: Moment) -> usize {
+        self.missed(now).filter(|sent_at| interface.worked_at(*sent_at)).count()
     }
 
     /// Returns when the first unanswered probe was sent, or `None` if no probe was missed.

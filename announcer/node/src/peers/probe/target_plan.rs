@@ -11,7 +11,7 @@ use announcer_core::{
 };
 use announcer_ebpf::packet::{ip, transport::SYN};
 
-use super::{Failover, OwnPort, PeerAddress, ProbeTargets, frames::ClientSegment};
+use super::{Failover, OwnPort, PeerAddress, ProbeTargets, frames::ClientPacket};
 
 /// Maximum number of Services used for hypervisor firewall detection.
 const MAX_FIREWALL_TEST_SERVICES: usize = 16;
@@ -43,7 +43,7 @@ impl ProbeTargets {
                 .any(|(_, backend)| backend.whole_ip.as_ref().is_some_and(|plan| plan.egress.is_some())),
             stalled_handshake: stalled_handshake
                 .filter(|_| !cilium_first && !forwarding.uses_tunnels)
-                .map(|(client, service)| ClientSegment { client, service, flags: SYN }),
+                .map(|(client, service)| ClientPacket { client, service, flags: SYN }),
             keys,
             tunnel_port: forwarding.tunnel_port,
             uses_tunnels: forwarding.uses_tunnels,

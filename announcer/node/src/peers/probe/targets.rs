@@ -12,7 +12,7 @@ use announcer_core::{
 };
 use announcer_ebpf::packet::liveness::routed_term;
 
-use super::frames::ClientSegment;
+use super::frames::ClientPacket;
 use crate::peers::addresses::is_reachable;
 
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub struct ProbeTargets {
     /// Whether any Service has egress, so that responses to ephemeral ports must pass a hypervisor firewall too.
     pub has_egress: bool,
     /// The SYN of a client whose handshake has stalled, with which to test for translation between the nodes.
-    pub stalled_handshake: Option<ClientSegment>,
+    pub stalled_handshake: Option<ClientPacket>,
     /// The local interfaces that are up, by name.
     ///
     /// If an interface also reaches nodes through a router, it has a second entry for those nodes, with a different

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use announcer_core::state::NodeName;
 
 use super::{
-    frames::ClientSegment,
+    frames::ClientPacket,
     outbox::{Outbox, Transport},
     targets::ProbeTargets,
 };
@@ -24,7 +24,7 @@ const MAX_PEERS: usize = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct TranslationProbe {
-    tested: Option<ClientSegment>,
+    tested: Option<ClientPacket>,
     nonces: BTreeSet<u64>,
 }
 
@@ -39,12 +39,12 @@ impl TranslationProbe {
             return;
         }
         *self = Self { tested: targets.stalled_handshake, nonces: BTreeSet::new() };
-        let Some(segment) = self.tested else { return };
+        let Some(packet) = self.tested else { return };
         for (link, port) in targets.links.iter().filter(|(_, port)| port.ipv4.is_some()) {
             let peers =
                 targets.nodes.iter().filter(|(node, _)| is_alive(node)).filter_map(|(_, links)| links.get(link));
             for peer in peers.filter(|peer| !peer.is_routed && peer.ip.is_ipv4()).take(MAX_PEERS) {
-                self.nonces.insert(outbox.send_probe(link, port, peer, Transport::Segment(segment)));
+                self.nonces.insert(outbox.send_probe(link, port, peer, Transport::ClientPacket(packet)));
             }
         }
     }

@@ -25,7 +25,7 @@ use announcer_core::state::{HypervisorFirewall, Mac, Moment};
 use announcer_ebpf::packet::transport::{ACK, SYN};
 
 use super::{
-    frames::ClientSegment,
+    frames::ClientPacket,
     outbox::{Outbox, Transport},
     targets::{OwnPort, PeerAddress, ProbeTargets},
 };
@@ -337,17 +337,18 @@ impl Trial {
 
     /// Returns how this step's packet is sent, or `None` if the step cannot run.
     fn transport(&self) -> Option<Transport> {
-        let segment = |client, flags| Some(Transport::Segment(ClientSegment { client, service: self.service?, flags }));
+        let packet =
+            |client, flags| Some(Transport::ClientPacket(ClientPacket { client, service: self.service?, flags }));
         match self.step {
             TrialStage::InUdp => Some(Transport::Udp),
             TrialStage::InFrame | TrialStage::InFrameAlone => Some(Transport::Frame),
-            TrialStage::Syn => segment(self.client, SYN),
-            TrialStage::Ack => segment(self.client, ACK),
-            TrialStage::SpoofedSyn => segment(SocketAddr::new(self.other?, self.client.port()), SYN),
+            TrialStage::Syn => packet(self.client, SYN),
+            TrialStage::Ack => packet(self.client, ACK),
+            TrialStage::SpoofedSyn => packet(SocketAddr::new(self.other?, self.client.port()), SYN),
             TrialStage::Response => {
                 // The peer has just answered for this VIP, whereas it may not know a new VIP with egress yet.
                 let service = SocketAddr::new(self.service?.ip(), EPHEMERAL_PORT);
-                Some(Transport::Segment(ClientSegment { client: self.client, service, flags: SYN | ACK }))
+                Some(Transport::ClientPacket(ClientPacket { client: self.client, service, flags: SYN | ACK }))
             }
         }
     }

@@ -7,7 +7,7 @@ use announcer_ebpf::packet::transport::{ACK, SYN};
 
 use crate::peers::probe::{
     OwnPort, PeerAddress,
-    frames::{ClientSegment, in_ip, in_udp},
+    frames::{ClientPacket, in_ip, in_udp},
     kernel_probe::{to_gateway, to_host},
 };
 
@@ -26,7 +26,7 @@ fn assert_bytes(frame: &[u8], parts: &[&str]) {
 }
 
 fn from_client(client: IpAddr, vip: IpAddr, flags: u8) -> Vec<u8> {
-    ClientSegment { client: SocketAddr::new(client, 1_234), service: SocketAddr::new(vip, 80), flags }.around(&FRAME)
+    ClientPacket { client: SocketAddr::new(client, 1_234), service: SocketAddr::new(vip, 80), flags }.around(&FRAME)
 }
 
 #[test]

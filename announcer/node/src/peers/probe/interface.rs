@@ -15,7 +15,7 @@ use super::{
 };
 
 #[derive(Debug)]
-pub(super) struct Segment {
+pub(super) struct Interface {
     pub(super) port: OwnPort,
     timing: Timing,
     /// Whether the peers on this interface are reached through a router.
@@ -38,7 +38,7 @@ pub(super) struct Segment {
     pub(super) ndp_sent_at: Option<Moment>,
 }
 
-impl Segment {
+impl Interface {
     pub(super) fn new(port: OwnPort, timing: Timing) -> Self {
         let gateways = BTreeSet::new();
         Self {
@@ -153,21 +153,21 @@ mod tests {
     fn interface_is_considered_working_only_while_replies_keep_arriving() {
         let at = |ms| Moment(Duration::from_millis(ms));
         let port = OwnPort { index: 2, mac: Mac([2, 0, 0, 0, 0, 1]), ipv4: None, ipv6: None, link_local: None };
-        let mut segment = Segment::new(port, Timing::default());
-        assert!(!segment.worked_at(at(0)) && !segment.is_working(at(0)));
-        [100, 150, 210].into_iter().for_each(|ms| segment.on_answer(at(ms)));
+        let mut interface = Interface::new(port, Timing::default());
+        assert!(!interface.worked_at(at(0)) && !interface.is_working(at(0)));
+        [100, 150, 210].into_iter().for_each(|ms| interface.on_answer(at(ms)));
         assert!(
-            segment.worked_at(at(100))
-                && segment.worked_at(at(180))
-                && !segment.worked_at(at(211))
-                && !segment.worked_at(at(99))
+            interface.worked_at(at(100))
+                && interface.worked_at(at(180))
+                && !interface.worked_at(at(211))
+                && !interface.worked_at(at(99))
         );
-        segment.on_answer(at(271));
+        interface.on_answer(at(271));
         assert!(
-            !segment.worked_at(at(240))
-                && !segment.worked_at(at(180))
-                && segment.is_working(at(331))
-                && !segment.is_working(at(332))
+            !interface.worked_at(at(240))
+                && !interface.worked_at(at(180))
+                && interface.is_working(at(331))
+                && !interface.is_working(at(332))
         );
     }
 }

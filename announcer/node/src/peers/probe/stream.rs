@@ -1,4 +1,4 @@
-//! The path to a peer on one interface: its pending probes, and when the next ones are due.
+//! The stream of probes to one peer through one interface: which are pending, and when the next ones are due.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use announcer_ebpf::{
 };
 
 use super::{
+    interface::Interface,
     kernel_probe,
     outbox::Outbox,
     pending::PendingProbes,
-    segment::Segment,
     targets::PeerAddress,
     timing::{
         KERNEL_MISSED, KERNEL_PROBE_AFTER, LONG_SILENCE, LONG_SILENT_INTERVAL, RARE_INTERVAL,
@@ -44,7 +44,7 @@ pub(super) struct PeerState {
 }
 
 #[derive(Debug)]
-pub(super) struct PeerPath {
+pub(super) struct ProbeStream {
     pub(super) address: PeerAddress,
     timing: Timing,
     pub(super) probes: PendingProbes,
@@ -62,7 +62,7 @@ pub(super) struct PeerPath {
     pub(super) is_urgent: bool,
 }
 
-impl PeerPath {
+impl ProbeStream {
     /// Creates the probe state for a peer on one interface. `kernel_answers` is the initial assumption about whether
     /// the peer's kernel answers ARP or NDP probes.
     pub(super) fn new(address: PeerAddress, timing: Timing, kernel_answers: bool) -> Self {
@@ -89,8 +89,8 @@ impl PeerPath {
 
     /// Whether a firewall could be the reason why the peer's datapath does not reply. This is the case if the peer's
     /// kernel answers ARP or NDP probes, or if such probes cannot be sent to the peer.
-    pub(super) fn may_be_filtered(&self, segment: &Segment) -> bool {
-        self.kernel_answers || kernel_probe::to_host(&self.address, &segment.port).is_none()
+    pub(super) fn may_be_filtered(&self, interface: &Interface) -> bool {
+        self.kernel_answers || kernel_probe::to_host(&self.address, &interface.port).is_none()
     }
 
     /// Handles an ARP or NDP reply from the peer's kernel. Returns the probe's send time, or `None` if no probe is
@@ -109,35 +109,35 @@ impl PeerPath {
 
     /// Handles probe timeouts: resets the count of consecutive replies, and detects that the peer's kernel has stopped
     /// answering.
-    pub(super) fn update(&mut self, segment: &Segment, now: Moment) {
+    pub(super) fn update(&mut self, interface: &Interface, now: Moment) {
         if self.is_silent(now) {
             self.answers_in_row = 0;
         }
-        self.kernel_answers &= self.kernel_probes.missed_with_witness(segment, now) < KERNEL_MISSED;
+        self.kernel_answers &= self.kernel_probes.missed_with_witness(interface, now) < KERNEL_MISSED;
     }
 
-    /// Sends the probes that are due on the interface `link`. Returns the path's next deadline.
+    /// Sends the probes that are due on the interface `link`. Returns the stream's next deadline.
     pub(super) fn send_probes(
         &mut self,
         peer: PeerState,
-        (link, segment): (&str, &mut Segment),
+        (link, interface): (&str, &mut Interface),
         now: Moment,
         outbox: &mut Outbox,
     ) -> Moment {
-        let mut due_at = self.next_probe(peer, segment.needs_witness, now);
+        let mut due_at = self.next_probe(peer, interface.needs_witness, now);
         if due_at <= now {
             let (silence, term) = (if peer.is_not_up { NOT_UP } else { 0 }, self.address.term());
             let message = LivenessMessage { kind: PROBE, silence, nonce: 0, vip: Addr::default(), term };
             if self.is_silent(now) {
                 self.by_frame = !self.by_frame;
             }
-            self.probes.add(outbox.send_message(link, &segment.port, self.transport(), message), now);
+            self.probes.add(outbox.send_message(link, &interface.port, self.transport(), message), now);
             self.is_urgent = false;
             due_at = Moment(now.0 + self.timing.probe_timeout);
         }
-        let mut kernel_due_at = self.next_kernel_probe(peer, segment, now);
+        let mut kernel_due_at = self.next_kernel_probe(peer, interface, now);
         if kernel_due_at.is_some_and(|at| at <= now) {
-            self.probe_kernel(link, segment, now, outbox);
+            self.probe_kernel(link, interface, now, outbox);
             kernel_due_at = Some(Moment(now.0 + self.timing.kernel_interval()));
         }
         let verdict_at = self.probes.deadline().filter(|at| *at > now && !peer.is_dead);
@@ -175,25 +175,25 @@ impl PeerPath {
     }
 
     /// Returns when the next ARP or NDP probe to the peer and the gateways is due, or `None` if none is needed.
-    fn next_kernel_probe(&self, peer: PeerState, segment: &Segment, now: Moment) -> Option<Moment> {
+    fn next_kernel_probe(&self, peer: PeerState, interface: &Interface, now: Moment) -> Option<Moment> {
         if peer.phase == ProbePhase::Answering || self.probes.missed(now).count() < KERNEL_PROBE_AFTER {
             return None;
         }
         // Only probes with a witness count. The first ones may have none, and neither may those sent during packet loss.
         let may_have_stopped = self.kernel_answers
             && !self.kernel_probes.is_empty()
-            && (self.kernel_probes.missed(now).count() <= 2 * KERNEL_MISSED || segment.is_working(now));
+            && (self.kernel_probes.missed(now).count() <= 2 * KERNEL_MISSED || interface.is_working(now));
         let is_urgent = peer.phase == ProbePhase::Overdue || may_have_stopped;
         let interval = if is_urgent { self.timing.kernel_interval() } else { SLOW_KERNEL_INTERVAL };
         Some(self.kernel_probed_at.map_or(now, |last_sent_at| Moment(last_sent_at.0 + interval)))
     }
 
-    fn probe_kernel(&mut self, link: &str, segment: &mut Segment, now: Moment, outbox: &mut Outbox) {
+    fn probe_kernel(&mut self, link: &str, interface: &mut Interface, now: Moment, outbox: &mut Outbox) {
         self.kernel_probed_at = Some(now);
-        if let Some(probe) = kernel_probe::to_host(&self.address, &segment.port) {
+        if let Some(probe) = kernel_probe::to_host(&self.address, &interface.port) {
             self.kernel_probes.add(0, now);
-            segment.probe_kernel(link, probe, now, outbox);
+            interface.probe_kernel(link, probe, now, outbox);
         }
-        segment.seek_witness(link, now, outbox);
+        interface.seek_witness(link, now, outbox);
     }
 }
