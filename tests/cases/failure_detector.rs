@@ -14,7 +14,7 @@ use std::{
 use announcer::{datapath, peers::probe::Prober};
 use announcer_core::state::{DatapathHealth, Liveness, Moment, StateEvent};
 use announcer_ebpf::abi::EventKind;
-use announcer_node::peers::probe::{Failover, OwnPort, PeerAddress, ProbeTargets, Timing};
+use announcer_node::peers::probe::{Failover, InterfaceId, OwnPort, PeerAddress, ProbeTargets, Timing};
 use anyhow::{Context, bail, ensure};
 use tokio::sync::mpsc;
 
@@ -64,7 +64,10 @@ impl Watch {
         ensure!(port.link_local.is_some(), "node 1 has no link-local address");
         let address = |n| if v6 { IpAddr::from(lan_v6(node_address(n))) } else { node_address(n).into() };
         let place = |n| {
-            BTreeMap::from([("eth0".to_owned(), PeerAddress { mac: node_mac(n), ip: address(n), is_routed: false })])
+            BTreeMap::from([(
+                InterfaceId::direct("eth0"),
+                PeerAddress { mac: node_mac(n), ip: address(n), is_routed: false },
+            )])
         };
         let gateway = if v6 { GATEWAY_V6.into() } else { IpAddr::from(GATEWAY) };
         let targets = ProbeTargets {
@@ -72,9 +75,9 @@ impl Watch {
             uses_tunnels: false,
             services: Vec::new(),
             keys: KEYS,
-            links: [("eth0".to_owned(), port)].into(),
+            links: [(InterfaceId::direct("eth0"), port)].into(),
             nodes: lab.nodes[1..].iter().map(|node| (node.name.as_str().into(), place(node.number))).collect(),
-            gateways: [("eth0".to_owned(), [gateway].into())].into(),
+            gateways: [(InterfaceId::direct("eth0"), [gateway].into())].into(),
             ..ProbeTargets::default()
         };
         prober.set_targets(targets.clone());
@@ -112,7 +115,7 @@ impl Watch {
 
     /// Passes the new interface index to the prober after the interface was re-created.
     fn follow_link(&mut self, lab: &Lab) -> anyhow::Result<()> {
-        let port = self.targets.links.get_mut("eth0").context("no link")?;
+        let port = self.targets.links.get_mut(&InterfaceId::direct("eth0")).context("no link")?;
         port.index = link(lab.node(1))?.index;
         self.prober.set_targets(self.targets.clone());
         Ok(())

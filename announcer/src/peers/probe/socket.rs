@@ -9,7 +9,7 @@ use std::{
 };
 
 use announcer_node::peers::probe::{
-    Outgoing, OwnPort,
+    InterfaceId, Outgoing, OwnPort,
     frames::{self, FrameKind},
     kernel_probe::ADVERTISEMENT,
 };
@@ -30,9 +30,9 @@ const PRIORITY: u32 = 6;
 /// Delay before reopening a socket that failed or could not be opened.
 const REOPEN_AFTER: Duration = Duration::from_millis(200);
 
-/// The packet sockets for liveness probes, keyed by interface name and frame kind.
+/// The packet sockets for liveness probes, keyed by interface and frame kind.
 #[derive(Debug, Default)]
-pub(super) struct Sockets(BTreeMap<(String, FrameKind), LinkSocket>);
+pub(super) struct Sockets(BTreeMap<(InterfaceId, FrameKind), LinkSocket>);
 
 #[derive(Debug)]
 struct LinkSocket {
@@ -45,10 +45,10 @@ struct LinkSocket {
 
 impl Sockets {
     /// Opens and closes packet sockets to match `wanted`. Unusable interfaces get no socket.
-    pub(super) fn set(&mut self, wanted: &BTreeMap<(String, FrameKind), OwnPort>) {
+    pub(super) fn set(&mut self, wanted: &BTreeMap<(InterfaceId, FrameKind), OwnPort>) {
         let is_same = |old: &OwnPort, new: &OwnPort| (old.index, old.mac) == (new.index, new.mac);
         let is_wanted =
-            |key: &(String, FrameKind), port: &OwnPort| wanted.get(key).is_some_and(|new| is_same(port, new));
+            |key: &(InterfaceId, FrameKind), port: &OwnPort| wanted.get(key).is_some_and(|new| is_same(port, new));
         for (_, mut link_socket) in self.0.extract_if(.., |key, link_socket| !is_wanted(key, &link_socket.port)) {
             link_socket.close();
         }
@@ -72,8 +72,8 @@ impl Sockets {
         .await;
     }
 
-    /// Reads the pending frames from all probe sockets, and passes each to `handle` with its interface name.
-    pub(super) fn receive(&self, mut handle: impl FnMut(&str, &[u8])) {
+    /// Reads the pending frames from all probe sockets, and passes each to `handle` with its interface.
+    pub(super) fn receive(&self, mut handle: impl FnMut(&InterfaceId, &[u8])) {
         let mut frame = [0; MAX_FRAME];
         for ((link, _), link_socket) in &self.0 {
             let Some(socket) = &link_socket.socket else { continue };
@@ -82,7 +82,7 @@ impl Sockets {
                     Ok(len) => handle(link, &frame[..len]),
                     Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                     // The kernel reports this once when the link goes down. The socket works again when the link is up.
-                    Err(error) => debug!(link, "cannot receive liveness probes from other nodes: {error}"),
+                    Err(error) => debug!(link = link.name, "cannot receive liveness probes from other nodes: {error}"),
                 }
             }
         }
@@ -95,7 +95,7 @@ impl Sockets {
         let Some(Err(error)) = link_socket.socket.as_ref().map(|socket| socket.get_ref().send(&outgoing.frame)) else {
             return;
         };
-        debug!(link = outgoing.link, "cannot send a liveness probe to another node: {error}");
+        debug!(link = outgoing.link.name, "cannot send a liveness probe to another node: {error}");
         // The device no longer exists. After other errors, the socket works again when the link is up.
         if matches!(error.raw_os_error(), Some(libc::ENXIO | libc::ENODEV)) {
             link_socket.close();

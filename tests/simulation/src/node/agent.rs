@@ -13,7 +13,7 @@ use announcer_node::{
     map_sync::MapSync,
     peers::{
         key::Keys,
-        probe::{FailureDetector, Timing},
+        probe::{FailureDetector, InterfaceId, Timing},
         protocol::{Now, PeerProtocol},
     },
 };
@@ -204,7 +204,7 @@ impl Agent {
         let now = self.now();
         self.detector.advance(now);
         let has_frames = !self.frames.is_empty();
-        self.frames.drain(..).for_each(|frame| _ = self.detector.receive(LINK, &frame));
+        self.frames.drain(..).for_each(|frame| _ = self.detector.receive(&InterfaceId::direct(LINK), &frame));
         if has_frames || self.detector.wakes_at().is_some_and(|at| at <= now) {
             self.run_detector(output);
         }
@@ -234,7 +234,7 @@ impl Agent {
     fn run_detector(&mut self, output: &mut Vec<Output>) {
         self.detector.tick();
         for outgoing in self.detector.take_outgoing() {
-            if outgoing.link == LINK {
+            if outgoing.link == InterfaceId::direct(LINK) {
                 output.push(Output::Frame(outgoing.frame));
             } else if let Some(reply) = nat_network::reply_to(&outgoing.frame) {
                 self.detector.receive(&outgoing.link, &reply);

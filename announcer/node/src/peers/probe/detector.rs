@@ -12,6 +12,7 @@ use announcer_ebpf::{
     abi::TICK_SHIFT,
     packet::liveness::{ALIVE, LivenessMessage, YIELD_REQUEST, YIELDED},
 };
+use strum::IntoEnumIterator;
 
 use super::{
     firewall_trial::FirewallTrials,
@@ -24,7 +25,7 @@ use super::{
     path_check::PathCheck,
     peer::{Interfaces, ProbedPeer},
     stream::ProbePhase,
-    targets::{OwnPort, ProbeTargets},
+    targets::{InterfaceId, OwnPort, ProbeTargets},
     timing::{DEBOUNCE, FORGET_AFTER, FULL_MESH_NODES, KERNEL_LISTEN, PATH_CHECK_INTERVAL, STALL_THRESHOLD, Timing},
     translation_probe::TranslationProbe,
     watch_ring,
@@ -45,7 +46,7 @@ pub struct FailureDetector {
     interfaces: Interfaces,
     peers: BTreeMap<NodeName, ProbedPeer>,
     /// Node names, keyed by local interface and peer MAC address.
-    nodes_by_mac: BTreeMap<String, BTreeMap<Mac, NodeName>>,
+    nodes_by_mac: BTreeMap<InterfaceId, BTreeMap<Mac, NodeName>>,
     /// The names of peers that are reached through a router, keyed by their encoded IP address
     /// ([`PeerAddress::term`](super::targets::PeerAddress::term)).
     routed_nodes: BTreeMap<u64, NodeName>,
@@ -128,16 +129,17 @@ impl FailureDetector {
             (key, targets.tunnel_port, targets.uses_tunnels);
         let is_same = |old: &OwnPort, new: &OwnPort| (old.index, old.mac) == (new.index, new.mac);
         let mut interfaces = std::mem::take(&mut self.interfaces);
-        interfaces.retain(|name, interface| targets.links.get(name).is_some_and(|port| is_same(&interface.port, port)));
+        interfaces.retain(|link, interface| targets.links.get(link).is_some_and(|port| is_same(&interface.port, port)));
         // Probes that were sent on an interface that has since been replaced will not be answered.
         for peer in self.peers.values_mut() {
-            peer.streams.retain(|name, _| interfaces.contains_key(name));
+            peer.streams.retain(|link, _| interfaces.contains_key(link));
             peer.skip_until = Moment::default();
         }
-        for (name, port) in &targets.links {
-            let interface = interfaces.entry(name.clone()).or_insert_with(|| Interface::new(*port, self.timing));
+        for (link, port) in &targets.links {
+            let interface =
+                interfaces.entry(link.clone()).or_insert_with(|| Interface::new(link.clone(), *port, self.timing));
             interface.port = *port;
-            interface.set_gateways(targets.gateways.get(name));
+            interface.set_gateways(targets.gateways.get(link));
         }
         self.interfaces = interfaces;
         self.nodes_by_mac.clear();
@@ -153,8 +155,10 @@ impl FailureDetector {
             peer.untargeted_since = None;
             peer.streams.retain(|link, stream| addresses.get(link) == Some(&stream.address));
             for (link, address) in addresses {
-                let Some(interface) = self.interfaces.get_mut(link) else { continue };
-                interface.is_routed = address.is_routed;
+                if !self.interfaces.contains_key(link) {
+                    continue;
+                }
+                debug_assert_eq!(link.is_routed, address.is_routed);
                 peer.add_stream(link, *address);
                 if address.is_routed {
                     self.routed_nodes.insert(address.term(), node.clone());
@@ -190,20 +194,20 @@ impl FailureDetector {
     }
 
     /// Handles a frame received on an interface. Returns whether it is a valid reply to one of this node's probes.
-    pub fn receive(&mut self, link: &str, frame: &[u8]) -> bool {
+    pub fn receive(&mut self, link: &InterfaceId, frame: &[u8]) -> bool {
         match frames::read(frame) {
             Some(frame) => self.on_datapath_answer(link, &frame).or_else(|| self.on_path_answer(&frame)).is_some(),
             None => self.on_kernel_answer(link, frame).is_some(),
         }
     }
 
-    fn on_datapath_answer(&mut self, name: &str, frame: &Frame) -> Option<()> {
-        let interface = self.interfaces.get_mut(name).filter(|interface| interface.port.mac == frame.to)?;
+    fn on_datapath_answer(&mut self, link: &InterfaceId, frame: &Frame) -> Option<()> {
+        let interface = self.interfaces.get_mut(link).filter(|interface| interface.port.mac == frame.to)?;
         let message = &frame.message;
         let node = if message.is_routed() {
             self.routed_nodes.get(&message.term)?
         } else {
-            self.nodes_by_mac.get(name)?.get(&frame.from)?
+            self.nodes_by_mac.get(link)?.get(&frame.from)?
         };
         if !message.vip.is_unspecified() {
             let vip = message.vip.ip();
@@ -212,18 +216,18 @@ impl FailureDetector {
             let node = node.clone();
             return is_response.then(|| self.on_yield_answer(vip, &node, message));
         }
-        let is_of_trial = message.kind == ALIVE && self.firewall_trials.is_pending(name, message.nonce);
+        let is_of_trial = message.kind == ALIVE && self.firewall_trials.is_pending(link, message.nonce);
         if is_of_trial && frame.is_signed(&self.targets.keys) {
-            self.firewall_trials.on_answer(name, message.nonce, self.now);
+            self.firewall_trials.on_answer(link, message.nonce, self.now);
             return Some(());
         }
         let peer = self.peers.get_mut(node)?;
-        if message.kind != ALIVE || !peer.is_pending(name, message.nonce) || !frame.is_signed(&self.targets.keys) {
+        if message.kind != ALIVE || !peer.is_pending(link, message.nonce) || !frame.is_signed(&self.targets.keys) {
             return None;
         }
         let agent_silence = Duration::from_nanos(u64::from(message.silence) << TICK_SHIFT);
         let before = peer.health;
-        interface.on_answer(peer.on_answer(name, message.nonce, agent_silence, self.now, self.stalled)?);
+        interface.on_answer(peer.on_answer(link, message.nonce, agent_silence, self.now, self.stalled)?);
         if peer.health.liveness == Liveness::Alive && before.liveness != Liveness::Alive {
             self.yield_requests.on_peer_back(node, self.now);
             if before.liveness == Liveness::Dead && peer.closely_watched && !watch_ring::is_full_mesh(&self.targets) {
@@ -262,13 +266,13 @@ impl FailureDetector {
         }
     }
 
-    fn on_kernel_answer(&mut self, name: &str, frame: &[u8]) -> Option<()> {
-        let interface = self.interfaces.get_mut(name)?;
+    fn on_kernel_answer(&mut self, link: &InterfaceId, frame: &[u8]) -> Option<()> {
+        let interface = self.interfaces.get_mut(link)?;
         let (address, from) = kernel_probe::parse_answer(frame, interface.port.mac)?;
         let is_gateway = interface.on_kernel_answer(address, from);
-        let node = self.nodes_by_mac.get(name).and_then(|nodes_by_mac| nodes_by_mac.get(&from));
+        let node = self.nodes_by_mac.get(link).and_then(|nodes_by_mac| nodes_by_mac.get(&from));
         let peer = node.and_then(|node| self.peers.get_mut(node));
-        let stream = peer.and_then(|peer| peer.streams.get_mut(name)).filter(|stream| stream.address.ip == address);
+        let stream = peer.and_then(|peer| peer.streams.get_mut(link)).filter(|stream| stream.address.ip == address);
         if let Some(sent_at) = stream.and_then(|stream| stream.on_kernel_answer()) {
             interface.on_answer(sent_at);
             return Some(());
@@ -293,8 +297,8 @@ impl FailureDetector {
                 urgent |= peer.health.liveness == Liveness::Dead;
             }
             if peer.phase == ProbePhase::Overdue {
-                for name in peer.streams.keys() {
-                    if let Some(interface) = self.interfaces.get_mut(name) {
+                for link in peer.streams.keys() {
+                    if let Some(interface) = self.interfaces.get_mut(link) {
                         interface.needs_witness = true;
                     }
                 }
@@ -317,11 +321,11 @@ impl FailureDetector {
             no_later_than(peer.send_states(&self.targets.states, &self.interfaces, now, &mut self.outbox));
         }
         self.yield_requests.tick(now, |vip, failover| {
-            let (name, transport) = self.peers.get(&failover.from)?.best_stream(now)?;
-            let interface = self.interfaces.get(name)?;
+            let (link, transport) = self.peers.get(&failover.from)?.best_stream(now)?;
+            let interface = self.interfaces.get(link)?;
             let message =
                 LivenessMessage { kind: YIELD_REQUEST, silence: 0, nonce: 0, vip: vip.into(), term: failover.term };
-            Some(self.outbox.send_message(name, &interface.port, transport, message))
+            Some(self.outbox.send_message(link, &interface.port, transport, message))
         });
         no_later_than(self.yield_requests.wakes_at());
         no_later_than(self.gateway_check.due);
@@ -338,8 +342,9 @@ impl FailureDetector {
         let interval = PATH_CHECK_INTERVAL * self.path_checks.len().div_ceil(FULL_MESH_NODES) as u32;
         for check in self.path_checks.values_mut() {
             let send = |path: &Path, transport| {
-                let port = self.targets.links.get(&path.link)?;
-                Some(self.outbox.send_probe(&path.link, port, &(&path.reach).into(), transport))
+                let link = InterfaceId::direct(&path.link);
+                let port = self.targets.links.get(&link)?;
+                Some(self.outbox.send_probe(&link, port, &(&path.reach).into(), transport))
             };
             if check.tick(self.now, interval, self.targets.uses_tunnels, &self.targets.tunnel_protocols, send) {
                 self.changed.get_or_insert(self.now);
@@ -366,8 +371,8 @@ impl FailureDetector {
             self.interfaces.values().filter_map(|interface| interface.gateway_loss.recent(max_age, now)),
         );
         if self.own_loss.needs_gateway {
-            for (name, interface) in &mut self.interfaces {
-                interface.measure_loss(name, now, &mut self.outbox);
+            for interface in self.interfaces.values_mut() {
+                interface.measure_loss(now, &mut self.outbox);
             }
         }
         if self.own_loss.is_lossy != was_lossy {
@@ -414,30 +419,31 @@ impl FailureDetector {
     }
 
     /// Returns the sockets that this detector needs, by interface and frame kind.
-    pub fn wanted_sockets(&self) -> BTreeMap<(String, FrameKind), OwnPort> {
-        let is_recent = |at: Option<Moment>| at.is_some_and(|at| self.now.since(at) < KERNEL_LISTEN);
-        let has_ipv6_tunnel = |port: &OwnPort| {
-            let mut paths = self.targets.paths.values().flat_map(BTreeMap::keys);
-            paths.any(|Path { link, reach, .. }| {
-                reach.remote && reach.address.is_ipv6() && self.targets.links.get(link) == Some(port)
-            })
-        };
-        let kinds = |name: &String, interface: &Interface| {
-            let mut paths = self.targets.paths.values().flat_map(BTreeMap::keys);
-            let is_tried = self.firewall_trials.run_on(name)
-                || self.translation_probe.is_waiting()
-                || paths.any(|path| path.is_tunnel(self.targets.uses_tunnels) && path.link == *name);
-            [
-                (FrameKind::Datapath, !interface.is_routed),
-                (FrameKind::DatapathByUdp, interface.is_routed || self.targets.uses_tunnels || is_tried),
-                (FrameKind::DatapathByUdpV6, has_ipv6_tunnel(&interface.port)),
-                (FrameKind::Arp, is_recent(interface.arp_sent_at)),
-                (FrameKind::Ndp, is_recent(interface.ndp_sent_at)),
-            ]
-        };
-        let sockets = self.interfaces.iter().flat_map(|(name, interface)| {
-            kinds(name, interface).map(|(kind, is_wanted)| (name, interface.port, kind, is_wanted))
-        });
-        sockets.filter(|(.., is_wanted)| *is_wanted).map(|(name, port, kind, _)| ((name.clone(), kind), port)).collect()
+    pub fn wanted_sockets(&self) -> BTreeMap<(InterfaceId, FrameKind), OwnPort> {
+        let mut sockets = BTreeMap::new();
+        for (link, interface) in &self.interfaces {
+            for kind in FrameKind::iter().filter(|kind| self.needs_socket(interface, *kind)) {
+                sockets.insert((link.clone(), kind), interface.port);
+            }
+        }
+        sockets
+    }
+
+    fn needs_socket(&self, interface: &Interface, kind: FrameKind) -> bool {
+        let link = &interface.id;
+        let mut paths = self.targets.paths.values().flat_map(BTreeMap::keys).filter(|path| path.link == link.name);
+        match kind {
+            FrameKind::Datapath => !link.is_routed,
+            FrameKind::DatapathByUdp => {
+                link.is_routed
+                    || self.targets.uses_tunnels
+                    || self.firewall_trials.run_on(link)
+                    || self.translation_probe.is_waiting()
+                    || paths.any(|path| path.is_tunnel(self.targets.uses_tunnels))
+            }
+            FrameKind::DatapathByUdpV6 => paths.any(|path| path.reach.remote && path.reach.address.is_ipv6()),
+            FrameKind::Arp => interface.arp_sent_at.is_some_and(|at| self.now.since(at) < KERNEL_LISTEN),
+            FrameKind::Ndp => interface.ndp_sent_at.is_some_and(|at| self.now.since(at) < KERNEL_LISTEN),
+        }
     }
 }

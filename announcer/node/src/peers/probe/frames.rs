@@ -26,7 +26,7 @@ const IPV4: [u8; 2] = [8, 0];
 pub(super) const IPV6: [u8; 2] = [0x86, 0xdd];
 
 /// The kinds of frames that the failure detector sends and receives.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::EnumIter)]
 pub enum FrameKind {
     /// Liveness messages and their replies, in raw Ethernet frames.
     Datapath,

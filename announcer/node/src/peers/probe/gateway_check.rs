@@ -35,12 +35,12 @@ impl GatewayCheck {
             return;
         }
         self.results.clear();
-        for (name, interface) in interfaces {
+        for interface in interfaces.values_mut() {
             if let Some(missed) = interface.missed_gateway_probes().filter(|_| self.sent >= MAX_MISSED) {
                 let result = if missed < MAX_MISSED { Connectivity::Connected } else { Connectivity::Isolated };
-                self.results.insert(name.clone(), result);
+                self.results.insert(interface.id.name.clone(), result);
             }
-            interface.check_gateways(name, now, outbox);
+            interface.check_gateways(now, outbox);
         }
         self.sent = self.sent.saturating_add(1);
         self.due = Some(Moment(now.0 + PROBE_INTERVAL));
@@ -55,24 +55,26 @@ mod tests {
     use crate::peers::probe::{
         interface::Interface,
         simulation::{LINK, SECOND_LINK, address, mac_of, targets},
+        targets::InterfaceId,
         timing::Timing,
     };
 
     #[test]
     fn each_interface_with_gateway_gets_its_own_verdict() {
-        let (port, gateway) = (targets(0, 1).links[LINK], IpAddr::from(address(9)));
+        let (port, gateway) = (targets(0, 1).links[&InterfaceId::direct(LINK)], IpAddr::from(address(9)));
         let mut interfaces = Interfaces::new();
         for name in [LINK, SECOND_LINK, "without-gateway"] {
-            interfaces.insert(name.to_owned(), Interface::new(port, Timing::default()));
+            interfaces
+                .insert(InterfaceId::direct(name), Interface::new(InterfaceId::direct(name), port, Timing::default()));
         }
         for name in [LINK, SECOND_LINK] {
-            interfaces.get_mut(name).unwrap().set_gateways(Some(&[gateway].into()));
+            interfaces.get_mut(&InterfaceId::direct(name)).unwrap().set_gateways(Some(&[gateway].into()));
         }
         let (mut check, mut outbox) = (GatewayCheck::default(), Outbox::new(0));
         for round in 0..4 {
             assert!(check.results.is_empty(), "verdict after {round} probes");
             check.tick(true, &mut interfaces, Moment(PROBE_INTERVAL * round), &mut outbox);
-            interfaces.get_mut(LINK).unwrap().on_kernel_answer(gateway, mac_of(9));
+            interfaces.get_mut(&InterfaceId::direct(LINK)).unwrap().on_kernel_answer(gateway, mac_of(9));
         }
         assert_eq!(check.results.keys().collect::<Vec<_>>(), [LINK, SECOND_LINK]);
         assert_eq!(check.results[LINK], Connectivity::Connected);

@@ -10,16 +10,15 @@ use super::{
     kernel_probe::{self, KernelProbe},
     loss::LossScore,
     outbox::Outbox,
-    targets::{OwnPort, PeerAddress},
+    targets::{InterfaceId, OwnPort, PeerAddress},
     timing::Timing,
 };
 
 #[derive(Debug)]
 pub(super) struct Interface {
+    pub(super) id: InterfaceId,
     pub(super) port: OwnPort,
     timing: Timing,
-    /// Whether the peers on this interface are reached through a router.
-    pub(super) is_routed: bool,
     gateways: BTreeSet<IpAddr>,
     gateways_probed_at: Option<Moment>,
     /// Number of times that the gateways were probed since the last reply from one.
@@ -39,12 +38,12 @@ pub(super) struct Interface {
 }
 
 impl Interface {
-    pub(super) fn new(port: OwnPort, timing: Timing) -> Self {
+    pub(super) fn new(id: InterfaceId, port: OwnPort, timing: Timing) -> Self {
         let gateways = BTreeSet::new();
         Self {
+            id,
             port,
             timing,
-            is_routed: false,
             gateways,
             gateways_probed_at: None,
             unanswered_gateway_probes: 0,
@@ -81,30 +80,30 @@ impl Interface {
         self.worked.is_some_and(|(_, until)| now.since(until) <= self.timing.witness_gap())
     }
 
-    /// Sends an ARP or NDP probe on this interface, whose name is `name`.
-    pub(super) fn probe_kernel(&mut self, name: &str, probe: KernelProbe, now: Moment, outbox: &mut Outbox) {
+    /// Sends an ARP or NDP probe on this interface.
+    pub(super) fn probe_kernel(&mut self, probe: KernelProbe, now: Moment, outbox: &mut Outbox) {
         let sent_at = if probe.kind == FrameKind::Ndp { &mut self.ndp_sent_at } else { &mut self.arp_sent_at };
         *sent_at = Some(now);
-        outbox.send_kernel_probe(name, probe);
+        outbox.send_kernel_probe(&self.id, probe);
     }
 
     /// Probes the gateways, unless a recent reply shows that the interface works.
-    pub(super) fn seek_witness(&mut self, name: &str, now: Moment, outbox: &mut Outbox) {
+    pub(super) fn seek_witness(&mut self, now: Moment, outbox: &mut Outbox) {
         if self.worked.is_none_or(|(_, until)| now.since(until) >= self.timing.kernel_interval()) {
-            self.probe_gateways(name, None, now, outbox);
+            self.probe_gateways(None, now, outbox);
         }
     }
 
     /// Probes a gateway to measure packet loss. That can continue for days, so it avoids broadcasts.
-    pub(super) fn measure_loss(&mut self, name: &str, now: Moment, outbox: &mut Outbox) {
-        self.probe_gateways(name, self.answering_gateway, now, outbox);
+    pub(super) fn measure_loss(&mut self, now: Moment, outbox: &mut Outbox) {
+        self.probe_gateways(self.answering_gateway, now, outbox);
     }
 
     /// Probes the gateways for the [`GatewayCheck`](super::gateway_check::GatewayCheck). It uses a broadcast only after
     /// a probe was lost, because the gateway's MAC address may have changed.
-    pub(super) fn check_gateways(&mut self, name: &str, now: Moment, outbox: &mut Outbox) {
+    pub(super) fn check_gateways(&mut self, now: Moment, outbox: &mut Outbox) {
         let only = self.answering_gateway.filter(|_| self.unanswered_gateway_probes == 0);
-        self.probe_gateways(name, only, now, outbox);
+        self.probe_gateways(only, now, outbox);
     }
 
     /// Returns the number of probes since a gateway last answered, or `None` if the interface has no gateway.
@@ -113,7 +112,7 @@ impl Interface {
     }
 
     /// Probes all gateways, or `only` one by unicast, unless they were just probed.
-    fn probe_gateways(&mut self, name: &str, only: Option<(IpAddr, Mac)>, now: Moment, outbox: &mut Outbox) {
+    fn probe_gateways(&mut self, only: Option<(IpAddr, Mac)>, now: Moment, outbox: &mut Outbox) {
         if self.gateways_probed_at.is_some_and(|at| now.since(at) < self.timing.kernel_interval()) {
             return;
         }
@@ -125,7 +124,7 @@ impl Interface {
             }
             None => self.gateways.iter().filter_map(|gateway| kernel_probe::to_gateway(*gateway, &self.port)).collect(),
         };
-        probes.into_iter().for_each(|probe| self.probe_kernel(name, probe, now, outbox));
+        probes.into_iter().for_each(|probe| self.probe_kernel(probe, now, outbox));
     }
 
     /// Handles an ARP or NDP reply. Returns whether it came from a probed gateway.
@@ -153,7 +152,7 @@ mod tests {
     fn interface_is_considered_working_only_while_replies_keep_arriving() {
         let at = |ms| Moment(Duration::from_millis(ms));
         let port = OwnPort { index: 2, mac: Mac([2, 0, 0, 0, 0, 1]), ipv4: None, ipv6: None, link_local: None };
-        let mut interface = Interface::new(port, Timing::default());
+        let mut interface = Interface::new(InterfaceId::direct("eth0"), port, Timing::default());
         assert!(!interface.worked_at(at(0)) && !interface.is_working(at(0)));
         [100, 150, 210].into_iter().for_each(|ms| interface.on_answer(at(ms)));
         assert!(

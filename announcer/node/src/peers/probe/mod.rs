@@ -55,6 +55,6 @@ mod yield_requests;
 pub use self::{
     detector::FailureDetector,
     outbox::Outgoing,
-    targets::{Failover, OwnPort, PeerAddress, ProbeTargets},
+    targets::{Failover, InterfaceId, OwnPort, PeerAddress, ProbeTargets},
     timing::Timing,
 };

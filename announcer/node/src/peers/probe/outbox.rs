@@ -8,13 +8,12 @@ use announcer_ebpf::{
 use super::{
     frames::{self, ClientPacket, FrameKind},
     kernel_probe::KernelProbe,
-    targets::{OwnPort, PeerAddress},
+    targets::{InterfaceId, OwnPort, PeerAddress},
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outgoing {
-    /// Name of the local interface.
-    pub link: String,
+    pub link: InterfaceId,
     pub kind: FrameKind,
     pub frame: Vec<u8>,
 }
@@ -54,16 +53,22 @@ impl Outbox {
         self.next_nonce
     }
 
-    fn push(&mut self, link: &str, kind: FrameKind, frame: Vec<u8>) {
-        self.frames.push(Outgoing { link: link.to_owned(), kind, frame });
+    fn push(&mut self, link: &InterfaceId, kind: FrameKind, frame: Vec<u8>) {
+        self.frames.push(Outgoing { link: link.clone(), kind, frame });
     }
 
-    pub(super) fn send_kernel_probe(&mut self, link: &str, probe: KernelProbe) {
+    pub(super) fn send_kernel_probe(&mut self, link: &InterfaceId, probe: KernelProbe) {
         self.push(link, probe.kind, probe.frame);
     }
 
     /// Sends one probe to a datapath over the given transport. Returns the probe's nonce.
-    pub(super) fn send_probe(&mut self, link: &str, from: &OwnPort, to: &PeerAddress, transport: Transport) -> u64 {
+    pub(super) fn send_probe(
+        &mut self,
+        link: &InterfaceId,
+        from: &OwnPort,
+        to: &PeerAddress,
+        transport: Transport,
+    ) -> u64 {
         let message = LivenessMessage { kind: PROBE, silence: 0, nonce: 0, vip: Addr::default(), term: to.term() };
         self.send(link, from, to, transport, message)
     }
@@ -74,7 +79,7 @@ impl Outbox {
     /// Otherwise, the message is sent in a raw Ethernet frame.
     pub(super) fn send_message(
         &mut self,
-        link: &str,
+        link: &InterfaceId,
         from: &OwnPort,
         (to, by_frame): (&PeerAddress, bool),
         message: LivenessMessage,
@@ -85,7 +90,7 @@ impl Outbox {
 
     fn send(
         &mut self,
-        link: &str,
+        link: &InterfaceId,
         from: &OwnPort,
         to: &PeerAddress,
         transport: Transport,

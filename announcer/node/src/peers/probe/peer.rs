@@ -12,15 +12,15 @@ use super::{
     interface::Interface,
     outbox::Outbox,
     stream::{PeerState, ProbePhase, ProbeStream},
-    targets::PeerAddress,
+    targets::{InterfaceId, PeerAddress},
     timing::{
         DEAD_WITNESSED, FLAP_WINDOW, MAX_RECOVERY_ANSWERS, MAX_ROUTED_RTT, PROBE_HINT_AFTER, RECOVERY_ANSWERS,
         STATES_INTERVAL, Timing,
     },
 };
 
-/// The probe state of each local interface, keyed by interface name.
-pub(super) type Interfaces = BTreeMap<String, Interface>;
+/// The probe state of each local interface.
+pub(super) type Interfaces = BTreeMap<InterfaceId, Interface>;
 
 #[derive(Debug, Default)]
 pub(super) struct ProbedPeer {
@@ -29,7 +29,7 @@ pub(super) struct ProbedPeer {
     pub(super) health: DatapathHealth,
     pub(super) phase: ProbePhase,
     /// The probe streams to the peer, by local interface.
-    pub(super) streams: BTreeMap<String, ProbeStream>,
+    pub(super) streams: BTreeMap<InterfaceId, ProbeStream>,
     /// Whether this node probes the peer at the short interval. In large clusters, that applies only to a subset of the
     /// peers.
     pub(super) closely_watched: bool,
@@ -61,13 +61,13 @@ impl ProbedPeer {
 
     /// Starts probing the peer on the interface `link`, unless it is already probed there. The peer's health does not
     /// change until those probes have a result.
-    pub(super) fn add_stream(&mut self, link: &str, address: PeerAddress) {
+    pub(super) fn add_stream(&mut self, link: &InterfaceId, address: PeerAddress) {
         let new = || ProbeStream::new(address, self.timing, self.health.may_be_filtered);
-        self.streams.entry(link.to_owned()).or_insert_with(new);
+        self.streams.entry(link.clone()).or_insert_with(new);
     }
 
     /// Whether the probe with this nonce on the given interface is still unanswered.
-    pub(super) fn is_pending(&self, link: &str, nonce: u64) -> bool {
+    pub(super) fn is_pending(&self, link: &InterfaceId, nonce: u64) -> bool {
         self.streams.get(link).is_some_and(|stream| stream.probes.is_pending(nonce))
     }
 
@@ -76,7 +76,7 @@ impl ProbedPeer {
     /// If a routed peer's round-trip time always exceeds the probe timeout, its liveness stays unknown.
     pub(super) fn on_answer(
         &mut self,
-        link: &str,
+        link: &InterfaceId,
         nonce: u64,
         agent_silence: Duration,
         now: Moment,
@@ -118,8 +118,8 @@ impl ProbedPeer {
         if has_own_loss {
             self.recovery_answers = 1;
         }
-        for (name, stream) in &mut self.streams {
-            if let Some(interface) = interfaces.get(name) {
+        for (link, stream) in &mut self.streams {
+            if let Some(interface) = interfaces.get(link) {
                 stream.update(interface, now);
             }
         }
@@ -159,7 +159,7 @@ impl ProbedPeer {
     }
 
     fn streams_on<'a>(&'a self, interfaces: &'a Interfaces) -> impl Iterator<Item = (&'a Interface, &'a ProbeStream)> {
-        self.streams.iter().filter_map(|(name, stream)| Some((interfaces.get(name)?, stream)))
+        self.streams.iter().filter_map(|(link, stream)| Some((interfaces.get(link)?, stream)))
     }
 
     /// Updates the health of a peer that does not answer on any interface, and returns its new probing phase.
@@ -231,9 +231,7 @@ impl ProbedPeer {
         };
         let streams = self.streams.iter_mut();
         let due_at = streams
-            .filter_map(|(name, stream)| {
-                Some(stream.send_probes(state, (name, interfaces.get_mut(name)?), now, outbox))
-            })
+            .filter_map(|(link, stream)| Some(stream.send_probes(state, interfaces.get_mut(link)?, now, outbox)))
             .min();
         let is_quiet = !self.closely_watched
             && self.health.liveness == Liveness::Alive
@@ -258,12 +256,12 @@ impl ProbedPeer {
             return None;
         }
         if self.states_due_at <= now {
-            let (name, stream) = self.streams.iter().min_by_key(|(_, stream)| stream.is_silent(now))?;
-            let port = &interfaces.get(name)?.port;
+            let (link, stream) = self.streams.iter().min_by_key(|(_, stream)| stream.is_silent(now))?;
+            let port = &interfaces.get(link)?.port;
             for (ip, state) in states.iter().filter(|(ip, _)| **ip != stream.address.ip) {
                 let (silence, term) = (if state.is_responding() { 0 } else { NOT_UP }, stream.address.term());
                 let message = LivenessMessage { kind: STATE, silence, nonce: 0, vip: (*ip).into(), term };
-                outbox.send_message(name, port, stream.transport(), message);
+                outbox.send_message(link, port, stream.transport(), message);
             }
             self.states_due_at = Moment(now.0 + STATES_INTERVAL);
         }
@@ -274,13 +272,11 @@ impl ProbedPeer {
     ///
     /// Returns `None` if the peer is not alive. Also returns `None` if the peer is on another L2 segment, because it
     /// then announces different VIPs than this node.
-    pub(super) fn best_stream(&self, now: Moment) -> Option<(&str, (&PeerAddress, bool))> {
+    pub(super) fn best_stream(&self, now: Moment) -> Option<(&InterfaceId, (&PeerAddress, bool))> {
         if self.health.liveness != Liveness::Alive {
             return None;
         }
         let streams = self.streams.iter().filter(|(_, stream)| !stream.address.is_routed);
-        streams
-            .min_by_key(|(_, stream)| stream.is_silent(now))
-            .map(|(link, stream)| (link.as_str(), stream.transport()))
+        streams.min_by_key(|(_, stream)| stream.is_silent(now)).map(|(link, stream)| (link, stream.transport()))
     }
 }

@@ -19,7 +19,7 @@ use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use super::{
     detector::FailureDetector,
     frames::{self, FrameKind, mac},
-    targets::{OwnPort, PeerAddress, ProbeTargets},
+    targets::{InterfaceId, OwnPort, PeerAddress, ProbeTargets},
     timing::Timing,
 };
 
@@ -110,9 +110,9 @@ pub(super) fn targets(n: u16, nodes: u16) -> ProbeTargets {
         uses_tunnels: false,
         services: Vec::new(),
         keys: [KEY, [0; 2]],
-        links: [(LINK.to_owned(), port)].into(),
-        nodes: others.map(|other| (name(other), [(LINK.to_owned(), peer_address(other))].into())).collect(),
-        gateways: [(LINK.to_owned(), [address(GATEWAY).into()].into())].into(),
+        links: [(InterfaceId::direct(LINK), port)].into(),
+        nodes: others.map(|other| (name(other), [(InterfaceId::direct(LINK), peer_address(other))].into())).collect(),
+        gateways: [(InterfaceId::direct(LINK), [address(GATEWAY).into()].into())].into(),
         ..ProbeTargets::default()
     }
 }
@@ -235,7 +235,9 @@ impl Lan {
         let Some(machine) = self.machines.get_mut(&n) else { return };
         machine.detector.advance(Moment(self.now));
         for (link, frame) in std::mem::take(&mut machine.inbox) {
-            machine.detector.receive(link, &frame);
+            for id in machine.targets.links.keys().filter(|id| id.name == link) {
+                machine.detector.receive(id, &frame);
+            }
         }
         machine.detector.tick();
         machine.wakes_at = machine.detector.wakes_at().map_or(Duration::MAX, |at| at.0);
@@ -266,7 +268,7 @@ impl Lan {
         for outgoing in outgoing {
             assert!(wanted_sockets.contains_key(&(outgoing.link.clone(), outgoing.kind)), "no socket for the answer");
             assert!(outgoing.kind != FrameKind::Ndp);
-            self.send(n, if outgoing.link == LINK { LINK } else { SECOND_LINK }, outgoing.frame);
+            self.send(n, if outgoing.link.name == LINK { LINK } else { SECOND_LINK }, outgoing.frame);
         }
         if self.sends_probe_hints {
             for hint in probe_hints {

@@ -116,11 +116,11 @@ impl ProbeStream {
         self.kernel_answers &= self.kernel_probes.missed_with_witness(interface, now) < KERNEL_MISSED;
     }
 
-    /// Sends the probes that are due on the interface `link`. Returns the stream's next deadline.
+    /// Sends the probes that are due on `interface`. Returns the stream's next deadline.
     pub(super) fn send_probes(
         &mut self,
         peer: PeerState,
-        (link, interface): (&str, &mut Interface),
+        interface: &mut Interface,
         now: Moment,
         outbox: &mut Outbox,
     ) -> Moment {
@@ -131,13 +131,13 @@ impl ProbeStream {
             if self.is_silent(now) {
                 self.by_frame = !self.by_frame;
             }
-            self.probes.add(outbox.send_message(link, &interface.port, self.transport(), message), now);
+            self.probes.add(outbox.send_message(&interface.id, &interface.port, self.transport(), message), now);
             self.is_urgent = false;
             due_at = Moment(now.0 + self.timing.probe_timeout);
         }
         let mut kernel_due_at = self.next_kernel_probe(peer, interface, now);
         if kernel_due_at.is_some_and(|at| at <= now) {
-            self.probe_kernel(link, interface, now, outbox);
+            self.probe_kernel(interface, now, outbox);
             kernel_due_at = Some(Moment(now.0 + self.timing.kernel_interval()));
         }
         let verdict_at = self.probes.deadline().filter(|at| *at > now && !peer.is_dead);
@@ -188,12 +188,12 @@ impl ProbeStream {
         Some(self.kernel_probed_at.map_or(now, |last_sent_at| Moment(last_sent_at.0 + interval)))
     }
 
-    fn probe_kernel(&mut self, link: &str, interface: &mut Interface, now: Moment, outbox: &mut Outbox) {
+    fn probe_kernel(&mut self, interface: &mut Interface, now: Moment, outbox: &mut Outbox) {
         self.kernel_probed_at = Some(now);
         if let Some(probe) = kernel_probe::to_host(&self.address, &interface.port) {
             self.kernel_probes.add(0, now);
-            interface.probe_kernel(link, probe, now, outbox);
+            interface.probe_kernel(probe, now, outbox);
         }
-        interface.seek_witness(link, now, outbox);
+        interface.seek_witness(now, outbox);
     }
 }

@@ -11,7 +11,7 @@ use announcer_core::{
 };
 use announcer_ebpf::packet::{ip, transport::SYN};
 
-use super::{Failover, OwnPort, PeerAddress, ProbeTargets, frames::ClientPacket};
+use super::{Failover, InterfaceId, OwnPort, PeerAddress, ProbeTargets, frames::ClientPacket};
 
 /// Maximum number of Services used for hypervisor firewall detection.
 const MAX_FIREWALL_TEST_SERVICES: usize = 16;
@@ -29,9 +29,10 @@ impl ProbeTargets {
         stalled_handshake: Option<(SocketAddr, SocketAddr)>,
     ) -> Self {
         let links = state.host.links.values().filter(|link| link.up && link.attached.is_some());
-        let mut links: BTreeMap<String, OwnPort> = links.map(|link| (link.name.clone(), link.into())).collect();
+        let mut links = links.map(|link| (InterfaceId::direct(&link.name), link.into())).collect();
         let nodes = peer_addresses(state, forwarding, &mut links);
-        let gateways = state.host.next_hops.iter().map(|(link, hops)| (link.clone(), hops.keys().copied().collect()));
+        let gateways =
+            state.host.next_hops.iter().map(|(link, hops)| (InterfaceId::direct(link), hops.keys().copied().collect()));
         // Cilium would intercept the firewall detection packets.
         let services = if cilium_first { Vec::new() } else { services_to_try(forwarding.services.keys()) };
         let tunnel_protocol = |vip: &IpAddr| if vip.is_ipv4() { ip::IPV4_IN_IP } else { ip::IPV6_IN_IP };
@@ -83,13 +84,13 @@ fn answers_path_probes(state: &ClusterState, node: &str) -> bool {
 fn paths_to_verify(
     state: &ClusterState,
     forwarding: &Forwarding,
-    links: &BTreeMap<String, OwnPort>,
+    links: &BTreeMap<InterfaceId, OwnPort>,
 ) -> BTreeMap<NodeName, BTreeMap<Path, u16>> {
     let mut nodes = BTreeMap::new();
     for (name, node) in forwarding.nodes.iter().filter(|(_, node)| node.needs_path_probes(forwarding.uses_tunnels)) {
         let answers_in_tunnel = answers_path_probes(state, name);
         let with_mtu = |path: &Path| {
-            let has_source = links.get(&path.link)?.source_for(path.reach.address).is_some();
+            let has_source = links.get(&InterfaceId::direct(&path.link))?.source_for(path.reach.address).is_some();
             let mtu = u16::try_from(forwarding.links.get(&path.link)?.mtu).unwrap_or(u16::MAX);
             (!path.reach.remote || answers_in_tunnel && has_source).then(|| (path.clone(), mtu))
         };
@@ -134,8 +135,8 @@ enum PathKind {
 fn peer_addresses(
     state: &ClusterState,
     forwarding: &Forwarding,
-    links: &mut BTreeMap<String, OwnPort>,
-) -> BTreeMap<NodeName, BTreeMap<String, PeerAddress>> {
+    links: &mut BTreeMap<InterfaceId, OwnPort>,
+) -> BTreeMap<NodeName, BTreeMap<InterfaceId, PeerAddress>> {
     let kind = |link: &str, reach: &Reach| match reach {
         Reach { remote: true, .. } => PathKind::Routed,
         _ if reach.is_by_name() => PathKind::ByName,
@@ -145,7 +146,9 @@ fn peer_addresses(
     let mut routed_links = BTreeMap::new();
     let mut nodes = BTreeMap::new();
     for (name, node) in forwarding.nodes.iter().filter(|(_, node)| !node.me) {
-        let paths = || node.links.iter().filter_map(|(link, reach)| Some((link, *links.get(link)?, reach)));
+        let paths = || {
+            node.links.iter().filter_map(|(link, reach)| Some((link, *links.get(&InterfaceId::direct(link))?, reach)))
+        };
         let proven = paths().filter(|(link, ..)| node.result(link).state.has_delivered());
         let last = proven.map(|(link, _, reach)| kind(link, reach)).min().unwrap_or(PathKind::ByName);
         let mut addresses = BTreeMap::new();
@@ -156,11 +159,10 @@ fn peer_addresses(
             }
             let may_answer = reach.address.is_ipv4() || answers_path_probes(state, name);
             if !reach.remote {
-                addresses.insert(link.clone(), reach.into());
+                addresses.insert(InterfaceId::direct(link), reach.into());
             } else if may_answer && own.source_for(reach.address).is_some() {
-                let link = format!("{link} by router");
-                addresses.insert(link.clone(), reach.into());
-                routed_links.insert(link, own);
+                addresses.insert(InterfaceId::routed(link), reach.into());
+                routed_links.insert(InterfaceId::routed(link), own);
             }
         }
         if !addresses.is_empty() {
@@ -182,12 +184,12 @@ mod tests {
 
     /// Returns the interfaces on which a node is probed. Each path is a local interface, the node's address, whether
     /// the path is routed, and its state. `eth1` is an additional interface.
-    fn probed(paths: &[(&str, &str, bool, PathState)]) -> Vec<String> {
+    fn probed(paths: &[(&str, &str, bool, PathState)]) -> Vec<InterfaceId> {
         let port =
             OwnPort { index: 2, mac: Mac::default(), ipv4: Some([192, 0, 2, 1].into()), ipv6: None, link_local: None };
         let (mut links, mut node) = (BTreeMap::new(), ForwardingNode::default());
         for (link, address, remote, state) in paths {
-            links.insert((*link).to_owned(), port);
+            links.insert(InterfaceId::direct(link), port);
             let reach = Reach { mac: Mac::default(), address: address.parse().unwrap(), remote: *remote };
             node.candidates.insert(
                 Path { link: (*link).to_owned(), reach, is_udp_detour: false },
@@ -206,18 +208,24 @@ mod tests {
     fn additional_interface_is_probed_until_default_interface_has_delivered() {
         let with_default =
             |state| probed(&[("eth1", "10.1.0.2", false, PathState::Verified), ("eth0", "192.0.2.2", false, state)]);
-        assert_eq!(with_default(PathState::Unverified), ["eth0", "eth1"]);
-        assert_eq!(with_default(PathState::Failed), ["eth1"]);
-        assert_eq!(with_default(PathState::Verified), ["eth0"]);
-        assert_eq!(with_default(PathState::Interrupted), ["eth0"]);
+        assert_eq!(with_default(PathState::Unverified), ["eth0", "eth1"].map(InterfaceId::direct));
+        assert_eq!(with_default(PathState::Failed), ["eth1"].map(InterfaceId::direct));
+        assert_eq!(with_default(PathState::Verified), ["eth0"].map(InterfaceId::direct));
+        assert_eq!(with_default(PathState::Interrupted), ["eth0"].map(InterfaceId::direct));
     }
 
     #[test]
     fn path_by_name_is_probed_only_without_other_verified_path() {
         let by_name = ("vlan50", "fe80::2", false, PathState::Verified);
-        assert_eq!(probed(&[by_name]), ["vlan50"]);
-        assert_eq!(probed(&[by_name, ("eth0", "192.0.2.2", false, PathState::Verified)]), ["eth0"]);
-        assert_eq!(probed(&[by_name, ("eth0", "198.51.100.2", true, PathState::Verified)]), ["eth0 by router"]);
+        assert_eq!(probed(&[by_name]), ["vlan50"].map(InterfaceId::direct));
+        assert_eq!(
+            probed(&[by_name, ("eth0", "192.0.2.2", false, PathState::Verified)]),
+            ["eth0"].map(InterfaceId::direct)
+        );
+        assert_eq!(
+            probed(&[by_name, ("eth0", "198.51.100.2", true, PathState::Verified)]),
+            [InterfaceId::routed("eth0")]
+        );
     }
 
     /// What this node knows about its peer n2.

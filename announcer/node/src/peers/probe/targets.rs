@@ -32,14 +32,10 @@ pub struct ProbeTargets {
     pub has_egress: bool,
     /// The SYN of a client whose handshake has stalled, with which to test for translation between the nodes.
     pub stalled_handshake: Option<ClientPacket>,
-    /// The local interfaces that are up, by name.
-    ///
-    /// If an interface also reaches nodes through a router, it has a second entry for those nodes, with a different
-    /// name and no gateways. The entry is separate because only a reply from one of those nodes shows that the router
-    /// is forwarding packets.
-    pub links: BTreeMap<String, OwnPort>,
+    /// The local interfaces that are up. One that reaches nodes through a router has a second entry for those nodes.
+    pub links: BTreeMap<InterfaceId, OwnPort>,
     /// The other reachable nodes that run an agent, with their addresses by local interface.
-    pub nodes: BTreeMap<NodeName, BTreeMap<String, PeerAddress>>,
+    pub nodes: BTreeMap<NodeName, BTreeMap<InterfaceId, PeerAddress>>,
     /// The paths to verify for each node, each with the MTU of its interface in bytes.
     pub paths: BTreeMap<NodeName, BTreeMap<Path, u16>>,
     /// The nodes in [`Self::paths`] that are known to be running, even if none of their paths answers. Lost probes to
@@ -48,7 +44,7 @@ pub struct ProbeTargets {
     /// The IP protocols with which requests to the current VIPs are tunnelled.
     pub tunnel_protocols: BTreeSet<u8>,
     /// The gateways on each local interface. A reply from one shows that the interface works.
-    pub gateways: BTreeMap<String, BTreeSet<IpAddr>>,
+    pub gateways: BTreeMap<InterfaceId, BTreeSet<IpAddr>>,
     /// Whether to check that a gateway answers, because all BGP sessions are down or an interface reaches no peer.
     pub checks_gateways: bool,
     /// The VIPs that this node has taken over. The failure detector sends requests to each VIP's previous leader until
@@ -106,6 +102,32 @@ pub struct Failover {
     pub from: NodeName,
     /// The election term of this node's claim.
     pub term: u64,
+}
+
+/// A local interface, together with the group of peers that are probed through it.
+///
+/// An interface can reach some peers directly and others through a router. A reply from a neighbour or a gateway does
+/// not show that the router forwards packets, so each group needs its own witnesses, and counts as a separate
+/// interface.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct InterfaceId {
+    pub name: String,
+    /// Whether the peers are reached through a router.
+    pub is_routed: bool,
+}
+
+impl InterfaceId {
+    /// Identifies the interface `name` for the peers and gateways on its own L2 segment.
+    #[must_use]
+    pub fn direct(name: &str) -> Self {
+        Self { name: name.to_owned(), is_routed: false }
+    }
+
+    /// Identifies the interface `name` for the peers that it reaches through a router.
+    #[must_use]
+    pub fn routed(name: &str) -> Self {
+        Self { name: name.to_owned(), is_routed: true }
+    }
 }
 
 /// The index and addresses of a local interface.

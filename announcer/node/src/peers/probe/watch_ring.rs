@@ -30,11 +30,11 @@ pub(super) fn closely_watched(targets: &ProbeTargets) -> BTreeSet<NodeName> {
     let mut closely_watched: BTreeSet<NodeName> =
         targets.failovers.values().map(|failover| failover.from.clone()).collect();
     for (link, port) in &targets.links {
-        let addresses = || targets.nodes.iter().filter_map(|(node, addresses)| Some((node, addresses.get(link)?)));
-        let is_routed = addresses().any(|(_, address)| address.is_routed);
-        let own = if is_routed { position_of_ip(port.ipv4.map(IpAddr::V4).or(port.ipv6)) } else { position(port.mac) };
-        let others = addresses().map(|(node, address)| {
-            (if is_routed { position_of_ip(Some(address.ip)) } else { position(address.mac) }, node)
+        let addresses = targets.nodes.iter().filter_map(|(node, addresses)| Some((node, addresses.get(link)?)));
+        let own =
+            if link.is_routed { position_of_ip(port.ipv4.map(IpAddr::V4).or(port.ipv6)) } else { position(port.mac) };
+        let others = addresses.map(|(node, address)| {
+            (if link.is_routed { position_of_ip(Some(address.ip)) } else { position(address.mac) }, node)
         });
         // Sorted by their distance behind this node on the ring.
         let mut ring: Vec<(u64, &NodeName)> = others.map(|(at, node)| (at.wrapping_sub(own), node)).collect();
@@ -61,7 +61,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::peers::probe::targets::{Failover, OwnPort, PeerAddress};
+    use crate::peers::probe::targets::{Failover, InterfaceId, OwnPort, PeerAddress};
 
     fn mac(n: u8) -> Mac {
         Mac([2, 0, 0, 0, 0, n])
@@ -72,12 +72,12 @@ mod tests {
         let port = OwnPort { index: 2, mac: mac(n), ipv4: None, ipv6: None, link_local: None };
         let addresses = |n| {
             BTreeMap::from([(
-                "eth0".to_owned(),
+                InterfaceId::direct("eth0"),
                 PeerAddress { mac: mac(n), ip: [10, 0, 0, n].into(), is_routed: false },
             )])
         };
         ProbeTargets {
-            links: [("eth0".to_owned(), port)].into(),
+            links: [(InterfaceId::direct("eth0"), port)].into(),
             nodes: (0..nodes).filter(|other| *other != n).map(|n| (n.to_string().into(), addresses(n))).collect(),
             ..ProbeTargets::default()
         }

@@ -27,7 +27,7 @@ use announcer_ebpf::packet::transport::{ACK, SYN};
 use super::{
     frames::ClientPacket,
     outbox::{Outbox, Transport},
-    targets::{OwnPort, PeerAddress, ProbeTargets},
+    targets::{InterfaceId, OwnPort, PeerAddress, ProbeTargets},
 };
 
 /// Interval between hypervisor firewall tests on each interface. It is short because client connections lose packets
@@ -85,7 +85,7 @@ impl TrialStage {
 
 #[derive(Debug)]
 struct Trial {
-    link: String,
+    link: InterfaceId,
     port: OwnPort,
     peer: PeerAddress,
     /// The source address and port of the synthetic client packets. The IP address is this node's own.
@@ -108,7 +108,7 @@ struct Trial {
 /// often has a firewall on only some of its NICs.
 #[derive(Debug, Default)]
 pub(super) struct FirewallTrials {
-    links: BTreeMap<String, LinkTrials>,
+    links: BTreeMap<InterfaceId, LinkTrials>,
     reported: HypervisorFirewall,
 }
 
@@ -132,17 +132,17 @@ struct LinkTrials {
 }
 
 impl FirewallTrials {
-    pub(super) fn run_on(&self, link: &str) -> bool {
+    pub(super) fn run_on(&self, link: &InterfaceId) -> bool {
         self.links.get(link).is_some_and(|trials| trials.trial.is_some())
     }
 
-    pub(super) fn is_pending(&self, link: &str, nonce: u64) -> bool {
+    pub(super) fn is_pending(&self, link: &InterfaceId, nonce: u64) -> bool {
         let trial = self.links.get(link).and_then(|trials| trials.trial.as_ref());
         trial.is_some_and(|trial| trial.nonces.contains(&nonce) || trial.controls.contains(&nonce))
     }
 
     /// Handles a reply to the current step of the firewall test on the interface `link`.
-    pub(super) fn on_answer(&mut self, link: &str, nonce: u64, now: Moment) {
+    pub(super) fn on_answer(&mut self, link: &InterfaceId, nonce: u64, now: Moment) {
         self.links.get_mut(link).into_iter().for_each(|trials| trials.on_answer(nonce, now));
     }
 
@@ -201,7 +201,7 @@ impl LinkTrials {
     fn tick(
         &mut self,
         targets: &ProbeTargets,
-        on: (&String, &OwnPort),
+        on: (&InterfaceId, &OwnPort),
         now: Moment,
         outbox: &mut Outbox,
     ) -> Option<Moment> {
@@ -242,7 +242,7 @@ impl LinkTrials {
     fn start(
         &self,
         targets: &ProbeTargets,
-        (link, port): (&String, &OwnPort),
+        (link, port): (&InterfaceId, &OwnPort),
         now: Moment,
         seed: u64,
     ) -> Option<Trial> {
@@ -359,7 +359,12 @@ impl Trial {
 ///
 /// Each node therefore both sends and receives test packets, so its firewall is tested in both directions, and always
 /// by the same nodes.
-fn neighbour<'t>(targets: &'t ProbeTargets, link: &str, port: &OwnPort, skipped: usize) -> Option<&'t PeerAddress> {
+fn neighbour<'t>(
+    targets: &'t ProbeTargets,
+    link: &InterfaceId,
+    port: &OwnPort,
+    skipped: usize,
+) -> Option<&'t PeerAddress> {
     let distance = |Mac(mac): Mac| {
         let number = |mac: [u8; 6]| mac.into_iter().fold(0_u64, |number, byte| number << 8 | u64::from(byte));
         number(mac).wrapping_sub(number(port.mac.0))

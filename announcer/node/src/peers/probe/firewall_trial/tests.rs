@@ -79,21 +79,21 @@ impl Simulation {
     fn on_links(&mut self, seconds: u64, firewalls: &[(&str, Firewall)]) -> HypervisorFirewall {
         let services = vec!["10.0.1.1:80".parse().unwrap()];
         let mut targets = ProbeTargets { services, has_egress: self.has_egress, tunnel_port: 7_962, ..targets(0, 3) };
-        let port = targets.links[LINK];
-        targets.links = firewalls.iter().map(|(link, _)| ((*link).to_owned(), port)).collect();
+        let port = targets.links[&InterfaceId::direct(LINK)];
+        targets.links = firewalls.iter().map(|(link, _)| (InterfaceId::direct(link), port)).collect();
         for links in targets.nodes.values_mut() {
-            let address = links[LINK];
-            *links = firewalls.iter().map(|(link, _)| ((*link).to_owned(), address)).collect();
+            let address = links[&InterfaceId::direct(LINK)];
+            *links = firewalls.iter().map(|(link, _)| (InterfaceId::direct(link), address)).collect();
         }
         let end = Moment(self.now.0 + Duration::from_secs(seconds));
         while self.now < end {
             let first = self.outbox.next_nonce();
             self.trials.tick(&targets, self.now, &mut self.outbox);
             for (nonce, sent) in (first..).zip(std::mem::take(&mut self.outbox.frames)) {
-                let (link, firewall) = firewalls.iter().find(|(link, _)| *link == sent.link).unwrap();
+                let (_, firewall) = firewalls.iter().find(|(link, _)| *link == sent.link.name).unwrap();
                 let is_lost = (0..2).any(|_| self.random.random_range(0..100) < self.loss);
-                if firewall.passes(&sent.frame) && !is_lost && self.trials.is_pending(link, nonce) {
-                    self.trials.on_answer(link, nonce, self.now);
+                if firewall.passes(&sent.frame) && !is_lost && self.trials.is_pending(&sent.link, nonce) {
+                    self.trials.on_answer(&sent.link, nonce, self.now);
                 }
                 self.sent.push(sent);
             }

@@ -6,7 +6,10 @@ use announcer_core::state::{Liveness, Moment};
 use proptest::prelude::*;
 use rand::RngExt;
 
-use crate::peers::probe::simulation::{LINK, Lan, mac_of};
+use crate::peers::probe::{
+    InterfaceId,
+    simulation::{LINK, Lan, mac_of},
+};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -64,7 +67,7 @@ fn replayed_frames_do_not_revive_a_dead_node() {
         machine.detector.advance(now);
         // Only frames of the dead node: the last answers of the other one may still be on their way.
         for frame in record.iter().filter(|frame| frame[6..12] == mac_of(1).0) {
-            assert!(!machine.detector.receive(LINK, frame));
+            assert!(!machine.detector.receive(&InterfaceId::direct(LINK), frame));
         }
     }
     lan.run_for(SECOND);
@@ -96,13 +99,13 @@ proptest! {
         let detector = &mut lan.machine(0).detector;
         let mut changed = valid.clone();
         changed[at] ^= bit;
-        prop_assert!(!detector.receive(LINK, &changed), "byte {}", at);
-        prop_assert!(!detector.receive("eth1", &valid), "the frame arrived on another interface");
-        prop_assert!(!detector.receive(LINK, &valid[..at]));
-        prop_assert!(!detector.receive(LINK, &noise));
+        prop_assert!(!detector.receive(&InterfaceId::direct(LINK), &changed), "byte {}", at);
+        prop_assert!(!detector.receive(&InterfaceId::direct("eth1"), &valid), "the frame arrived on another interface");
+        prop_assert!(!detector.receive(&InterfaceId::direct(LINK), &valid[..at]));
+        prop_assert!(!detector.receive(&InterfaceId::direct(LINK), &noise));
         let spoofed = crate::peers::probe::frames::write(mac_of(1), mac_of(0), &message, [1, 2]);
-        prop_assert!(!detector.receive(LINK, &spoofed));
-        prop_assert!(detector.receive(LINK, &valid), "the valid frame counts");
-        prop_assert!(!detector.receive(LINK, &valid), "but only once");
+        prop_assert!(!detector.receive(&InterfaceId::direct(LINK), &spoofed));
+        prop_assert!(detector.receive(&InterfaceId::direct(LINK), &valid), "the valid frame counts");
+        prop_assert!(!detector.receive(&InterfaceId::direct(LINK), &valid), "but only once");
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use announcer_core::state::{DatapathHealth, Liveness};
 
 use crate::peers::probe::{
+    InterfaceId,
     simulation::{KEY, LINK, Lan, SECOND_LINK, address, name, peer_address, targets},
     timing::Timing,
 };
@@ -60,8 +61,12 @@ pub(super) fn routed(delay: Duration) -> Lan {
     lan.delay = delay;
     for n in 0..3 {
         lan.change_targets(n, |targets| {
-            let addresses = targets.nodes.values_mut().flat_map(|addresses| addresses.values_mut());
-            addresses.for_each(|address| address.is_routed = true);
+            targets.links = targets.links.values().map(|port| (InterfaceId::routed(LINK), *port)).collect();
+            for addresses in targets.nodes.values_mut() {
+                let (_, mut address) = addresses.pop_first().unwrap();
+                address.is_routed = true;
+                addresses.insert(InterfaceId::routed(LINK), address);
+            }
             targets.gateways.clear();
         });
     }
@@ -212,7 +217,7 @@ fn peer_stays_marked_as_firewalled_during_network_disruptions() {
     lan.machine(1).is_connected = false;
     stays_filtered(&mut lan, 10 * SECOND);
     lan.machine(1).is_connected = true;
-    lan.change_targets(1, |targets| targets.links.get_mut(LINK).unwrap().index = 9);
+    lan.change_targets(1, |targets| targets.links.get_mut(&InterfaceId::direct(LINK)).unwrap().index = 9);
     stays_filtered(&mut lan, 10 * SECOND);
 }
 
@@ -253,7 +258,7 @@ fn peer_keeps_liveness_state_when_its_ip_address_changes() {
     let mut lan = connected_lan(3, 17);
     let set_address = |lan: &mut Lan, ip| {
         let new = crate::peers::probe::PeerAddress { ip, ..peer_address(1) };
-        lan.change_targets(0, |targets| _ = targets.nodes.insert(name(1), [(LINK.to_owned(), new)].into()));
+        lan.change_targets(0, |targets| _ = targets.nodes.insert(name(1), [(InterfaceId::direct(LINK), new)].into()));
     };
     set_address(&mut lan, address(77).into());
     lan.run_for(SECOND);
@@ -315,7 +320,7 @@ fn multihomed_peer_is_alive_while_any_interface_answers() {
     let mut lan = connected_lan(2, 14);
     for n in 0..2 {
         lan.change_targets(n, |targets| {
-            let second = |of: &str| if of == LINK { SECOND_LINK.to_owned() } else { of.to_owned() };
+            let second = |of: &InterfaceId| if of.name == LINK { InterfaceId::direct(SECOND_LINK) } else { of.clone() };
             targets.links.extend(targets.links.clone().into_iter().map(|(name, port)| (second(&name), port)));
             targets.gateways.extend(targets.gateways.clone().into_iter().map(|(name, of)| (second(&name), of)));
             for addresses in targets.nodes.values_mut() {
@@ -366,7 +371,7 @@ fn dead_peer_stays_dead_when_local_interface_flaps_or_is_replaced() {
     assert!(lan.machines[&0].health.is_empty());
     lan.change_targets(0, |targets| {
         *targets = whole;
-        targets.links.get_mut(LINK).unwrap().index = 9;
+        targets.links.get_mut(&InterfaceId::direct(LINK)).unwrap().index = 9;
     });
     lan.run_for(ms(100));
     assert_eq!((lan.sees(0, 1), lan.sees(0, 2)), (Liveness::Dead, Liveness::Alive));
