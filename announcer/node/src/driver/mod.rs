@@ -18,7 +18,7 @@ mod interfaces;
 mod maps;
 mod platform;
 mod problems;
-mod reply_path;
+mod reply_rules;
 mod service_events;
 mod service_modes;
 mod settings;
@@ -49,7 +49,7 @@ pub use self::{
     controller::{AllocationResult, AllocationRun},
     input::Input,
     platform::{Attachment, DatapathEvent, GatewayProbe, Platform},
-    reply_path::{NatPlan, WholeIpNat},
+    reply_rules::{NatPlan, WholeIpNat},
     service_events::NewLeadership,
     service_modes::ServiceModes,
     settings::Settings,
@@ -65,7 +65,7 @@ use self::{
     interfaces::Interfaces,
     maps::Maps,
     problems::ProblemLog,
-    reply_path::ReplyPath,
+    reply_rules::ReplyRules,
     service_events::{CapacityRefusals, LeaderEvents},
 };
 use crate::{
@@ -101,7 +101,7 @@ pub struct Driver<P: Platform> {
     controller: Controller,
     maps: Maps<P::Store>,
     interfaces: Interfaces,
-    reply_path: ReplyPath,
+    reply_rules: ReplyRules,
     /// The configuration problems of the BGP plan that was last advertised.
     bgp_problems: Vec<String>,
     route_epoch: RouteEpoch,
@@ -129,7 +129,7 @@ impl<P: Platform> Driver<P> {
             controller: Controller::new(settings, now),
             maps: Maps::new(map_sync),
             interfaces: Interfaces::default(),
-            reply_path: ReplyPath::default(),
+            reply_rules: ReplyRules::default(),
             bgp_problems: Vec::new(),
             route_epoch: RouteEpoch::default(),
             bfd: BfdMonitor::default(),
@@ -310,7 +310,7 @@ impl<P: Platform> Driver<P> {
             self.controller.write_holders(&self.maps.sync, now);
             self.run_effects();
         }
-        self.reply_path.update(&self.controller, &self.maps.sync, &mut self.platform);
+        self.reply_rules.update(&self.controller, &self.maps.sync, &mut self.platform);
         if is_programmed && let Some(routes) = routes {
             self.bgp_problems.clone_from(&routes.problems);
             self.perform(Action::AdvertiseRoutes(routes));
@@ -460,7 +460,7 @@ impl<P: Platform> Driver<P> {
         self.maps.restart_hold_timer(self.controller.settings().hold_time, uptime);
         // The masquerade exemption for egress expires together with the datapath.
         if self.controller.programmed_at().is_some() && self.maps.sync.egress_pods().next().is_some() {
-            self.reply_path.update(&self.controller, &self.maps.sync, &mut self.platform);
+            self.reply_rules.update(&self.controller, &self.maps.sync, &mut self.platform);
         }
     }
 
@@ -591,7 +591,7 @@ impl<P: Platform> Driver<P> {
         let mut problems: BTreeSet<Problem> = self.checks.problems().collect();
         problems.extend(self.maps.problems(&node));
         problems.extend(self.interfaces.problems(self.state()));
-        problems.extend(self.reply_path.problems(&node));
+        problems.extend(self.reply_rules.problems(&node));
         problems.extend(self.forwarding().refused.iter().map(ServiceRefusal::problem));
         problems.extend(Problem::each(ProblemKind::BGPConfigInvalid, &node, &self.bgp_problems));
         problems.extend(Problem::each(ProblemKind::AllocatorFailed, &node, self.platform.allocation_error()));

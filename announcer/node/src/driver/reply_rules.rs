@@ -90,14 +90,14 @@ impl WholeIpNat {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct ReplyPath {
+pub(super) struct ReplyRules {
     /// Whether any Service may need nftables rules, as of the last full reconcile.
     may_need_node_services: bool,
     /// The errors of the last attempt to attach the egress programs.
     errors: Vec<String>,
 }
 
-impl ReplyPath {
+impl ReplyRules {
     /// Applies the latest forwarding plan. The NAT rules are updated even if the maps could not be written, because
     /// they enforce source ranges too.
     pub(super) fn update<P: Platform>(&mut self, controller: &Controller, maps: &MapSync<P::Store>, platform: &mut P) {
