@@ -46,10 +46,9 @@ struct LinkSocket {
 impl Sockets {
     /// Opens and closes packet sockets to match `wanted`. Unusable interfaces get no socket.
     pub(super) fn set(&mut self, wanted: &BTreeMap<(InterfaceId, FrameKind), OwnPort>) {
-        let is_same = |old: &OwnPort, new: &OwnPort| (old.index, old.mac) == (new.index, new.mac);
-        let is_wanted =
-            |key: &(InterfaceId, FrameKind), port: &OwnPort| wanted.get(key).is_some_and(|new| is_same(port, new));
-        for (_, mut link_socket) in self.0.extract_if(.., |key, link_socket| !is_wanted(key, &link_socket.port)) {
+        let unwanted =
+            self.0.extract_if(.., |key, old| wanted.get(key).is_none_or(|new| !new.is_same_device(&old.port)));
+        for (_, mut link_socket) in unwanted {
             link_socket.close();
         }
         for ((link, kind), port) in wanted {

@@ -3,7 +3,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
     time::Duration,
 };
 
@@ -26,7 +25,9 @@ use super::{
     peer::{Interfaces, ProbedPeer},
     stream::ProbePhase,
     targets::{InterfaceId, OwnPort, ProbeTargets},
-    timing::{DEBOUNCE, FORGET_AFTER, FULL_MESH_NODES, KERNEL_LISTEN, PATH_CHECK_INTERVAL, STALL_THRESHOLD, Timing},
+    timing::{
+        DEBOUNCE, FORGET_AFTER, FULL_MESH_NODES, KERNEL_LISTEN, PATH_CHECK_INTERVAL, STALL_THRESHOLD, Timing, earliest,
+    },
     translation_probe::TranslationProbe,
     watch_ring,
     yield_requests::YieldRequests,
@@ -111,41 +112,57 @@ impl FailureDetector {
     /// Replaces the set of peers and interfaces to probe. A peer keeps its liveness state if its address changes, and a
     /// dead peer stays dead if it is briefly removed and added again.
     pub fn set_targets(&mut self, targets: ProbeTargets) {
-        let Some(key) = targets.keys.into_iter().find(|key| *key != [0; 2]) else {
-            let (reported, nonce) = (std::mem::take(&mut self.reported), self.outbox.next_nonce());
-            *self = Self {
-                now: self.now,
-                stalled: self.stalled,
-                reported,
-                reported_paths: std::mem::take(&mut self.reported_paths),
-                own_loss: self.own_loss,
-                gateway_check: std::mem::take(&mut self.gateway_check),
-                ..Self::new(nonce, self.timing)
-            };
-            self.changed = Some(self.now);
-            return;
+        let Some(key) = targets.keys.into_iter().find(|key| *key != [0; 2]) else { return self.stop_probing() };
+        self.outbox.key = key;
+        self.outbox.tunnel_port = targets.tunnel_port;
+        self.outbox.uses_tunnels = targets.uses_tunnels;
+        self.set_interfaces(&targets);
+        self.set_peers(&targets);
+        self.path_checks.retain(|node, _| targets.paths.contains_key(node));
+        for (node, paths) in &targets.paths {
+            let check = self.path_checks.entry(node.clone()).or_default();
+            check.is_peer_running = targets.running.contains(node);
+            check.set_paths(paths, self.now);
+        }
+        self.yield_requests.set(&targets.failovers, self.now);
+        self.changed.get_or_insert(self.now);
+        self.targets = targets;
+    }
+
+    /// Forgets all peers. What the agent was last sent is kept, so that the next tick reports the difference.
+    fn stop_probing(&mut self) {
+        *self = Self {
+            now: self.now,
+            stalled: self.stalled,
+            changed: Some(self.now),
+            reported: std::mem::take(&mut self.reported),
+            reported_paths: std::mem::take(&mut self.reported_paths),
+            own_loss: self.own_loss,
+            gateway_check: std::mem::take(&mut self.gateway_check),
+            ..Self::new(self.outbox.next_nonce(), self.timing)
         };
-        (self.outbox.key, self.outbox.tunnel_port, self.outbox.uses_tunnels) =
-            (key, targets.tunnel_port, targets.uses_tunnels);
-        let is_same = |old: &OwnPort, new: &OwnPort| (old.index, old.mac) == (new.index, new.mac);
-        let mut interfaces = std::mem::take(&mut self.interfaces);
-        interfaces.retain(|link, interface| targets.links.get(link).is_some_and(|port| is_same(&interface.port, port)));
-        // Probes that were sent on an interface that has since been replaced will not be answered.
+    }
+
+    fn set_interfaces(&mut self, targets: &ProbeTargets) {
+        self.interfaces.retain(|link, old| targets.links.get(link).is_some_and(|new| new.is_same_device(&old.port)));
+        // An interface may have been replaced by another of the same name. Probes on the old one will not be answered.
         for peer in self.peers.values_mut() {
-            peer.streams.retain(|link, _| interfaces.contains_key(link));
+            peer.streams.retain(|link, _| self.interfaces.contains_key(link));
             peer.skip_until = Moment::default();
         }
         for (link, port) in &targets.links {
             let interface =
-                interfaces.entry(link.clone()).or_insert_with(|| Interface::new(link.clone(), *port, self.timing));
+                self.interfaces.entry(link.clone()).or_insert_with(|| Interface::new(link.clone(), *port, self.timing));
             interface.port = *port;
             interface.set_gateways(targets.gateways.get(link));
         }
-        self.interfaces = interfaces;
+    }
+
+    fn set_peers(&mut self, targets: &ProbeTargets) {
         self.nodes_by_mac.clear();
         self.routed_nodes.clear();
         let have_states_changed = targets.states != self.targets.states;
-        let closely_watched = watch_ring::closely_watched(&targets);
+        let closely_watched = watch_ring::closely_watched(targets);
         for (node, addresses) in &targets.nodes {
             let peer = self.peers.entry(node.clone()).or_insert_with(|| ProbedPeer::new(self.timing));
             if have_states_changed {
@@ -167,23 +184,14 @@ impl FailureDetector {
                 }
             }
         }
-        let now = self.now;
         self.peers.retain(|node, peer| {
             if targets.nodes.contains_key(node) {
                 return true;
             }
             peer.streams.clear();
-            now.since(*peer.untargeted_since.get_or_insert(now)) < FORGET_AFTER
+            let untargeted_since = *peer.untargeted_since.get_or_insert(self.now);
+            self.now.since(untargeted_since) < FORGET_AFTER
         });
-        self.path_checks.retain(|node, _| targets.paths.contains_key(node));
-        for (node, paths) in &targets.paths {
-            let check = self.path_checks.entry(node.clone()).or_default();
-            check.is_peer_running = targets.running.contains(node);
-            check.set_paths(paths, now);
-        }
-        self.yield_requests.set(&targets.failovers, now);
-        self.changed.get_or_insert(now);
-        self.targets = targets;
     }
 
     /// Probes `node` immediately, because a peer has reported that `node` stopped or resumed answering probes.
@@ -194,159 +202,201 @@ impl FailureDetector {
     }
 
     /// Handles a frame received on an interface. Returns whether it is a valid reply to one of this node's probes.
-    pub fn receive(&mut self, link: &InterfaceId, frame: &[u8]) -> bool {
-        match frames::read(frame) {
-            Some(frame) => self.on_datapath_answer(link, &frame).or_else(|| self.on_path_answer(&frame)).is_some(),
-            None => self.on_kernel_answer(link, frame).is_some(),
+    pub fn receive(&mut self, link: &InterfaceId, bytes: &[u8]) -> bool {
+        let Some(frame) = frames::read(bytes) else { return self.on_kernel_answer(link, bytes) };
+        if !frame.is_signed(&self.targets.keys) {
+            return false;
         }
-    }
-
-    fn on_datapath_answer(&mut self, link: &InterfaceId, frame: &Frame) -> Option<()> {
-        let interface = self.interfaces.get_mut(link).filter(|interface| interface.port.mac == frame.to)?;
-        let message = &frame.message;
-        let node = if message.is_routed() {
-            self.routed_nodes.get(&message.term)?
-        } else {
-            self.nodes_by_mac.get(link)?.get(&frame.from)?
-        };
-        if !message.vip.is_unspecified() {
-            let vip = message.vip.ip();
-            let is_response =
-                self.yield_requests.is_response(vip, node, message.nonce) && frame.is_signed(&self.targets.keys);
-            let node = node.clone();
-            return is_response.then(|| self.on_yield_answer(vip, &node, message));
+        let LivenessMessage { kind, nonce, vip, .. } = frame.message;
+        let sender = self.sender_of(link, &frame).cloned();
+        // Only the reply to a yield request names a VIP.
+        if let Some(node) = &sender
+            && !vip.is_unspecified()
+            && self.yield_requests.is_response(vip.ip(), node, nonce)
+        {
+            self.on_yield_answer(node, &frame.message);
+            return true;
         }
-        let is_of_trial = message.kind == ALIVE && self.firewall_trials.is_pending(link, message.nonce);
-        if is_of_trial && frame.is_signed(&self.targets.keys) {
-            self.firewall_trials.on_answer(link, message.nonce, self.now);
-            return Some(());
+        if kind != ALIVE {
+            return false;
         }
-        let peer = self.peers.get_mut(node)?;
-        if message.kind != ALIVE || !peer.is_pending(link, message.nonce) || !frame.is_signed(&self.targets.keys) {
-            return None;
-        }
-        let agent_silence = Duration::from_nanos(u64::from(message.silence) << TICK_SHIFT);
-        let before = peer.health;
-        interface.on_answer(peer.on_answer(link, message.nonce, agent_silence, self.now, self.stalled)?);
-        if peer.health.liveness == Liveness::Alive && before.liveness != Liveness::Alive {
-            self.yield_requests.on_peer_back(node, self.now);
-            if before.liveness == Liveness::Dead && peer.closely_watched && !watch_ring::is_full_mesh(&self.targets) {
-                self.probe_hints.insert(node.clone());
+        // The other replies all look alike. The outbox never repeats a nonce, so at most one part is waiting for it.
+        if let Some(node) = &sender
+            && vip.is_unspecified()
+        {
+            if self.firewall_trials.is_pending(link, nonce) {
+                self.firewall_trials.on_answer(link, nonce, self.now);
+                return true;
+            }
+            if self.peers.get(node).is_some_and(|peer| peer.is_pending(link, nonce)) {
+                self.on_probe_answer(link, node, &frame.message);
+                return true;
             }
         }
+        if self.translation_probe.is_pending(nonce) {
+            self.translation_probe.on_answer(nonce);
+            if frame.was_translated {
+                self.events.push(StateEvent::SourceTranslated);
+            }
+            return true;
+        }
+        let Some(check) = self.path_checks.values_mut().find(|check| check.is_pending(nonce)) else { return false };
+        let has_changed = check.on_answer(nonce, frame.was_bridged);
+        if has_changed {
+            self.changed.get_or_insert(self.now);
+        }
+        true
+    }
+
+    /// Returns the peer that sent `frame`, or `None` if it is unknown or the frame is not addressed to the interface.
+    fn sender_of(&self, link: &InterfaceId, frame: &Frame) -> Option<&NodeName> {
+        if self.interfaces.get(link)?.port.mac != frame.to {
+            return None;
+        }
+        // A routed reply has the router's source MAC, so the message names the peer instead.
+        if frame.message.is_routed() {
+            return self.routed_nodes.get(&frame.message.term);
+        }
+        self.nodes_by_mac.get(link)?.get(&frame.from)
+    }
+
+    /// Handles the reply to a liveness probe. It shows that both the peer and the local interface work.
+    fn on_probe_answer(&mut self, link: &InterfaceId, node: &NodeName, message: &LivenessMessage) {
+        let Some(interface) = self.interfaces.get_mut(link) else { return };
+        let Some(peer) = self.peers.get_mut(node) else { return };
+        let agent_silence = Duration::from_nanos(u64::from(message.silence) << TICK_SHIFT);
+        let before = peer.health;
+        let Some(sent_at) = peer.on_answer(link, message.nonce, agent_silence, self.now, self.stalled) else { return };
+        interface.on_answer(sent_at);
         if peer.health != before {
             self.changed.get_or_insert(self.now);
         }
-        Some(())
+        if before.liveness == Liveness::Alive || !peer.is_alive() {
+            return;
+        }
+        self.yield_requests.on_peer_back(node, self.now);
+        // In a large cluster, most nodes probe this peer only every few seconds, and would notice its return late.
+        if before.liveness == Liveness::Dead && peer.closely_watched && !watch_ring::is_full_mesh(&self.targets) {
+            self.probe_hints.insert(node.clone());
+        }
     }
 
-    fn on_path_answer(&mut self, frame: &Frame) -> Option<()> {
-        if frame.message.kind != ALIVE || !frame.is_signed(&self.targets.keys) {
-            return None;
-        }
-        if self.translation_probe.on_answer(frame.message.nonce) {
-            self.events.extend(frame.was_translated.then_some(StateEvent::SourceTranslated));
-            return Some(());
-        }
-        let check = self.path_checks.values_mut().find(|check| check.is_pending(frame.message.nonce))?;
-        if check.on_answer(frame.message.nonce, frame.was_bridged) {
-            self.changed.get_or_insert(self.now);
-        }
-        Some(())
-    }
-
-    /// Handles the previous leader's reply to a request to stop announcing `vip` (a yield request).
-    fn on_yield_answer(&mut self, vip: IpAddr, node: &NodeName, message: &LivenessMessage) {
+    /// Handles the previous leader's reply to a request to stop announcing a VIP (a yield request).
+    fn on_yield_answer(&mut self, node: &NodeName, message: &LivenessMessage) {
+        let vip = message.vip.ip();
         match message.kind {
             YIELDED => self.yield_requests.on_yielded(vip),
-            ALIVE if self.yield_requests.on_refused(vip, message.term) => {
-                self.events.push(StateEvent::LeaderClaimed { vip, node: node.to_string(), term: message.term });
+            ALIVE => {
+                let is_new_claim = self.yield_requests.on_refused(vip, message.term);
+                if is_new_claim {
+                    self.events.push(StateEvent::LeaderClaimed { vip, node: node.to_string(), term: message.term });
+                }
             }
             _ => {}
         }
     }
 
-    fn on_kernel_answer(&mut self, link: &InterfaceId, frame: &[u8]) -> Option<()> {
-        let interface = self.interfaces.get_mut(link)?;
-        let (address, from) = kernel_probe::parse_answer(frame, interface.port.mac)?;
+    /// Handles an ARP reply or Neighbor Advertisement. Returns whether it comes from a probed gateway or peer.
+    fn on_kernel_answer(&mut self, link: &InterfaceId, frame: &[u8]) -> bool {
+        let Some(interface) = self.interfaces.get_mut(link) else { return false };
+        let Some((address, from)) = kernel_probe::parse_answer(frame, interface.port.mac) else { return false };
         let is_gateway = interface.on_kernel_answer(address, from);
         let node = self.nodes_by_mac.get(link).and_then(|nodes_by_mac| nodes_by_mac.get(&from));
         let peer = node.and_then(|node| self.peers.get_mut(node));
-        let stream = peer.and_then(|peer| peer.streams.get_mut(link)).filter(|stream| stream.address.ip == address);
-        if let Some(sent_at) = stream.and_then(|stream| stream.on_kernel_answer()) {
-            interface.on_answer(sent_at);
-            return Some(());
-        }
-        is_gateway.then_some(())
+        let stream = peer.and_then(|peer| peer.streams.get_mut(link));
+        let Some(stream) = stream.filter(|stream| stream.address.ip == address) else { return is_gateway };
+        let Some(sent_at) = stream.on_kernel_answer() else { return is_gateway };
+        interface.on_answer(sent_at);
+        true
     }
 
     /// Updates the health of all peers and sends the probes that are due.
     pub fn tick(&mut self) {
-        let now = self.now;
         self.update_own_loss();
         self.check_gateways();
+        self.translation_probe.tick(&self.targets, &self.peers, &mut self.outbox);
         self.check_paths();
-        self.interfaces.values_mut().for_each(|interface| interface.needs_witness = self.own_loss.is_in_doubt);
+        let has_new_failure = self.update_peers();
+        if self.changed.is_some_and(|changed| has_new_failure || self.now.since(changed) >= DEBOUNCE) {
+            self.changed = None;
+            self.report_health();
+        }
+        let peers_due = self.send_to_peers();
+        self.yield_requests.tick(self.now, |vip, failover| {
+            let message =
+                LivenessMessage { kind: YIELD_REQUEST, silence: 0, nonce: 0, vip: vip.into(), term: failover.term };
+            self.peers.get(&failover.from)?.send_yield_request(message, &self.interfaces, self.now, &mut self.outbox)
+        });
+        let trials_due = self.firewall_trials.tick(&self.targets, self.now, &mut self.outbox);
+        self.events.extend(self.firewall_trials.take_changed_result().map(StateEvent::HypervisorFirewall));
+        self.next = earliest([
+            self.changed.map(|changed| Moment(changed.0 + DEBOUNCE)),
+            peers_due,
+            self.yield_requests.wakes_at(),
+            self.gateway_check.due,
+            self.path_checks.values().map(PathCheck::due).min(),
+            trials_due,
+        ]);
+    }
+
+    /// Updates each peer's health, and finds the interfaces that need a witness. Returns whether a peer is dead and its
+    /// health has just changed.
+    fn update_peers(&mut self) -> bool {
+        for interface in self.interfaces.values_mut() {
+            interface.needs_witness = self.own_loss.is_in_doubt;
+        }
         let is_full_mesh = watch_ring::is_full_mesh(&self.targets);
-        let mut urgent = false;
-        for (node, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.skip_until <= now) {
-            let before = peer.health;
-            peer.update(&self.interfaces, self.own_loss.is_in_doubt, now, self.stalled);
-            if peer.health != before {
-                self.changed.get_or_insert(now);
-                urgent |= peer.health.liveness == Liveness::Dead;
+        let mut has_new_failure = false;
+        for (node, peer) in &mut self.peers {
+            if peer.skip_until > self.now {
+                continue;
             }
-            if peer.phase == ProbePhase::Overdue {
-                for link in peer.streams.keys() {
-                    if let Some(interface) = self.interfaces.get_mut(link) {
-                        interface.needs_witness = true;
-                    }
+            let before = peer.health;
+            peer.update(&self.interfaces, self.own_loss.is_in_doubt, self.now, self.stalled);
+            if peer.health != before {
+                self.changed.get_or_insert(self.now);
+                has_new_failure |= peer.is_dead();
+            }
+            if peer.phase != ProbePhase::Overdue {
+                continue;
+            }
+            for link in peer.streams.keys() {
+                if let Some(interface) = self.interfaces.get_mut(link) {
+                    interface.needs_witness = true;
                 }
             }
-            if !is_full_mesh && peer.needs_probe_hint(now) {
+            if !is_full_mesh && peer.needs_probe_hint(self.now) {
+                peer.is_reported = true;
                 self.probe_hints.insert(node.clone());
             }
         }
-        if self.changed.take_if(|changed| urgent || now.since(*changed) >= DEBOUNCE).is_some() {
-            self.report_health();
-        }
-        let mut next = self.changed.map(|changed| Moment(changed.0 + DEBOUNCE));
-        let mut no_later_than = |at: Option<Moment>| next = next.into_iter().chain(at).min();
+        has_new_failure
+    }
+
+    /// Sends the probes and node states that are due. Returns when the next ones are due.
+    fn send_to_peers(&mut self) -> Option<Moment> {
+        let mut next = None;
         for peer in self.peers.values_mut() {
-            if peer.skip_until > now {
-                no_later_than(Some(peer.skip_until));
+            if peer.skip_until > self.now {
+                next = earliest([next, Some(peer.skip_until)]);
                 continue;
             }
-            no_later_than(peer.send_probes(&mut self.interfaces, now, &mut self.outbox));
-            no_later_than(peer.send_states(&self.targets.states, &self.interfaces, now, &mut self.outbox));
+            let probes_due = peer.send_probes(&mut self.interfaces, self.now, &mut self.outbox);
+            let states_due = peer.send_states(&self.targets.states, &self.interfaces, self.now, &mut self.outbox);
+            next = earliest([next, probes_due, states_due]);
         }
-        self.yield_requests.tick(now, |vip, failover| {
-            let (link, transport) = self.peers.get(&failover.from)?.best_stream(now)?;
-            let interface = self.interfaces.get(link)?;
-            let message =
-                LivenessMessage { kind: YIELD_REQUEST, silence: 0, nonce: 0, vip: vip.into(), term: failover.term };
-            Some(self.outbox.send_message(link, &interface.port, transport, message))
-        });
-        no_later_than(self.yield_requests.wakes_at());
-        no_later_than(self.gateway_check.due);
-        no_later_than(self.path_checks.values().map(PathCheck::due).min());
-        no_later_than(self.firewall_trials.tick(&self.targets, now, &mut self.outbox));
-        self.events.extend(self.firewall_trials.take_changed_result().map(StateEvent::HypervisorFirewall));
-        self.next = next;
+        next
     }
 
     fn check_paths(&mut self) {
-        let is_alive =
-            |node: &NodeName| self.peers.get(node).is_some_and(|peer| peer.health.liveness == Liveness::Alive);
-        self.translation_probe.tick(&self.targets, is_alive, &mut self.outbox);
         let interval = PATH_CHECK_INTERVAL * self.path_checks.len().div_ceil(FULL_MESH_NODES) as u32;
+        let ProbeTargets { links, uses_tunnels, tunnel_protocols, .. } = &self.targets;
         for check in self.path_checks.values_mut() {
-            let send = |path: &Path, transport| {
+            let has_changed = check.tick(self.now, interval, *uses_tunnels, tunnel_protocols, |path, transport| {
                 let link = InterfaceId::direct(&path.link);
-                let port = self.targets.links.get(&link)?;
-                Some(self.outbox.send_probe(&link, port, &(&path.reach).into(), transport))
-            };
-            if check.tick(self.now, interval, self.targets.uses_tunnels, &self.targets.tunnel_protocols, send) {
+                Some(self.outbox.send_probe(&link, links.get(&link)?, &(&path.reach).into(), transport))
+            });
+            if has_changed {
                 self.changed.get_or_insert(self.now);
             }
         }
@@ -361,7 +411,8 @@ impl FailureDetector {
     }
 
     fn update_own_loss(&mut self) {
-        let (now, was_lossy) = (self.now, self.own_loss.is_lossy);
+        let now = self.now;
+        let was_lossy = self.own_loss.is_lossy;
         let max_age = self.timing.max_silence_with_loss();
         if self.targets.nodes.is_empty() {
             self.own_loss = OwnLoss::default();

@@ -55,8 +55,8 @@ pub struct Frame {
 impl Frame {
     /// Whether the frame was signed with one of the keys.
     pub fn is_signed(&self, keys: &[[u64; 2]]) -> bool {
-        let tag = |key| self.message.tag(key, ethernet_mac(self.from), ethernet_mac(self.to));
-        keys.iter().any(|key| *key != [0; 2] && tag(*key) == self.tag)
+        let mut keys = keys.iter().filter(|key| **key != [0; 2]);
+        keys.any(|key| self.message.tag(*key, ethernet_mac(self.from), ethernet_mac(self.to)) == self.tag)
     }
 }
 
@@ -124,31 +124,27 @@ fn ip_headers(frame: &[u8], from: IpAddr, to: IpAddr) -> IpHeaders {
 pub fn read(frame: &[u8]) -> Option<Frame> {
     let (header, content) = frame.split_at_checked(ethernet::LEN)?;
     let was_translated = header[ethernet::ETHER_TYPE..] == IPV4 && content.get(30) == Some(&wire::SOURCE_TRANSLATED);
-    let behind_udp = |ip_len: usize| {
-        content
-            .get(ip_len + transport::UDP_LEN..)?
-            .strip_prefix(&[wire::TUNNEL_MARK, wire::PROTOCOL_LIVENESS])?
-            .get(2..)
-    };
     let (content, ttl) = match header[ethernet::ETHER_TYPE..].try_into() {
-        Ok(IPV4) => (behind_udp(ipv4::MIN_LEN)?, content.get(ipv4::TTL)),
-        Ok(IPV6) => (behind_udp(ipv6::LEN)?, content.get(ipv6::HOP_LIMIT)),
+        Ok(IPV4) => (behind_udp(content, ipv4::MIN_LEN)?, content.get(ipv4::TTL)),
+        Ok(IPV6) => (behind_udp(content, ipv6::LEN)?, content.get(ipv6::HOP_LIMIT)),
         Ok(ether_type) if ether_type == ETHER_TYPE.to_be_bytes() => (content, None),
         _ => return None,
     };
     let was_bridged = ttl == Some(&ip::DEFAULT_TTL);
-    let content = content.get(..liveness::LEN)?;
-    let (words, _) = content.as_chunks::<8>();
-    let word = |at: usize| words.get(at).copied().map_or(0, u64::from_le_bytes);
-    let first = word(0);
+    let (words, _) = content.get(..liveness::LEN)?.as_chunks::<8>();
+    let [first, nonce, high, low, term, tag] = words.first_chunk::<6>()?.map(u64::from_le_bytes);
     let [kind, ..] = first.to_le_bytes();
     // The tag does not cover the three bytes behind the kind.
     if first as u32 != u32::from(kind) || !liveness::is_liveness_message(kind) {
         return None;
     }
-    let vip = Addr { high: word(2), low: word(3) };
-    let message = LivenessMessage { kind, silence: (first >> 32) as u32, nonce: word(1), vip, term: word(4) };
-    Some(Frame { from: mac(&header[6..])?, to: mac(header)?, message, was_translated, was_bridged, tag: word(5) })
+    let message = LivenessMessage { kind, silence: (first >> 32) as u32, nonce, vip: Addr { high, low }, term };
+    Some(Frame { from: mac(&header[6..])?, to: mac(header)?, message, was_translated, was_bridged, tag })
+}
+
+/// Returns the liveness message in an IP packet whose header has `ip_len` bytes, or `None` if it carries none.
+fn behind_udp(packet: &[u8], ip_len: usize) -> Option<&[u8]> {
+    packet.get(ip_len + transport::UDP_LEN..)?.strip_prefix(&[wire::TUNNEL_MARK, wire::PROTOCOL_LIVENESS])?.get(2..)
 }
 
 /// Reads a MAC address from the first six bytes of `bytes`. Returns `None` if there are fewer.

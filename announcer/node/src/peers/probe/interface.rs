@@ -14,6 +14,12 @@ use super::{
     timing::Timing,
 };
 
+#[derive(Debug, Clone, Copy)]
+struct Period {
+    from: Moment,
+    until: Moment,
+}
+
 #[derive(Debug)]
 pub(super) struct Interface {
     pub(super) id: InterfaceId,
@@ -24,11 +30,11 @@ pub(super) struct Interface {
     /// Number of times that the gateways were probed since the last reply from one.
     unanswered_gateway_probes: usize,
     /// The gateway that has answered last.
-    answering_gateway: Option<(IpAddr, Mac)>,
+    answering_gateway: Option<PeerAddress>,
     pub(super) gateway_loss: LossScore,
     /// The latest period during which the interface was known to work. It is bounded by the send times of the first and
     /// the last answered probe. A long gap between replies starts a new period.
-    worked: Option<(Moment, Moment)>,
+    worked: Option<Period>,
     /// Whether a peer on this interface may soon be declared dead, or this node may be losing frames. If so, replies
     /// from other peers are needed to show that the local interface is not at fault.
     pub(super) needs_witness: bool,
@@ -39,12 +45,11 @@ pub(super) struct Interface {
 
 impl Interface {
     pub(super) fn new(id: InterfaceId, port: OwnPort, timing: Timing) -> Self {
-        let gateways = BTreeSet::new();
         Self {
             id,
             port,
             timing,
-            gateways,
+            gateways: BTreeSet::new(),
             gateways_probed_at: None,
             unanswered_gateway_probes: 0,
             answering_gateway: None,
@@ -62,22 +67,22 @@ impl Interface {
 
     /// Records a reply to a probe sent at `sent_at`, which shows that the interface worked in both directions then.
     pub(super) fn on_answer(&mut self, sent_at: Moment) {
-        self.worked = match self.worked {
-            Some((from, until)) if sent_at.since(until) <= self.timing.witness_gap() => {
-                Some((from, until.max(sent_at)))
+        match &mut self.worked {
+            Some(period) if sent_at.since(period.until) <= self.timing.witness_gap() => {
+                period.until = period.until.max(sent_at);
             }
-            _ => Some((sent_at, sent_at)),
-        };
+            _ => self.worked = Some(Period { from: sent_at, until: sent_at }),
+        }
     }
 
     /// Whether the interface was known to work both before and after `at`.
     pub(super) fn worked_at(&self, at: Moment) -> bool {
-        self.worked.is_some_and(|(from, until)| from <= at && at <= until)
+        self.worked.is_some_and(|period| period.from <= at && at <= period.until)
     }
 
     /// Whether a recent reply shows that the interface works.
     pub(super) fn is_working(&self, now: Moment) -> bool {
-        self.worked.is_some_and(|(_, until)| now.since(until) <= self.timing.witness_gap())
+        self.worked.is_some_and(|period| now.since(period.until) <= self.timing.witness_gap())
     }
 
     /// Sends an ARP or NDP probe on this interface.
@@ -89,7 +94,7 @@ impl Interface {
 
     /// Probes the gateways, unless a recent reply shows that the interface works.
     pub(super) fn seek_witness(&mut self, now: Moment, outbox: &mut Outbox) {
-        if self.worked.is_none_or(|(_, until)| now.since(until) >= self.timing.kernel_interval()) {
+        if self.worked.is_none_or(|period| now.since(period.until) >= self.timing.kernel_interval()) {
             self.probe_gateways(None, now, outbox);
         }
     }
@@ -112,19 +117,19 @@ impl Interface {
     }
 
     /// Probes all gateways, or `only` one by unicast, unless they were just probed.
-    fn probe_gateways(&mut self, only: Option<(IpAddr, Mac)>, now: Moment, outbox: &mut Outbox) {
+    fn probe_gateways(&mut self, only: Option<PeerAddress>, now: Moment, outbox: &mut Outbox) {
         if self.gateways_probed_at.is_some_and(|at| now.since(at) < self.timing.kernel_interval()) {
             return;
         }
         self.unanswered_gateway_probes += 1;
         self.gateways_probed_at = Some(now);
         let probes: Vec<KernelProbe> = match only {
-            Some((ip, mac)) => {
-                kernel_probe::to_host(&PeerAddress { mac, ip, is_routed: false }, &self.port).into_iter().collect()
-            }
+            Some(gateway) => kernel_probe::to_host(&gateway, &self.port).into_iter().collect(),
             None => self.gateways.iter().filter_map(|gateway| kernel_probe::to_gateway(*gateway, &self.port)).collect(),
         };
-        probes.into_iter().for_each(|probe| self.probe_kernel(probe, now, outbox));
+        for probe in probes {
+            self.probe_kernel(probe, now, outbox);
+        }
     }
 
     /// Handles an ARP or NDP reply. Returns whether it came from a probed gateway.
@@ -133,10 +138,12 @@ impl Interface {
             return false;
         }
         let Some(sent_at) = self.gateways_probed_at else { return false };
-        self.answering_gateway = Some((address, from));
-        if let Some(lost) = std::mem::take(&mut self.unanswered_gateway_probes).checked_sub(1) {
-            self.gateway_loss.on_answer(lost, sent_at);
+        self.answering_gateway = Some(PeerAddress { mac: from, ip: address, is_routed: false });
+        // Several gateways may answer one probe. Only the first reply is a sample of the loss.
+        if self.unanswered_gateway_probes > 0 {
+            self.gateway_loss.on_answer(self.unanswered_gateway_probes - 1, sent_at);
         }
+        self.unanswered_gateway_probes = 0;
         self.on_answer(sent_at);
         true
     }

@@ -58,7 +58,8 @@ pub(super) struct OwnLoss {
 impl OwnLoss {
     /// Updates the verdict from the [recent](LossScore::recent) scores of each peer, and of the gateways.
     pub(super) fn update(&mut self, peers: impl Iterator<Item = usize>, gateways: impl Iterator<Item = usize>) {
-        let (mut count, mut lowest) = (0, None);
+        let mut count = 0;
+        let mut lowest = None;
         for score in peers {
             if score == 0 {
                 *self = Self::default();

@@ -74,21 +74,7 @@ impl Outbox {
     }
 
     /// Queues a liveness message for another node's datapath, and returns the nonce assigned to the message.
-    ///
-    /// UDP is used if the peer is reached through a router, or if tunnels are enabled and `by_frame` is false.
-    /// Otherwise, the message is sent in a raw Ethernet frame.
-    pub(super) fn send_message(
-        &mut self,
-        link: &InterfaceId,
-        from: &OwnPort,
-        (to, by_frame): (&PeerAddress, bool),
-        message: LivenessMessage,
-    ) -> u64 {
-        let transport = if to.is_routed || self.uses_tunnels && !by_frame { Transport::Udp } else { Transport::Frame };
-        self.send(link, from, to, transport, message)
-    }
-
-    fn send(
+    pub(super) fn send(
         &mut self,
         link: &InterfaceId,
         from: &OwnPort,
@@ -111,7 +97,7 @@ impl Outbox {
                 self.push(link, by_udp, frames::in_ip(&frame, from, to.ip, protocol, len));
             }
             // The reply arrives over UDP.
-            (Transport::ClientPacket(packet), ..) => self.push(link, FrameKind::DatapathByUdp, packet.around(&frame)),
+            (Transport::ClientPacket(packet), _) => self.push(link, FrameKind::DatapathByUdp, packet.around(&frame)),
             _ => self.push(link, FrameKind::Datapath, frame),
         }
         nonce

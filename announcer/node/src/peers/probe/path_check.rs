@@ -51,10 +51,19 @@ pub(super) struct PathCheck {
     paths: BTreeMap<Path, CheckedPath>,
     /// The unanswered probes, oldest first.
     pending: VecDeque<Probe>,
-    /// Whether the peer has answered any probe in the current round. `None` between rounds.
-    has_answered: Option<bool>,
+    round: Round,
     rounds: u32,
     due: Moment,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Round {
+    /// The last round has ended, and the next has not begun.
+    #[default]
+    Closed,
+    Unanswered,
+    /// The peer has answered at least one probe during the round.
+    Answered,
 }
 
 #[derive(Debug)]
@@ -92,7 +101,8 @@ impl PathCheck {
         for (path, link_mtu) in paths {
             if !self.paths.contains_key(path) {
                 self.paths.insert(path.clone(), CheckedPath { link_mtu: *link_mtu, ..CheckedPath::default() });
-                (self.has_answered, self.due) = (None, now);
+                self.round = Round::Closed;
+                self.due = now;
             }
         }
     }
@@ -113,18 +123,23 @@ impl PathCheck {
     pub(super) fn on_answer(&mut self, nonce: u64, was_bridged: bool) -> bool {
         let position = self.pending.iter().position(|probe| probe.nonce == nonce);
         let Some(probe) = position.and_then(|at| self.pending.remove(at)) else { return false };
-        self.has_answered = self.has_answered.map(|_| true);
+        if self.round == Round::Unanswered {
+            self.round = Round::Answered;
+        }
         let Some(checked) = self.paths.get_mut(&probe.path) else { return false };
         match probe.transport {
             Transport::IpInIp { protocol, len } => {
                 checked.missing.remove(&protocol);
                 checked.largest = checked.largest.max(len);
             }
-            // This probe only shows that the peer is alive.
+            // The path uses IP-in-IP, so this plain UDP probe only shows that the peer is alive.
             _ if probe.path.reach.remote => return false,
             _ => {}
         }
-        checked.missing.is_empty() && checked.on_delivered(probe.path.reach.remote && was_bridged)
+        if !checked.missing.is_empty() {
+            return false;
+        }
+        checked.on_delivered(probe.path.reach.remote && was_bridged)
     }
 
     /// Ends the current round or starts the next, if either is due. Returns whether a result has changed.
@@ -137,48 +152,70 @@ impl PathCheck {
         interval: Duration,
         uses_tunnels: bool,
         protocols: &BTreeSet<u8>,
-        mut send: impl FnMut(&Path, Transport) -> Option<u64>,
+        send: impl FnMut(&Path, Transport) -> Option<u64>,
     ) -> bool {
         if now < self.due {
             return false;
         }
+        if self.round == Round::Closed {
+            self.start_round(now, uses_tunnels, protocols, send);
+            return false;
+        }
+        let has_answered = self.round == Round::Answered;
         let may_be_answered = self.pending.back().is_some_and(|probe| now.since(probe.sent_at) < MAX_RTT);
-        if self.has_answered == Some(false) && may_be_answered {
+        if !has_answered && may_be_answered {
             self.due = Moment(now.0 + ROUND_TIMEOUT);
             return false;
         }
+        self.round = Round::Closed;
         let mut has_changed = false;
-        if let Some(has_answered) = self.has_answered.take() {
-            let mut is_in_doubt = false;
-            for (path, checked) in &mut self.paths {
-                // A node that flaps or loses frames is avoided anyway, and must not stay so after it has recovered.
-                if !self.is_peer_running {
-                    checked.loss = LossScore::default();
-                }
-                if has_answered || self.is_peer_running && path.is_tunnel(uses_tunnels) {
-                    has_changed |= checked.end_round(path.reach.remote, now);
-                    is_in_doubt |= checked.is_in_doubt();
-                }
+        let mut is_in_doubt = false;
+        for (path, checked) in &mut self.paths {
+            // The peer itself flaps or loses frames, so it is avoided anyway. If its paths kept their loss scores, it
+            // would still be avoided after it has recovered.
+            if !self.is_peer_running {
+                checked.loss = LossScore::default();
             }
-            if !is_in_doubt {
-                self.due = Moment(now.0 + if has_answered { interval } else { interval.saturating_sub(MAX_RTT) });
-                return has_changed;
+            if has_answered || self.is_peer_running && path.is_tunnel(uses_tunnels) {
+                has_changed |= checked.end_round(path.reach.remote, now);
+                is_in_doubt |= checked.is_in_doubt();
             }
         }
+        if is_in_doubt {
+            self.start_round(now, uses_tunnels, protocols, send);
+        } else {
+            // A round without any reply has already lasted `MAX_RTT`.
+            self.due = Moment(now.0 + if has_answered { interval } else { interval.saturating_sub(MAX_RTT) });
+        }
+        has_changed
+    }
+
+    fn start_round(
+        &mut self,
+        now: Moment,
+        uses_tunnels: bool,
+        protocols: &BTreeSet<u8>,
+        mut send: impl FnMut(&Path, Transport) -> Option<u64>,
+    ) {
         self.pending.retain(|probe| now.since(probe.sent_at) < MAX_RTT);
         self.rounds = self.rounds.wrapping_add(1);
         for (path, checked) in &mut self.paths {
-            (checked.largest, checked.has_delivered) = (0, false);
-            let direct = if path.is_tunnel(uses_tunnels) { Transport::Udp } else { Transport::Frame };
-            for transport in
-                if path.reach.remote { checked.start_tunnel_round(self.rounds, protocols) } else { vec![direct] }
-            {
-                let probe = |nonce| Probe { nonce, sent_at: now, path: path.clone(), transport };
-                self.pending.extend(send(path, transport).map(probe));
+            checked.largest = 0;
+            checked.has_delivered = false;
+            let transports = if path.reach.remote {
+                checked.start_tunnel_round(self.rounds, protocols)
+            } else if path.is_tunnel(uses_tunnels) {
+                vec![Transport::Udp]
+            } else {
+                vec![Transport::Frame]
+            };
+            for transport in transports {
+                let Some(nonce) = send(path, transport) else { continue };
+                self.pending.push_back(Probe { nonce, sent_at: now, path: path.clone(), transport });
             }
         }
-        (self.has_answered, self.due) = (Some(false), Moment(now.0 + ROUND_TIMEOUT));
-        has_changed
+        self.round = Round::Unanswered;
+        self.due = Moment(now.0 + ROUND_TIMEOUT);
     }
 }
 
@@ -195,11 +232,11 @@ impl CheckedPath {
     fn start_tunnel_round(&mut self, round: u32, protocols: &BTreeSet<u8>) -> Vec<Transport> {
         self.missing = protocols.iter().copied().chain([wire::PROTOCOL_HANDOVER, wire::PROTOCOL_NEW_FLOW]).collect();
         let mut lens = vec![self.mtu()];
-        if self.mtu_misses >= MAX_MISSES - 1 || self.result.mtu.is_some() && round.is_multiple_of(RAISE_MTU_ROUNDS) {
-            lens = [self.link_mtu]
-                .into_iter()
-                .chain(MTU_PLATEAUS.into_iter().filter(|len| *len < self.link_mtu))
-                .collect();
+        let may_have_fallen = self.mtu_misses >= MAX_MISSES - 1;
+        let may_have_risen = self.result.mtu.is_some() && round.is_multiple_of(RAISE_MTU_ROUNDS);
+        if may_have_fallen || may_have_risen {
+            lens = vec![self.link_mtu];
+            lens.extend(MTU_PLATEAUS.into_iter().filter(|len| *len < self.link_mtu));
         }
         let plain = self.missing.iter().map(|&protocol| Transport::IpInIp { protocol, len: 0 });
         let padded = lens.into_iter().map(|len| Transport::IpInIp { protocol: wire::PROTOCOL_HANDOVER, len });
@@ -208,9 +245,12 @@ impl CheckedPath {
 
     /// Records a delivered probe. Returns whether the result has changed.
     fn on_delivered(&mut self, is_bridged: bool) -> bool {
-        let (before, len) = (self.result, self.largest);
-        (self.misses, self.result.is_bridged) = (0, is_bridged);
-        self.hits = self.hits.saturating_add((!self.has_delivered).into());
+        let before = self.result;
+        self.misses = 0;
+        self.result.is_bridged = is_bridged;
+        if !self.has_delivered {
+            self.hits = self.hits.saturating_add(1);
+        }
         let required_hits = match before.state {
             _ if self.loss.is_intermittent() => LOSSY_RECOVERY_ROUNDS,
             PathState::Interrupted => RECOVERY_ROUNDS,
@@ -219,8 +259,9 @@ impl CheckedPath {
         self.result.state = if self.hits >= required_hits { PathState::Verified } else { PathState::Interrupted };
         self.result.is_recovering = self.hits < required_hits && !self.loss.is_intermittent();
         self.has_delivered = true;
-        if len >= self.mtu() {
-            (self.result.mtu, self.mtu_misses) = ((len < self.link_mtu).then_some(len), 0);
+        if self.largest >= self.mtu() {
+            self.result.mtu = if self.largest < self.link_mtu { Some(self.largest) } else { None };
+            self.mtu_misses = 0;
         }
         self.result != before
     }
@@ -235,22 +276,21 @@ impl CheckedPath {
             self.loss.on_answer(std::mem::take(&mut self.lost), now);
         }
         let before = self.result;
-        match self.has_delivered.then_some(self.largest) {
-            None => {
-                (self.misses, self.hits, self.mtu_misses) = (self.misses.saturating_add(1), 0, 0);
-                self.result.is_recovering = false;
-                if self.misses == MAX_MISSES {
-                    self.result.state =
-                        if before.state.has_delivered() { PathState::Interrupted } else { PathState::Failed };
-                }
+        if !self.has_delivered {
+            self.misses = self.misses.saturating_add(1);
+            self.hits = 0;
+            self.mtu_misses = 0;
+            self.result.is_recovering = false;
+            if self.misses == MAX_MISSES {
+                self.result.state =
+                    if before.state.has_delivered() { PathState::Interrupted } else { PathState::Failed };
             }
-            Some(len) if is_ip_in_ip && len < self.mtu() => {
-                self.mtu_misses = self.mtu_misses.saturating_add(1);
-                if self.mtu_misses >= MAX_MISSES && len > 0 {
-                    (self.result.mtu, self.mtu_misses) = (Some(len), 0);
-                }
+        } else if is_ip_in_ip && self.largest < self.mtu() {
+            self.mtu_misses = self.mtu_misses.saturating_add(1);
+            if self.mtu_misses >= MAX_MISSES && self.largest > 0 {
+                self.result.mtu = Some(self.largest);
+                self.mtu_misses = 0;
             }
-            Some(_) => {}
         }
         self.result != before
     }

@@ -15,7 +15,7 @@ use super::{
     targets::{InterfaceId, PeerAddress},
     timing::{
         DEAD_WITNESSED, FLAP_WINDOW, MAX_RECOVERY_ANSWERS, MAX_ROUTED_RTT, PROBE_HINT_AFTER, RECOVERY_ANSWERS,
-        STATES_INTERVAL, Timing,
+        STATES_INTERVAL, Timing, earliest,
     },
 };
 
@@ -43,7 +43,7 @@ pub(super) struct ProbedPeer {
     /// peer's agent is not running.
     pub(super) states_due_at: Moment,
     /// Whether this node has already notified the other nodes that the peer may have failed.
-    is_reported: bool,
+    pub(super) is_reported: bool,
     /// Number of consecutive replies that a dead peer needs to count as alive again.
     recovery_answers: u32,
     recovered_at: Option<Moment>,
@@ -59,11 +59,19 @@ impl ProbedPeer {
         Self { timing, ..Self::default() }
     }
 
+    pub(super) fn is_alive(&self) -> bool {
+        self.health.liveness == Liveness::Alive
+    }
+
+    pub(super) fn is_dead(&self) -> bool {
+        self.health.liveness == Liveness::Dead
+    }
+
     /// Starts probing the peer on the interface `link`, unless it is already probed there. The peer's health does not
     /// change until those probes have a result.
     pub(super) fn add_stream(&mut self, link: &InterfaceId, address: PeerAddress) {
-        let new = || ProbeStream::new(address, self.timing, self.health.may_be_filtered);
-        self.streams.entry(link.clone()).or_insert_with(new);
+        let kernel_answers = self.health.may_be_filtered;
+        self.streams.entry(link.clone()).or_insert_with(|| ProbeStream::new(address, self.timing, kernel_answers));
     }
 
     /// Whether the probe with this nonce on the given interface is still unanswered.
@@ -84,7 +92,8 @@ impl ProbedPeer {
     ) -> Option<Moment> {
         let stream = self.streams.get_mut(link)?;
         let sent_at = stream.probes.on_answer(nonce)?;
-        (self.agent_silence, self.is_reported) = (Some(agent_silence), false);
+        self.agent_silence = Some(agent_silence);
+        self.is_reported = false;
         let is_late = stream.address.is_routed && now.since(sent_at) > self.timing.probe_timeout;
         self.is_distant = is_late && self.health.liveness != Liveness::Alive;
         if self.is_distant {
@@ -123,27 +132,17 @@ impl ProbedPeer {
                 stream.update(interface, now);
             }
         }
-        let was_kernel_silent = self.health.liveness == Liveness::Dead && !self.health.may_be_filtered;
-        self.phase = if self.health.liveness == Liveness::Dead {
-            ProbePhase::Settled
-        } else if self.streams.is_empty() {
-            self.health = DatapathHealth::default();
-            ProbePhase::Settled
-        } else if self.streams.values().any(|stream| !stream.is_silent(now)) {
-            ProbePhase::Answering
-        } else if has_own_loss && self.silence(now) < self.timing.max_silence_with_loss() {
-            ProbePhase::Overdue
-        } else {
-            self.update_silent(interfaces, now, stalled)
-        };
-        if self.health.liveness == Liveness::Dead && !self.streams.is_empty() {
-            let may_be_filtered =
-                self.streams_on(interfaces).any(|(interface, stream)| stream.may_be_filtered(interface));
-            self.health.may_be_filtered = may_be_filtered;
-            if was_kernel_silent && may_be_filtered {
-                // The peer may have rebooted, so what its agent reported earlier proves nothing.
-                self.health.silent_since.get_or_insert(Moment(now.0 + stalled));
-            }
+        let was_kernel_silent = self.is_dead() && !self.health.may_be_filtered;
+        self.phase = self.update_liveness(interfaces, has_own_loss, now, stalled);
+        if !self.is_dead() || self.streams.is_empty() {
+            return;
+        }
+        let may_be_filtered = self.streams_on(interfaces).any(|(interface, stream)| stream.may_be_filtered(interface));
+        self.health.may_be_filtered = may_be_filtered;
+        if was_kernel_silent && may_be_filtered {
+            // The kernel of a dead peer answers again. The peer may have rebooted, so what its agent reported earlier
+            // proves nothing.
+            self.health.silent_since.get_or_insert(Moment(now.0 + stalled));
         }
     }
 
@@ -162,23 +161,44 @@ impl ProbedPeer {
         self.streams.iter().filter_map(|(link, stream)| Some((interfaces.get(link)?, stream)))
     }
 
-    /// Updates the health of a peer that does not answer on any interface, and returns its new probing phase.
-    ///
-    /// The peer is declared dead only if at least one local interface is known to work. This is not required of every
-    /// interface, because some may have no traffic that could show that they work.
-    fn update_silent(&mut self, interfaces: &Interfaces, now: Moment, stalled: Duration) -> ProbePhase {
+    /// Decides whether the peer's silence makes it dead or unknown, and returns its new probing phase.
+    fn update_liveness(
+        &mut self,
+        interfaces: &Interfaces,
+        has_own_loss: bool,
+        now: Moment,
+        stalled: Duration,
+    ) -> ProbePhase {
+        // Only replies change the liveness of a dead peer.
+        if self.is_dead() {
+            return ProbePhase::Settled;
+        }
+        if self.streams.is_empty() {
+            self.health = DatapathHealth::default();
+            return ProbePhase::Settled;
+        }
+        if self.streams.values().any(|stream| !stream.is_silent(now)) {
+            return ProbePhase::Answering;
+        }
         let silence = self.silence(now);
-        let may_be_distant = self.health.liveness == Liveness::Unknown
-            && silence < MAX_ROUTED_RTT
-            && self.streams.values().any(|stream| stream.address.is_routed);
-        if may_be_distant || !self.streams.values().all(|stream| stream.probes.has_timed_out(now)) {
+        // This node loses frames itself, which may explain the missing replies.
+        if has_own_loss && silence < self.timing.max_silence_with_loss() {
+            return ProbePhase::Overdue;
+        }
+        // A routed peer that is not known to be alive may be so far away that its reply is still in flight.
+        let is_routed = self.streams.keys().any(|link| link.is_routed);
+        if is_routed && self.health.liveness == Liveness::Unknown && silence < MAX_ROUTED_RTT {
+            return ProbePhase::Overdue;
+        }
+        if !self.streams.values().all(|stream| stream.probes.has_timed_out(now)) {
             return ProbePhase::Overdue;
         }
         self.is_distant = false;
-        if self
+        // Some interfaces have no traffic that could show that they work, so a witness on one of them is enough.
+        let is_witnessed = self
             .streams_on(interfaces)
-            .any(|(interface, stream)| stream.probes.missed_with_witness(interface, now) >= DEAD_WITNESSED)
-        {
+            .any(|(interface, stream)| stream.probes.missed_with_witness(interface, now) >= DEAD_WITNESSED);
+        if is_witnessed {
             let is_flapping = self.recovered_at.is_some_and(|recovered_at| now.since(recovered_at) < FLAP_WINDOW);
             self.recovery_answers =
                 if is_flapping { (2 * self.recovery_answers).min(MAX_RECOVERY_ANSWERS) } else { RECOVERY_ANSWERS };
@@ -186,6 +206,8 @@ impl ProbedPeer {
             self.health = DatapathHealth { liveness: Liveness::Dead, silent_since, ..DatapathHealth::default() };
             return ProbePhase::Settled;
         }
+        // Without a witness, this node may be the isolated one. It waits a little longer, then leaves the verdict to
+        // the peer's Lease.
         if silence < self.timing.unknown_after() {
             return ProbePhase::Overdue;
         }
@@ -196,19 +218,27 @@ impl ProbedPeer {
 
     /// Returns how long the peer has been unresponsive on all interfaces.
     fn silence(&self, now: Moment) -> Duration {
-        let each = self
-            .streams
-            .values()
-            .map(|stream| stream.probes.silent_since(now).map_or(Duration::ZERO, |at| now.since(at)));
-        each.min().unwrap_or_default()
+        self.streams.values().map(|stream| stream.probes.silence(now)).min().unwrap_or_default()
     }
 
-    /// Whether to notify the other nodes now that this peer may have failed. Returns true only once per outage.
-    pub(super) fn needs_probe_hint(&mut self, now: Moment) -> bool {
-        let missed = self.streams.values().all(|stream| stream.probes.missed(now).count() >= PROBE_HINT_AFTER);
-        let is_new = self.closely_watched && !self.is_reported && self.phase == ProbePhase::Overdue && missed;
-        self.is_reported |= is_new;
-        is_new
+    /// Whether the other nodes have yet to be notified that this overdue peer may have failed.
+    pub(super) fn needs_probe_hint(&self, now: Moment) -> bool {
+        debug_assert_eq!(self.phase, ProbePhase::Overdue);
+        if !self.closely_watched || self.is_reported {
+            return false;
+        }
+        self.streams.values().all(|stream| stream.probes.missed(now).count() >= PROBE_HINT_AFTER)
+    }
+
+    /// Whether probes to the peer carry the flag [`NOT_UP`].
+    fn is_not_up(&self) -> bool {
+        match self.health.liveness {
+            Liveness::Alive => false,
+            Liveness::Dead => true,
+            // To a newly started agent, every peer is unknown. If its first probe had the flag, a healthy peer would
+            // assume that it has missed changes.
+            Liveness::Unknown => !self.is_distant && self.phase != ProbePhase::Answering,
+        }
     }
 
     /// Sends the probes that are due in each stream. Returns when the next one is due.
@@ -220,22 +250,18 @@ impl ProbedPeer {
     ) -> Option<Moment> {
         let state = PeerState {
             phase: self.phase,
-            is_dead: self.health.liveness == Liveness::Dead,
+            is_dead: self.is_dead(),
             closely_watched: self.closely_watched,
-            // A newly started agent must not flag its first probe, or a healthy peer would assume that it has missed
-            // changes.
-            is_not_up: self.health.liveness != Liveness::Alive
-                && !self.is_distant
-                && self.phase != ProbePhase::Answering
-                || self.health.liveness == Liveness::Dead,
+            is_not_up: self.is_not_up(),
         };
-        let streams = self.streams.iter_mut();
-        let due_at = streams
-            .filter_map(|(link, stream)| Some(stream.send_probes(state, interfaces.get_mut(link)?, now, outbox)))
-            .min();
-        let is_quiet = !self.closely_watched
-            && self.health.liveness == Liveness::Alive
-            && self.streams.values().all(|stream| stream.probes.is_empty());
+        let mut due_at = None;
+        for (link, stream) in &mut self.streams {
+            let Some(interface) = interfaces.get_mut(link) else { continue };
+            let stream_due_at = stream.send_probes(state, interface, now, outbox);
+            due_at = earliest([due_at, Some(stream_due_at)]);
+        }
+        let is_quiet =
+            !self.closely_watched && self.is_alive() && self.streams.values().all(|stream| stream.probes.is_empty());
         self.skip_until = if is_quiet { due_at.unwrap_or_default() } else { Moment::default() };
         due_at
     }
@@ -249,34 +275,42 @@ impl ProbedPeer {
         now: Moment,
         outbox: &mut Outbox,
     ) -> Option<Moment> {
-        let is_answering = self.health.liveness == Liveness::Alive || self.is_distant;
+        let is_answering = self.is_alive() || self.is_distant;
         let is_agentless = self.agent_silence.is_some_and(|silence| silence >= AGENT_UNRESPONSIVE_AFTER);
         if !(self.closely_watched && is_answering && is_agentless) {
             self.states_due_at = now;
             return None;
         }
-        if self.states_due_at <= now {
-            let (link, stream) = self.streams.iter().min_by_key(|(_, stream)| stream.is_silent(now))?;
-            let port = &interfaces.get(link)?.port;
-            for (ip, state) in states.iter().filter(|(ip, _)| **ip != stream.address.ip) {
-                let (silence, term) = (if state.is_responding() { 0 } else { NOT_UP }, stream.address.term());
-                let message = LivenessMessage { kind: STATE, silence, nonce: 0, vip: (*ip).into(), term };
-                outbox.send_message(link, port, stream.transport(), message);
-            }
-            self.states_due_at = Moment(now.0 + STATES_INTERVAL);
+        if now < self.states_due_at {
+            return Some(self.states_due_at);
         }
+        let (interface, stream) = self.streams_on(interfaces).min_by_key(|(_, stream)| stream.is_silent(now))?;
+        for (ip, state) in states.iter().filter(|(ip, _)| **ip != stream.address.ip) {
+            let silence = if state.is_responding() { 0 } else { NOT_UP };
+            let message =
+                LivenessMessage { kind: STATE, silence, nonce: 0, vip: (*ip).into(), term: stream.address.term() };
+            stream.send(message, interface, outbox);
+        }
+        self.states_due_at = Moment(now.0 + STATES_INTERVAL);
         Some(self.states_due_at)
     }
 
-    /// Returns the best interface and transport for reaching the peer's datapath.
+    /// Sends a yield request, preferably on an interface where the peer answers, and returns its nonce.
     ///
     /// Returns `None` if the peer is not alive. Also returns `None` if the peer is on another L2 segment, because it
     /// then announces different VIPs than this node.
-    pub(super) fn best_stream(&self, now: Moment) -> Option<(&InterfaceId, (&PeerAddress, bool))> {
-        if self.health.liveness != Liveness::Alive {
+    pub(super) fn send_yield_request(
+        &self,
+        message: LivenessMessage,
+        interfaces: &Interfaces,
+        now: Moment,
+        outbox: &mut Outbox,
+    ) -> Option<u64> {
+        if !self.is_alive() {
             return None;
         }
-        let streams = self.streams.iter().filter(|(_, stream)| !stream.address.is_routed);
-        streams.min_by_key(|(_, stream)| stream.is_silent(now)).map(|(link, stream)| (link, stream.transport()))
+        let direct = self.streams_on(interfaces).filter(|(_, stream)| !stream.address.is_routed);
+        let (interface, stream) = direct.min_by_key(|(_, stream)| stream.is_silent(now))?;
+        Some(stream.send(message, interface, outbox))
     }
 }

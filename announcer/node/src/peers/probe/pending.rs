@@ -1,6 +1,6 @@
 //! Tracks the unanswered probes to one address.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, time::Duration};
 
 use announcer_core::state::Moment;
 
@@ -14,10 +14,16 @@ use super::{
 const MAX_PENDING: usize = 32;
 
 #[derive(Debug)]
+struct Probe {
+    nonce: u64,
+    sent_at: Moment,
+}
+
+#[derive(Debug)]
 pub(super) struct PendingProbes {
     timing: Timing,
-    /// The nonce and send time of each unanswered probe, oldest first.
-    pending: VecDeque<(u64, Moment)>,
+    /// The unanswered probes, oldest first.
+    pending: VecDeque<Probe>,
     /// When the first unanswered probe was sent, even if it is no longer in `pending`.
     unanswered_since: Moment,
     /// When the last probe was sent, answered or not.
@@ -43,27 +49,30 @@ impl PendingProbes {
         if self.pending.len() == MAX_PENDING {
             self.pending.pop_front();
         }
-        self.pending.push_back((nonce, now));
+        self.pending.push_back(Probe { nonce, sent_at: now });
         self.last_sent_at = Some(now);
     }
 
     pub(super) fn is_pending(&self, nonce: u64) -> bool {
-        self.pending.iter().any(|(pending, _)| *pending == nonce)
+        self.pending.iter().any(|probe| probe.nonce == nonce)
     }
 
     /// Handles a reply by clearing its probe and all earlier ones. Returns the probe's send time, or `None` if no probe
     /// with this nonce is pending.
     pub(super) fn on_answer(&mut self, nonce: u64) -> Option<Moment> {
-        let at = self.pending.iter().position(|(pending, _)| *pending == nonce)?;
-        let sent_at = self.pending.drain(..=at).next_back().map(|(_, sent_at)| sent_at);
-        self.loss.on_answer(at, sent_at?);
-        self.unanswered_since = self.pending.front().map_or(self.unanswered_since, |(_, sent_at)| *sent_at);
-        sent_at
+        let at = self.pending.iter().position(|probe| probe.nonce == nonce)?;
+        let sent_at = self.pending[at].sent_at;
+        self.pending.drain(..=at);
+        self.loss.on_answer(at, sent_at);
+        if let Some(oldest) = self.pending.front() {
+            self.unanswered_since = oldest.sent_at;
+        }
+        Some(sent_at)
     }
 
     /// Handles a reply that has no nonce by clearing all pending probes. Returns the send time of the last one.
     pub(super) fn on_any_answer(&mut self) -> Option<Moment> {
-        let sent_at = self.pending.back().map(|(_, sent_at)| *sent_at);
+        let sent_at = self.pending.back().map(|probe| probe.sent_at);
         self.pending.clear();
         sent_at
     }
@@ -81,7 +90,7 @@ impl PendingProbes {
     pub(super) fn missed(&self, now: Moment) -> impl Iterator<Item = Moment> {
         self.pending
             .iter()
-            .map(|(_, sent_at)| *sent_at)
+            .map(|probe| probe.sent_at)
             .take_while(move |sent_at| now.since(*sent_at) >= self.timing.probe_timeout)
     }
 
@@ -95,11 +104,16 @@ impl PendingProbes {
         self.missed(now).next().map(|_| self.unanswered_since)
     }
 
+    /// Returns the time since [`Self::silent_since`], or zero if no probe was missed.
+    pub(super) fn silence(&self, now: Moment) -> Duration {
+        self.silent_since(now).map_or(Duration::ZERO, |since| now.since(since))
+    }
+
     /// Returns when the peer can be declared dead if no reply arrives. Returns `None` until the time between the first
     /// and the latest unanswered probe reaches the detection time.
     pub(super) fn deadline(&self) -> Option<Moment> {
-        let is_last = |sent_at: &Moment| sent_at.since(self.unanswered_since) >= self.timing.detection_time;
-        let sent_at = self.pending.iter().map(|(_, sent_at)| *sent_at).find(is_last)?;
+        let mut send_times = self.pending.iter().map(|probe| probe.sent_at);
+        let sent_at = send_times.find(|sent_at| sent_at.since(self.unanswered_since) >= self.timing.detection_time)?;
         Some(Moment(sent_at.0 + self.timing.last_probe_timeout()))
     }
 
@@ -111,8 +125,6 @@ impl PendingProbes {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn at(ms: u64) -> Moment {

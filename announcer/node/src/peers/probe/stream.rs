@@ -11,7 +11,7 @@ use announcer_ebpf::{
 use super::{
     interface::Interface,
     kernel_probe,
-    outbox::Outbox,
+    outbox::{Outbox, Transport},
     pending::PendingProbes,
     targets::PeerAddress,
     timing::{
@@ -79,8 +79,11 @@ impl ProbeStream {
         }
     }
 
-    pub(super) fn transport(&self) -> (&PeerAddress, bool) {
-        (&self.address, self.by_frame)
+    /// Queues a message for the peer's datapath, and returns its nonce.
+    pub(super) fn send(&self, message: LivenessMessage, interface: &Interface, outbox: &mut Outbox) -> u64 {
+        let needs_udp = self.address.is_routed || outbox.uses_tunnels && !self.by_frame;
+        let transport = if needs_udp { Transport::Udp } else { Transport::Frame };
+        outbox.send(&interface.id, &interface.port, &self.address, transport, message)
     }
 
     pub(super) fn is_silent(&self, now: Moment) -> bool {
@@ -103,8 +106,9 @@ impl ProbeStream {
 
     /// Discards the results of ARP and NDP probes, which are relevant only while the peer's datapath does not reply.
     pub(super) fn reset_kernel_probes(&mut self) {
-        (self.kernel_probes, self.kernel_answers, self.kernel_probed_at) =
-            (PendingProbes::new(self.timing), false, None);
+        self.kernel_probes = PendingProbes::new(self.timing);
+        self.kernel_answers = false;
+        self.kernel_probed_at = None;
     }
 
     /// Handles probe timeouts: resets the count of consecutive replies, and detects that the peer's kernel has stopped
@@ -113,7 +117,9 @@ impl ProbeStream {
         if self.is_silent(now) {
             self.answers_in_row = 0;
         }
-        self.kernel_answers &= self.kernel_probes.missed_with_witness(interface, now) < KERNEL_MISSED;
+        if self.kernel_probes.missed_with_witness(interface, now) >= KERNEL_MISSED {
+            self.kernel_answers = false;
+        }
     }
 
     /// Sends the probes that are due on `interface`. Returns the stream's next deadline.
@@ -126,12 +132,14 @@ impl ProbeStream {
     ) -> Moment {
         let mut due_at = self.next_probe(peer, interface.needs_witness, now);
         if due_at <= now {
-            let (silence, term) = (if peer.is_not_up { NOT_UP } else { 0 }, self.address.term());
-            let message = LivenessMessage { kind: PROBE, silence, nonce: 0, vip: Addr::default(), term };
+            let silence = if peer.is_not_up { NOT_UP } else { 0 };
+            let message =
+                LivenessMessage { kind: PROBE, silence, nonce: 0, vip: Addr::default(), term: self.address.term() };
             if self.is_silent(now) {
                 self.by_frame = !self.by_frame;
             }
-            self.probes.add(outbox.send_message(&interface.id, &interface.port, self.transport(), message), now);
+            let nonce = self.send(message, interface, outbox);
+            self.probes.add(nonce, now);
             self.is_urgent = false;
             due_at = Moment(now.0 + self.timing.probe_timeout);
         }
@@ -148,25 +156,35 @@ impl ProbeStream {
     /// unresponsive, in which case this peer's replies are needed to show that the interface works.
     fn next_probe(&self, peer: PeerState, needs_witness: bool, now: Moment) -> Moment {
         let Some(last_sent_at) = self.probes.last_sent_at() else { return now };
-        let silence = self.probes.silent_since(now).map_or(Duration::ZERO, |since| now.since(since));
-        let timeout = self.timing.probe_timeout;
         let interval = if self.probes.is_empty() {
-            match peer.closely_watched {
-                _ if peer.is_dead => RECOVERY_INTERVAL,
-                true if needs_witness => timeout,
-                true => self.timing.until_next_round(last_sent_at),
-                false => RARE_INTERVAL + self.rare_spread(),
-            }
-        } else if peer.phase == ProbePhase::Overdue || silence < self.timing.unknown_after() {
-            timeout
+            self.interval_after_answer(peer, needs_witness, last_sent_at)
         } else {
-            match (peer.closely_watched, silence < LONG_SILENCE) {
-                (true, true) => self.timing.silent_interval(),
-                (true, false) | (false, true) => LONG_SILENT_INTERVAL,
-                (false, false) => RARE_LONG_SILENT_INTERVAL,
-            }
+            self.interval_without_answer(peer, now)
         };
-        Moment(last_sent_at.0 + if self.is_urgent { interval.min(timeout) } else { interval })
+        Moment(last_sent_at.0 + if self.is_urgent { interval.min(self.timing.probe_timeout) } else { interval })
+    }
+
+    fn interval_after_answer(&self, peer: PeerState, needs_witness: bool, last_sent_at: Moment) -> Duration {
+        if peer.is_dead {
+            return RECOVERY_INTERVAL;
+        }
+        if !peer.closely_watched {
+            return RARE_INTERVAL + self.rare_spread();
+        }
+        if needs_witness { self.timing.probe_timeout } else { self.timing.until_next_round(last_sent_at) }
+    }
+
+    fn interval_without_answer(&self, peer: PeerState, now: Moment) -> Duration {
+        let silence = self.probes.silence(now);
+        if peer.phase == ProbePhase::Overdue || silence < self.timing.unknown_after() {
+            return self.timing.probe_timeout;
+        }
+        // The peer has a verdict, and further probes only look for its return.
+        match (peer.closely_watched, silence < LONG_SILENCE) {
+            (true, true) => self.timing.silent_interval(),
+            (true, false) | (false, true) => LONG_SILENT_INTERVAL,
+            (false, false) => RARE_LONG_SILENT_INTERVAL,
+        }
     }
 
     /// Returns the per-peer jitter that is added to [`RARE_INTERVAL`].
@@ -179,7 +197,9 @@ impl ProbeStream {
         if peer.phase == ProbePhase::Answering || self.probes.missed(now).count() < KERNEL_PROBE_AFTER {
             return None;
         }
-        // Only probes with a witness count. The first ones may have none, and neither may those sent during packet loss.
+        // The peer's kernel used to answer, and a probe is pending. Only missed probes with a witness show that it has
+        // stopped. The first ones may have no witness, so up to twice as many are sent quickly, and more for as long as
+        // the interface is known to work.
         let may_have_stopped = self.kernel_answers
             && !self.kernel_probes.is_empty()
             && (self.kernel_probes.missed(now).count() <= 2 * KERNEL_MISSED || interface.is_working(now));

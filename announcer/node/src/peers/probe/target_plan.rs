@@ -89,12 +89,16 @@ fn paths_to_verify(
     let mut nodes = BTreeMap::new();
     for (name, node) in forwarding.nodes.iter().filter(|(_, node)| node.needs_path_probes(forwarding.uses_tunnels)) {
         let answers_in_tunnel = answers_path_probes(state, name);
-        let with_mtu = |path: &Path| {
-            let has_source = links.get(&InterfaceId::direct(&path.link))?.source_for(path.reach.address).is_some();
-            let mtu = u16::try_from(forwarding.links.get(&path.link)?.mtu).unwrap_or(u16::MAX);
-            (!path.reach.remote || answers_in_tunnel && has_source).then(|| (path.clone(), mtu))
-        };
-        nodes.insert(name.clone(), node.candidates.keys().filter_map(with_mtu).collect());
+        let mut paths = BTreeMap::new();
+        for path in node.candidates.keys() {
+            let Some(port) = links.get(&InterfaceId::direct(&path.link)) else { continue };
+            let Some(link) = forwarding.links.get(&path.link) else { continue };
+            let can_probe_tunnel = answers_in_tunnel && port.source_for(path.reach.address).is_some();
+            if !path.reach.remote || can_probe_tunnel {
+                paths.insert(path.clone(), u16::try_from(link.mtu).unwrap_or(u16::MAX));
+            }
+        }
+        nodes.insert(name.clone(), paths);
     }
     nodes
 }
@@ -125,6 +129,17 @@ enum PathKind {
     ByName,
 }
 
+impl PathKind {
+    fn of(state: &ClusterState, link: &str, reach: &Reach) -> Self {
+        match reach {
+            Reach { remote: true, .. } => Self::Routed,
+            _ if reach.is_by_name() => Self::ByName,
+            _ if state.host.additional_links.contains(link) => Self::AdditionalInterface,
+            _ => Self::DefaultInterface,
+        }
+    }
+}
+
 /// Returns the other nodes' addresses, by interface.
 ///
 /// A node is probed on all of its paths up to the first [kind](PathKind) that has delivered a probe. Replies on later
@@ -137,39 +152,39 @@ fn peer_addresses(
     forwarding: &Forwarding,
     links: &mut BTreeMap<InterfaceId, OwnPort>,
 ) -> BTreeMap<NodeName, BTreeMap<InterfaceId, PeerAddress>> {
-    let kind = |link: &str, reach: &Reach| match reach {
-        Reach { remote: true, .. } => PathKind::Routed,
-        _ if reach.is_by_name() => PathKind::ByName,
-        _ if state.host.additional_links.contains(link) => PathKind::AdditionalInterface,
-        _ => PathKind::DefaultInterface,
-    };
-    let mut routed_links = BTreeMap::new();
     let mut nodes = BTreeMap::new();
     for (name, node) in forwarding.nodes.iter().filter(|(_, node)| !node.me) {
-        let paths = || {
-            node.links.iter().filter_map(|(link, reach)| Some((link, *links.get(&InterfaceId::direct(link))?, reach)))
-        };
-        let proven = paths().filter(|(link, ..)| node.result(link).state.has_delivered());
-        let last = proven.map(|(link, _, reach)| kind(link, reach)).min().unwrap_or(PathKind::ByName);
+        let mut last_kind = PathKind::ByName;
+        for (link, reach) in &node.links {
+            if links.contains_key(&InterfaceId::direct(link)) && node.result(link).state.has_delivered() {
+                last_kind = last_kind.min(PathKind::of(state, link, reach));
+            }
+        }
         let mut addresses = BTreeMap::new();
-        for (link, own, reach) in paths().filter(|(link, _, reach)| kind(link, reach) <= last) {
-            // The gateway of an interface that does not reach the node would be a false witness.
-            if node.result(link).state == PathState::Failed && !reach.remote && kind(link, reach) < last {
+        for (link, reach) in &node.links {
+            let Some(&port) = links.get(&InterfaceId::direct(link)) else { continue };
+            let kind = PathKind::of(state, link, reach);
+            if kind > last_kind {
                 continue;
             }
-            let may_answer = reach.address.is_ipv4() || answers_path_probes(state, name);
-            if !reach.remote {
-                addresses.insert(InterfaceId::direct(link), reach.into());
-            } else if may_answer && own.source_for(reach.address).is_some() {
-                addresses.insert(InterfaceId::routed(link), reach.into());
-                routed_links.insert(InterfaceId::routed(link), own);
+            if reach.remote {
+                let may_answer = reach.address.is_ipv4() || answers_path_probes(state, name);
+                if may_answer && port.source_for(reach.address).is_some() {
+                    addresses.insert(InterfaceId::routed(link), reach.into());
+                    links.insert(InterfaceId::routed(link), port);
+                }
+                continue;
             }
+            // This interface has never reached the node. Its gateway still answers, and would be a false witness.
+            if kind < last_kind && node.result(link).state == PathState::Failed {
+                continue;
+            }
+            addresses.insert(InterfaceId::direct(link), reach.into());
         }
         if !addresses.is_empty() {
             nodes.insert(name.clone(), addresses);
         }
     }
-    links.extend(routed_links);
     nodes
 }
 

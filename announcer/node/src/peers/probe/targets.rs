@@ -7,7 +7,7 @@ use std::{
 };
 
 use announcer_core::{
-    forwarding::{Forwarding, ForwardingNode, OwnLink},
+    forwarding::{Forwarding, OwnLink},
     state::{ClusterState, Link, Mac, NodeName, NodeState, Path, Reach},
 };
 use announcer_ebpf::packet::liveness::routed_term;
@@ -63,14 +63,20 @@ impl ProbeTargets {
     /// If the plan has no routable address for a node, one from its heartbeat Lease or its Node object is the key.
     #[must_use]
     pub fn states_of(cluster: &ClusterState, plan: &Forwarding) -> BTreeMap<IpAddr, NodeState> {
-        let address = |name: &str, node: &ForwardingNode| {
-            let links =
-                cluster.membership.heartbeats().get(name).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
+        let mut states = BTreeMap::new();
+        for (name, node) in &plan.nodes {
+            let Some(state) = node.state else { continue };
+            let planned = node.links.values().map(|reach| reach.address);
+            let heartbeat = cluster.membership.heartbeats().get(&**name);
+            let links = heartbeat.into_iter().flat_map(|heartbeat| &heartbeat.report.links);
             let reported = links.flat_map(|link| &link.addresses).map(|net| net.addr());
-            let listed = cluster.objects.nodes.get(name).into_iter().flat_map(|node| node.addresses.iter().copied());
-            node.links.values().map(|reach| reach.address).chain(reported).chain(listed).find(|ip| is_reachable(*ip))
-        };
-        plan.nodes.iter().filter_map(|(name, node)| Some((address(name, node)?, node.state?))).collect()
+            let object = cluster.objects.nodes.get(&**name);
+            let listed = object.into_iter().flat_map(|node| node.addresses.iter().copied());
+            if let Some(address) = planned.chain(reported).chain(listed).find(|ip| is_reachable(*ip)) {
+                states.insert(address, state);
+            }
+        }
+        states
     }
 }
 
@@ -149,6 +155,12 @@ impl From<&Link> for OwnPort {
 }
 
 impl OwnPort {
+    /// Whether both describe the same device, even if its IP addresses have changed.
+    #[must_use]
+    pub fn is_same_device(&self, other: &Self) -> bool {
+        self.index == other.index && self.mac == other.mac
+    }
+
     /// Returns the source address of packets to `peer`, or `None` if the interface has none in that family.
     pub(super) fn source_for(&self, peer: IpAddr) -> Option<IpAddr> {
         if peer.is_ipv4() { self.ipv4.map(IpAddr::V4) } else { self.ipv6 }

@@ -33,9 +33,10 @@ impl Timing {
     /// long detection time.
     const MAX_PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 
-    /// Derives all timers from the detection time, which must be in [`Self::DETECTION_TIMES`].
+    /// Derives all timers from the detection time.
     #[must_use]
     pub fn new(detection_time: Duration) -> Self {
+        debug_assert!(Self::DETECTION_TIMES.contains(&detection_time));
         let sixth = Duration::from_micros((detection_time.as_micros() as u64).div_ceil(6));
         Self { detection_time, probe_timeout: sixth.min(Self::MAX_PROBE_TIMEOUT) }
     }
@@ -91,6 +92,11 @@ impl Default for Timing {
     fn default() -> Self {
         Self::new(Self::DEFAULT_DETECTION_TIME)
     }
+}
+
+/// Returns the earliest of the deadlines that are set.
+pub(super) fn earliest(deadlines: impl IntoIterator<Item = Option<Moment>>) -> Option<Moment> {
+    deadlines.into_iter().flatten().min()
 }
 
 /// Probe interval for peers that are not closely monitored. A per-peer fraction of `RARE_SPREAD` is added as jitter.
@@ -152,7 +158,8 @@ pub(super) const PROBE_HINT_AFTER: usize = 3;
 
 /// Initial and maximum retransmission interval for yield requests, which make a VIP's previous leader stop announcing
 /// the VIP. The interval doubles after each retransmission.
-pub(super) const YIELD_REQUEST_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+pub(super) const YIELD_REQUEST_PAUSE: Duration = Duration::from_millis(20);
+pub(super) const MAX_YIELD_REQUEST_PAUSE: Duration = Duration::from_secs(1);
 /// Maximum number of yield requests to send in each [`BURST`] interval. A yield request makes a VIP's previous leader
 /// stop announcing the VIP.
 pub(super) const BURST_FRAMES: usize = 50;

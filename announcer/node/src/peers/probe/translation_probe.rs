@@ -9,13 +9,14 @@
 //!
 //! A client can make this node send one probe for each scan of the flow table, but cannot influence the result.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use announcer_core::state::NodeName;
 
 use super::{
     frames::ClientPacket,
     outbox::{Outbox, Transport},
+    peer::ProbedPeer,
     targets::ProbeTargets,
 };
 
@@ -29,21 +30,25 @@ pub(super) struct TranslationProbe {
 }
 
 impl TranslationProbe {
-    /// Sends the probes, unless [`ProbeTargets::stalled_handshake`] has been tested already. `is_alive` returns whether
-    /// a peer's datapath answers.
-    pub(super) fn tick(&mut self, targets: &ProbeTargets, is_alive: impl Fn(&NodeName) -> bool, outbox: &mut Outbox) {
+    /// Sends the probes, unless [`ProbeTargets::stalled_handshake`] has been tested already.
+    pub(super) fn tick(&mut self, targets: &ProbeTargets, peers: &BTreeMap<NodeName, ProbedPeer>, outbox: &mut Outbox) {
         if self.tested == targets.stalled_handshake {
             return;
         }
-        if targets.stalled_handshake.is_some() && !targets.nodes.keys().any(&is_alive) {
+        let Some(packet) = targets.stalled_handshake else {
+            *self = Self::default();
+            return;
+        };
+        let alive = targets.nodes.iter().filter(|(node, _)| peers.get(*node).is_some_and(ProbedPeer::is_alive));
+        let alive: Vec<_> = alive.map(|(_, addresses)| addresses).collect();
+        if alive.is_empty() {
             return;
         }
-        *self = Self { tested: targets.stalled_handshake, nonces: BTreeSet::new() };
-        let Some(packet) = self.tested else { return };
+        self.tested = Some(packet);
+        self.nonces.clear();
         for (link, port) in targets.links.iter().filter(|(_, port)| port.ipv4.is_some()) {
-            let peers =
-                targets.nodes.iter().filter(|(node, _)| is_alive(node)).filter_map(|(_, links)| links.get(link));
-            for peer in peers.filter(|peer| !peer.is_routed && peer.ip.is_ipv4()).take(MAX_PEERS) {
+            let addresses = alive.iter().filter_map(|addresses| addresses.get(link));
+            for peer in addresses.filter(|peer| !peer.is_routed && peer.ip.is_ipv4()).take(MAX_PEERS) {
                 self.nonces.insert(outbox.send_probe(link, port, peer, Transport::ClientPacket(packet)));
             }
         }
@@ -53,8 +58,12 @@ impl TranslationProbe {
         !self.nonces.is_empty()
     }
 
-    /// Handles an authenticated reply, and returns whether it answers one of these probes.
-    pub(super) fn on_answer(&mut self, nonce: u64) -> bool {
-        self.nonces.remove(&nonce)
+    pub(super) fn is_pending(&self, nonce: u64) -> bool {
+        self.nonces.contains(&nonce)
+    }
+
+    /// Handles an authenticated reply.
+    pub(super) fn on_answer(&mut self, nonce: u64) {
+        self.nonces.remove(&nonce);
     }
 }

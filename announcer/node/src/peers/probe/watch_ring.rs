@@ -52,8 +52,13 @@ fn position_of_ip(ip: Option<IpAddr>) -> u64 {
     }
 }
 
-fn position(Mac([a, b, c, d, e, f]): Mac) -> u64 {
-    siphash([0; 2], [u64::from_be_bytes([0, 0, a, b, c, d, e, f])])
+fn position(mac: Mac) -> u64 {
+    siphash([0; 2], [mac_number(mac)])
+}
+
+/// Returns a MAC address as a 48-bit number.
+pub(super) fn mac_number(Mac([a, b, c, d, e, f]): Mac) -> u64 {
+    u64::from_be_bytes([0, 0, a, b, c, d, e, f])
 }
 
 #[cfg(test)]

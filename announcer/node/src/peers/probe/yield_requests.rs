@@ -10,7 +10,7 @@ use announcer_core::state::{Moment, NodeName};
 
 use super::{
     targets::Failover,
-    timing::{BURST, BURST_FRAMES, YIELD_REQUEST_PAUSE},
+    timing::{BURST, BURST_FRAMES, MAX_YIELD_REQUEST_PAUSE, YIELD_REQUEST_PAUSE},
 };
 
 #[derive(Debug, Default)]
@@ -19,8 +19,10 @@ pub(super) struct YieldRequests {
     /// For each VIP, when to next request that its previous leader stop announcing it (a yield request). A VIP is
     /// omitted if its previous leader has given it up or is unreachable.
     due: BTreeSet<(Moment, IpAddr)>,
-    /// The start of the current rate-limiting interval, and the number of requests sent in it.
-    burst: (Moment, usize),
+    /// The start of the current rate-limiting interval.
+    burst_began_at: Moment,
+    /// Number of requests sent since `burst_began_at`.
+    burst_frames: usize,
 }
 
 #[derive(Debug)]
@@ -65,9 +67,10 @@ impl YieldRequests {
 
     fn schedule(&mut self, vip: IpAddr, due_at: Option<Moment>) {
         let Some(request) = self.vips.get_mut(&vip) else { return };
-        if let Some(before) = std::mem::replace(&mut request.due_at, due_at) {
+        if let Some(before) = request.due_at {
             self.due.remove(&(before, vip));
         }
+        request.due_at = due_at;
         self.due.extend(due_at.map(|due_at| (due_at, vip)));
     }
 
@@ -89,30 +92,33 @@ impl YieldRequests {
     /// `send` returns the request's nonce, or `None` if the previous leader is unreachable. In that case, the request
     /// is deferred until the previous leader recovers.
     pub(super) fn tick(&mut self, now: Moment, mut send: impl FnMut(IpAddr, &Failover) -> Option<u64>) {
-        if now.since(self.burst.0) >= BURST {
-            self.burst = (now, 0);
+        if now.since(self.burst_began_at) >= BURST {
+            self.burst_began_at = now;
+            self.burst_frames = 0;
         }
-        while self.burst.1 < BURST_FRAMES
-            && self.due.first().is_some_and(|(at, _)| *at <= now)
-            && let Some((_, vip)) = self.due.pop_first()
-        {
+        while let Some(&(due_at, vip)) = self.due.first() {
+            if due_at > now || self.burst_frames >= BURST_FRAMES {
+                return;
+            }
+            self.due.pop_first();
             let Some(request) = self.vips.get_mut(&vip) else { continue };
-            let due_at = send(vip, &request.failover).map(|nonce| {
-                self.burst.1 += 1;
-                request.nonce = nonce;
-                let pause = YIELD_REQUEST_PAUSE.0 * 2_u32.pow(request.sent_count.min(16));
-                request.sent_count += 1;
-                Moment(now.0 + pause.min(YIELD_REQUEST_PAUSE.1))
-            });
-            self.schedule(vip, due_at);
+            let Some(nonce) = send(vip, &request.failover) else {
+                self.schedule(vip, None);
+                continue;
+            };
+            let pause = YIELD_REQUEST_PAUSE * 2_u32.pow(request.sent_count.min(16));
+            request.nonce = nonce;
+            request.sent_count += 1;
+            self.burst_frames += 1;
+            self.schedule(vip, Some(Moment(now.0 + pause.min(MAX_YIELD_REQUEST_PAUSE))));
         }
     }
 
     /// Returns the next deadline for [`Self::tick`].
     pub(super) fn wakes_at(&self) -> Option<Moment> {
         let (due_at, _) = self.due.first()?;
-        let is_full = self.burst.1 >= BURST_FRAMES;
-        Some(if is_full { (*due_at).max(Moment(self.burst.0.0 + BURST)) } else { *due_at })
+        let is_full = self.burst_frames >= BURST_FRAMES;
+        Some(if is_full { (*due_at).max(Moment(self.burst_began_at.0 + BURST)) } else { *due_at })
     }
 
     /// Whether a reply from `node` with this nonce matches the latest yield request for `vip`.
@@ -138,7 +144,9 @@ impl YieldRequests {
         let Some(request) = self.vips.get_mut(&vip).filter(|request| term >= request.failover.term) else {
             return false;
         };
-        request.refused_term.replace(term) != Some(term)
+        let is_new = request.refused_term != Some(term);
+        request.refused_term = Some(term);
+        is_new
     }
 }
 

@@ -21,13 +21,15 @@ use std::{
     time::Duration,
 };
 
-use announcer_core::state::{HypervisorFirewall, Mac, Moment};
+use announcer_core::state::{HypervisorFirewall, Moment};
 use announcer_ebpf::packet::transport::{ACK, SYN};
 
 use super::{
     frames::ClientPacket,
     outbox::{Outbox, Transport},
     targets::{InterfaceId, OwnPort, PeerAddress, ProbeTargets},
+    timing::earliest,
+    watch_ring::mac_number,
 };
 
 /// Interval between hypervisor firewall tests on each interface. It is short because client connections lose packets
@@ -143,24 +145,32 @@ impl FirewallTrials {
 
     /// Handles a reply to the current step of the firewall test on the interface `link`.
     pub(super) fn on_answer(&mut self, link: &InterfaceId, nonce: u64, now: Moment) {
-        self.links.get_mut(link).into_iter().for_each(|trials| trials.on_answer(nonce, now));
+        debug_assert!(self.is_pending(link, nonce));
+        if let Some(trials) = self.links.get_mut(link) {
+            trials.on_answer(nonce, now);
+        }
     }
 
     /// Sends the firewall test packets that are due, and returns the next deadline.
     pub(super) fn tick(&mut self, targets: &ProbeTargets, now: Moment, outbox: &mut Outbox) -> Option<Moment> {
         // Keep a recent result while the interface is briefly down.
         self.links.retain(|link, trials| targets.links.contains_key(link) || trials.has_refused_lately(now));
-        let ticks = targets
-            .links
-            .iter()
-            .map(|(link, port)| self.links.entry(link.clone()).or_default().tick(targets, (link, port), now, outbox));
-        ticks.flatten().min()
+        let mut next = None;
+        for (link, port) in &targets.links {
+            let due = self.links.entry(link.clone()).or_default().tick(targets, link, port, now, outbox);
+            next = earliest([next, due]);
+        }
+        next
     }
 
     /// Returns the hypervisor firewall state, combined across all interfaces, if it has changed since the last call.
     pub(super) fn take_changed_result(&mut self) -> Option<HypervisorFirewall> {
         let found = self.links.values().map(|trials| trials.found).max().unwrap_or_default();
-        (std::mem::replace(&mut self.reported, found) != found).then_some(found)
+        if found == self.reported {
+            return None;
+        }
+        self.reported = found;
+        Some(found)
     }
 }
 
@@ -191,9 +201,8 @@ impl LinkTrials {
             TrialStage::Ack if trial.has_egress => Some(TrialStage::Response),
             TrialStage::Ack | TrialStage::Response => None,
         };
-        (trial.nonces, trial.controls, trial.answered_controls) = (Vec::new(), Vec::new(), 0);
         match next {
-            Some(step) => trial.step = step,
+            Some(step) => trial.begin_step(step),
             None => self.finish(None, now),
         }
     }
@@ -201,7 +210,8 @@ impl LinkTrials {
     fn tick(
         &mut self,
         targets: &ProbeTargets,
-        on: (&InterfaceId, &OwnPort),
+        link: &InterfaceId,
+        port: &OwnPort,
         now: Moment,
         outbox: &mut Outbox,
     ) -> Option<Moment> {
@@ -209,7 +219,7 @@ impl LinkTrials {
             if self.next_at > now {
                 return Some(self.next_at);
             }
-            self.trial = Some(self.start(targets, on, now, outbox.next_nonce())?);
+            self.trial = Some(self.start(targets, link, port, now, outbox.next_nonce())?);
         }
         let trial = self.trial.as_mut()?;
         if !trial.nonces.is_empty() && now < trial.deadline() {
@@ -222,12 +232,13 @@ impl LinkTrials {
             trial.nonces.len() >= MAX_ATTEMPTS
         };
         if is_refused && step == TrialStage::InUdp {
-            (trial.step, trial.nonces) = (TrialStage::InFrameAlone, Vec::new());
+            trial.begin_step(TrialStage::InFrameAlone);
         } else if is_refused || step == TrialStage::Syn && trial.service.is_none() {
             self.finish(Some(step), now);
             return Some(self.next_at);
         } else if trial.nonces.len() >= MAX_CONTROLLED_ATTEMPTS {
-            (self.trial, self.next_at) = (None, Moment(now.0 + RETRY_INTERVAL));
+            self.trial = None;
+            self.next_at = Moment(now.0 + RETRY_INTERVAL);
             return Some(self.next_at);
         }
         let transport = trial.transport()?;
@@ -242,12 +253,15 @@ impl LinkTrials {
     fn start(
         &self,
         targets: &ProbeTargets,
-        (link, port): (&InterfaceId, &OwnPort),
+        link: &InterfaceId,
+        port: &OwnPort,
         now: Moment,
         seed: u64,
     ) -> Option<Trial> {
         // Without a tunnel port, tunnels cannot be enabled, so the test is pointless.
-        (targets.tunnel_port != 0).then_some(())?;
+        if targets.tunnel_port == 0 {
+            return None;
+        }
         let peer = neighbour(targets, link, port, self.skipped)?;
         let service = targets.services.get(self.closed % targets.services.len().max(1)).copied();
         let service = service.filter(|service| service.is_ipv4() || port.link_local.is_some());
@@ -291,7 +305,8 @@ impl LinkTrials {
             // A stateful firewall may allow UDP only after both nodes have sent a datagram.
             Some(TrialStage::InUdp) => {
                 self.skipped += 1;
-                if now.since(*self.unreached_since.get_or_insert(now)) >= HOLD_DOWN {
+                let unreached_since = *self.unreached_since.get_or_insert(now);
+                if now.since(unreached_since) >= HOLD_DOWN {
                     self.found = HypervisorFirewall::Tunnels;
                 }
                 return RETRY_INTERVAL;
@@ -316,7 +331,8 @@ impl LinkTrials {
             self.suspected = refused;
             return RETRY_INTERVAL;
         }
-        (self.found, self.refused_at) = (refused, now);
+        self.found = refused;
+        self.refused_at = now;
         SLOW_TRIAL_INTERVAL
     }
 
@@ -329,6 +345,13 @@ impl LinkTrials {
 }
 
 impl Trial {
+    fn begin_step(&mut self, step: TrialStage) {
+        self.step = step;
+        self.nonces.clear();
+        self.controls.clear();
+        self.answered_controls = 0;
+    }
+
     /// Returns when the latest transmission times out.
     fn deadline(&self) -> Moment {
         let is_repeating = self.step.needs_controls() && self.nonces.len() > 1;
@@ -337,20 +360,22 @@ impl Trial {
 
     /// Returns how this step's packet is sent, or `None` if the step cannot run.
     fn transport(&self) -> Option<Transport> {
-        let packet =
-            |client, flags| Some(Transport::ClientPacket(ClientPacket { client, service: self.service?, flags }));
-        match self.step {
-            TrialStage::InUdp => Some(Transport::Udp),
-            TrialStage::InFrame | TrialStage::InFrameAlone => Some(Transport::Frame),
-            TrialStage::Syn => packet(self.client, SYN),
-            TrialStage::Ack => packet(self.client, ACK),
-            TrialStage::SpoofedSyn => packet(SocketAddr::new(self.other?, self.client.port()), SYN),
+        let packet = match self.step {
+            TrialStage::InUdp => return Some(Transport::Udp),
+            TrialStage::InFrame | TrialStage::InFrameAlone => return Some(Transport::Frame),
+            TrialStage::Syn => ClientPacket { client: self.client, service: self.service?, flags: SYN },
+            TrialStage::Ack => ClientPacket { client: self.client, service: self.service?, flags: ACK },
+            TrialStage::SpoofedSyn => {
+                let client = SocketAddr::new(self.other?, self.client.port());
+                ClientPacket { client, service: self.service?, flags: SYN }
+            }
             TrialStage::Response => {
                 // The peer has just answered for this VIP, whereas it may not know a new VIP with egress yet.
                 let service = SocketAddr::new(self.service?.ip(), EPHEMERAL_PORT);
-                Some(Transport::ClientPacket(ClientPacket { client: self.client, service, flags: SYN | ACK }))
+                ClientPacket { client: self.client, service, flags: SYN | ACK }
             }
-        }
+        };
+        Some(Transport::ClientPacket(packet))
     }
 }
 
@@ -365,14 +390,10 @@ fn neighbour<'t>(
     port: &OwnPort,
     skipped: usize,
 ) -> Option<&'t PeerAddress> {
-    let distance = |Mac(mac): Mac| {
-        let number = |mac: [u8; 6]| mac.into_iter().fold(0_u64, |number, byte| number << 8 | u64::from(byte));
-        number(mac).wrapping_sub(number(port.mac.0))
-    };
     let addresses = targets.nodes.values().filter_map(|links| links.get(link));
     let mut ring: Vec<_> =
         addresses.filter(|address| address.ip.is_ipv4() && !address.is_routed && port.ipv4.is_some()).collect();
-    ring.sort_unstable_by_key(|address| distance(address.mac));
+    ring.sort_unstable_by_key(|address| mac_number(address.mac).wrapping_sub(mac_number(port.mac)));
     ring.get(skipped % ring.len().max(1)).copied()
 }
 
