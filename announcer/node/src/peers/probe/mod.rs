@@ -1,8 +1,22 @@
-//! The failure detector, which probes other nodes' datapaths. The datapath replies without involving any process, so a
-//! reply proves that its BPF programs, maps and interface work. By default, a failure is detected in 125 to 175 ms.
+//! The failure detector, which probes other nodes' datapaths.
 //!
-//! Missing replies alone prove nothing, because this node may be the isolated one. A *witness* (another peer, a gateway
-//! or the peer's own kernel that answers) must show that the local interface works.
+//! A peer that stops replying has either failed, or this node has lost its own connection. The two cases look the same,
+//! and an isolated node must not take over VIPs. So a lost probe counts against the peer only if a *witness* answered
+//! on the same interface before and after it. A witness is another peer, a gateway, or the peer's own kernel.
+//!
+//! The datapath replies without involving any process, so a reply proves that its BPF programs, maps and interface
+//! work. Heartbeats from the agent would not do: the datapath keeps forwarding while its agent restarts.
+//!
+//! For example, with the default timers, n2 loses power just after it has answered n1:
+//!
+//! 1. Within 50 ms, n1 sends its next probe. Call that time 0.
+//! 2. At 20 ms, the probe counts as missed. n1 now probes n2 every 20 ms, and also n3, which is the witness.
+//! 3. At 40 ms, n1 begins to probe n2's kernel with ARP, and the gateway too if no witness has answered.
+//! 4. At 120 ms, the detection time, n1 sends the last probe that counts. 5 ms later, it declares n2 dead. That is
+//!    125 to 175 ms after the failure.
+//!
+//! If n1's own switch port had stopped forwarding instead, no witness would have answered. At 250 ms, n2 would become
+//! unknown, and its heartbeat Lease would decide.
 //!
 //! | From | To | When |
 //! | --- | --- | --- |
@@ -25,9 +39,10 @@
 //! The detector also informs other datapaths. Probes to a peer that is not alive carry the flag `NOT_UP`, and a
 //! datapath whose agent is not running receives the state of every node.
 //!
-//! All decisions are made in the pure `detector`, which evaluates each `peer` from the `pending` probes in its `stream`
-//! through each `interface`. `yield_requests` notifies former leaders of a failover, and `path_check` finds
-//! out which of several paths to a peer work.
+//! The pure `detector` evaluates each `peer` from its `stream` of probes through each `interface`. Five other parts
+//! share its `outbox`: `yield_requests` notifies former leaders of a failover, `path_check` finds out which paths to a
+//! peer can carry forwarded packets, `gateway_check` whether the gateways answer, and `firewall_trial` and
+//! `translation_probe` what a hypervisor does to packets between nodes.
 
 mod detector;
 mod firewall_trial;
