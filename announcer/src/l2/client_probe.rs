@@ -8,7 +8,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, ErrorKind, Read},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    net::IpAddr,
     ops::ControlFlow,
     time::{Duration, Instant},
 };
@@ -17,14 +17,15 @@ use announcer_core::{
     explain::connections::{ConnectResult, LATE_REPLY},
     state::{Mac, Protocol, ServicePort},
 };
+use announcer_ebpf::packet::transport::SYN;
+use announcer_node::encode::{Ethernet, TcpHeader};
 use ipnet::IpNet;
 use pnet::packet::{
     ip::{IpNextHeaderProtocol, IpNextHeaderProtocols},
-    ipv4::{self, MutableIpv4Packet},
-    ipv6::MutableIpv6Packet,
-    tcp::{self, MutableTcpPacket, TcpFlags, TcpPacket},
-    udp::{self, MutableUdpPacket, UdpPacket},
+    tcp::{TcpFlags, TcpPacket},
+    udp::UdpPacket,
 };
+use smoltcp::{phy::ChecksumCapabilities, wire::UdpRepr};
 use socket2::{SockFilter, Socket};
 
 use super::packet_socket;
@@ -241,87 +242,26 @@ pub fn request(
 
 /// Builds the frame with a TCP SYN or a DNS query.
 fn first_packet(request: Request, from: (Mac, IpAddr, u16), to: (Mac, IpAddr, u16)) -> Vec<u8> {
-    let addresses = (from.1, to.1);
-    let segment = match request {
-        Request::Tcp => syn(from.2, to.2, addresses),
-        Request::Dns => dns_query(from.2, to.2, addresses),
-    };
-    let len = segment.len() as u16;
-    let (ether_type, header) = match addresses {
-        (IpAddr::V4(from), IpAddr::V4(to)) => (IPV4, ipv4_header(from, to, request.protocol(), len)),
-        (IpAddr::V6(from), IpAddr::V6(to)) => (IPV6, ipv6_header(from, to, request.protocol(), len)),
-        _ => (0, Vec::new()),
-    };
-    [&to.0.0[..], &from.0.0, &ether_type.to_be_bytes(), &header, &segment].concat()
-}
-
-fn syn(from: u16, to: u16, addresses: (IpAddr, IpAddr)) -> Vec<u8> {
-    let mut segment = vec![0; 20];
-    if let Some(mut tcp) = MutableTcpPacket::new(&mut segment) {
-        tcp.set_source(from);
-        tcp.set_destination(to);
-        tcp.set_sequence(u32::from(from) << 8);
-        tcp.set_data_offset(5);
-        tcp.set_flags(TcpFlags::SYN);
-        tcp.set_window(1_024);
-        let sum = match addresses {
-            (IpAddr::V4(from), IpAddr::V4(to)) => tcp::ipv4_checksum(&tcp.to_immutable(), &from, &to),
-            (IpAddr::V6(from), IpAddr::V6(to)) => tcp::ipv6_checksum(&tcp.to_immutable(), &from, &to),
-            _ => 0,
-        };
-        tcp.set_checksum(sum);
+    let (from_mac, from_ip, from_port) = from;
+    let (to_mac, to_ip, to_port) = to;
+    let headers = Ethernet { from: from_mac, to: to_mac }.ip(from_ip, to_ip).allow_fragmentation();
+    match request {
+        Request::Tcp => {
+            let sequence = u32::from(from_port) << 8;
+            let syn = TcpHeader { from_port, to_port, sequence, flags: SYN, window: 1_024, ..TcpHeader::default() };
+            headers.tcp(syn, &[])
+        }
+        Request::Dns => {
+            let ports = UdpRepr { src_port: from_port, dst_port: to_port };
+            headers.udp(ports, &dns_query(from_port), &ChecksumCapabilities::default())
+        }
     }
-    segment
 }
 
 /// Builds a DNS query for the root zone, type NS (2), class IN (1) (RFC 1035 section 4.1).
-fn dns_query(from: u16, to: u16, addresses: (IpAddr, IpAddr)) -> Vec<u8> {
-    const HEADER: usize = 8;
-    let [high, low] = from.to_be_bytes();
-    let query = [high, low, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
-    let mut datagram = [&[0; HEADER][..], &query].concat();
-    let len = datagram.len() as u16;
-    if let Some(mut udp) = MutableUdpPacket::new(&mut datagram) {
-        udp.set_source(from);
-        udp.set_destination(to);
-        udp.set_length(len);
-        let sum = match addresses {
-            (IpAddr::V4(from), IpAddr::V4(to)) => udp::ipv4_checksum(&udp.to_immutable(), &from, &to),
-            (IpAddr::V6(from), IpAddr::V6(to)) => udp::ipv6_checksum(&udp.to_immutable(), &from, &to),
-            _ => 0,
-        };
-        udp.set_checksum(sum);
-    }
-    datagram
-}
-
-fn ipv4_header(from: Ipv4Addr, to: Ipv4Addr, protocol: IpNextHeaderProtocol, payload: u16) -> Vec<u8> {
-    let mut header = vec![0; 20];
-    if let Some(mut ip) = MutableIpv4Packet::new(&mut header) {
-        ip.set_version(4);
-        ip.set_header_length(5);
-        ip.set_total_length(20 + payload);
-        ip.set_ttl(64);
-        ip.set_next_level_protocol(protocol);
-        ip.set_source(from);
-        ip.set_destination(to);
-        let sum = ipv4::checksum(&ip.to_immutable());
-        ip.set_checksum(sum);
-    }
-    header
-}
-
-fn ipv6_header(from: Ipv6Addr, to: Ipv6Addr, protocol: IpNextHeaderProtocol, payload: u16) -> Vec<u8> {
-    let mut header = vec![0; 40];
-    if let Some(mut ip) = MutableIpv6Packet::new(&mut header) {
-        ip.set_version(6);
-        ip.set_payload_length(payload);
-        ip.set_next_header(protocol);
-        ip.set_hop_limit(64);
-        ip.set_source(from);
-        ip.set_destination(to);
-    }
-    header
+fn dns_query(id: u16) -> [u8; 17] {
+    let [high, low] = id.to_be_bytes();
+    [high, low, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1]
 }
 
 /// Classic BPF instruction that accepts a frame, truncated to 256 bytes.
