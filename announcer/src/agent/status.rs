@@ -101,7 +101,6 @@ impl Inspector<'_> {
         let out_of_sync = self.driver.peers_out_of_sync(self.driver.platform().clock.now());
         LocalDetails {
             node: self.local_node(),
-            cilium_first: self.driver.is_cilium_first(),
             peers_out_of_sync: out_of_sync.iter().map(ToString::to_string).collect(),
             vips: self.elected_vips(),
             ports: None,

@@ -32,7 +32,7 @@ use crate::{
     stable_hash::{FNV_OFFSET_BASIS, finalise, fnv1a},
     state::{
         BgpClusterConfig, BgpPeer, BgpPeerConfig, CiliumXdp, ClusterState, Family, GracefulRestart, Moment, Node,
-        RouteAttributes, bgp_peers, bgp_selection::active_clusters,
+        Resolver, RouteAttributes, bgp_peers, bgp_selection::active_clusters,
     },
 };
 
@@ -137,16 +137,9 @@ impl BgpPlan {
 }
 
 /// Computes this node's BGP sessions and routes. Returns `None` until the initial sync of all BGP objects has
-/// completed; the caller must then leave the sessions unchanged. For `cilium_first`, see
-/// [`ElectionSettings`](crate::election::ElectionSettings::cilium_first).
+/// completed; the caller must then leave the sessions unchanged.
 #[must_use]
-pub fn plan(
-    state: &ClusterState,
-    forwarding: &Forwarding,
-    cilium_first: bool,
-    standing: Standing,
-    now: Moment,
-) -> Option<BgpPlan> {
+pub fn plan(state: &ClusterState, forwarding: &Forwarding, standing: Standing, now: Moment) -> Option<BgpPlan> {
     let has_ciliums = state.objects.bgp.clusters.keys().any(|name| names::cilium_name(name).is_some());
     if !state.objects.knows_bgp() || has_ciliums && state.objects.cilium.xdp == CiliumXdp::Unknown {
         return None;
@@ -166,7 +159,7 @@ pub fn plan(
         state,
         now,
         standing,
-        served: ServedAddresses::new(state, forwarding, cilium_first),
+        served: ServedAddresses::new(Resolver::on_node(state), forwarding),
         links: state.host.links.values().map(|link| link.addresses.clone()).collect(),
         nodes: state.objects.nodes.values().filter(is_selected).filter(is_counted).count(),
         routers: BTreeMap::new(),

@@ -110,7 +110,8 @@ pub(super) struct ServedAddresses<'s> {
 }
 
 impl<'s> ServedAddresses<'s> {
-    pub(super) fn new(state: &'s ClusterState, forwarding: &'s Forwarding, cilium_first: bool) -> Self {
+    pub(super) fn new(resolver: Resolver<'s>, forwarding: &'s Forwarding) -> Self {
+        let state = resolver.state();
         let mut by_address = BTreeMap::<(IpAddr, &ObjectName), Vec<&Backend>>::new();
         for (ip, backend) in forwarding.backends() {
             by_address.entry((ip, &backend.service)).or_default().push(backend);
@@ -127,7 +128,7 @@ impl<'s> ServedAddresses<'s> {
             let partitioned = partitions.iter().filter(|(_, report)| is_partitioned(report, &nodes));
             let only_by = match all.last() {
                 Some(previous) if previous.ip == ip => previous.only_by.clone(),
-                _ => state.objects.served_vip_lease(ip).and_then(|lease| serving_nodes(state, ip, lease, cilium_first)),
+                _ => state.objects.served_vip_lease(ip).and_then(|lease| serving_nodes(resolver, ip, lease)),
             };
             all.push(ServedAddress {
                 partitioned: partitioned.map(|(node, _)| node.as_str()).collect(),

@@ -91,7 +91,7 @@ impl<'s> RouteCheck<'s> {
         }
         let (state, resolver) = (self.state, Resolver::new(self.state));
         let forwarding = self.planner.get_or_init(|| VipPlanner::new(state)).plan(state, vip);
-        let served = ServedAddresses::new(state, &forwarding, resolver.is_cilium_first());
+        let served = ServedAddresses::new(resolver, &forwarding);
         let (mut connected, mut selected, mut error) = (Vec::new(), BTreeSet::new(), None);
         let (mut routable, mut has_capable_node) = (BTreeSet::new(), false);
         for (session, entries) in sessions {
@@ -112,7 +112,7 @@ impl<'s> RouteCheck<'s> {
                     .to_owned()
             }));
         }
-        let exposed = state.objects.served_vip_lease(vip).and_then(|lease| exposed_nodes(state, resolver, lease));
+        let exposed = state.objects.served_vip_lease(vip).and_then(|lease| exposed_nodes(resolver, lease));
         if exposed.is_some_and(|exposed| !connected.iter().any(|node| exposed.contains(node))) {
             return RouteStatus::Failing(
                 "the Service's service.cilium.io/node or node-selector annotation selects no node with an Established \

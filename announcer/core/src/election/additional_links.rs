@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use super::{ElectionSettings, candidates::CandidateIndex};
 use crate::state::{
-    BgpPeerAddress, ClusterState, Link, Liveness, Moment, bgp_peers,
+    BgpPeerAddress, ClusterState, Link, Liveness, Moment, Resolver, bgp_peers,
     bgp_selection::active_clusters,
     link_pattern::LinkPattern,
     segments::{anycast, is_link_local},
@@ -31,7 +31,7 @@ pub fn additional_links(state: &ClusterState, now: Moment, settings: &ElectionSe
     if table.selectable.is_empty() {
         return BTreeSet::new();
     }
-    let index = CandidateIndex::new(state, now, settings);
+    let index = CandidateIndex::new(Resolver::on_node(state), now, settings);
     let matches_default = |pattern: &LinkPattern| table.links.keys().any(|name| pattern.matches(name));
     let reported =
         state.membership.heartbeats().get(&state.node_name).into_iter().flat_map(|heartbeat| &heartbeat.report.links);

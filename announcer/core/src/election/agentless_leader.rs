@@ -12,11 +12,12 @@ use crate::state::{AgentAbsence, ClusterState, Moment, Resolver, VipLease};
 
 /// Returns the VIP's leader if it remains a candidate although its agent is absent.
 pub(super) fn kept<'a>(
-    state: &'a ClusterState,
+    resolver: Resolver<'a>,
     (vip, lease): (IpAddr, &VipLease),
     settings: &ElectionSettings,
     now: Moment,
 ) -> Option<&'a str> {
+    let state = resolver.state();
     let leader = state.leader(vip).node?;
     let absence = state.membership.datapath_of(leader).agent_absence?;
     let changed_at = lease.services.iter().filter_map(|name| state.revisions.versions.changed_at(name)).max();
@@ -24,7 +25,7 @@ pub(super) fn kept<'a>(
         && changed_at < Some(absence.after(Duration::ZERO))
         && may_lead(state, leader, now) == Err(Ineligible::AgentAbsent)
         && state.membership.report_of(leader).is_some_and(|report| report.ready && !report.leaving)
-        && Resolver::on_node(state, settings.cilium_first).is_passthrough_vip(vip, lease);
+        && resolver.is_passthrough_vip(vip, lease);
     is_kept.then_some(leader)
 }
 

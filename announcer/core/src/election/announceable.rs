@@ -12,7 +12,7 @@ use super::{
     candidates::{CandidateIndex, Obstacle},
     eligibility::{Ineligible, may_lead},
 };
-use crate::state::{ClusterState, Moment, ObjectName, Policy, VipLease};
+use crate::state::{ClusterState, Moment, ObjectName, Policy, Resolver, VipLease};
 
 /// How long a node may be starting before its state is reported as the reason why a VIP is not announced.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
@@ -47,11 +47,11 @@ impl std::fmt::Debug for AnnounceableCheck<'_> {
 
 impl<'a> AnnounceableCheck<'a> {
     #[must_use]
-    pub fn new(state: &'a ClusterState, now: Moment, settings: &ElectionSettings) -> Self {
+    pub fn new(resolver: Resolver<'a>, now: Moment, settings: &ElectionSettings) -> Self {
         Self {
-            state,
+            state: resolver.state(),
             now,
-            index: RefCell::new(CandidateIndex::new(state, now, settings)),
+            index: RefCell::new(CandidateIndex::new(resolver, now, settings)),
             has_unknown: Cell::new(false),
         }
     }
@@ -198,7 +198,7 @@ mod tests {
     const NOW: u64 = 1_000;
 
     fn check(state: &ClusterState, seconds: u64) -> Announceable {
-        let check = AnnounceableCheck::new(state, at(seconds), &ElectionSettings::default());
+        let check = AnnounceableCheck::new(Resolver::on_node(state), at(seconds), &ElectionSettings::default());
         check.check(vip(0), &[service(0)].into())
     }
 

@@ -11,7 +11,7 @@ use super::{
     Election, ElectionSettings, ElectionTimers, agentless_leader, local_endpoints::serving_nodes, next_check,
     placement::Placement, plan, vip_inputs::VipInputsBuilder,
 };
-use crate::state::{ClusterState, Link, Moment, VipLease};
+use crate::state::{ClusterState, Link, Moment, Resolver, VipLease};
 
 /// How long a result may outlive a heartbeat timeout that a renewal has postponed, for each VIP.
 ///
@@ -87,13 +87,14 @@ fn placement_digest(
     settings: &ElectionSettings,
     now: Moment,
 ) -> u64 {
-    let mut placement = Placement::of(state, vip, lease, settings.cilium_first);
+    let resolver = Resolver::on_node(state);
+    let mut placement = Placement::of(state, vip, lease);
     if !builder.depends_on_active_nodes(vip) {
         placement.active.clear();
     }
     let mut hasher = DefaultHasher::new();
-    (placement, serving_nodes(state, vip, lease, settings.cilium_first)).hash(&mut hasher);
-    agentless_leader::kept(state, (vip, lease), settings, now).hash(&mut hasher);
+    (placement, serving_nodes(resolver, vip, lease)).hash(&mut hasher);
+    agentless_leader::kept(resolver, (vip, lease), settings, now).hash(&mut hasher);
     hasher.finish()
 }
 

@@ -74,6 +74,7 @@ struct CacheKey<'a> {
 /// Finds the candidates of each VIP, caching shared results for the duration of one election.
 pub(super) struct CandidateIndex<'a> {
     state: &'a ClusterState,
+    resolver: Resolver<'a>,
     /// The nodes that are [eligible](may_lead) for VIP leadership.
     eligible: BTreeSet<&'a str>,
     policies: Vec<CompiledPolicy<'a>>,
@@ -148,7 +149,8 @@ impl fmt::Display for Obstacle {
 }
 
 impl<'a> CandidateIndex<'a> {
-    pub(super) fn new(state: &'a ClusterState, now: Moment, settings: &ElectionSettings) -> Self {
+    pub(super) fn new(resolver: Resolver<'a>, now: Moment, settings: &ElectionSettings) -> Self {
+        let state = resolver.state();
         let eligible = state
             .membership
             .heartbeats()
@@ -182,6 +184,7 @@ impl<'a> CandidateIndex<'a> {
             .collect();
         Self {
             state,
+            resolver,
             eligible,
             policies,
             networks: networks.into_iter().collect(),
@@ -207,10 +210,9 @@ impl<'a> CandidateIndex<'a> {
             is_gateway: self.does_mode_matter && services.any(Service::is_cilium_proxy),
             policies: self.policies_of(vip, lease)?,
             networks: self.networks_of(vip),
-            serving: serving_nodes(self.state, vip, lease, self.settings.cilium_first),
-            agentless_leader: agentless_leader::kept(self.state, (vip, lease), &self.settings, self.now),
-            is_passthrough: self.does_mode_matter
-                && Resolver::on_node(self.state, self.settings.cilium_first).is_passthrough_vip(vip, lease),
+            serving: serving_nodes(self.resolver, vip, lease),
+            agentless_leader: agentless_leader::kept(self.resolver, (vip, lease), &self.settings, self.now),
+            is_passthrough: self.does_mode_matter && self.resolver.is_passthrough_vip(vip, lease),
         };
         if let Some(cached) = self.cache.get(&key) {
             return Ok(Rc::clone(cached));
@@ -275,8 +277,8 @@ impl<'a> CandidateIndex<'a> {
     pub(super) fn obstacles(&self, vip: IpAddr, lease: &VipLease, now: Moment) -> Vec<(&'a str, Obstacle)> {
         let Ok(policies) = self.policies_of(vip, lease) else { return Vec::new() };
         let networks = self.networks_of(vip);
-        let serving = serving_nodes(self.state, vip, lease, self.settings.cilium_first);
-        let exposed = exposed_nodes(self.state, Resolver::on_node(self.state, self.settings.cilium_first), lease);
+        let serving = serving_nodes(self.resolver, vip, lease);
+        let exposed = exposed_nodes(self.resolver, lease);
         let obstacle = |node: &str, report: &NodeReport| {
             let labels = self.state.objects.nodes.get(node).map(|object| &object.labels);
             let selecting: Vec<&CompiledPolicy<'_>> = policies

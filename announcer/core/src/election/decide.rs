@@ -197,12 +197,7 @@ impl<'d, 'a> Decisions<'d, 'a> {
     ///
     /// The leader may never have failed, so this node claims no term, and stops as soon as any peer answers. That is
     /// harmless only in `dsr` mode.
-    pub(super) fn announce_as_sole_survivor(
-        &self,
-        vip: IpAddr,
-        decision: &mut VipDecision,
-        settings: &ElectionSettings,
-    ) {
+    pub(super) fn announce_as_sole_survivor(&self, vip: IpAddr, decision: &mut VipDecision) {
         let state = self.state;
         let own_name = state.node_name.as_str();
         let Leadership { node: Some(leader), term } = state.leader(vip) else { return };
@@ -210,7 +205,7 @@ impl<'d, 'a> Decisions<'d, 'a> {
         if decision.take_over.is_ok() || state.node_state(leader, self.now).is_none_or(NodeState::is_responding) {
             return;
         }
-        let placement = Placement::of(state, vip, lease, settings.cilium_first);
+        let placement = Placement::of(state, vip, lease);
         if !placement.is_passthrough && placement.active.contains(own_name) && self.may_stay(own_name, vip, lease) {
             decision.leader = Some(own_name.to_owned());
             decision.leader_links = self.index.own_links(vip, lease);

@@ -3,18 +3,15 @@
 use std::collections::BTreeSet;
 
 use super::local_endpoints::narrow;
-use crate::state::{ClusterState, Resolver, VipLease};
+use crate::state::{Resolver, VipLease};
 
 /// Returns the nodes on which Cilium serves the Services of a VIP, or `None` if it does on all nodes or kube-proxy
 /// serves them.
 ///
 /// If Services that share the VIP select different nodes, older Services take precedence. A Service that selects no
 /// node does not keep the others from being announced.
-pub(crate) fn exposed_nodes<'a>(
-    state: &'a ClusterState,
-    resolver: Resolver<'_>,
-    lease: &VipLease,
-) -> Option<BTreeSet<&'a str>> {
+pub(crate) fn exposed_nodes<'a>(resolver: Resolver<'a>, lease: &VipLease) -> Option<BTreeSet<&'a str>> {
+    let state = resolver.state();
     if !state.objects.cilium.is_service_proxy() {
         return None;
     }
@@ -43,13 +40,13 @@ mod tests {
             local_endpoints::serving_nodes,
         },
         names,
-        state::ClusterState,
+        state::{ClusterState, Resolver},
     };
 
     const KEY: &str = "service.cilium.io/node";
 
     fn serving(state: &ClusterState) -> Option<Vec<&str>> {
-        serving_nodes(state, vip(0), &state.objects.vip_leases[&vip(0)], false).map(Vec::from_iter)
+        serving_nodes(Resolver::on_node(state), vip(0), &state.objects.vip_leases[&vip(0)]).map(Vec::from_iter)
     }
 
     #[test]
@@ -58,7 +55,7 @@ mod tests {
         state.objects.services.get_mut(&service(0)).unwrap().annotations.insert(KEY.into(), "edge".into());
         assert_eq!(serving(&state), None, "kube-proxy ignores the annotation");
         state.objects.cilium.replaces_kube_proxy = true;
-        let check = AnnounceableCheck::new(&state, at(1_000), &ElectionSettings::default());
+        let check = AnnounceableCheck::new(Resolver::on_node(&state), at(1_000), &ElectionSettings::default());
         let result = check.check(vip(0), &[service(0)].into());
         assert!(matches!(&result, Announceable::No(text) if text.contains(KEY)), "{result:?}");
         drop(check);

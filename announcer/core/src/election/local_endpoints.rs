@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use super::exposure::exposed_nodes;
-use crate::state::{ClusterState, Resolver, TrafficPolicy, VipLease};
+use crate::state::{Resolver, TrafficPolicy, VipLease};
 
 /// Returns the nodes that can serve `vip`, or `None` if any node can.
 ///
@@ -15,16 +15,9 @@ use crate::state::{ClusterState, Resolver, TrafficPolicy, VipLease};
 /// serving, any node can serve the Gateway's other listeners.
 ///
 /// Cilium's node annotations restrict the nodes further. See [`exposed_nodes`].
-///
-/// If `cilium_first` is set, Cilium forwards all Services. See [`super::ElectionSettings::cilium_first`].
-pub(crate) fn serving_nodes<'a>(
-    state: &'a ClusterState,
-    vip: IpAddr,
-    lease: &VipLease,
-    cilium_first: bool,
-) -> Option<BTreeSet<&'a str>> {
-    let resolver = Resolver::on_node(state, cilium_first);
-    let exposed = exposed_nodes(state, resolver, lease);
+pub(crate) fn serving_nodes<'a>(resolver: Resolver<'a>, vip: IpAddr, lease: &VipLease) -> Option<BTreeSet<&'a str>> {
+    let state = resolver.state();
+    let exposed = exposed_nodes(resolver, lease);
     let mut services = lease.services.iter().filter_map(|name| state.objects.services.get(name));
     if services.all(|service| service.traffic_policy != TrafficPolicy::Local) {
         return exposed;

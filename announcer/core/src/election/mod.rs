@@ -115,7 +115,7 @@ use self::{
     vip_inputs::VipInputsBuilder,
 };
 pub use self::{cache::ElectionCache, delays::ElectionTimers};
-use crate::state::{ClusterState, Leadership, Moment, NodeState, Reachability};
+use crate::state::{ClusterState, Leadership, Moment, NodeState, Reachability, Resolver};
 
 /// Leader election settings. They must be the same on every node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -123,9 +123,6 @@ pub struct ElectionSettings {
     /// Maximum number of VIPs per node, as a percentage of the average number of VIPs per node. The resulting limit is
     /// rounded up.
     pub load_percent: u32,
-    /// Whether Cilium's XDP load balancer sees frames before announcer does. With `externalTrafficPolicy: Local` it
-    /// forwards only to local endpoints, so the leader must have one.
-    pub cilium_first: bool,
     /// How long a node must be silent before it is Suspect.
     pub detection_time: Duration,
     /// How long a datapath keeps forwarding without its agent.
@@ -136,13 +133,7 @@ pub struct ElectionSettings {
 
 impl Default for ElectionSettings {
     fn default() -> Self {
-        Self {
-            load_percent: 125,
-            cilium_first: false,
-            detection_time: Duration::ZERO,
-            hold_time: Duration::ZERO,
-            may_be_outdated: false,
-        }
+        Self { load_percent: 125, detection_time: Duration::ZERO, hold_time: Duration::ZERO, may_be_outdated: false }
     }
 }
 
@@ -305,7 +296,7 @@ impl fmt::Display for Reason {
 /// same result. `state` must be [complete](ClusterState::is_complete).
 #[must_use]
 pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, timers: &mut ElectionTimers) -> Election {
-    let mut index = CandidateIndex::new(state, now, settings);
+    let mut index = CandidateIndex::new(Resolver::on_node(state), now, settings);
     let builder = VipInputsBuilder::new(state, now);
     let mut with_candidates = Vec::new();
     let mut without_candidates = BTreeMap::new();
@@ -318,7 +309,7 @@ pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, time
                 without_candidates.insert(*vip, reason);
             }
             Ok(candidates) => {
-                let placement = Placement::of(state, *vip, lease, settings.cilium_first);
+                let placement = Placement::of(state, *vip, lease);
                 with_candidates.push(builder.of(*vip, candidates, &placement, timers));
             }
         }
@@ -347,7 +338,7 @@ pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, time
     }
     if state.membership.may_be_sole_survivor(now) {
         for (vip, decision) in &mut vips {
-            decisions.announce_as_sole_survivor(*vip, decision, settings);
+            decisions.announce_as_sole_survivor(*vip, decision);
         }
     }
     let node_states = state.node_states(now);

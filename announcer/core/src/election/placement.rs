@@ -26,13 +26,12 @@ pub(super) struct Placement<'a> {
 }
 
 impl<'a> Placement<'a> {
-    /// Computes the endpoint placement of the Services that use `vip`. For `cilium_first`, see
-    /// [`super::ElectionSettings::cilium_first`].
-    pub(super) fn of(state: &'a ClusterState, vip: IpAddr, lease: &VipLease, cilium_first: bool) -> Self {
+    /// Computes the endpoint placement of the Services that use `vip`.
+    pub(super) fn of(state: &'a ClusterState, vip: IpAddr, lease: &VipLease) -> Self {
         let mut placement = Self::default();
         // `None` stands for a backend that is not on a node with announcer.
         let mut all_usable = BTreeSet::new();
-        for service in Resolver::on_node(state, cilium_first).services_on(vip, lease) {
+        for service in Resolver::on_node(state).services_on(vip, lease) {
             let mut ready = BTreeSet::new();
             for endpoint in service.endpoints() {
                 if endpoint.is_ready() {

@@ -25,7 +25,7 @@ pub(super) struct NodeRoles {
     /// The names of all cluster nodes.
     nodes: BTreeSet<String>,
     pub(super) pod_ranges: PodRanges,
-    /// Whether Cilium's XDP program runs before announcer. See [`super::DatapathOptions::cilium_first`].
+    /// Whether Cilium's XDP program runs before announcer. See [`Resolver::is_cilium_first`].
     pub(super) cilium_first: bool,
     forwarding: ForwardingSettings,
     cilium_proxy_name: Option<String>,
@@ -33,13 +33,14 @@ pub(super) struct NodeRoles {
 }
 
 impl NodeRoles {
-    pub(super) fn new(state: &ClusterState, pod_ranges: PodRanges, cilium_first: bool) -> Self {
+    pub(super) fn new(resolver: Resolver<'_>) -> Self {
+        let state = resolver.state();
         Self {
             me: state.node_name.clone(),
             with_announcer: state.membership.heartbeats().keys().map(|name| NodeName::from(name.as_str())).collect(),
             nodes: state.objects.nodes.keys().cloned().collect(),
-            pod_ranges,
-            cilium_first,
+            pod_ranges: PodRanges::of(state),
+            cilium_first: resolver.is_cilium_first(),
             forwarding: state.forwarding_settings(),
             cilium_proxy_name: state.objects.cilium.proxy_name.clone(),
             envoys: ProxyNodes::of(state),
@@ -105,7 +106,7 @@ fn backends(
     // datapath would: all those of an IP family without ranges, and all those of an external IP.
     let may_proxy_misread = service.may_proxy_misread_ranges();
     let mut backends = Vec::with_capacity(service.ports.len());
-    for group in Resolver::on_node(state, roles.cilium_first).resolve(name, service, Some(vip)).groups {
+    for group in Resolver::assuming(state, roles.cilium_first).resolve(name, service, Some(vip)).groups {
         let passthrough = group.passthrough_in_datapath(denies_all);
         let is_envoy = passthrough.is_none() && group.is_envoy;
         let weights: Weights = if is_envoy {
@@ -169,7 +170,7 @@ pub(super) fn without_entries(
     (name, service): (&ObjectName, &Service),
     vip: IpAddr,
 ) -> Backend {
-    let resolved = Resolver::on_node(state, roles.cilium_first).resolve(name, service, Some(vip));
+    let resolved = Resolver::assuming(state, roles.cilium_first).resolve(name, service, Some(vip));
     Backend {
         service: name.clone(),
         weights: roles.weights(resolved.groups.iter().flat_map(|group| group.accepting(Forwarder::Datapath))),

@@ -33,7 +33,7 @@ use ipnet::IpNet;
 pub use self::incremental::mark_unsynced;
 pub use self::nodes::{ForwardingNode, entry_links};
 use self::{
-    addresses::{PodRanges, may_serve_at, reserved_addresses},
+    addresses::{may_serve_at, reserved_addresses},
     backends::{CachedBackends, NodeRoles},
     incremental::PlanInputs,
     maglev::Weights,
@@ -43,8 +43,8 @@ use crate::{
     election::{Election, VipDecision},
     problem::{ObjectKind, Problem, ProblemKind},
     state::{
-        ClusterState, Mac, NodeName, ObjectName, Passthrough, Protocol, Service, Sharing, SourceFilter, VipLease,
-        admission::Fallback,
+        ClusterState, Mac, NodeName, ObjectName, Passthrough, Protocol, Resolver, Service, Sharing, SourceFilter,
+        VipLease, admission::Fallback,
     },
 };
 
@@ -265,8 +265,6 @@ impl Forwarding {
 /// Global datapath settings.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DatapathOptions {
-    /// Whether Cilium load-balances Services in XDP on this node, so that announcer never sees their frames.
-    pub cilium_first: bool,
     /// Whether packets that match no Service are dropped silently. See [`Forwarding::silent`].
     pub silent: bool,
     /// Whether replies to tunneled packets are sent through the leader. See [`Forwarding::reply_by_leader`].
@@ -298,8 +296,7 @@ impl Planner {
     /// Computes the forwarding plan from scratch.
     fn plan_all(&mut self, state: &ClusterState, election: &Election, options: DatapathOptions) -> Forwarding {
         let nodes = nodes::nodes(state, election);
-        let pod_ranges = PodRanges::of(state);
-        let roles = NodeRoles::new(state, pod_ranges, options.cilium_first);
+        let roles = NodeRoles::new(Resolver::on_node(state));
         if roles != *self.roles {
             self.backends.clear();
             self.roles = Arc::new(roles);

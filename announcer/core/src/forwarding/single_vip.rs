@@ -2,11 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-use super::{
-    Forwarding, Planner,
-    addresses::{PodRanges, reserved_addresses},
-    backends::NodeRoles,
-};
+use super::{Forwarding, Planner, addresses::reserved_addresses, backends::NodeRoles};
 use crate::{
     election::Election,
     state::{ClusterState, Resolver},
@@ -20,7 +16,7 @@ pub(crate) struct VipPlanner {
 
 impl VipPlanner {
     pub(crate) fn new(state: &ClusterState) -> Self {
-        let roles = NodeRoles::new(state, PodRanges::of(state), Resolver::new(state).is_cilium_first());
+        let roles = NodeRoles::new(Resolver::new(state));
         Self { roles: Arc::new(roles), reserved: reserved_addresses(state) }
     }
 

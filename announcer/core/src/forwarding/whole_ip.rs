@@ -84,7 +84,7 @@ pub(super) fn add(
     named @ (name, service): (&ObjectName, &Service),
     vip: IpAddr,
 ) {
-    let whole = WholeIp::of(Resolver::on_node(state, roles.cilium_first), named, vip);
+    let whole = WholeIp::of(Resolver::assuming(state, roles.cilium_first), named, vip);
     let Some(whole) = whole.filter(|whole| whole.has_egress() || whole.open_ranges().is_some()) else { return };
     let shared = Arc::new(WholeIpPlan::new(state, &whole, service, vip));
     for (_, declared) in plan.services.range_mut(frontends_of(vip)) {

@@ -96,8 +96,7 @@ fn collect_findings(
         return findings;
     }
     nodes.add_findings(services, &mut findings);
-    let settings = ElectionSettings { cilium_first: Resolver::new(state).is_cilium_first(), ..Default::default() };
-    let announceable = AnnounceableCheck::new(state, now, &settings);
+    let announceable = AnnounceableCheck::new(Resolver::new(state), now, &ElectionSettings::default());
     let vips = VipCheck::new(state, &announceable);
     for problem in vips.sessions.problems() {
         findings.add(problem.clone());

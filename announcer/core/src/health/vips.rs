@@ -151,9 +151,8 @@ impl<'c, 's> VipCheck<'c, 's> {
             }
             return (Route::Lost, problems);
         }
-        let is_accelerated = Resolver::new(self.state).is_cilium_first();
         let lease = self.state.objects.served_vip_lease(vip);
-        let serving = lease.and_then(|lease| serving_nodes(self.state, vip, lease, is_accelerated));
+        let serving = lease.and_then(|lease| serving_nodes(Resolver::new(self.state), vip, lease));
         // The status visits every node, and can only be failing if some nodes cannot advertise the VIP.
         if serving.is_none() && !self.has_local_advertisement {
             return (Route::Advertised, problems);

@@ -210,7 +210,7 @@ mod tests {
         names,
         state::{
             Classless, ClusterState, ConflictingHost, DatapathHealth, Heartbeat, LinkReport, Liveness, Moment,
-            NodeReport, Policy,
+            NodeReport, Policy, Resolver,
         },
     };
 
@@ -226,7 +226,11 @@ mod tests {
         let (mut events, mut writes) = (Vec::new(), 0);
         for _ in 0..6 {
             let before = state.clone();
-            let check = AnnounceableCheck::new(&before, Moment(Duration::from_secs(100)), &ElectionSettings::default());
+            let check = AnnounceableCheck::new(
+                Resolver::on_node(&before),
+                Moment(Duration::from_secs(100)),
+                &ElectionSettings::default(),
+            );
             let plan = plan_and_check(&before, settings, Some(&check), &Default::default());
             for step in plan.releases.iter().chain(&plan.grants) {
                 run(state, &step.writes);

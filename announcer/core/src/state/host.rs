@@ -57,6 +57,9 @@ pub struct Host {
     pub proxy: Option<ProxyState>,
     /// The value of [`super::NodeReport::uses_kube_proxy`] for this node's next report.
     pub uses_kube_proxy: bool,
+    /// Whether Cilium's XDP program runs before the datapath on any interface, as of the last reconcile. Cilium then
+    /// forwards every Service. Set it with [`super::ClusterState::set_cilium_first`].
+    pub cilium_first: bool,
 }
 
 impl Host {

@@ -88,23 +88,26 @@ impl<'s> Resolver<'s> {
     /// Returns the resolver for results that apply to the whole cluster.
     #[must_use]
     pub fn new(state: &'s ClusterState) -> Self {
-        Self::on_node(state, state.objects.cilium.xdp == CiliumXdp::Used)
+        Self::assuming(state, state.objects.cilium.xdp == CiliumXdp::Used)
     }
 
-    /// Returns the resolver for a node's own plans. `cilium_first` is whether Cilium's XDP program runs before the
-    /// datapath on that node.
+    /// Returns the resolver for a node's own plans, which follow [`super::Host::cilium_first`].
     #[must_use]
-    pub fn on_node(state: &'s ClusterState, cilium_first: bool) -> Self {
+    pub fn on_node(state: &'s ClusterState) -> Self {
+        Self::assuming(state, state.host.cilium_first)
+    }
+
+    /// Rebuilds a resolver from its [`Self::is_cilium_first`], for caches that outlive a borrow of the state.
+    pub(crate) fn assuming(state: &'s ClusterState, cilium_first: bool) -> Self {
         Self { state, cilium_first }
     }
 
-    pub(super) fn state(self) -> &'s ClusterState {
+    pub(crate) fn state(self) -> &'s ClusterState {
         self.state
     }
 
     /// Whether Cilium's XDP program runs before the datapath, so that every Service is in passthrough mode.
-    #[must_use]
-    pub fn is_cilium_first(self) -> bool {
+    pub(crate) fn is_cilium_first(self) -> bool {
         self.cilium_first
     }
 

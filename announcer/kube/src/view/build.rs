@@ -77,10 +77,7 @@ struct Source<'s> {
 
 impl<'s> Source<'s> {
     fn new(state: &'s ClusterState, now: Moment, health: Health, local: Option<&'s LocalDetails>) -> Self {
-        let resolver = match local {
-            Some(local) => Resolver::on_node(state, local.cilium_first),
-            None => Resolver::new(state),
-        };
+        let resolver = if local.is_some() { Resolver::on_node(state) } else { Resolver::new(state) };
         Self { state, now, health, presence: health::node_presence(state, now), resolver, local }
     }
 

@@ -17,8 +17,6 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Default)]
 pub struct LocalDetails {
     pub node: LocalNode,
-    /// Whether Cilium's XDP program runs before the datapath on this node.
-    pub cilium_first: bool,
     /// The nodes whose Maglev tables have differed from this node's for at least 10 s.
     pub peers_out_of_sync: BTreeSet<String>,
     pub vips: BTreeMap<IpAddr, ElectedVip>,

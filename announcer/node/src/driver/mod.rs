@@ -361,7 +361,7 @@ impl<P: Platform> Driver<P> {
     }
 
     fn plan_routes(&self, standing: Standing, now: Moment) -> Option<Arc<BgpPlan>> {
-        bgp::plan(self.state(), self.forwarding(), self.is_cilium_first(), standing, now).map(Arc::new)
+        bgp::plan(self.state(), self.forwarding(), standing, now).map(Arc::new)
     }
 
     fn write_maps(&mut self, now: Moment) {
@@ -381,9 +381,9 @@ impl<P: Platform> Driver<P> {
     fn update_probe_targets(&mut self) {
         // A live leader must yield only to a node whose datapath is ready to replace it.
         let failovers = if self.is_programmed() { self.controller.failovers().clone() } else { BTreeMap::new() };
-        let (cilium_first, keys) = (self.controller.is_cilium_first(), self.maps.probe_keys());
+        let keys = self.maps.probe_keys();
         let stalled = self.maps.flow_scan().stalled_handshake;
-        let targets = ProbeTargets::of(self.state(), self.forwarding(), cilium_first, failovers, keys, stalled);
+        let targets = ProbeTargets::of(self.state(), self.forwarding(), failovers, keys, stalled);
         self.perform(Action::SetProbeTargets(Box::new(targets)));
     }
 
@@ -662,11 +662,6 @@ impl<P: Platform> Driver<P> {
     /// Returns the forwarding mode of each Service, as of the last reconcile.
     pub fn service_modes(&self) -> &ServiceModes {
         &self.service_modes
-    }
-
-    /// Whether Cilium's XDP program runs before the datapath, as of the last reconcile.
-    pub fn is_cilium_first(&self) -> bool {
-        self.controller.is_cilium_first()
     }
 
     /// Whether BFD packets are arriving. `None` if BFD is disabled or no BGP session is established.

@@ -19,7 +19,7 @@ fn updated(epoch: &mut RouteEpoch, state: &ClusterState) -> u32 {
 
 /// Returns the MED of each route, in the order of the prefixes.
 fn meds(state: &ClusterState) -> Vec<Option<u32>> {
-    let plan = plan(state, &forwarding_plan(state), false, NOW).unwrap();
+    let plan = plan(state, &forwarding_plan(state), NOW).unwrap();
     plan.sessions["home/main/router"].routes.prefixes.values().map(|attributes| attributes.med).collect()
 }
 

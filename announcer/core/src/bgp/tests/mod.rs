@@ -19,8 +19,8 @@ use crate::{
 pub(super) const NOW: Moment = Moment(Duration::from_secs(100));
 
 /// Plans the routes of a node in epoch 0.
-fn plan(state: &ClusterState, forwarding: &Forwarding, cilium_first: bool, now: Moment) -> Option<BgpPlan> {
-    super::plan(state, forwarding, cilium_first, Standing::default(), now)
+fn plan(state: &ClusterState, forwarding: &Forwarding, now: Moment) -> Option<BgpPlan> {
+    super::plan(state, forwarding, Standing::default(), now)
 }
 
 pub(super) fn service(name: &str) -> ObjectName {
@@ -104,7 +104,7 @@ fn advertise(state: &mut ClusterState, services: AdvertisedServices) {
 }
 
 pub(super) fn prefixes((state, forwarding): &(ClusterState, Forwarding)) -> Vec<String> {
-    let plan = plan(state, forwarding, false, NOW).unwrap();
+    let plan = plan(state, forwarding, NOW).unwrap();
     assert_eq!(plan.problems, [""; 0]);
     plan.sessions["home/main/router"].routes.prefixes.keys().map(ToString::to_string).collect()
 }
@@ -137,10 +137,10 @@ fn suspected_node_failure_withdraws_no_bgp_route() {
 fn bgp_waits_for_initial_sync_and_withdraws_routes_on_shutdown() {
     let (mut state, forwarding) = cluster("n1", 1);
     state.objects.listed_kinds.remove(&Kind::BgpAdvertisements);
-    assert_eq!(plan(&state, &forwarding, false, NOW), None);
+    assert_eq!(plan(&state, &forwarding, NOW), None);
     state.objects.listed_kinds.insert(Kind::BgpAdvertisements);
     state.membership.heartbeats_mut().get_mut("n1").unwrap().report.leaving = true;
-    let plan = plan(&state, &forwarding, false, NOW).unwrap();
+    let plan = plan(&state, &forwarding, NOW).unwrap();
     assert!(!plan.is_able && plan.sessions["home/main/router"].routes.prefixes.is_empty());
 }
 
@@ -149,7 +149,7 @@ fn last_available_node_keeps_advertising_during_shutdown() {
     let (mut state, forwarding) = cluster("n1", 1);
     state.membership.heartbeats_mut().retain(|name, _| name == "n1");
     state.membership.heartbeats_mut().get_mut("n1").unwrap().report.leaving = true;
-    let plan = plan(&state, &forwarding, false, NOW).unwrap();
+    let plan = plan(&state, &forwarding, NOW).unwrap();
     assert!(!plan.is_able && plan.sessions["home/main/router"].routes.prefixes.len() == 1);
 }
 
@@ -164,7 +164,7 @@ fn stopping_node_withdraws_routes_if_other_bgp_configs_select_available_nodes() 
     }
     state.objects.bgp.clusters.remove("home");
     state.membership.heartbeats_mut().get_mut("n1").unwrap().report.leaving = true;
-    let plan = plan(&state, &forwarding, false, NOW).unwrap();
+    let plan = plan(&state, &forwarding, NOW).unwrap();
     assert!(plan.sessions["n1/main/router"].routes.prefixes.is_empty());
 }
 
@@ -232,7 +232,7 @@ fn bgp_peer_address_is_discovered_from_default_route_or_interface() {
     let find = |address: BgpPeerAddress| {
         let (mut state, forwarding) = cluster("n1", 1);
         state.objects.bgp.clusters.get_mut("home").unwrap().peers[0].address = address;
-        let plan = plan(&state, &forwarding, false, NOW).unwrap();
+        let plan = plan(&state, &forwarding, NOW).unwrap();
         let found = plan.sessions.values().next().map(|session| (session.settings.address, session.settings.scope));
         found.ok_or_else(|| plan.problems[0].clone())
     };
@@ -254,7 +254,7 @@ fn reports_duplicate_peer_and_missing_peer_config() {
     let address = BgpPeerAddress::Ip { ip: [192, 0, 2, 253].into(), link: None };
     let unknown = BgpPeer { name: "main/other".to_owned(), config: Some("fast".to_owned()), address, ..again.clone() };
     home.peers.extend([again, unknown]);
-    let plan = plan(&state, &forwarding, false, NOW).unwrap();
+    let plan = plan(&state, &forwarding, NOW).unwrap();
     assert_eq!(plan.sessions.len(), 1);
     assert!(plan.problems[0].contains("home/main/router"), "{:?}", plan.problems);
     assert_eq!(plan.refused.keys().collect::<Vec<_>>(), ["home/main/again", "home/main/other"]);
@@ -273,16 +273,15 @@ fn peers_on_different_interfaces_may_share_link_local_address() {
         ..home.peers[0].clone()
     };
     home.peers = vec![on("eth0"), on("eth1")];
-    let plan = plan(&state, &forwarding, false, NOW).unwrap();
+    let plan = plan(&state, &forwarding, NOW).unwrap();
     assert_eq!((plan.sessions.len(), plan.problems.len()), (2, 0), "{:?}", plan.problems);
 }
 
 #[test]
 fn graceful_restart_time_is_120_seconds_if_only_one_node_runs_bgp() {
     let (mut state, forwarding) = cluster("n1", 1);
-    let restart_time = |state: &ClusterState| {
-        plan(state, &forwarding, false, NOW).unwrap().sessions["home/main/router"].routes.restart_time
-    };
+    let restart_time =
+        |state: &ClusterState| plan(state, &forwarding, NOW).unwrap().sessions["home/main/router"].routes.restart_time;
     assert_eq!(restart_time(&state), Some(15));
     // The agents on the other nodes have not started yet.
     state.membership.heartbeats_mut().retain(|name, _| name == "n1");
@@ -297,7 +296,7 @@ fn graceful_restart_time_is_120_seconds_if_only_one_node_runs_bgp() {
 #[test]
 fn vips_are_added_to_host_interface_when_configured() {
     let (mut state, forwarding) = cluster("n1", 2);
-    let link = |state: &ClusterState| plan(state, &forwarding, false, NOW).unwrap().host_link;
+    let link = |state: &ClusterState| plan(state, &forwarding, NOW).unwrap().host_link;
     assert_eq!(link(&state), None);
     state.objects.bgp.clusters.get_mut("home").unwrap().addresses_on_link = true;
     let aggregation = [(Family::V4, 24)].into();
@@ -321,7 +320,7 @@ fn graceful_restart_time_is_120_seconds_if_only_this_node_advertises_a_vip() {
     let restart_time = |me: &str, change: fn(&mut AdvertisedServices)| {
         let (mut state, forwarding) = cluster(me, 1);
         change(&mut state.objects.bgp.advertisements.get_mut("services").unwrap().services[0]);
-        plan(&state, &forwarding, false, NOW).unwrap().sessions["home/main/router"].routes.restart_time.unwrap()
+        plan(&state, &forwarding, NOW).unwrap().sessions["home/main/router"].routes.restart_time.unwrap()
     };
     assert_eq!(["n1", "n2"].map(|me| restart_time(me, |entry| entry.only_with_endpoints = true)), [120, 15]);
     assert_eq!(restart_time("n2", |entry| entry.max_nodes = Some(1)), 120);
@@ -334,11 +333,11 @@ fn cilium_bgp_resources_are_used_only_while_cilium_bgp_is_disabled() {
     let home = state.objects.bgp.clusters.remove("home").unwrap();
     state.objects.bgp.clusters.insert(format!("{}home", names::CILIUM_PREFIX), home);
     state.objects.cilium.xdp = CiliumXdp::Unknown;
-    assert_eq!(plan(&state, &forwarding, false, NOW), None, "Cilium's settings are not known yet");
+    assert_eq!(plan(&state, &forwarding, NOW), None, "Cilium's settings are not known yet");
     state.objects.cilium.xdp = CiliumXdp::Unused;
-    assert_eq!(plan(&state, &forwarding, false, NOW).unwrap().sessions.len(), 1);
+    assert_eq!(plan(&state, &forwarding, NOW).unwrap().sessions.len(), 1);
     state.objects.cilium.speaks_bgp = true;
-    assert_eq!(plan(&state, &forwarding, false, NOW).unwrap().sessions.len(), 0);
+    assert_eq!(plan(&state, &forwarding, NOW).unwrap().sessions.len(), 0);
 }
 
 #[test]
@@ -354,7 +353,7 @@ fn bgp_session_uses_ip_of_configured_source_interface() {
             "router".to_owned(),
             BgpPeerConfig { source_link: Some(link.to_owned()), ..BgpPeerConfig::default() },
         );
-        let plan = plan(&state, &forwarding, false, NOW).unwrap();
+        let plan = plan(&state, &forwarding, NOW).unwrap();
         (plan.sessions.values().next().and_then(|session| session.settings.source), plan.problems.concat())
     };
     assert_eq!(from("lo"), (Some([10, 0, 0, 1].into()), String::new()));

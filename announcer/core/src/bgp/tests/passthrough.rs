@@ -88,7 +88,7 @@ fn only_advertiser_of_passthrough_vip_uses_long_graceful_restart_time() {
     {
         let (mut state, forwarding) = passthrough_cluster(me);
         state.objects.services.get_mut(&service("s1")).unwrap().traffic_policy = policy;
-        let plan = plan(&state, &forwarding, false, NOW).unwrap();
+        let plan = plan(&state, &forwarding, NOW).unwrap();
         assert_eq!(plan.sessions["home/main/router"].routes.restart_time, Some(expected), "{me} {policy:?}");
     }
 }

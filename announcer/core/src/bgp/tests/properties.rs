@@ -118,7 +118,7 @@ fn seen_by(state: &ClusterState, node: &str) -> ClusterState {
 fn sends_route(state: &ClusterState, node: &str) -> bool {
     let state = seen_by(state, node);
     let forwarding = forwarding_plan(&state);
-    let plan = plan(&state, &forwarding, false, NOW).unwrap();
+    let plan = plan(&state, &forwarding, NOW).unwrap();
     let has_route = plan.routes(SESSION).is_some_and(|routes| !routes.prefixes.is_empty())
         || plan.host_link.is_some_and(|link| !link.addresses.is_empty());
     has_route && !state.membership.heartbeats()[node].report.bgp_sessions.is_empty()

@@ -86,7 +86,7 @@ fn only_node_that_is_not_excluded_uses_long_graceful_restart_time() {
     let restart_time = |me: &str, excluded: &[&str]| {
         let (mut state, forwarding) = cluster(me, 1);
         exclude(&mut state, excluded);
-        plan(&state, &forwarding, false, NOW).unwrap().sessions["home/main/router"].routes.restart_time.unwrap()
+        plan(&state, &forwarding, NOW).unwrap().sessions["home/main/router"].routes.restart_time.unwrap()
     };
     assert_eq!(NODES.map(|me| restart_time(me, &NODES[..2])), [15, 15, 120]);
     assert_eq!(NODES.map(|me| restart_time(me, &NODES)), [15; 3]);
@@ -100,7 +100,7 @@ fn excluded_node_adds_vips_to_host_interface() {
     for heartbeat in state.membership.heartbeats_mut().values_mut() {
         heartbeat.report.bgp_sessions.insert(format!("home/{HOST_LINK}"), ReportedSession::Established);
     }
-    let host_link = plan(&state, &forwarding, false, NOW).unwrap().host_link.unwrap();
+    let host_link = plan(&state, &forwarding, NOW).unwrap().host_link.unwrap();
     assert_eq!(host_link.addresses, BTreeSet::from([vip(1)]));
     let shown = RouteCheck::new(&state, NOW).status(vip(1), &[service("s1")].into());
     assert_eq!(shown, RouteStatus::AdvertisedBy(NODES.map(str::to_owned).into()));

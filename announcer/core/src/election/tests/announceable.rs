@@ -7,12 +7,12 @@ use crate::{
         fixtures::{at, node, report, service, state, vip},
         tests::NOW,
     },
-    state::{ClusterState, NodeReport, Policy, Selector},
+    state::{ClusterState, NodeReport, Policy, Resolver, Selector},
 };
 
 /// Returns the reason why the first VIP is not announced, or `None` if the check must be repeated.
 fn cause(state: &ClusterState, seconds: u64) -> Option<String> {
-    let check = AnnounceableCheck::new(state, at(seconds), &ElectionSettings::default());
+    let check = AnnounceableCheck::new(Resolver::on_node(state), at(seconds), &ElectionSettings::default());
     match (check.check(vip(0), &[service(0)].into()), check.has_unknown()) {
         (Announceable::No(cause), false) => Some(cause),
         (Announceable::Unknown, true) => None,

@@ -11,7 +11,7 @@ use crate::{
         tests::{NOW, decision, kill, plan_at},
     },
     names,
-    state::{AdvertisedPrefix, ClusterState, DatapathHealth, Ingress, LinkReport, Policy, TrafficPolicy},
+    state::{AdvertisedPrefix, ClusterState, DatapathHealth, Ingress, LinkReport, Policy, Resolver, TrafficPolicy},
 };
 
 fn link(state: &mut ClusterState, n: usize) -> &mut LinkReport {
@@ -77,7 +77,7 @@ fn obstacles_distinguish_missing_endpoint_from_interface_faults() {
     place_pods(&mut state, 0, &[1, 2], at(NOW));
     link(&mut state, 1).up = false;
     link(&mut state, 2).addresses.clear();
-    let index = CandidateIndex::new(&state, at(NOW), &ElectionSettings::default());
+    let index = CandidateIndex::new(Resolver::on_node(&state), at(NOW), &ElectionSettings::default());
     assert_eq!(
         index.obstacles(vip(0), &state.objects.vip_leases[&vip(0)], at(NOW)),
         [("n0", Obstacle::NoEndpoint), ("n1", Obstacle::LinkDown), ("n2", Obstacle::NoLink)]

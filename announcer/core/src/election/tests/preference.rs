@@ -96,7 +96,7 @@ fn load_is_balanced_only_among_equally_preferred_nodes() {
 
 /// Returns the nodes that are eligible to announce the first VIP. A node counts as eligible if it takes over the VIP
 /// when no other node is ready.
-fn may_lead(state: &ClusterState, settings: &ElectionSettings) -> BTreeSet<usize> {
+fn may_lead(state: &ClusterState, cilium_first: bool) -> BTreeSet<usize> {
     let alone = |n: &usize| {
         let mut theirs = state.clone();
         theirs
@@ -105,7 +105,10 @@ fn may_lead(state: &ClusterState, settings: &ElectionSettings) -> BTreeSet<usize
             .iter_mut()
             .for_each(|(other, heartbeat)| heartbeat.report.ready = *other == node(*n));
         become_node(&mut theirs, *n);
-        plan(&theirs, at(NOW), settings, &mut ElectionTimers::default()).vips[&vip(0)].take_over.is_ok()
+        theirs.set_cilium_first(cilium_first);
+        plan(&theirs, at(NOW), &ElectionSettings::default(), &mut ElectionTimers::default()).vips[&vip(0)]
+            .take_over
+            .is_ok()
     };
     (0..state.objects.nodes.len()).filter(alone).collect()
 }
@@ -113,26 +116,21 @@ fn may_lead(state: &ClusterState, settings: &ElectionSettings) -> BTreeSet<usize
 #[test]
 fn local_traffic_policy_via_kube_proxy_requires_leader_with_local_endpoint() {
     let mut state = state(3, &[None], at(NOW));
-    let cilium = ElectionSettings { cilium_first: true, ..ElectionSettings::default() };
     let all = BTreeSet::from([0, 1, 2]);
     state.objects.endpoints.insert(service(0), vec![endpoint(Some(1), true), endpoint(Some(2), false)].into());
-    assert_eq!(may_lead(&state, &cilium), all, "the kernel forwards to other nodes");
+    assert_eq!(may_lead(&state, true), all, "the kernel forwards to other nodes");
     state.objects.services.get_mut(&service(0)).unwrap().traffic_policy = TrafficPolicy::Local;
-    assert_eq!(
-        may_lead(&state, &ElectionSettings::default()),
-        all,
-        "announcer forwards to other nodes and preserves the source IP"
-    );
-    assert_eq!(may_lead(&state, &cilium), BTreeSet::from([1]));
+    assert_eq!(may_lead(&state, false), all, "announcer forwards to other nodes and preserves the source IP");
+    assert_eq!(may_lead(&state, true), BTreeSet::from([1]));
     let sctp = ServicePort { name: String::new(), protocol: Protocol::Sctp, port: 80, node_port: None };
     state.objects.services.get_mut(&service(0)).unwrap().ports = vec![port(Protocol::Tcp), sctp];
-    assert_eq!(may_lead(&state, &ElectionSettings::default()), BTreeSet::from([1]));
+    assert_eq!(may_lead(&state, false), BTreeSet::from([1]));
     // Endpoints outside the cluster's nodes: any node can lead.
     state.objects.endpoints.insert(service(0), vec![endpoint(None, true)].into());
-    assert_eq!(may_lead(&state, &cilium), all);
+    assert_eq!(may_lead(&state, true), all);
     assert_eq!(Family::of(vip(0)), Family::V4);
     state.objects.endpoints.remove(&service(0));
-    assert_eq!(may_lead(&state, &cilium), all, "there is no endpoint at all");
+    assert_eq!(may_lead(&state, true), all, "there is no endpoint at all");
 }
 
 #[test]
@@ -153,7 +151,7 @@ fn shared_vip_prefers_leader_with_local_endpoints_for_all_its_services() {
         for (n, nodes) in serving.iter().enumerate() {
             state.objects.endpoints.insert(service(n), nodes.iter().map(|on| endpoint(Some(*on), true)).collect());
         }
-        may_lead(&state, &ElectionSettings::default())
+        may_lead(&state, false)
     };
     assert_eq!(with([&[0, 1], &[1, 2], &[0, 1, 2]]), BTreeSet::from([1]));
     assert_eq!(
@@ -168,15 +166,29 @@ fn shared_vip_prefers_leader_with_local_endpoints_for_all_its_services() {
 
 #[test]
 fn election_reruns_when_endpoints_move_under_local_traffic_policy() {
-    let cilium = ElectionSettings { cilium_first: true, ..ElectionSettings::default() };
     let mut state = state(2, &[Some(0)], at(NOW));
     state.objects.services.get_mut(&service(0)).unwrap().traffic_policy = TrafficPolicy::Local;
     let (mut cache, mut election) = (ElectionCache::default(), Election::default());
+    state.set_cilium_first(true);
     for (on, reason) in [(0, Reason::LeaderStays), (1, Reason::LeaderIneligible), (0, Reason::LeaderStays)] {
         let slice = SliceEndpoints::of(service(0), vec![endpoint(Some(on), true)]);
         state.apply(StateEvent::EndpointSlices(WatchUpdate::Apply(service(0), slice)), at(NOW));
-        cache.update(&mut election, &state, at(NOW), &cilium);
+        cache.update(&mut election, &state, at(NOW), &ElectionSettings::default());
         assert_eq!(election.vips[&vip(0)].reason, reason);
+    }
+}
+
+#[test]
+fn election_reruns_when_cilium_starts_or_stops_running_first() {
+    let mut state = state(2, &[Some(0)], at(NOW));
+    state.objects.services.get_mut(&service(0)).unwrap().traffic_policy = TrafficPolicy::Local;
+    let slice = SliceEndpoints::of(service(0), vec![endpoint(Some(1), true)]);
+    state.apply(StateEvent::EndpointSlices(WatchUpdate::Apply(service(0), slice)), at(NOW));
+    let (mut cache, mut election) = (ElectionCache::default(), Election::default());
+    for cilium_first in [true, false, true] {
+        state.set_cilium_first(cilium_first);
+        assert!(cache.update(&mut election, &state, at(NOW), &ElectionSettings::default()));
+        assert_eq!(election.vips[&vip(0)].reason == Reason::LeaderIneligible, cilium_first);
     }
 }
 

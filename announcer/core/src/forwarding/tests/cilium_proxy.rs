@@ -57,7 +57,7 @@ fn cilium_gateway_is_balanced_over_all_nodes_regardless_of_placeholder() {
             state.host.tunnels.insert("wg0".to_owned());
             let plan = plan(&state, &election);
             assert_eq!(balanced_over(&plan), ["n1", "n2", "n3"], "{label:?}");
-            assert!(!Resolver::on_node(&state, false).is_passthrough_vip(VIP, &state.objects.vip_leases[&VIP]));
+            assert!(!Resolver::on_node(&state).is_passthrough_vip(VIP, &state.objects.vip_leases[&VIP]));
             assert!(node_services(&state, &plan).is_empty() && plan.translated_services().next().is_none());
         }
     }
@@ -109,9 +109,11 @@ fn cilium_gateway_avoids_nodes_outside_subnet_of_vip() {
 #[test]
 fn cilium_gateway_is_passed_through_for_routes_annotation_and_acceleration() {
     let is_passed = |(state, election): &(ClusterState, Election), cilium_first, reason| {
-        let plan = Planner::default().plan(state, election, DatapathOptions { cilium_first, ..<_>::default() });
+        let mut state = state.clone();
+        state.set_cilium_first(cilium_first);
+        let plan = plan(&state, election);
         assert_eq!(plan.services.values().next().unwrap().passthrough, Some(reason));
-        assert!(Resolver::on_node(state, cilium_first).is_passthrough_vip(VIP, &state.objects.vip_leases[&VIP]));
+        assert!(Resolver::on_node(&state).is_passthrough_vip(VIP, &state.objects.vip_leases[&VIP]));
     };
     is_passed(&labelled(LABELS[0], vec![endpoint("n2", "10.244.2.1")]), false, Passthrough::CiliumRoute);
     let mut gateway = labelled(LABELS[0], Vec::new());
@@ -143,7 +145,7 @@ fn cilium_gateway_honors_local_traffic_policy_only_with_ready_endpoints() {
         (vec![pod], Some(["n2"].into()), 0),
     ] {
         let (state, _) = labelled(LABELS[0], endpoints);
-        assert_eq!(serving_nodes(&state, VIP, &state.objects.vip_leases[&VIP], false), nodes);
+        assert_eq!(serving_nodes(Resolver::on_node(&state), VIP, &state.objects.vip_leases[&VIP]), nodes);
         assert_eq!(health_check_node_port::plan(&state)[&31_000].local_endpoints, local_endpoints);
     }
 }

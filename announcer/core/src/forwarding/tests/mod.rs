@@ -232,8 +232,8 @@ fn kube_proxy_forwards_service_whose_pods_are_on_nodes_without_announcer() {
 fn cilium_forwards_services_when_its_xdp_program_runs_first() {
     let (mut state, election) = cluster();
     state.objects.endpoints.insert(web(), vec![endpoint("n2", "10.244.2.5")].into());
-    let options = DatapathOptions { cilium_first: true, ..DatapathOptions::default() };
-    let plan = Planner::default().plan(&state, &election, options);
+    state.set_cilium_first(true);
+    let plan = plan(&state, &election);
     let paths: BTreeSet<_> = plan.services.values().map(|backend| backend.passthrough).collect();
     assert_eq!((paths, plan.vips[&VIP].passthrough), (BTreeSet::from([Some(Passthrough::CiliumFirst)]), true));
 }

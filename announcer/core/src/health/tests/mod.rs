@@ -405,7 +405,7 @@ fn announced(timers: &mut HealthConditions, state: &mut ClusterState, now: &mut 
     for _ in 0..seconds {
         run(timers, state, now, 1);
         let (before, old) = (state.clone(), status(state));
-        let check = AnnounceableCheck::new(&before, *now, &ElectionSettings::default());
+        let check = AnnounceableCheck::new(Resolver::on_node(&before), *now, &ElectionSettings::default());
         let plan = plan_and_check(&before, &fixtures::SETTINGS, Some(&check), timers);
         plan.releases.iter().chain(&plan.grants).for_each(|step| fixtures::run(state, &step.writes));
         changes.extend(status(state).filter(|new| Some(*new) != old));

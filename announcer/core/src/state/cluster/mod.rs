@@ -274,6 +274,14 @@ impl ClusterState {
         is_relevant
     }
 
+    /// Sets [`Host::cilium_first`], on which the election and the forwarding plan depend.
+    pub fn set_cilium_first(&mut self, cilium_first: bool) {
+        if self.host.cilium_first != cilium_first {
+            self.host.cilium_first = cilium_first;
+            self.revisions.bump_cluster();
+        }
+    }
+
     /// Applies one event, received at `now`, and returns what it changed.
     pub fn apply(&mut self, mut event: StateEvent, now: Moment) -> ChangeSet {
         unreadable::complete_list(self, &mut event);

@@ -7,7 +7,7 @@ use announcer_core::{
     election::{ElectionSettings, announceable::AnnounceableCheck},
     health::conditions::HealthConditions,
     ipam::{self, IpamPlan, IpamSettings},
-    state::{ClusterState, Moment},
+    state::{ClusterState, Moment, Resolver},
 };
 
 /// Interval between IP allocation runs while it is unknown whether any node can announce some of the IP addresses.
@@ -36,7 +36,7 @@ impl AllocationRun {
     #[must_use]
     pub fn compute(self) -> AllocationResult {
         let Self { state, settings, election_settings, health, now } = self;
-        let announceable = AnnounceableCheck::new(&state, now, &election_settings);
+        let announceable = AnnounceableCheck::new(Resolver::on_node(&state), now, &election_settings);
         let plan = ipam::plan_and_check(&state, &settings, Some(&announceable), &health);
         let changes_in = plan.recheck_at.and_then(|at| u64::try_from(at - settings.unix_time).ok());
         let recheck_unknown = announceable.has_unknown().then_some(RECHECK_INTERVAL);

@@ -109,8 +109,6 @@ pub(super) struct Controller {
     debounce: Debounce,
     snapshots: SnapshotSchedule,
     watches: WatchMonitor,
-    /// Whether Cilium's XDP program runs before the datapath, as of the last reconcile.
-    cilium_first: bool,
     /// Whether the agent is shutting down permanently.
     is_leaving: bool,
     /// Whether the last attempt to program the BPF maps succeeded.
@@ -152,7 +150,6 @@ impl Controller {
             debounce: Debounce::default(),
             snapshots: SnapshotSchedule::default(),
             watches: WatchMonitor::default(),
-            cilium_first: false,
             is_leaving: false,
             is_programmed: false,
             programmed_at: None,
@@ -296,7 +293,7 @@ impl Controller {
     /// duplicate address detection probes.
     pub(super) fn reconcile(&mut self, inputs: &HostInputs, maps: &MapsAt<'_, impl Store>, now: Moment) {
         debug_assert!(self.state.is_complete(), "an election or a plan needs all lists");
-        self.cilium_first = inputs.cilium_first;
+        self.state.set_cilium_first(inputs.cilium_first);
         self.admit();
         self.state.observe_proxies(inputs.proxies, !maps.has_expired());
         let settings = self.election_settings();
@@ -379,7 +376,6 @@ impl Controller {
 
     fn election_settings(&self) -> ElectionSettings {
         ElectionSettings {
-            cilium_first: self.cilium_first,
             detection_time: self.settings.detection_time,
             hold_time: self.settings.hold_time,
             may_be_outdated: self.watches.health.may_be_outdated,
@@ -393,7 +389,6 @@ impl Controller {
             reply_by_leader: self.settings.reply_by_leader,
             tunnel_port: self.settings.tunnel_port,
             uses_tunnels: self.settings.tunnels.unwrap_or_else(|| tunnels::are_needed(&self.state, now)),
-            cilium_first: self.cilium_first,
         }
     }
 
@@ -686,11 +681,6 @@ impl Controller {
     /// Returns when this agent first programmed the BPF maps.
     pub(super) fn programmed_at(&self) -> Option<Moment> {
         self.programmed_at
-    }
-
-    /// Whether Cilium's XDP program runs before the datapath.
-    pub(super) fn is_cilium_first(&self) -> bool {
-        self.cilium_first
     }
 
     /// Whether the last reconcile changed nothing but endpoints. The caller can then skip the work that depends only on

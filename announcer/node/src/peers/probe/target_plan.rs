@@ -17,13 +17,11 @@ use super::{Failover, InterfaceId, OwnPort, PeerAddress, ProbeTargets, frames::C
 const MAX_FIREWALL_TEST_SERVICES: usize = 16;
 
 impl ProbeTargets {
-    /// Returns the failure detector's probe targets for a forwarding plan. `cilium_first` is true if Cilium's XDP
-    /// program runs before the datapath.
+    /// Returns the failure detector's probe targets for a forwarding plan.
     #[must_use]
     pub(crate) fn of(
         state: &ClusterState,
         forwarding: &Forwarding,
-        cilium_first: bool,
         failovers: BTreeMap<IpAddr, Failover>,
         keys: [[u64; 2]; 2],
         stalled_handshake: Option<(SocketAddr, SocketAddr)>,
@@ -34,7 +32,7 @@ impl ProbeTargets {
         let gateways =
             state.host.next_hops.iter().map(|(link, hops)| (InterfaceId::direct(link), hops.keys().copied().collect()));
         // Cilium would intercept the firewall detection packets.
-        let services = if cilium_first { Vec::new() } else { services_to_try(forwarding.services.keys()) };
+        let services = if state.host.cilium_first { Vec::new() } else { services_to_try(forwarding.services.keys()) };
         let tunnel_protocol = |vip: &IpAddr| if vip.is_ipv4() { ip::IPV4_IN_IP } else { ip::IPV6_IN_IP };
         let mut wildcards = forwarding.services.iter().filter(|(frontend, _)| frontend.is_wildcard());
         let paths = paths_to_verify(state, forwarding, &links);
@@ -43,7 +41,7 @@ impl ProbeTargets {
             has_egress: wildcards
                 .any(|(_, backend)| backend.whole_ip.as_ref().is_some_and(|plan| plan.egress.is_some())),
             stalled_handshake: stalled_handshake
-                .filter(|_| !cilium_first && !forwarding.uses_tunnels)
+                .filter(|_| !state.host.cilium_first && !forwarding.uses_tunnels)
                 .map(|(client, service)| ClientPacket { client, service, flags: SYN }),
             keys,
             tunnel_port: forwarding.tunnel_port,
