@@ -116,8 +116,7 @@ impl<'s> ServedAddresses<'s> {
         for (ip, backend) in forwarding.backends() {
             by_address.entry((ip, &backend.service)).or_default().push(backend);
         }
-        let reports =
-            state.membership.heartbeats().iter().map(|(node, heartbeat)| (node, &heartbeat.report.reachability));
+        let reports = state.membership.reports().map(|(node, report)| (node, &report.reachability));
         let partitions: Vec<_> = reports.filter(|(_, report)| !report.partitioned_from.is_empty()).collect();
         let passthrough: BTreeSet<IpAddr> =
             forwarding.vips.iter().filter(|(_, vip)| vip.passthrough).map(|(ip, _)| *ip).collect();
@@ -131,7 +130,7 @@ impl<'s> ServedAddresses<'s> {
                 _ => state.objects.served_vip_lease(ip).and_then(|lease| serving_nodes(resolver, ip, lease)),
             };
             all.push(ServedAddress {
-                partitioned: partitioned.map(|(node, _)| node.as_str()).collect(),
+                partitioned: partitioned.map(|(node, _)| *node).collect(),
                 ip,
                 name,
                 service,

@@ -209,8 +209,7 @@ pub fn missing_family(session: &str, family: Family) -> String {
 /// Returns the reports of nodes whose agent is running or restarting. Other nodes are skipped, because their reported
 /// session states are stale.
 fn current_reports(state: &ClusterState, now: Moment) -> impl Iterator<Item = (&str, &NodeReport)> {
-    let reports = state.membership.heartbeats().iter().map(|(node, heartbeat)| (node.as_str(), &heartbeat.report));
-    reports.filter(move |(node, _)| {
+    state.membership.reports().filter(move |(node, _)| {
         state.membership.is_alive(node, now) && !state.membership.agent_state(node).is_absent()
     })
 }

@@ -33,8 +33,7 @@ pub fn additional_links(state: &ClusterState, now: Moment, settings: &ElectionSe
     }
     let index = CandidateIndex::new(Resolver::on_node(state), now, settings);
     let matches_default = |pattern: &LinkPattern| table.links.keys().any(|name| pattern.matches(name));
-    let reported =
-        state.membership.heartbeats().get(&state.node_name).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
+    let reported = state.membership.links_of(&state.node_name).iter();
     // A pattern may also match unplugged NICs. An interface that is in use stays selected without carrier.
     let is_connected = |link: &Link| link.up || reported.clone().any(|report| report.name == link.name);
     let mut selected = BTreeSet::new();

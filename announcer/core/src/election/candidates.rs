@@ -175,9 +175,7 @@ impl<'a> CandidateIndex<'a> {
         let additional = state.host.additional_links.iter().filter_map(|name| state.host.links.get(name));
         let networks: BTreeSet<IpNet> = state
             .membership
-            .heartbeats()
-            .values()
-            .flat_map(|heartbeat| &heartbeat.report.links)
+            .all_links()
             .flat_map(LinkReport::networks)
             .chain(additional.flat_map(|link| &link.addresses).map(IpNet::trunc))
             .filter(|net| net.prefix_len() < net.max_prefix_len() && !is_link_local(net))

@@ -16,8 +16,7 @@ fn restriction(state: &ClusterState, (name, service): (&ObjectName, &Service), i
     let ranges = service.source_ranges.as_ref()?;
     let allows_lan = |vip: &IpAddr| {
         let Some(filter) = service.source_filter(Family::of(*vip)) else { return true };
-        let links = state.membership.heartbeats().values().flat_map(|heartbeat| &heartbeat.report.links);
-        let lan = links.flat_map(|link| link.networks()).find(|net| net.contains(vip));
+        let lan = state.membership.all_links().flat_map(|link| link.networks()).find(|net| net.contains(vip));
         if filter.is_deny_list {
             return lan.is_some_and(|lan| filter.admits(&lan));
         }

@@ -24,9 +24,9 @@ pub struct NeighbourReplies {
 /// Returns the node and interface that have this MAC address. If several virtual interfaces share it, returns the
 /// first.
 pub(super) fn owner(state: &ClusterState, mac: Mac) -> Option<(&str, &str)> {
-    state.membership.heartbeats().iter().find_map(|(node, heartbeat)| {
-        let link = heartbeat.report.links.iter().find(|link| link.mac == mac)?;
-        Some((node.as_str(), link.name.as_str()))
+    state.membership.reports().find_map(|(node, report)| {
+        let link = report.links.iter().find(|link| link.mac == mac)?;
+        Some((node, link.name.as_str()))
     })
 }
 

@@ -29,7 +29,7 @@ pub(super) fn stalled(
     if observed.no_route {
         return cause!(NoRouteToClient, "Requests for {service} reach {node}, but it has no usable route to {client}.");
     }
-    let report = state.membership.heartbeats().get(node).map(|heartbeat| &heartbeat.report);
+    let report = state.membership.report_of(node);
     let request_link = link_of(state, node, *vip);
     let is_delivered = progress == Progress::Delivered;
     if let (Some(report), Some(link), Some(other)) = (report, request_link, &observed.reply_link)

@@ -19,7 +19,7 @@ pub struct Vantage {
 /// Returns the interface on which `node` would announce `vip`.
 #[must_use]
 pub fn link_of<'a>(state: &'a ClusterState, node: &str, vip: IpAddr) -> Option<&'a LinkReport> {
-    let links = || state.membership.heartbeats().get(node).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
+    let links = || state.membership.links_of(node).iter();
     links().find(|link| link.up && is_near(link, vip)).or_else(|| links().find(|link| link.up))
 }
 

@@ -14,8 +14,8 @@ pub(super) fn reserved_addresses(state: &ClusterState) -> BTreeMap<IpAddr, Strin
     let nodes = state.objects.nodes.iter().flat_map(|(name, node)| {
         node.addresses.iter().map(move |address| (*address, format!("an address of node {name}")))
     });
-    let links = state.membership.heartbeats().iter().flat_map(|(name, heartbeat)| {
-        let addresses = heartbeat.report.links.iter().flat_map(|link| &link.addresses);
+    let links = state.membership.reports().flat_map(|(name, report)| {
+        let addresses = report.links.iter().flat_map(|link| &link.addresses);
         addresses.map(move |net| (net.addr(), format!("an address of node {name}")))
     });
     let own = state.host.addresses.iter().map(|address| (*address, format!("an address of node {}", state.node_name)));

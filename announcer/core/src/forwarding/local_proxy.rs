@@ -39,7 +39,7 @@ impl ProxyNodes {
 /// The states are compared between nodes, so a wrong verdict on all nodes causes no outage. Like the readiness of a
 /// pod, the result does not depend on the failure detector.
 pub(crate) fn serving_nodes(state: &ClusterState, vip: IpAddr) -> Vec<&str> {
-    let reports = || state.membership.heartbeats().iter().map(|(node, heartbeat)| (node.as_str(), &heartbeat.report));
+    let reports = || state.membership.reports();
     let is_ready = |node: &str| state.objects.nodes.get(node).is_some_and(|node| node.ready);
     // If the check succeeds on no node, a node without a result is no better than the others.
     let has_envoy = reports().any(|(node, report)| is_ready(node) && report.is_envoy_ready == Some(true));

@@ -24,11 +24,10 @@ pub fn refused(state: &ClusterState, now: Moment) -> HypervisorFirewall {
     if is_translated(state) {
         return HypervisorFirewall::Translation;
     }
-    let others = state.membership.heartbeats().iter().filter(|(node, _)| **node != state.node_name);
+    let others = state.membership.reports().filter(|(node, _)| *node != state.node_name);
     // The report of a Suspect or Down node may be old.
-    let others = others
-        .filter(|(node, _)| state.membership.is_alive(node, now))
-        .map(|(_, heartbeat)| heartbeat.report.hypervisor_firewall);
+    let others =
+        others.filter(|(node, _)| state.membership.is_alive(node, now)).map(|(_, report)| report.hypervisor_firewall);
     others.chain([own(state)]).filter(|firewall| firewall.refuses()).max().unwrap_or_default()
 }
 

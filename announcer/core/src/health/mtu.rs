@@ -43,8 +43,7 @@ pub(super) fn backend_nodes<'a>(service: &'a ResolvedService<'_>) -> BTreeSet<&'
 /// Reports the nodes whose uplink has a smaller MTU than both Ethernet's default and another uplink in its subnet. The
 /// packets for a VIP outside the node subnets arrive on these interfaces.
 pub(super) fn uplink_mismatches(state: &ClusterState) -> Vec<Problem> {
-    let heartbeats = state.membership.heartbeats().iter();
-    let uplinks = heartbeats.filter_map(|(node, heartbeat)| Some((node, uplink(&heartbeat.report)?)));
+    let uplinks = state.membership.reports().filter_map(|(node, report)| Some((node, uplink(report)?)));
     let mut largest = BTreeMap::new();
     for (_, link) in uplinks.clone() {
         for subnet in link.networks().filter(|net| !matches!(net.addr(), IpAddr::V6(ip) if ip.is_unicast_link_local()))
@@ -66,7 +65,7 @@ fn uplink(report: &NodeReport) -> Option<&LinkReport> {
 /// Returns the MTU of `node` in the subnet of `vip`. Other interfaces do not count: a storage network may use jumbo
 /// frames.
 fn mtu(state: &ClusterState, node: &str, vip: IpAddr) -> Option<u32> {
-    let links = state.membership.heartbeats().get(node)?.report.links.iter();
+    let links = state.membership.links_of(node).iter();
     let near = links.filter(|link| link.up && link.mtu > 0 && link.networks().any(|net| net.contains(&vip)));
     near.map(|link| link.mtu).max()
 }

@@ -90,8 +90,8 @@ impl<'s> Nodes<'s> {
 
     /// Whether `node` is down, is not ready, or lacks its agent.
     pub(super) fn has_outage(&self, node: &str) -> bool {
-        let known = self.presence.get(node).zip(self.state.membership.heartbeats().get(node));
-        known.is_some_and(|(presence, heartbeat)| outage(node, *presence, &heartbeat.report).is_some())
+        let known = self.presence.get(node).zip(self.state.membership.report_of(node));
+        known.is_some_and(|(presence, report)| outage(node, *presence, report).is_some())
     }
 
     /// Whether `node` is known to carry no traffic.
@@ -110,7 +110,7 @@ impl<'s> Nodes<'s> {
     /// Returns the finding for a partition that keeps `from` from reaching `to`.
     pub(super) fn partition(&self, from: &str, to: &str) -> Option<FindingId> {
         let id = self.partitions.get(from)?;
-        self.state.membership.heartbeats().get(from)?.report.reachability.partitioned_from.contains(to).then_some(*id)
+        self.state.membership.report_of(from)?.reachability.partitioned_from.contains(to).then_some(*id)
     }
 
     pub(super) fn failing_handshakes(&self, vip: IpAddr) -> &[(&'s str, FailingHandshakes)] {
@@ -256,10 +256,10 @@ fn from_probes(state: &ClusterState, now: Moment) -> BTreeMap<&str, Presence> {
 /// A reader of the API server sends no probes, so it would see a failure only when the node's Lease expires. It counts
 /// the agents' own results instead, which they publish earlier.
 fn from_leases(state: &ClusterState, now: Moment) -> BTreeMap<&str, Presence> {
-    let current = || state.membership.heartbeats().iter().filter(|(node, _)| state.membership.is_alive(node, now));
+    let current = || state.membership.reports().filter(|(node, _)| state.membership.is_alive(node, now));
     let others = current().count().saturating_sub(1);
     let mut votes = BTreeMap::<&str, usize>::new();
-    for node in current().flat_map(|(_, heartbeat)| &heartbeat.report.dead_nodes) {
+    for node in current().flat_map(|(_, report)| &report.dead_nodes) {
         *votes.entry(node).or_default() += 1;
     }
     let presence = |node: &str| {

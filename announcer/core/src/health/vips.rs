@@ -67,8 +67,7 @@ pub(crate) struct VipCheck<'c, 's> {
 
 impl<'c, 's> VipCheck<'c, 's> {
     pub(crate) fn new(state: &'s ClusterState, announceable: &'c AnnounceableCheck<'s>) -> Self {
-        let links = state.membership.heartbeats().values().flat_map(|heartbeat| &heartbeat.report.links);
-        let subnets = links.flat_map(LinkReport::networks).collect();
+        let subnets = state.membership.all_links().flat_map(LinkReport::networks).collect();
         let mut entries = state.objects.bgp.advertisements.values().flat_map(|object| &object.services);
         let has_local_advertisement = entries.any(|entry| entry.only_with_endpoints);
         let sessions = BgpSessions::new(state, announceable.now());
@@ -163,8 +162,8 @@ impl<'c, 's> VipCheck<'c, 's> {
             .into_iter()
             .flatten()
             .filter(|node| serving.as_ref().is_none_or(|serving| serving.contains(node)))
-            .filter_map(|node| self.state.membership.heartbeats().get(node))
-            .any(|heartbeat| names.iter().any(|name| heartbeat.report.bgp_sessions.contains_key(*name)));
+            .filter_map(|node| self.state.membership.report_of(node))
+            .any(|report| names.iter().any(|name| report.bgp_sessions.contains_key(*name)));
         if has_session && !problems.is_empty() { (Route::Lost, problems) } else { (Route::Lost, vec![lost(&why)]) }
     }
 }

@@ -18,7 +18,7 @@ const MAX_FORMER_ADDRESSES: usize = 16;
 /// Returns [`NodeReport::former_addresses`] for this node's next report. `unix_time` is in seconds.
 #[must_use]
 pub fn for_next_report(state: &ClusterState, unix_time: i64) -> BTreeMap<IpAddr, i64> {
-    let last_report = state.membership.heartbeats().get(&state.node_name).map(|heartbeat| &heartbeat.report);
+    let last_report = state.membership.report_of(&state.node_name);
     let is_present =
         |ip: &IpAddr| state.host.links.values().flat_map(|link| &link.addresses).any(|net| net.addr() == *ip);
     let mut former: Vec<_> = last_report

@@ -73,8 +73,7 @@ fn has_suffix(state: &ClusterState, ip: IpAddr, block: &SuffixBlock) -> bool {
     let suffix = v6.to_bits() & u128::from(u64::MAX);
     let is_on_interface = |pattern: &str| {
         let has_prefix = |link: &&LinkReport| link.prefixes.iter().any(|prefix| prefix.net.contains(&v6));
-        let links = state.membership.heartbeats().values().flat_map(|heartbeat| &heartbeat.report.links);
-        let mut links = links.filter(has_prefix).peekable();
+        let mut links = state.membership.all_links().filter(has_prefix).peekable();
         links.peek().is_none()
             || LinkPattern::parse(pattern).is_ok_and(|pattern| links.any(|link| pattern.matches(&link.name)))
     };

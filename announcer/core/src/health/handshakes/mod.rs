@@ -54,7 +54,7 @@ pub fn describe(state: &ClusterState, service: &ObjectName, nodes: &[&str], exam
 /// Whether `client` reaches `vip` through a router, although `node` is in the client's subnet and replies directly.
 /// The interfaces that announcer does not use are known only for the local node.
 pub(crate) fn bypasses_router(state: &ClusterState, node: &str, vip: IpAddr, client: IpAddr) -> bool {
-    let links = state.membership.heartbeats().get(node).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
+    let links = state.membership.links_of(node).iter();
     let others = state.host.other_links.values().filter(|link| link.up && node == state.node_name);
     let mut subnets = links.flat_map(LinkReport::networks).chain(others.flat_map(|link| &link.addresses).copied());
     subnets.any(|subnet| subnet.contains(&client) && !subnet.contains(&vip))
@@ -62,6 +62,5 @@ pub(crate) fn bypasses_router(state: &ClusterState, node: &str, vip: IpAddr, cli
 
 /// Returns the IPs of the nodes' interfaces, which are the sources of the test connections of `explain`.
 pub(crate) fn node_ips(state: &ClusterState) -> BTreeSet<IpAddr> {
-    let links = state.membership.heartbeats().values().flat_map(|heartbeat| &heartbeat.report.links);
-    links.flat_map(|link| &link.addresses).map(ipnet::IpNet::addr).collect()
+    state.membership.all_links().flat_map(|link| &link.addresses).map(ipnet::IpNet::addr).collect()
 }

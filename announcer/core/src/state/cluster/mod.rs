@@ -107,7 +107,7 @@ impl ClusterState {
     #[must_use]
     pub fn allocator_report(&self) -> Option<&NodeReport> {
         let holder = self.objects.allocator_lease.as_ref()?.holder.as_ref()?;
-        Some(&self.membership.heartbeats().get(holder)?.report)
+        self.membership.report_of(holder)
     }
 
     /// Returns this agent's forwarding settings. Outside an agent, as in the CLI, returns those of the IP allocator.
@@ -251,7 +251,7 @@ impl ClusterState {
 
     /// Returns the addresses of `node` that are not link-local: those in its report, then those of its Node object.
     pub fn addresses_of_node<'s>(&'s self, node: &str) -> impl Iterator<Item = IpAddr> + use<'s> {
-        let links = self.membership.heartbeats().get(node).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
+        let links = self.membership.links_of(node).iter();
         let listed = self.objects.nodes.get(node).into_iter().flat_map(|node| node.addresses.iter().copied());
         links.flat_map(super::LinkReport::routable_addresses).chain(listed)
     }
@@ -259,8 +259,7 @@ impl ClusterState {
     /// Returns the nodes' pod CIDRs, except those that overlap a node's subnet. Many CNIs ignore `podCIDR`, so it can
     /// overlap the LAN in a working cluster.
     pub(crate) fn pod_cidrs(&self) -> BTreeSet<IpNet> {
-        let links = self.membership.heartbeats().values().flat_map(|heartbeat| &heartbeat.report.links);
-        let lans: BTreeSet<IpNet> = links.flat_map(super::LinkReport::networks).collect();
+        let lans: BTreeSet<IpNet> = self.membership.all_links().flat_map(super::LinkReport::networks).collect();
         let cidrs = self.objects.nodes.values().flat_map(|node| &node.pod_cidrs).map(IpNet::trunc);
         cidrs.filter(|cidr| !lans.iter().any(|lan| lan.contains(cidr) || cidr.contains(lan))).collect()
     }

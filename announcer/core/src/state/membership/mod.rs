@@ -132,6 +132,22 @@ impl Membership {
         Some(&self.heartbeats.get(node)?.report)
     }
 
+    /// Returns each node's report, sorted by node name.
+    pub fn reports(&self) -> impl Iterator<Item = (&str, &NodeReport)> + Clone {
+        self.heartbeats.iter().map(|(node, heartbeat)| (node.as_str(), &heartbeat.report))
+    }
+
+    /// Returns the interfaces in the report of `node`.
+    #[must_use]
+    pub fn links_of(&self, node: &str) -> &[super::LinkReport] {
+        self.report_of(node).map_or(&[], |report| report.links.as_slice())
+    }
+
+    /// Returns the interfaces in the reports of all nodes.
+    pub fn all_links(&self) -> impl Iterator<Item = &super::LinkReport> {
+        self.reports().flat_map(|(_, report)| &report.links)
+    }
+
     /// Returns this node's current report, or `None` until the agent has built one.
     #[must_use]
     pub fn own_report(&self) -> Option<&NodeReport> {

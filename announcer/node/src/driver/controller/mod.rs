@@ -488,7 +488,7 @@ impl Controller {
     pub(super) fn update_report(&mut self, from_driver: NodeReport, unix_time: i64, now: Moment) -> NodeUpdate {
         let NodeReport { version, ready, leaving, links, routed_families, gateways, .. } =
             report::report(&self.state, self.is_programmed, self.is_leaving, unix_time);
-        let previous = self.state.membership.heartbeats().get(&self.state.node_name).map(|heartbeat| &heartbeat.report);
+        let previous = self.state.membership.report_of(&self.state.node_name);
         // An explicit `--tunnel` lets the operator discard the result of an earlier agent.
         let had_seen_translation =
             self.settings.tunnels.is_none() && previous.is_some_and(|old| old.has_seen_translation);

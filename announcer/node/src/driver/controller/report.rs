@@ -77,8 +77,7 @@ fn prefixes(state: &ClusterState, link: &Link, unix_time: i64) -> Vec<Advertised
     let mut prefixes: Vec<_> =
         state.host.advertised.get(&link.index).into_iter().flatten().copied().filter(is_usable).collect();
     let has_advertisement = !prefixes.is_empty();
-    let before =
-        state.membership.heartbeats().get(&state.node_name).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
+    let before = state.membership.links_of(&state.node_name).iter();
     let before = before.filter(|report| report.name == link.name).flat_map(|report| &report.prefixes);
     // The clock may have been set back since the last report.
     let mut before: Vec<_> = before.map(|old| old.capped(unix_time)).filter(is_usable).collect();
