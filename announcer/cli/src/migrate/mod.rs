@@ -169,9 +169,7 @@ impl Provider {
     fn has_served(self, service: &Service) -> bool {
         let has_annotation = |keys: &[&str]| keys.iter().any(|key| service.annotations.contains_key(*key));
         match self {
-            Self::Cilium => {
-                service.conditions.iter().any(|condition| condition.kind == "cilium.io/IPAMRequestSatisfied")
-            }
+            Self::Cilium => service.condition("cilium.io/IPAMRequestSatisfied").is_some(),
             Self::Metallb => {
                 has_annotation(&["metallb.io/ip-allocated-from-pool", "metallb.universe.tf/ip-allocated-from-pool"])
             }

@@ -43,7 +43,7 @@ pub(super) fn check(migration: &mut Migration, migrated: &ClusterState, settings
         migration.blockers.push(Note::new(format!("Service {name}"), over.to_string()));
     }
     for (name, service) in served(migrated, settings) {
-        let mut now: Vec<IpAddr> = service.ingress.iter().map(|ingress| ingress.ip).collect();
+        let mut now: Vec<IpAddr> = service.ingress_ips().collect();
         now.sort_unstable();
         now.dedup();
         let allocation = preview.services.get(name).cloned().unwrap_or_default();

@@ -20,7 +20,7 @@ use super::{ServiceEdit, served};
 pub(super) fn edits(state: &ClusterState, settings: &IpamSettings) -> Vec<ServiceEdit> {
     let mut sharers = BTreeMap::<IpAddr, Vec<(&ObjectName, &Service)>>::new();
     for (name, service) in served(state, settings) {
-        let addresses: BTreeSet<IpAddr> = service.ingress.iter().map(|ingress| ingress.ip).collect();
+        let addresses: BTreeSet<IpAddr> = service.ingress_ips().collect();
         addresses.into_iter().for_each(|ip| sharers.entry(ip).or_default().push((name, service)));
     }
     let mut edits = BTreeMap::<&ObjectName, BTreeMap<String, String>>::new();

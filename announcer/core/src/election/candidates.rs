@@ -365,7 +365,7 @@ impl<'a> CandidateIndex<'a> {
             .filter_map(|name| {
                 let service = self.state.objects.services.get(name)?;
                 let is_external_ip = service.external_ips.contains(&vip);
-                let is_load_balancer_ip = !is_external_ip || service.ingress.iter().any(|ingress| ingress.ip == vip);
+                let is_load_balancer_ip = !is_external_ip || service.has_ingress_ip(vip);
                 Some((service.selectable_labels(name), is_external_ip, is_load_balancer_ip))
             })
             .collect();

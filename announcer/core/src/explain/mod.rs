@@ -323,7 +323,7 @@ impl<'a> Chain<'a> {
 
     /// Returns the Service's load balancer IPs and external IPs that match the query.
     fn addresses(&self, service: &Service) -> Vec<IpAddr> {
-        let all = service.ingress.iter().map(|ingress| ingress.ip).chain(service.external_ips.iter().copied());
+        let all = service.ingress_ips().chain(service.external_ips.iter().copied());
         let mut requested: Vec<IpAddr> = all.filter(|ip| self.query.is_about(*ip)).collect();
         // A client only uses addresses of its own IP family.
         let is_usable = |ip: &IpAddr| self.query.client.is_none_or(|client| client.is_ipv4() == ip.is_ipv4());

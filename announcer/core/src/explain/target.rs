@@ -28,9 +28,7 @@ pub(super) fn services<'a>(state: &'a ClusterState, query: &Query) -> Result<(St
 
 /// Returns the Services that have `ip` as a load balancer IP or external IP.
 fn having(state: &ClusterState, ip: IpAddr) -> Vec<Named<'_>> {
-    let has = |service: &Service| {
-        service.external_ips.contains(&ip) || service.ingress.iter().any(|ingress| ingress.ip == ip)
-    };
+    let has = |service: &Service| service.external_ips.contains(&ip) || service.has_ingress_ip(ip);
     let mut found: Vec<Named<'_>> = state.objects.services.iter().filter(|(_, service)| has(service)).collect();
     // Sort `externalIPs` last, because any tenant can set them.
     found.sort_by_key(|(_, service)| service.external_ips.contains(&ip));
@@ -56,15 +54,14 @@ fn unassigned(state: &ClusterState, ip: IpAddr) -> Message {
         let others = if service.ingress.is_empty() {
             "the Service has no load balancer IP yet".to_owned()
         } else {
-            format!("external clients must use {}", join(service.ingress.iter().map(|ingress| ingress.ip)))
+            format!("external clients must use {}", join(service.ingress_ips()))
         };
         return cause!(
             ClusterIp,
             "{ip} is the ClusterIP of {name} and is reachable only from inside the cluster; {others}."
         );
     }
-    let holds = |blocks: &[crate::state::Block]| blocks.iter().any(|block| block.first <= ip && ip <= block.last);
-    match state.objects.pools.iter().find(|(_, pool)| holds(&pool.blocks)) {
+    match state.objects.pools.iter().find(|(_, pool)| pool.has_in_block(ip)) {
         Some((pool, _)) => cause!(AddressUnassigned, "{ip} is in pool {pool} but is not assigned to any Service."),
         None => cause!(AddressUnassigned, "{ip} is not assigned to any Service and is not in any pool."),
     }
@@ -88,7 +85,7 @@ fn by_host<'a>(state: &'a ClusterState, host: &str, addresses: &[IpAddr]) -> Res
     };
     Err(match meant {
         Some((name, service)) => {
-            let theirs = join(service.ingress.iter().map(|ingress| ingress.ip));
+            let theirs = join(service.ingress_ips());
             cause!(DnsMismatch, "{leads}, but {name} has {theirs}.")
         }
         None if addresses.is_empty() => {

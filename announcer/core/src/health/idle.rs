@@ -75,7 +75,7 @@ fn is_starting_or_stopping(state: &ClusterState, name: &ObjectName, service: &Se
 /// Agents write that condition, so they rely on it only while a node is out of service. It would otherwise never end.
 fn is_loss_recorded(state: &ClusterState, service: &Service, now: Moment) -> bool {
     let is_out = |node: &String| is_out_of_service(&state.objects, &state.membership, node, now);
-    let unreachable = service.conditions.iter().find(|one| one.kind == names::CONDITION_UNREACHABLE);
+    let unreachable = service.condition(names::CONDITION_UNREACHABLE);
     unreachable.is_some_and(|one| NODE_FAULTS.iter().any(|kind| one.reason == <&str>::from(kind)))
         && (state.node_name.is_empty() || state.objects.nodes.keys().any(is_out))
 }

@@ -20,7 +20,7 @@ use crate::{
     names,
     problem::{ObjectKind, Problem, ProblemKind},
     state::{
-        ClusterState, Condition, Family, ObjectName, Protocol, ResolvedEndpoint, ResolvedService, Resolver, Service,
+        ClusterState, Family, ObjectName, Protocol, ResolvedEndpoint, ResolvedService, Resolver, Service,
         TrafficPolicy, VipLease, admission::Fallback,
     },
     status_reason::StatusReason,
@@ -54,7 +54,7 @@ fn managed<'s>(
 ) -> BTreeMap<&'s ObjectName, Vec<IpAddr>> {
     let is_requested = |service: &Service| {
         service.class.as_deref() == Some(names::CLASS)
-            || condition(service, names::CONDITION_IPAM).is_some()
+            || service.condition(names::CONDITION_IPAM).is_some()
             || settings::mistyped_class(state, service).is_some()
     };
     let requesting = services.filter(|(_, service)| service.load_balancer && is_requested(service));
@@ -129,9 +129,7 @@ impl ServiceCheck<'_, '_> {
         for (kind, message) in whole_ip::faults(self.state, (name, service)) {
             subject.add(kind, message, Verdict::Degraded);
         }
-        let is_published = |vip: &IpAddr| {
-            service.ingress.iter().any(|ingress| ingress.ip == *vip) || service.external_ips.contains(vip)
-        };
+        let is_published = |vip: &IpAddr| service.has_ingress_ip(*vip) || service.external_ips.contains(vip);
         let (published, unpublished): (Vec<IpAddr>, Vec<IpAddr>) = leased.iter().copied().partition(is_published);
         let is_refused = self.check_allocation(&mut subject, &published, &unpublished);
         if let Some(over) = self.state.admission.over_limit(service).filter(|over| over.fallback == Fallback::Closed) {
@@ -174,7 +172,7 @@ impl ServiceCheck<'_, '_> {
         }
         let has_conflict = is_refused || published.iter().any(|vip| self.vips.conflict(*vip).is_some());
         // Only the allocator detects a VIP that is also configured on a node.
-        if let Some(on_node) = condition(service, names::CONDITION_ADDRESS_CONFLICT).filter(|one| one.status)
+        if let Some(on_node) = service.condition(names::CONDITION_ADDRESS_CONFLICT).filter(|one| one.status)
             && !has_conflict
         {
             subject.add(ProblemKind::AddressConflict, &on_node.message, Verdict::Degraded);
@@ -189,8 +187,7 @@ impl ServiceCheck<'_, '_> {
         let obstacles = unpublished.first().filter(|_| is_pending).and_then(|vip| {
             self.vips.announceable.obstacles_now(*vip, &self.state.objects.served_vip_lease(*vip)?.services)
         });
-        if let Some(refusal) =
-            condition(service, names::CONDITION_IPAM).filter(|one| !one.status && obstacles.is_none())
+        if let Some(refusal) = service.condition(names::CONDITION_IPAM).filter(|one| !one.status && obstacles.is_none())
         {
             if !has_conflict || refusal.reason != StatusReason::AddressInUse.name() {
                 let is_closed =
@@ -395,8 +392,4 @@ impl ServiceCheck<'_, '_> {
         }
         is_usable && is_reachable
     }
-}
-
-fn condition<'s>(service: &'s Service, kind: &str) -> Option<&'s Condition> {
-    service.conditions.iter().find(|condition| condition.kind == kind)
 }

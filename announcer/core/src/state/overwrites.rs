@@ -54,7 +54,7 @@ impl Overwrites {
 #[must_use]
 pub fn is_foreign(service: &Service, address: IpAddr) -> bool {
     let satisfied = service.conditions.iter().find(|one| one.kind == names::CONDITION_IPAM && one.status);
-    service.ingress.iter().any(|one| one.ip == address)
+    service.has_ingress_ip(address)
         && satisfied.is_some_and(|one| recorded_addresses(&one.message).all(|ip| ip != address))
 }
 

@@ -34,7 +34,7 @@ impl PoolSelection {
     /// Whether one of the Service's IPs [is selected](Self::contains). Without a restriction, the Service needs no IP.
     #[must_use]
     pub fn contains_ip_of(&self, state: &ClusterState, service: &Service) -> bool {
-        let mut ips = service.ingress.iter().map(|ingress| ingress.ip).chain(service.external_ips.iter().copied());
+        let mut ips = service.ingress_ips().chain(service.external_ips.iter().copied());
         self.is_unrestricted() || ips.any(|ip| self.contains(state, ip))
     }
 
@@ -47,7 +47,7 @@ impl PoolSelection {
 ///
 /// Lifetimes are ignored, so that all nodes agree. The allocator removes an IP whose lease or prefix has expired.
 pub(super) fn belongs_to(state: &ClusterState, ip: IpAddr, name: &str, pool: &Pool) -> bool {
-    let has_block = |pool: &Pool| pool.blocks.iter().any(|block| block.first <= ip && ip <= block.last);
+    let has_block = |pool: &Pool| pool.has_in_block(ip);
     let is_leased = || {
         let recorded = state.objects.served_vip_lease(ip).and_then(|lease| lease.dhcp.as_ref());
         // The allocator evaluates policies before it has written the VIP Lease.
@@ -64,7 +64,7 @@ pub(super) fn belongs_to(state: &ClusterState, ip: IpAddr, name: &str, pool: &Po
 pub(super) fn follows_prefix(state: &ClusterState, ip: IpAddr) -> bool {
     let pools = || state.objects.pools.values();
     pools().flat_map(|pool| &pool.suffixes).any(|block| has_suffix(state, ip, block))
-        && !pools().flat_map(|pool| &pool.blocks).any(|block| block.first <= ip && ip <= block.last)
+        && !pools().any(|pool| pool.has_in_block(ip))
 }
 
 /// Whether `ip` has one of the block's suffixes, and its prefix is not known to belong to another interface.

@@ -50,6 +50,14 @@ pub struct Pool {
     pub errors: Vec<String>,
 }
 
+impl Pool {
+    /// Whether `ip` is in one of the pool's static blocks.
+    #[must_use]
+    pub fn has_in_block(&self, ip: IpAddr) -> bool {
+        self.blocks.iter().any(|block| block.first <= ip && ip <= block.last)
+    }
+}
+
 /// An inclusive range of addresses of one family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct Block {

@@ -145,6 +145,22 @@ impl Service {
         self.load_balancer || !self.external_ips.is_empty()
     }
 
+    /// Returns the load balancer IPs in the status.
+    pub fn ingress_ips(&self) -> impl Iterator<Item = IpAddr> {
+        self.ingress.iter().map(|ingress| ingress.ip)
+    }
+
+    /// Whether the status lists `ip` as a load balancer IP.
+    pub(crate) fn has_ingress_ip(&self, ip: IpAddr) -> bool {
+        self.ingress_ips().any(|listed| listed == ip)
+    }
+
+    /// Returns the status condition of type `kind`.
+    #[must_use]
+    pub fn condition(&self, kind: &str) -> Option<&Condition> {
+        self.conditions.iter().find(|condition| condition.kind == kind)
+    }
+
     /// Whether the two Services are equal, ignoring the status and resource version.
     #[must_use]
     pub fn equals_except_status(&self, other: &Self) -> bool {

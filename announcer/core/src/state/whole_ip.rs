@@ -150,7 +150,7 @@ fn check_egress(state: &ClusterState, service: &Service, pods: &PortGroup<'_>, v
     if !service.load_balancer {
         return Err(Refusal::NotLoadBalancer);
     }
-    if service.ingress.iter().map(|ingress| ingress.ip).find(|ip| Family::of(*ip) == Family::of(vip)) != Some(vip) {
+    if service.ingress_ips().find(|ip| Family::of(*ip) == Family::of(vip)) != Some(vip) {
         return Ok(false);
     }
     // If pools overlap, the oldest one allocates. Cilium's pools have no such setting.

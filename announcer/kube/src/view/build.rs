@@ -165,7 +165,7 @@ impl<'s> Source<'s> {
     }
 
     fn service(&self, name: &ObjectName, service: &'s Service, vips: &[&VipView]) -> ServiceView {
-        let ingress = service.ingress.iter().map(|ingress| ingress.ip);
+        let ingress = service.ingress_ips();
         let groups = vips.iter().flat_map(|vip| self.resolver.resolve(name, service, Some(vip.address)).groups);
         let modes: Vec<_> = groups.map(|group| group.passthrough).collect();
         let local_ports = self.local.and_then(|local| local.ports.as_ref());

@@ -15,9 +15,8 @@ pub(in crate::migrate) fn convert_egress(migration: &mut Migration, state: &Clus
             continue;
         }
         for pool in &mut migration.pools {
-            let blocks = Pool::from(&*pool).blocks;
-            let contains = |ip| blocks.iter().any(|block| block.first <= ip && ip <= block.last);
-            pool.spec.allow_egress |= service.ingress.iter().any(|ingress| contains(ingress.ip));
+            let parsed = Pool::from(&*pool);
+            pool.spec.allow_egress |= service.ingress_ips().any(|ip| parsed.has_in_block(ip));
         }
         names.push(name.to_string());
         if service.annotations.contains_key(EGRESS_ANNOTATION) {

@@ -195,7 +195,7 @@ fn pools(sources: &[Source], state: &ClusterState) -> Vec<LoadBalancerIPPool> {
     for (i, family) in [Family::V4, Family::V6].into_iter().enumerate() {
         let holders =
             state.objects.services.iter().filter(|(_, service)| service.load_balancer).flat_map(|(name, service)| {
-                let addresses = service.ingress.iter().map(|ingress| ingress.ip).filter(|ip| Family::of(*ip) == family);
+                let addresses = service.ingress_ips().filter(|ip| Family::of(*ip) == family);
                 addresses.map(|ip| {
                     (Scope::namespace(&name.namespace), [(number(ip), number(ip))].into_iter().collect::<Ranges>())
                 })
@@ -283,7 +283,7 @@ fn fix_dhcp_address((name, service): (&ObjectName, &Service)) -> Option<ServiceE
         |text: &String| text.split(',').any(|part| part.trim().parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()));
     let by_annotation = service.annotations.get(REQUESTED_IPS).is_some_and(is_any_address);
     let by_field = service.load_balancer_ip.as_ref().is_some_and(is_any_address);
-    let addresses: Vec<IpAddr> = service.ingress.iter().map(|ingress| ingress.ip).collect();
+    let addresses: Vec<IpAddr> = service.ingress_ips().collect();
     let first = addresses.first().copied().filter(|_| by_annotation || by_field)?;
     let requested: Vec<String> = addresses.iter().map(ToString::to_string).collect();
     Some(ServiceEdit {

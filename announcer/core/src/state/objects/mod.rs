@@ -224,11 +224,9 @@ impl Objects {
     fn still_uses(&self, name: &ObjectName, vip: IpAddr, is_overdue: bool) -> bool {
         let Some(service) = self.services.get(name).filter(|service| !service.deleting) else { return false };
         // The allocator removes its condition from a Service that it no longer manages.
-        let is_managed =
-            service.load_balancer && service.conditions.iter().any(|condition| condition.kind == names::CONDITION_IPAM);
+        let is_managed = service.load_balancer && service.condition(names::CONDITION_IPAM).is_some();
         // The allocator does not write to a Service when it releases an externalIP, so there is no other sign of that.
-        is_managed && service.ingress.iter().any(|ingress| ingress.ip == vip)
-            || !is_overdue && service.external_ips.contains(&vip)
+        is_managed && service.has_ingress_ip(vip) || !is_overdue && service.external_ips.contains(&vip)
     }
 }
 
