@@ -238,12 +238,6 @@ pub fn node_lease(node: &str) -> String {
     format!("{NODE_PREFIX}{node}")
 }
 
-/// Extracts the node name from a heartbeat Lease name. Returns `None` for any other name.
-#[must_use]
-pub fn node_of_lease(name: &str) -> Option<&str> {
-    name.strip_prefix(NODE_PREFIX).filter(|node| !node.is_empty())
-}
-
 /// The namespace and name of a Kubernetes object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub struct ObjectName {
