@@ -20,6 +20,12 @@ macro_rules! outcomes {
                     $(Self::$variant => $name),+
                 }
             }
+
+            /// Returns the outcome with this [name](Self::name).
+            #[must_use]
+            pub fn named(name: &str) -> Option<Self> {
+                Self::ALL.iter().copied().find(|outcome| outcome.name() == name)
+            }
         }
     };
 }

@@ -68,7 +68,7 @@ fn adjacent(net: &IpNet) -> [IpAddr; 2] {
 /// Determines where a traced packet went, from the datapath's result code (`outcome`) and output frame.
 #[must_use]
 pub fn fate(state: &ClusterState, outcome: &str, frame: &[u8]) -> TraceResult {
-    let known = Outcome::ALL.iter().find(|known| known.name() == outcome);
+    let known = Outcome::named(outcome);
     let to = destination(frame);
     let fate = match known {
         Some(Outcome::DeliveredNew | Outcome::DeliveredKnown | Outcome::DeliveredUnknown) => to.map(|to| {
@@ -161,7 +161,7 @@ pub fn way(state: &ClusterState, path: &Path, client: IpAddr, hops: &[Hop]) -> C
 fn lost(path: &Path, node: &str, outcome: &str) -> Message {
     let Path { vip, service, .. } = path;
     let place = Place::on(path, node);
-    match Outcome::ALL.iter().find(|known| known.name() == outcome) {
+    match Outcome::named(outcome) {
         Some(Outcome::Expired) => cause!(
             HoldTimeExpired,
             "The agent on {node} has been down for longer than --hold-time, so the node has stopped forwarding."

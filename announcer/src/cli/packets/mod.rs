@@ -58,7 +58,7 @@ fn outcomes(text: &str) -> Result<Outcomes, String> {
         "transmit" => Some(Verdict::Transmit),
         _ => None,
     };
-    let named = || Outcome::ALL.iter().find(|outcome| outcome.name() == text).map(|outcome| 1 << *outcome as u32);
+    let named = || Outcome::named(text).map(|outcome| 1 << outcome as u32);
     verdict.map(Outcome::set_of).or_else(named).map(Outcomes).ok_or_else(|| {
         let names: Vec<&str> = Outcome::ALL.iter().map(|outcome| outcome.name()).collect();
         format!("unknown packet outcome: expected pass, drop, transmit or one of {}", names.join(", "))
@@ -96,8 +96,8 @@ impl PacketQuery {
     }
 
     fn wants(&self, packet: &Packet, frame: &[u8]) -> bool {
-        let outcome = Outcome::ALL.iter().find(|outcome| outcome.name() == packet.outcome);
-        let bit = outcome.map_or(0, |outcome| 1 << *outcome as u32);
+        let outcome = Outcome::named(&packet.outcome);
+        let bit = outcome.map_or(0, |outcome| 1 << outcome as u32);
         let is_chosen = self.outcome.iter().any(|Outcomes(set)| set & bit != 0);
         // Hide liveness probes by default: nodes send 20 per second.
         let is_probe = matches!(outcome, Some(Outcome::ProbeAnswered | Outcome::PeerAnswer));

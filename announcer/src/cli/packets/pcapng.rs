@@ -97,8 +97,7 @@ fn comment(packet: &Packet) -> String {
 
 /// Encodes the `epb_verdict` value: the hook type and the program's return code.
 fn verdict(packet: &Packet) -> Vec<u8> {
-    let outcome = Outcome::ALL.iter().find(|outcome| outcome.name() == packet.outcome);
-    let verdict = outcome.map_or(Verdict::Pass, |outcome| outcome.verdict());
+    let verdict = Outcome::named(&packet.outcome).map_or(Verdict::Pass, Outcome::verdict);
     let (kind, value): (u8, u64) = match (packet.hook, verdict) {
         // XDP_DROP, XDP_PASS, XDP_TX
         (Hook::Xdp, Verdict::Drop) => (2, 1),

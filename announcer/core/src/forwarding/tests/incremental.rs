@@ -10,8 +10,8 @@ use crate::{
         *,
     },
     state::{
-        BgpClusterConfig, BgpPeer, BgpPeerAddress, BgpPeerConfig, Endpoint, Kind, Moment, NodeState, ServicePort,
-        SliceEndpoints, StateEvent,
+        BgpClusterConfig, BgpPeer, BgpPeerAddress, BgpPeerConfig, Endpoint, Kind, Moment, NodeState, Service,
+        ServicePort, SliceEndpoints, StateEvent,
         event::{Lease, WatchUpdate},
     },
 };

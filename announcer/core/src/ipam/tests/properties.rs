@@ -209,7 +209,7 @@ fn may_adopt_overwritten_status(state: &ClusterState, settings: &IpamSettings) -
 fn ours(state: &ClusterState, settings: &IpamSettings) -> BTreeMap<ObjectName, Service> {
     let pools = Pools::new(state, 0);
     let ownership = ServiceOwnership::new(state, settings, &pools);
-    ownership.ours.iter().map(|(name, service)| ((*name).clone(), (*service).clone())).collect()
+    ownership.ours.iter().map(|named| (named.name.clone(), named.service.clone())).collect()
 }
 
 fn in_a_pool(state: &ClusterState, ip: IpAddr) -> bool {
