@@ -39,7 +39,7 @@ pub struct LoadedCopies {
 
 /// The result of a dry run for one frame.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tried {
+pub struct DryRunResult {
     /// The name of the [`Outcome`] (what the datapath did with the frame). It is a string because the agent that reads
     /// it may be a different version.
     pub outcome: String,
@@ -60,25 +60,25 @@ impl DryRun {
     ///
     /// # Errors
     /// Fails if the datapath is not pinned or the kernel rejects a program.
-    pub fn run(&self, copies: &mut LoadedCopies, frames: &[Vec<u8>]) -> Result<Vec<Tried>, Error> {
+    pub fn run(&self, copies: &mut LoadedCopies, frames: &[Vec<u8>]) -> Result<Vec<DryRunResult>, Error> {
         let maps_id = pinned_id(&self.pins)?;
         if copies.maps_id != maps_id {
             *copies = LoadedCopies { maps_id, by_slot: BTreeMap::new() };
         }
         copies.by_slot.values_mut().try_for_each(CopiedPrograms::reset)?;
-        let mut tried = Vec::new();
+        let mut results = Vec::new();
         for frame in frames {
             let Some((slot, link)) = self.links.iter().find(|(_, link)| frame.starts_with(&link.mac)) else {
-                tried.push(Tried { outcome: Outcome::NotOurs.name().to_owned(), frame: frame.clone() });
+                results.push(DryRunResult { outcome: Outcome::NotOurs.name().to_owned(), frame: frame.clone() });
                 continue;
             };
             let programs = match copies.by_slot.entry(*slot) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(new) => new.insert(CopiedPrograms::new(&self.pins, *slot)?),
             };
-            tried.push(programs.run(link, frame)?);
+            results.push(programs.run(link, frame)?);
         }
-        Ok(tried)
+        Ok(results)
     }
 }
 
@@ -112,7 +112,7 @@ impl CopiedPrograms {
         })
     }
 
-    fn run(&mut self, link: &LinkEntry, frame: &[u8]) -> Result<Tried, Error> {
+    fn run(&mut self, link: &LinkEntry, frame: &[u8]) -> Result<DryRunResult, Error> {
         let programs: &[_] =
             if link.flags & LINK_XDP != 0 { &[program::XDP, program::INGRESS] } else { &[program::INGRESS] };
         let (mut outcome, mut frame) = (Outcome::NotOurs, frame.to_vec());
@@ -123,7 +123,7 @@ impl CopiedPrograms {
                 break;
             }
         }
-        Ok(Tried { outcome: outcome.name().to_owned(), frame })
+        Ok(DryRunResult { outcome: outcome.name().to_owned(), frame })
     }
 
     /// Runs a frame through the named BPF program with `BPF_PROG_TEST_RUN`, and returns the resulting frame.

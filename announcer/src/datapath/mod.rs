@@ -32,7 +32,7 @@ pub use capture::{Captured, CapturedPackets};
 pub use cleanup::{Cleaned, cleanup, links_to_interrupt};
 pub use clock::{monotonic, ticks, ticks_at};
 pub use device::{has_rx_vlan_offload, interface_name, is_bridge};
-pub use dry_run::{DryRun, LoadedCopies, Tried};
+pub use dry_run::{DryRun, DryRunResult, LoadedCopies};
 pub use error::Error;
 pub use load::load_tail_calls;
 pub use maps::{Maps, pinned_id};

@@ -17,7 +17,7 @@ use super::{
     probe::{Probe, ProbeResult, has_no_route},
 };
 use crate::{
-    datapath::{DryRun, LoadedCopies, Tried},
+    datapath::{DryRun, DryRunResult, LoadedCopies},
     links,
 };
 
@@ -65,7 +65,7 @@ pub struct Connections {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum DiagnosticResponse {
     /// The result of running each frame through a copy of the datapath.
-    Tried(Vec<Tried>),
+    Tried(Vec<DryRunResult>),
     /// The state of the client's connections that the request selected.
     Observed(Observation),
     /// The result of the probe.
@@ -102,16 +102,16 @@ pub(super) async fn handle(observer: &Observer, diagnostic: DiagnosticRequest) -
         DiagnosticRequest::Try(frames) => {
             let mut loaded = COPIES.lock().await;
             let programs = observer.query(Query::DryRun).await.map_err(|error| error.to_string())?.own;
-            let tried = tokio::task::spawn_blocking(move || {
+            let results = tokio::task::spawn_blocking(move || {
                 let mut copies = loaded.take().map(|(copies, _)| copies).unwrap_or_default();
-                let tried = programs.run(&mut copies, &frames);
+                let results = programs.run(&mut copies, &frames);
                 let expiry = Instant::now() + COPY_IDLE_TIMEOUT;
                 *loaded = Some((copies, expiry));
                 // This closure runs to its end even if the request is cancelled.
                 tokio::spawn(unload_copies_at(expiry));
-                tried
+                results
             });
-            tried
+            results
                 .await
                 .map_err(|error| error.to_string())?
                 .map(DiagnosticResponse::Tried)

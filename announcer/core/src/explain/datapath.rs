@@ -67,10 +67,10 @@ fn adjacent(net: &IpNet) -> [IpAddr; 2] {
 
 /// Determines where a traced packet went, from the datapath's result code (`outcome`) and output frame.
 #[must_use]
-pub fn fate(state: &ClusterState, outcome: &str, frame: &[u8]) -> TraceResult {
+pub fn trace_result(state: &ClusterState, outcome: &str, frame: &[u8]) -> TraceResult {
     let known = Outcome::named(outcome);
     let to = destination(frame);
-    let fate = match known {
+    let result = match known {
         Some(Outcome::DeliveredNew | Outcome::DeliveredKnown | Outcome::DeliveredUnknown) => to.map(|to| {
             if state.objects.served_vip_lease(to.ip()).is_some() { TraceResult::Proxy } else { TraceResult::Pod(to) }
         }),
@@ -82,7 +82,7 @@ pub fn fate(state: &ClusterState, outcome: &str, frame: &[u8]) -> TraceResult {
         }
         _ => None,
     };
-    fate.unwrap_or_else(|| TraceResult::Lost(outcome.to_owned()))
+    result.unwrap_or_else(|| TraceResult::Lost(outcome.to_owned()))
 }
 
 fn node_with(state: &ClusterState, address: IpAddr) -> Option<String> {
@@ -111,14 +111,14 @@ pub fn neighbour_request(path: &Path, outcome: &str) -> Option<Check> {
 
 /// Evaluates the hops that synthetic packets from `client` took through the nodes' datapaths.
 #[must_use]
-pub fn way(state: &ClusterState, path: &Path, client: IpAddr, hops: &[Hop]) -> Check {
-    let said = || hops.iter().filter_map(|stop| Some((&stop.node, stop.results.as_ref().ok()?)));
-    let results = || said().flat_map(|(node, results)| results.iter().map(move |fate| (node, fate)));
+pub fn check_hops(state: &ClusterState, path: &Path, client: IpAddr, hops: &[Hop]) -> Check {
+    let traced = || hops.iter().filter_map(|hop| Some((&hop.node, hop.results.as_ref().ok()?)));
+    let results = || traced().flat_map(|(node, results)| results.iter().map(move |result| (node, result)));
     let endpoints = state.objects.endpoints.get(&path.service);
     let is_gone =
         |pod: &SocketAddr| !endpoints.is_some_and(|endpoints| endpoints.all().any(|endpoint| endpoint.ip == pod.ip()));
-    for (node, fate) in results() {
-        let text = match fate {
+    for (node, result) in results() {
+        let text = match result {
             TraceResult::Lost(outcome) => lost(path, node, outcome),
             TraceResult::Pod(pod) if is_gone(pod) => symptom!(
                 StaleEndpoint,
@@ -131,7 +131,7 @@ pub fn way(state: &ClusterState, path: &Path, client: IpAddr, hops: &[Hop]) -> C
         };
         return Check::broken(Step::Datapath, text);
     }
-    if let Some((node, why)) = hops.iter().find_map(|stop| Some((&stop.node, stop.results.as_ref().err()?))) {
+    if let Some((node, why)) = hops.iter().find_map(|hop| Some((&hop.node, hop.results.as_ref().err()?))) {
         return Check::new(
             Step::Datapath,
             CheckResult::Unknown,
@@ -139,17 +139,17 @@ pub fn way(state: &ClusterState, path: &Path, client: IpAddr, hops: &[Hop]) -> C
         );
     }
     let pods: BTreeSet<&SocketAddr> =
-        results().filter_map(|(_, fate)| if let TraceResult::Pod(pod) = fate { Some(pod) } else { None }).collect();
+        results().filter_map(|(_, result)| if let TraceResult::Pod(pod) = result { Some(pod) } else { None }).collect();
     let kernel: BTreeSet<&String> =
-        results().filter(|(_, fate)| **fate == TraceResult::Passthrough).map(|(node, _)| node).collect();
+        results().filter(|(_, result)| **result == TraceResult::Passthrough).map(|(node, _)| node).collect();
     let proxies: BTreeSet<&String> =
-        results().filter(|(_, fate)| **fate == TraceResult::Proxy).map(|(node, _)| node).collect();
+        results().filter(|(_, result)| **result == TraceResult::Proxy).map(|(node, _)| node).collect();
     Check::passed(
         Step::Datapath,
         if !proxies.is_empty() {
             cause!(Delivered, "Packets from {client} are forwarded to Cilium's Envoy on {}.", join(proxies))
         } else if kernel.is_empty() {
-            let nodes: BTreeSet<&String> = said().map(|(node, _)| node).collect();
+            let nodes: BTreeSet<&String> = traced().map(|(node, _)| node).collect();
             cause!(Delivered, "Packets from {client} are forwarded through {} to {}.", join(nodes), join(pods))
         } else {
             cause!(Passthrough, "{} passes packets for {} to kube-proxy or Cilium.", join(kernel), path.vip)

@@ -19,7 +19,7 @@ use announcer_core::{
 };
 
 use crate::{
-    datapath::Tried,
+    datapath::DryRunResult,
     l2::client_probe::{self, FIRST_PORT, Request},
     observe::{
         control::{self, ControlError, path::DRY_RUN},
@@ -182,9 +182,9 @@ fn packets(
     for hop in 0..MAX_HOPS {
         // The leader also gets a synthetic ARP request or Neighbor Solicitation.
         let arp_or_ndp = (hop == 0 && !path.is_routed).then(|| client_probe::neighbour_request(path.vip, leader));
-        for (node, local_ports, answer) in try_all(std::mem::take(&mut next), arp_or_ndp.as_ref(), agents) {
-            let mut tried = match answer {
-                Ok(tried) => tried.into_iter(),
+        for (node, local_ports, answer) in trace_on_nodes(std::mem::take(&mut next), arp_or_ndp.as_ref(), agents) {
+            let mut dry_runs = match answer {
+                Ok(dry_runs) => dry_runs.into_iter(),
                 Err(why) => {
                     let local_ports = local_ports.into_iter().flatten();
                     if hop == 0 {
@@ -196,62 +196,62 @@ fn packets(
                     continue;
                 }
             };
-            let arp_or_ndp = arp_or_ndp.as_ref().and_then(|_| tried.next());
+            let arp_or_ndp = arp_or_ndp.as_ref().and_then(|_| dry_runs.next());
             if let Some(broken) =
                 arp_or_ndp.and_then(|arp_or_ndp| datapath::neighbour_request(path, &arp_or_ndp.outcome))
             {
                 return Some(broken);
             }
             let mut results = BTreeSet::new();
-            for (port, Tried { outcome, mut frame }) in local_ports.into_iter().zip(tried) {
-                let fate = datapath::fate(state, &outcome, &frame);
-                let target = match &fate {
+            for (port, DryRunResult { outcome, mut frame }) in local_ports.into_iter().zip(dry_runs) {
+                let result = datapath::trace_result(state, &outcome, &frame);
+                let target = match &result {
                     TraceResult::Pod(pod) => Some(Target::Pod(*pod)),
                     TraceResult::Proxy => Some(Target::Proxy(node.clone())),
                     TraceResult::Passthrough => Some(Target::Passthrough),
                     TraceResult::Node(_) | TraceResult::Lost(_) => None,
                 };
                 ports.extend(port.zip(target));
-                if let TraceResult::Node(to) = &fate {
+                if let TraceResult::Node(to) = &result {
                     // Rewrite the destination MAC, as a router on the path would.
                     if let (Some(to), Some(Mac(mac))) = (frame.first_chunk_mut(), mac_of(state, to, path.vip)) {
                         *to = mac;
                     }
                     next.entry(to.clone()).or_default().push(InFlight { port, frame });
                 }
-                results.insert(fate);
+                results.insert(result);
             }
             hops.push(Hop { node, results: Ok(results) });
         }
     }
-    Some(datapath::way(state, path, client, &hops))
+    Some(datapath::check_hops(state, path, client, &hops))
 }
 
 /// The result of tracing frames on one node: the node's name, the `port` of each traced `InFlight` packet, and the
 /// trace results or an error message.
-type NodeTried = (String, Vec<Option<u16>>, Result<Vec<Tried>, String>);
+type NodeTrace = (String, Vec<Option<u16>>, Result<Vec<DryRunResult>, String>);
 
 /// Runs each node's synthetic frames through that node's datapath and returns the results. If `arp_or_ndp` is set, that
 /// ARP or NDP request is run before the frames.
-fn try_all(
-    ways: BTreeMap<String, Vec<InFlight>>,
+fn trace_on_nodes(
+    by_node: BTreeMap<String, Vec<InFlight>>,
     arp_or_ndp: Option<&Vec<u8>>,
     agents: &Agents,
-) -> impl Iterator<Item = NodeTried> {
+) -> impl Iterator<Item = NodeTrace> {
     let (mut ports, mut requests) = (BTreeMap::new(), BTreeMap::new());
-    for (node, ways) in ways {
-        let (of_node, frames): (Vec<_>, Frames) = ways.into_iter().map(|way| (way.port, way.frame)).unzip();
+    for (node, packets) in by_node {
+        let (of_node, frames): (Vec<_>, Frames) = packets.into_iter().map(|packet| (packet.port, packet.frame)).unzip();
         let frames = arp_or_ndp.into_iter().cloned().chain(frames).collect();
         requests.insert(node.clone(), DiagnosticRequest::Try(frames));
         ports.insert(node, of_node);
     }
     agents.send(requests).into_iter().map(move |(node, answer)| {
-        let tried = answer.and_then(|answer| match answer {
-            DiagnosticResponse::Tried(tried) => Ok(tried),
+        let dry_runs = answer.and_then(|answer| match answer {
+            DiagnosticResponse::Tried(dry_runs) => Ok(dry_runs),
             _ => Err(OTHER_VERSION.to_owned()),
         });
         let ports = ports.remove(&node).unwrap_or_default();
-        (node, ports, tried)
+        (node, ports, dry_runs)
     })
 }
 

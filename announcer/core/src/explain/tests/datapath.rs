@@ -17,7 +17,7 @@ fn explain_derives_verdict_and_reason_from_packet_trace() {
         results: Ok(results.iter().cloned().collect()),
     };
     let judged = |hops: &[Hop]| {
-        let finding = datapath::way(&state, path, client, hops);
+        let finding = datapath::check_hops(&state, path, client, hops);
         assert_eq!(finding.step, Step::Datapath);
         finding
     };
@@ -55,12 +55,12 @@ fn packet_trace_identifies_next_node_pod_or_drop_reason() {
     frame[..6].copy_from_slice(&mac(2).0);
     frame[30..34].copy_from_slice(&[192, 0, 2, 3]);
     frame[36..38].copy_from_slice(&80_u16.to_be_bytes());
-    let fate = |outcome| datapath::fate(&state, outcome, &frame);
-    assert_eq!(fate("forwarded"), TraceResult::Node("n2".to_owned()), "identified by destination MAC");
-    assert_eq!(fate("tunnelled"), TraceResult::Node("n3".to_owned()), "identified by tunnel endpoint");
-    assert_eq!(fate("delivered_new"), TraceResult::Pod("192.0.2.3:80".parse().unwrap()));
+    let result = |outcome| datapath::trace_result(&state, outcome, &frame);
+    assert_eq!(result("forwarded"), TraceResult::Node("n2".to_owned()), "identified by destination MAC");
+    assert_eq!(result("tunnelled"), TraceResult::Node("n3".to_owned()), "identified by tunnel endpoint");
+    assert_eq!(result("delivered_new"), TraceResult::Pod("192.0.2.3:80".parse().unwrap()));
     assert_eq!(
-        (fate("passthrough"), fate("drop_ttl")),
+        (result("passthrough"), result("drop_ttl")),
         (TraceResult::Passthrough, TraceResult::Lost("drop_ttl".to_owned()))
     );
 }
