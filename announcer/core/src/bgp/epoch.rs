@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{clusters_of, med::MAX_EPOCH};
-use crate::state::{ClusterState, Moment, NodeState, Reachability};
+use crate::state::{ClusterState, Moment, NodeState, UnreachablePeers};
 
 /// This node's route epoch, and the failures that it already reflects.
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ impl RouteEpoch {
     /// Returns the peers for [`NodeReport::displaced_nodes`](crate::state::NodeReport::displaced_nodes).
     #[must_use]
     pub fn displaced_nodes(&self) -> BTreeSet<String> {
-        self.failures.keys().take(Reachability::MAX_NODES).cloned().collect()
+        self.failures.keys().take(UnreachablePeers::MAX_NODES).cloned().collect()
     }
 
     /// Whether the router may still have the routes of a peer that forwards nothing.

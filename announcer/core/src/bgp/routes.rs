@@ -16,7 +16,7 @@ use crate::{
     forwarding::{Backend, Forwarding},
     state::{
         AdvertisedServices, BgpAdvertisement, BgpPeerConfig, ClusterState, Family, Moment, NodeState, ObjectName,
-        Reachability, Resolver, RouteAttributes, Service, TrafficPolicy, bgp_selection::selects,
+        Resolver, RouteAttributes, Service, TrafficPolicy, UnreachablePeers, bgp_selection::selects,
     },
 };
 
@@ -94,8 +94,8 @@ fn endpoint_nodes<'s>(
 }
 
 /// Whether a partition keeps the node that reported `reachability` from reaching any of `nodes`.
-fn is_partitioned(reachability: &Reachability, nodes: &BTreeSet<&str>) -> bool {
-    let Reachability { partitioned_from, suspects, .. } = reachability;
+fn is_partitioned(reachability: &UnreachablePeers, nodes: &BTreeSet<&str>) -> bool {
+    let UnreachablePeers { partitioned_from, suspects, .. } = reachability;
     nodes.iter().any(|node| partitioned_from.contains(*node))
         && nodes.iter().all(|node| partitioned_from.contains(*node) || suspects.contains(*node))
 }

@@ -115,7 +115,7 @@ use self::{
     vip_inputs::VipInputsBuilder,
 };
 pub use self::{cache::ElectionCache, delays::ElectionTimers};
-use crate::state::{ClusterState, Leadership, Moment, NodeState, Reachability, Resolver};
+use crate::state::{ClusterState, Leadership, Moment, NodeState, Resolver, UnreachablePeers};
 
 /// Leader election settings. They must be the same on every node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -157,7 +157,7 @@ pub struct Election {
     /// Solicitations.
     pub solicitation_links: BTreeMap<IpAddr, BTreeSet<String>>,
     /// The peers that this node cannot reach. The caller must publish them in the node's heartbeat report.
-    pub reachability: Reachability,
+    pub reachability: UnreachablePeers,
     /// When to rerun the election even if its inputs do not change.
     pub next_check: Option<Moment>,
 }

@@ -4,8 +4,8 @@
 //!
 //! | A peer is listed in | When |
 //! | --- | --- |
-//! | [`Reachability::suspects`] | It has been unreachable for [`REPORT_DELAY`]. |
-//! | [`Reachability::partitioned_from`] | It is Suspect, and for [`PARTITION_DELAY`] plus one detection time some other node that is Up and has a live agent has not listed it in `suspects`. |
+//! | [`UnreachablePeers::suspects`] | It has been unreachable for [`REPORT_DELAY`]. |
+//! | [`UnreachablePeers::partitioned_from`] | It is Suspect, and for [`PARTITION_DELAY`] plus one detection time some other node that is Up and has a live agent has not listed it in `suspects`. |
 //!
 //! The second delay gives all nodes time to report a peer that has really failed, and gives this node time to notice
 //! that a peer has recovered.
@@ -16,7 +16,7 @@ use std::{
 };
 
 use crate::state::{
-    ClusterState, Moment, NodeState, Reachability,
+    ClusterState, Moment, NodeState, UnreachablePeers,
     timers::{PARTITION_DELAY, REPORT_DELAY},
 };
 
@@ -29,7 +29,7 @@ pub(super) struct ReachabilityTimers {
 
 impl ReachabilityTimers {
     /// Updates the timers, and returns the unreachable peers to list in this node's heartbeat report.
-    pub(super) fn update(&mut self, state: &ClusterState, detection_time: Duration, now: Moment) -> Reachability {
+    pub(super) fn update(&mut self, state: &ClusterState, detection_time: Duration, now: Moment) -> UnreachablePeers {
         let old = std::mem::take(self);
         for peer in state.membership.heartbeats().keys().filter(|node| **node != state.node_name) {
             let node_state = state.node_state(peer, now);
@@ -44,7 +44,10 @@ impl ReachabilityTimers {
                 self.partitioned_from.insert(peer.clone(), old.partitioned_from.get(peer).copied().unwrap_or(due));
             }
         }
-        Reachability { suspects: listed(&self.suspects, now), partitioned_from: listed(&self.partitioned_from, now) }
+        UnreachablePeers {
+            suspects: listed(&self.suspects, now),
+            partitioned_from: listed(&self.partitioned_from, now),
+        }
     }
 
     /// Returns the next time at which an unreachable peer is due to be listed in this node's heartbeat report.
@@ -56,7 +59,7 @@ impl ReachabilityTimers {
 /// Returns the peers whose timer has ended, as far as they fit into a report.
 fn listed(timers: &BTreeMap<String, Moment>, now: Moment) -> BTreeSet<String> {
     let ended = timers.iter().filter(|(_, end)| **end <= now);
-    ended.take(Reachability::MAX_NODES).map(|(peer, _)| peer.clone()).collect()
+    ended.take(UnreachablePeers::MAX_NODES).map(|(peer, _)| peer.clone()).collect()
 }
 
 /// Whether a third node states in its heartbeat report that it can reach `peer`. That node must be Up, and its agent

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     problem::{Object, ObjectKind, Problem, ProblemKind, Severity},
-    state::{ClusterState, FailingHandshakes, Moment, NodeReport, ObjectName, ProxyState, Reachability, Resolver},
+    state::{ClusterState, FailingHandshakes, Moment, NodeReport, ObjectName, ProxyState, Resolver, UnreachablePeers},
 };
 
 const LIST_PODS: &str = "`kubectl -n announcer-system get pods -o wide`";
@@ -189,7 +189,7 @@ impl<'s> Nodes<'s> {
 ///
 /// Only nodes in `reachability` are listed, so that the list has the same delay and the same maximum length.
 #[must_use]
-pub fn dead_nodes(state: &ClusterState, reachability: &Reachability, now: Moment) -> BTreeSet<String> {
+pub fn dead_nodes(state: &ClusterState, reachability: &UnreachablePeers, now: Moment) -> BTreeSet<String> {
     let suspects = reachability.suspects.difference(&reachability.partitioned_from);
     suspects.filter(|node| !state.membership.is_alive(node, now)).cloned().collect()
 }

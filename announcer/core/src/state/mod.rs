@@ -90,8 +90,8 @@ pub use self::{
     node_state::{AgentState, NodeState},
     nodes::{
         AgentAbsence, AllocatorLease, Claim, ConflictingHost, DatapathHealth, Heartbeat, HypervisorFirewall,
-        LinkReport, Liveness, Node, NodeReport, NodeUpdate, Peer, Peering, Reachability, ReportedPaths,
-        ReportedSession, SessionStatistics, VipLease,
+        LinkReport, Liveness, Node, NodeReport, NodeUpdate, Peer, Peering, ReportedPaths, ReportedSession,
+        SessionStatistics, UnreachablePeers, VipLease,
     },
     objects::{DeletedVipLease, Objects},
     paths::{Connectivity, Path, PathResult, PathState, PeerRoute, Reach},

@@ -236,7 +236,7 @@ pub struct NodeReport {
     pub is_bfd_unused: bool,
     /// The node's [route epoch](crate::bgp::RouteEpoch).
     pub route_epoch: u32,
-    /// Up to [`Reachability::MAX_NODES`] peers that the node considers failed, and that must not adopt its route epoch.
+    /// Up to [`UnreachablePeers::MAX_NODES`] peers that the node considers failed, and that must not adopt its route epoch.
     pub displaced_nodes: BTreeSet<String>,
     /// Whether all of the node's BGP sessions are down, and no gateway answers its ARP or NDP probes.
     pub has_lost_gateway: bool,
@@ -244,9 +244,9 @@ pub struct NodeReport {
     pub has_packet_loss: bool,
     /// Whether the node's Services or endpoints differ from its peers', and it has not been able to list them again.
     pub is_outdated: bool,
-    pub reachability: Reachability,
+    pub reachability: UnreachablePeers,
     /// The nodes that this node has declared dead, for readers that have only the API server. Unlike
-    /// [`Reachability::suspects`], it omits nodes that are alive behind a firewall or a partition.
+    /// [`UnreachablePeers::suspects`], it omits nodes that are alive behind a firewall or a partition.
     pub dead_nodes: BTreeSet<String>,
 }
 
@@ -298,7 +298,7 @@ impl From<ReportedSession> for Option<String> {
 /// Service's endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Reachability {
+pub struct UnreachablePeers {
     /// The peers that have been unreachable for at least one second.
     pub suspects: BTreeSet<String>,
     /// The peers that this node cannot reach but another node can. They are alive, and separated from this node by a
@@ -306,7 +306,7 @@ pub struct Reachability {
     pub partitioned_from: BTreeSet<String>,
 }
 
-impl Reachability {
+impl UnreachablePeers {
     /// Maximum number of nodes in each list.
     pub const MAX_NODES: usize = 16;
 

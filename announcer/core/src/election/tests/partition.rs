@@ -10,7 +10,7 @@ use crate::{
         fixtures::{at, endpoint, node, place_pods, set_endpoints, state, use_passthrough, vip},
         tests::{NOW, kill, successors},
     },
-    state::{Endpoint, Reachability},
+    state::{Endpoint, UnreachablePeers},
 };
 
 fn moves(failovers: &[Failover]) -> Vec<(usize, u128)> {
@@ -106,23 +106,23 @@ fn partition_is_reported_only_if_third_node_reaches_unresponsive_peer() {
     cluster.split(0, 1);
     cluster.power_off(3);
     cluster.run(1_000);
-    assert_eq!(cluster.elections[0].reachability, Reachability::default());
+    assert_eq!(cluster.elections[0].reachability, UnreachablePeers::default());
     cluster.run(1_000);
-    let expected = Reachability { suspects: [node(1), node(3)].into(), partitioned_from: [node(1)].into() };
+    let expected = UnreachablePeers { suspects: [node(1), node(3)].into(), partitioned_from: [node(1)].into() };
     assert_eq!(cluster.elections[0].reachability, expected);
     cluster.heal();
     cluster.run(50);
-    assert_eq!(cluster.elections[0].reachability, Reachability::default());
+    assert_eq!(cluster.elections[0].reachability, UnreachablePeers::default());
 }
 
 #[test]
 fn mass_node_failure_is_not_mistaken_for_network_partition() {
-    let nodes = Reachability::MAX_NODES + 4;
+    let nodes = UnreachablePeers::MAX_NODES + 4;
     let mut cluster = Cluster::new(nodes, &[]);
     (2..nodes).for_each(|n| cluster.power_off(n));
     cluster.run(4_000);
-    let Reachability { suspects, partitioned_from } = &cluster.elections[0].reachability;
-    assert_eq!((suspects.len(), partitioned_from.len()), (Reachability::MAX_NODES, 0));
+    let UnreachablePeers { suspects, partitioned_from } = &cluster.elections[0].reachability;
+    assert_eq!((suspects.len(), partitioned_from.len()), (UnreachablePeers::MAX_NODES, 0));
 }
 
 #[test]

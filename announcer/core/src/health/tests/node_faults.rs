@@ -1,7 +1,7 @@
 //! Tests of how a node's faults affect the Services that depend on the node.
 
 use super::*;
-use crate::state::{CiliumXdp, ProxyState, Reachability};
+use crate::state::{CiliumXdp, ProxyState, UnreachablePeers};
 
 #[test]
 fn unready_backend_node_is_outage_only_if_its_interfaces_are_down() {
@@ -70,7 +70,7 @@ fn dead_nodes_exclude_partitioned_and_live_suspects() {
     let mut state = cluster(4, 0, LAN);
     let now = age(&mut state, &[("n2", 60), ("n3", 60)]);
     let suspects = ["n2", "n3", "n4"].map(str::to_owned).into();
-    let reachability = Reachability { suspects, partitioned_from: ["n3".to_owned()].into() };
+    let reachability = UnreachablePeers { suspects, partitioned_from: ["n3".to_owned()].into() };
     assert_eq!(Vec::from_iter(dead_nodes(&state, &reachability, now)), ["n2"]);
 }
 
