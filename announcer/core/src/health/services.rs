@@ -12,7 +12,7 @@ use super::{
     idle::Absence,
     nodes::Nodes,
     settings,
-    vips::{Layer2, Route, VipCheck, VipHealth, not_announced},
+    vips::{BgpResult, Layer2, VipCheck, VipHealth, not_announced},
     whole_ip,
 };
 use crate::{
@@ -223,7 +223,7 @@ impl ServiceCheck<'_, '_> {
             subject.add_shared(conflict, Verdict::Degraded);
         }
         let entry = match health.layer2 {
-            Layer2::Leader(leader) if health.route != Route::Advertised => Some(leader),
+            Layer2::Leader(leader) if health.route != BgpResult::Advertised => Some(leader),
             _ => None,
         };
         let mut resolved = Resolver::new(self.state).resolve(subject.name, subject.service, Some(vip));
@@ -275,7 +275,7 @@ impl ServiceCheck<'_, '_> {
         for problem in health.route_problems {
             subject.add_shared(problem, if lacks_route { Verdict::Unreachable } else { Verdict::Degraded });
         }
-        if lacks_route || health.route == Route::Advertised {
+        if lacks_route || health.route == BgpResult::Advertised {
             return !lacks_route;
         }
         // If no node has taken over from a failed leader, that leader's fault is the cause.

@@ -29,7 +29,7 @@ pub(crate) enum Layer2<'s> {
 
 /// The result of advertising a VIP over BGP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Route {
+pub(crate) enum BgpResult {
     Unwanted,
     Advertised,
     Lost,
@@ -38,7 +38,7 @@ pub(crate) enum Route {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct VipHealth<'s> {
     pub(crate) layer2: Layer2<'s>,
-    pub(crate) route: Route,
+    pub(crate) route: BgpResult,
     /// Why some or all nodes do not advertise the VIP. Never empty if the route is lost.
     pub(crate) route_problems: Vec<Problem>,
     /// Whether the VIP is outside all node subnets, so that clients need a route to it.
@@ -49,7 +49,7 @@ impl VipHealth<'_> {
     /// Whether the VIP has lost the BGP route that clients need. A leader does not help outside the node subnets,
     /// because no client sends ARP requests for such a VIP.
     pub(crate) fn lacks_route(&self) -> bool {
-        self.route == Route::Lost && (self.is_outside || matches!(self.layer2, Layer2::Failed(_)))
+        self.route == BgpResult::Lost && (self.is_outside || matches!(self.layer2, Layer2::Failed(_)))
     }
 }
 
@@ -104,7 +104,7 @@ impl<'c, 's> VipCheck<'c, 's> {
     ) -> Vec<Problem> {
         match health.layer2 {
             Layer2::Leader(leader) if !health.is_outside => mtu::mismatches(self.state, vip, leader, service),
-            _ if health.route == Route::Advertised && !self.uplink_mismatches.is_empty() => {
+            _ if health.route == BgpResult::Advertised && !self.uplink_mismatches.is_empty() => {
                 let (entries, backends) = (self.routes.advertisers(vip), mtu::backend_nodes(service));
                 let is_on_path = |node: &str| entries.contains(node) || backends.contains(node);
                 self.uplink_mismatches.iter().filter(|problem| is_on_path(&problem.object.name)).cloned().collect()
@@ -136,10 +136,10 @@ impl<'c, 's> VipCheck<'c, 's> {
         self.subnets.iter().filter(move |net| net.addr().is_ipv4() == vip.is_ipv4())
     }
 
-    fn route(&self, vip: IpAddr, services: &BTreeSet<ObjectName>) -> (Route, Vec<Problem>) {
+    fn route(&self, vip: IpAddr, services: &BTreeSet<ObjectName>) -> (BgpResult, Vec<Problem>) {
         let (names, family) = (self.routes.session_names(vip, services), Family::of(vip));
         if names.is_empty() {
-            return (Route::Unwanted, Vec::new());
+            return (BgpResult::Unwanted, Vec::new());
         }
         let mut problems: Vec<Problem> =
             names.iter().flat_map(|name| self.sessions.problems_of(name, family)).cloned().collect();
@@ -148,15 +148,17 @@ impl<'c, 's> VipCheck<'c, 's> {
             if problems.is_empty() {
                 problems.push(lost("no node has an Established BGP session yet; check the BGPClusterConfig's status"));
             }
-            return (Route::Lost, problems);
+            return (BgpResult::Lost, problems);
         }
         let lease = self.state.objects.served_vip_lease(vip);
         let serving = lease.and_then(|lease| serving_nodes(Resolver::new(self.state), vip, lease));
         // The status visits every node, and can only be failing if some nodes cannot advertise the VIP.
         if serving.is_none() && !self.has_local_advertisement {
-            return (Route::Advertised, problems);
+            return (BgpResult::Advertised, problems);
         }
-        let RouteStatus::Failing(why) = self.routes.status(vip, services) else { return (Route::Advertised, problems) };
+        let RouteStatus::Failing(why) = self.routes.status(vip, services) else {
+            return (BgpResult::Advertised, problems);
+        };
         // If a node that could advertise the VIP has a session, the problems of that session are the cause.
         let has_session = backend_nodes(self.state, vip, services)
             .into_iter()
@@ -164,7 +166,11 @@ impl<'c, 's> VipCheck<'c, 's> {
             .filter(|node| serving.as_ref().is_none_or(|serving| serving.contains(node)))
             .filter_map(|node| self.state.membership.report_of(node))
             .any(|report| names.iter().any(|name| report.bgp_sessions.contains_key(*name)));
-        if has_session && !problems.is_empty() { (Route::Lost, problems) } else { (Route::Lost, vec![lost(&why)]) }
+        if has_session && !problems.is_empty() {
+            (BgpResult::Lost, problems)
+        } else {
+            (BgpResult::Lost, vec![lost(&why)])
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use crate::{
     health::{
         conditions::{ConditionChange, HealthConditions},
         is_idle,
-        vips::{Layer2, Route, VipCheck},
+        vips::{BgpResult, Layer2, VipCheck},
     },
     names,
     problem::ProblemKind,
@@ -145,10 +145,10 @@ impl<'a, 's> AddressConditions<'a, 's> {
                 Layer2::Leader(_) if service.is_cilium_proxy() => leaders.push(format!("a node announces {ip}")),
                 Layer2::Leader(leader) => leaders.push(format!("{leader} announces {ip}")),
                 // Skip the status write during the short gap of a failover.
-                Layer2::Pending if vip.route != Route::Advertised || current.is_some_and(|old| old.status) => {
+                Layer2::Pending if vip.route != BgpResult::Advertised || current.is_some_and(|old| old.status) => {
                     is_known = false
                 }
-                Layer2::Failed(problem) if vip.route != Route::Advertised => reasons.push(problem.message),
+                Layer2::Failed(problem) if vip.route != BgpResult::Advertised => reasons.push(problem.message),
                 Layer2::Pending | Layer2::Failed(_) => is_routed = true,
             }
         }
