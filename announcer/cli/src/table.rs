@@ -11,7 +11,7 @@ const MIN_NAME_WIDTH: usize = 30;
 
 /// A table in kubectl's style.
 #[derive(Debug, Clone, Default)]
-pub struct Table {
+pub struct TextTable {
     /// Each column begins with its title, if the table has a header.
     columns: Vec<Vec<String>>,
     /// The title of the column whose names may be shortened.
@@ -21,18 +21,18 @@ pub struct Table {
 }
 
 /// Creates a table, which [`text`] formats.
-pub fn table(header: &[&str]) -> Table {
-    let mut table = Table::default();
+pub fn table(header: &[&str]) -> TextTable {
+    let mut table = TextTable::default();
     table.add_row(header);
     table
 }
 
 /// Formats `table` so that it fits the terminal.
-pub fn text(table: &Table) -> String {
+pub fn text(table: &TextTable) -> String {
     table.fit(style::width())
 }
 
-impl Table {
+impl TextTable {
     /// Appends a row, which must have a cell for each column.
     pub fn add_row(&mut self, cells: impl IntoIterator<Item = impl ToString>) {
         for (index, cell) in cells.into_iter().enumerate() {
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
     use crate::style::{BAD, plain};
 
-    fn example() -> Table {
+    fn example() -> TextTable {
         let mut rows = table(&["SERVICE", "HEALTH", "REASON"]);
         rows.add_row(["media/jellyfin", &paint(BAD, "not ready"), "the only endpoint is on node worker-1"]);
         rows

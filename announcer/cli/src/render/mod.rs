@@ -20,7 +20,7 @@ use strum::VariantArray;
 pub use self::node::node;
 use super::{
     style::{BAD, BOLD, DIM, GOOD, WARNING, paint, paragraph},
-    table::{Table, count, duration, list, table, text, with_notes},
+    table::{TextTable, count, duration, list, table, text, with_notes},
 };
 
 /// Maximum number of findings that `status` lists without `-o wide`.
@@ -174,7 +174,7 @@ fn columns<const N: usize>(
     narrow: usize,
     wide: bool,
     rows: impl Iterator<Item = [String; N]>,
-) -> Table {
+) -> TextTable {
     let shown = if wide { N } else { narrow };
     let mut table = table(&header[..shown]);
     rows.for_each(|row| table.add_row(&row[..shown]));
@@ -182,7 +182,11 @@ fn columns<const N: usize>(
 }
 
 /// Appends columns that only an agent can fill, unless no row has values for them.
-fn with_local_columns<const N: usize>(mut table: Table, header: [&str; N], rows: Vec<Option<[String; N]>>) -> Table {
+fn with_local_columns<const N: usize>(
+    mut table: TextTable,
+    header: [&str; N],
+    rows: Vec<Option<[String; N]>>,
+) -> TextTable {
     if rows.iter().any(Option::is_some) {
         for (index, title) in header.into_iter().enumerate() {
             table.add_column(title, rows.iter().map(|row| list(row.as_ref().map(|row| &row[index]))));
@@ -248,7 +252,7 @@ pub fn services(services: &[ServiceView], wide: bool) -> String {
     with_notes(&tables, &notes)
 }
 
-fn service_table(services: &[ServiceView], wide: bool) -> Table {
+fn service_table(services: &[ServiceView], wide: bool) -> TextTable {
     let row = |service: &ServiceView| {
         let ready = service.endpoints.iter().filter(|endpoint| endpoint.ready);
         let mut nodes: Vec<_> = ready.clone().filter_map(|endpoint| endpoint.node.as_ref()).collect();

@@ -143,7 +143,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        forwarding::{maglev::Weights, table_history::Table},
+        forwarding::{maglev::Weights, table_history::MaglevTable},
         state::{NodeName, ObjectName},
     };
 
@@ -176,7 +176,7 @@ mod tests {
         let first = one.next_tables(|_, _| None, at(0), 1);
         assert_eq!(first.keys().collect::<Vec<_>>(), [&frontend], "SCTP has no tables");
         let NextTables { history, changed, .. } = &first[&frontend];
-        assert!(*changed && history.newest == Table::of(&weights(&["a"]), 0));
+        assert!(*changed && history.newest == MaglevTable::of(&weights(&["a"]), 0));
 
         let flows = &FlowCounts::default();
         let current = |is_written| {
@@ -191,7 +191,7 @@ mod tests {
         let backend = Backend { affinity: Some(Duration::from_secs(9)), ..(*sticky.services[&frontend]).clone() };
         sticky.services.insert(frontend, Arc::new(backend));
         let next = &sticky.next_tables(|_, _| None, at(0), 1)[&frontend];
-        let owners = ["a", "b"].map(|node| Table::single(node.into()));
+        let owners = ["a", "b"].map(|node| MaglevTable::single(node.into()));
         assert!(next.history.tables().skip(1).eq(&owners), "either may have clients already");
         let both = &plan(&["a", "b"]).1.next_tables(|_, _| None, at(0), 1)[&frontend].history;
         let before = CurrentTables { history: both, flows, is_written: false, has_affinity: false, displaced_flows: 0 };

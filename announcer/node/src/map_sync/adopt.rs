@@ -9,7 +9,7 @@ use announcer_core::{
     forwarding::{
         Frontend,
         maglev::Weights,
-        table_history::{EarlierTable, History, Table},
+        table_history::{EarlierTable, History, MaglevTable},
     },
     state::NodeName,
 };
@@ -35,7 +35,7 @@ pub(super) fn services(
     arena: &mut TableArena,
     store: &impl Store,
 ) -> BTreeMap<Frontend, ProgrammedService> {
-    let mut known = BTreeMap::<TableRef, Table>::new();
+    let mut known = BTreeMap::<TableRef, MaglevTable>::new();
     let mut table = |at: TableRef, arena: &mut TableArena| {
         let table = known.entry(at).or_insert_with(|| identify(at, names, nodes, store)).clone();
         if arena.adopt(&table, at) { Some(table) } else { None }
@@ -68,18 +68,18 @@ pub(super) fn services(
 ///
 /// The weights recorded in the index journal file are used only if recomputing the table from them gives the same
 /// contents as in the maps.
-fn identify(at: TableRef, names: &Names, nodes: &Nodes, store: &impl Store) -> Table {
+fn identify(at: TableRef, names: &Names, nodes: &Nodes, store: &impl Store) -> MaglevTable {
     match at.rows {
-        0 => Table::default(),
+        0 => MaglevTable::default(),
         1 => match nodes.name_at(at.base as u16) {
-            Some(owner) => Table::single(owner.clone()),
-            None => Table::Adopted(at),
+            Some(owner) => MaglevTable::single(owner.clone()),
+            None => MaglevTable::Adopted(at),
         },
         rows => match names.tables.get(&at.base) {
             Some((known_rows, weights)) if *known_rows == rows && matches_arena(at, weights, nodes, store) => {
-                Table::Computed { weights: weights.clone(), rows }
+                MaglevTable::Computed { weights: weights.clone(), rows }
             }
-            _ => Table::Adopted(at),
+            _ => MaglevTable::Adopted(at),
         },
     }
 }

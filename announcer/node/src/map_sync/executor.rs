@@ -12,7 +12,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use announcer_core::{
-    forwarding::{Backend, Forwarding, Frontend, table_history::Table, whole_ip::egress_sources},
+    forwarding::{Backend, Forwarding, Frontend, table_history::MaglevTable, whole_ip::egress_sources},
     state::Moment,
 };
 use announcer_ebpf::abi::{
@@ -391,7 +391,7 @@ impl<S: Store> MapSync<S> {
         self.nodes.release(plan, now, || {
             let mut in_use = arena.nodes()?;
             let tables = services.values().flat_map(|service| service.history.tables());
-            in_use.extend(tables.filter(|table| table.rows() == 1).filter_map(Table::nodes).flatten().cloned());
+            in_use.extend(tables.filter(|table| table.rows() == 1).filter_map(MaglevTable::nodes).flatten().cloned());
             Some(in_use)
         });
     }
@@ -402,8 +402,8 @@ impl<S: Store> MapSync<S> {
             return;
         }
         let tables = self.arena.tables().filter_map(|(at, table)| match table {
-            Table::Computed { weights, rows } => Some((at.base, (*rows, weights.clone()))),
-            Table::Adopted(_) => None,
+            MaglevTable::Computed { weights, rows } => Some((at.base, (*rows, weights.clone()))),
+            MaglevTable::Adopted(_) => None,
         });
         let names = Names {
             links: self.links.names(),

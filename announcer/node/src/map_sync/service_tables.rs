@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use announcer_core::{
     forwarding::{
         Backend, Forwarding, Frontend,
-        table_history::{History, Table},
+        table_history::{History, MaglevTable},
     },
     state::{NodeName, NodeState},
 };
@@ -23,7 +23,7 @@ use super::{
 /// References to a Service's Maglev tables, as (newest table, number of previous tables, previous tables).
 type TableRefs = (TableRef, u16, [EarlierTable; MAX_EARLIER_TABLES]);
 
-fn slots(table: &Table) -> usize {
+fn slots(table: &MaglevTable) -> usize {
     if table.rows() < 2 { 0 } else { TableRef { base: 0, rows: table.rows() }.slots_with_fallbacks() as usize }
 }
 

@@ -7,7 +7,7 @@ use announcer_core::{
     forwarding::{
         Backend, Forwarding, Frontend,
         next_tables::{CurrentTables, NextTables},
-        table_history::{FlowCounts, History, Table},
+        table_history::{FlowCounts, History, MaglevTable},
         whole_ip::WholeIpPlan,
     },
     state::{ObjectName, Protocol},
@@ -291,7 +291,7 @@ fn add_whole_ip(entry: &mut ServiceEntry, frontend: &Frontend, whole: &WholeIpPl
 }
 
 /// Increments the reference count of a Maglev table that is already allocated.
-fn add_table_user<S: Store>(table: &Table, access: &mut ArenaAccess<'_, S>) {
+fn add_table_user<S: Store>(table: &MaglevTable, access: &mut ArenaAccess<'_, S>) {
     // The table is there already, so this needs no room.
     let _placed: Result<TableRef, ArenaFull> = access.arena.place(table, access.nodes, access.store, access.journal);
 }

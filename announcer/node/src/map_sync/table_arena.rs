@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use announcer_core::{
     forwarding::{
         maglev::{self, Weights},
-        table_history::Table,
+        table_history::MaglevTable,
     },
     state::NodeName,
 };
@@ -32,7 +32,7 @@ pub(super) struct TableArena {
     pool: IndexPool,
     words: u32,
     reserve: Reserve,
-    tables: BTreeMap<Table, TableUsers>,
+    tables: BTreeMap<MaglevTable, TableUsers>,
 }
 
 fn words(slots: u32) -> u32 {
@@ -82,13 +82,13 @@ impl TableArena {
     }
 
     /// Whether a Maglev table can be placed without allocating slots.
-    pub(super) fn has(&self, table: &Table) -> bool {
-        table.rows() < 2 || matches!(table, Table::Adopted(_)) || self.tables.contains_key(table)
+    pub(super) fn has(&self, table: &MaglevTable) -> bool {
+        table.rows() < 2 || matches!(table, MaglevTable::Adopted(_)) || self.tables.contains_key(table)
     }
 
     /// Adds a reference to a Maglev table that is already stored at `at`. Returns false if that conflicts with another
     /// allocation.
-    pub(super) fn adopt(&mut self, table: &Table, at: TableRef) -> bool {
+    pub(super) fn adopt(&mut self, table: &MaglevTable, at: TableRef) -> bool {
         if at.rows < 2 {
             return true;
         }
@@ -106,19 +106,19 @@ impl TableArena {
     /// Adds a reference to a Maglev table, and writes the table if it is not stored yet.
     pub(super) fn place(
         &mut self,
-        table: &Table,
+        table: &MaglevTable,
         nodes: &Nodes,
         store: &mut impl Store,
         journal: &mut IndexJournal,
     ) -> Result<TableRef, ArenaFull> {
         let (weights, rows) = match table {
-            Table::Adopted(at) => {
+            MaglevTable::Adopted(at) => {
                 if let Some(placed) = self.tables.get_mut(table) {
                     placed.users += 1;
                 }
                 return Ok(*at);
             }
-            Table::Computed { weights, rows } => (weights, *rows),
+            MaglevTable::Computed { weights, rows } => (weights, *rows),
         };
         let index = |name: &NodeName| nodes.index(name).unwrap_or(NO_NODE);
         if rows < 2 {
@@ -139,7 +139,7 @@ impl TableArena {
 
     /// Decrements a Maglev table's reference count. If it reaches zero, the table's slots are freed after a grace
     /// period.
-    pub(super) fn release(&mut self, table: &Table, now: Ticks) {
+    pub(super) fn release(&mut self, table: &MaglevTable, now: Ticks) {
         let Some(placed) = self.tables.get_mut(table) else { return };
         placed.users = placed.users.saturating_sub(1);
         if placed.users == 0
@@ -185,7 +185,7 @@ impl TableArena {
 
     /// Returns all stored Maglev tables and their locations. They are saved in the run directory, so that a restarted
     /// agent can interpret the BPF maps.
-    pub(super) fn tables(&self) -> impl Iterator<Item = (TableRef, &Table)> {
+    pub(super) fn tables(&self) -> impl Iterator<Item = (TableRef, &MaglevTable)> {
         self.tables.iter().map(|(table, placed)| (placed.at, table))
     }
 
@@ -193,7 +193,7 @@ impl TableArena {
     pub(super) fn nodes(&self) -> Option<BTreeSet<NodeName>> {
         let mut nodes = BTreeSet::new();
         for table in self.tables.keys() {
-            let Table::Computed { weights, .. } = table else { return None };
+            let MaglevTable::Computed { weights, .. } = table else { return None };
             nodes.extend(weights.iter().map(|(name, _)| name.clone()));
         }
         Some(nodes)

@@ -7,7 +7,7 @@ use announcer_core::{
     forwarding::{
         Frontend,
         maglev::{Weights, rows_for},
-        table_history::Table,
+        table_history::MaglevTable,
         table_sync::{PeerTable, SHARDS},
     },
     state::{NodeName, Protocol},
@@ -117,17 +117,17 @@ impl FrontendTables {
 }
 
 impl TableInputs {
-    pub(super) fn of(table: &Table) -> Option<Self> {
-        let Table::Computed { weights, rows } = table else { return None };
+    pub(super) fn of(table: &MaglevTable) -> Option<Self> {
+        let MaglevTable::Computed { weights, rows } = table else { return None };
         Some(Self { rows: *rows, weights: weights.iter().map(|(name, weight)| (name.to_string(), weight)).collect() })
     }
 
     /// Converts these inputs to a Maglev table. Returns `None` if the row count is invalid. `known_name` looks up an
     /// existing [`NodeName`], so that its allocation can be shared.
-    pub(super) fn into_table(self, known_name: impl Fn(&str) -> Option<NodeName>) -> Option<Table> {
+    pub(super) fn into_table(self, known_name: impl Fn(&str) -> Option<NodeName>) -> Option<MaglevTable> {
         let node_name = |name: String| known_name(&name).unwrap_or_else(|| name.into());
         let weights: Weights = self.weights.into_iter().map(|(node, weight)| (node_name(node), weight)).collect();
         let rows = self.rows;
-        (rows_for(weights.len(), rows) == rows).then_some(Table::Computed { weights, rows })
+        (rows_for(weights.len(), rows) == rows).then_some(MaglevTable::Computed { weights, rows })
     }
 }

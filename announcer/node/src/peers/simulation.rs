@@ -11,7 +11,7 @@ use std::{
 use announcer_core::{
     forwarding::{
         Frontend,
-        table_history::Table,
+        table_history::MaglevTable,
         table_sync::{NodeTables, PeerTable},
     },
     state::{Liveness, Moment, NodeName, Protocol},
@@ -324,7 +324,7 @@ fn node_tables(frontends: u16, seed: u32, now: Duration) -> NodeTables {
     let history = |port: u16| {
         let weights = |n: u32| [(name(1), n), (name(2), 1 + u32::from(port) % 5 + seed)].into_iter().collect();
         let since = ticks(now).wrapping_sub(1_000);
-        let table = |n| PeerTable { table: Table::of(&weights(n), 0), since, flows: 1 };
+        let table = |n| PeerTable { table: MaglevTable::of(&weights(n), 0), since, flows: 1 };
         (Frontend { vip: [192, 0, 2, 1].into(), protocol: Protocol::Tcp, port }, [table(1), table(7)].into())
     };
     NodeTables {
@@ -372,7 +372,7 @@ fn maglev_tables_reach_all_peers_without_increasing_idle_traffic() {
             .set_addresses(cluster.addresses.clone(), Now { at: Moment(cluster.now), ticks: ticks(cluster.now) });
         let snapshot = machine.protocol.take_snapshot().unwrap();
         snapshot.tables.get(&name(of)).is_some_and(|received| {
-            let tables = |node: &NodeTables| -> Vec<(Frontend, Vec<(Table, u64)>)> {
+            let tables = |node: &NodeTables| -> Vec<(Frontend, Vec<(MaglevTable, u64)>)> {
                 let pairs = |history: &Arc<[PeerTable]>| history.iter().map(|t| (t.table.clone(), t.flows)).collect();
                 node.lists.iter().map(|(frontend, history)| (*frontend, pairs(history))).collect()
             };

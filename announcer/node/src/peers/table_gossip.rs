@@ -14,7 +14,7 @@ use std::{
 use announcer_core::{
     forwarding::{
         Frontend,
-        table_history::Table,
+        table_history::MaglevTable,
         table_sync::{NodeTables, PeerTable, PeerTableList, SHARDS},
     },
     state::{Moment, NodeName},
@@ -55,7 +55,7 @@ pub struct TableGossip {
     changes: BTreeMap<u64, Frontend>,
     versions: BTreeMap<Frontend, u64>,
     /// All Maglev tables in local or peer table histories, keyed by fingerprint.
-    tables: BTreeMap<u64, Table>,
+    tables: BTreeMap<u64, MaglevTable>,
     peers: BTreeMap<NodeName, PeerHistories>,
     /// The earliest time at which a digest or retransmission may be due.
     next: Option<Moment>,

@@ -9,7 +9,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use announcer_core::{
     forwarding::{
         Frontend, maglev,
-        table_history::Table,
+        table_history::MaglevTable,
         table_sync::{NodeTables, PeerTable},
     },
     state::{Moment, NodeName, NodeUpdate, Peering, Protocol, StateEvent},
@@ -59,7 +59,7 @@ fn run(input: &[u8]) -> bool {
     let Some(snapshot) = pair.agent.take_snapshot() else { return false };
     let lists = || snapshot.tables.values().flat_map(|tables| tables.lists.values());
     for listed in lists().flat_map(|list| list.iter()) {
-        if let Table::Computed { weights, rows } = &listed.table {
+        if let MaglevTable::Computed { weights, rows } = &listed.table {
             assert!(maglev::table(weights, *rows).iter().all(|node| usize::from(*node) < weights.len()));
         }
     }
@@ -148,7 +148,7 @@ fn address(node: u8) -> SocketAddr {
 fn tables(node: u8) -> NodeTables {
     let table = |weight| {
         let weights = [("n1", 1), ("n2", weight)].into_iter().collect();
-        PeerTable { table: Table::of(&weights, 0), since: 0, flows: 1 }
+        PeerTable { table: MaglevTable::of(&weights, 0), since: 0, flows: 1 }
     };
     let frontend = Frontend { vip: cluster::VIP, protocol: Protocol::Tcp, port: 80 };
     let list = Arc::from([table(1), table(1 + u32::from(node))]);

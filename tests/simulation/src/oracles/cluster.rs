@@ -3,7 +3,7 @@
 use std::{fmt::Write, time::Duration};
 
 use announcer_core::{
-    forwarding::table_history::Table,
+    forwarding::table_history::MaglevTable,
     state::{Leadership, NodeState},
 };
 use announcer_schedule::{NodeId, WARM_UP, node_name};
@@ -158,7 +158,7 @@ impl World {
             let answers = if node.answers_arp(frontend.vip, self.now) { "*" } else { "" };
             let _infallible = write!(view, " | {} {}{answers}@{term}", frontend.vip, leader.unwrap_or("-"));
             for table in tables.tables() {
-                let Table::Computed { weights, .. } = table else { continue };
+                let MaglevTable::Computed { weights, .. } = table else { continue };
                 view += &format!(" {weights:?}").replace(['"'], "");
             }
         }
@@ -169,9 +169,9 @@ impl World {
     }
 }
 
-fn has_same_weights(a: &Table, b: &Table) -> bool {
+fn has_same_weights(a: &MaglevTable, b: &MaglevTable) -> bool {
     match (a, b) {
-        (Table::Computed { weights: a, .. }, Table::Computed { weights: b, .. }) => a == b,
+        (MaglevTable::Computed { weights: a, .. }, MaglevTable::Computed { weights: b, .. }) => a == b,
         _ => a == b,
     }
 }

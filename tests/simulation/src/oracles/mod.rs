@@ -21,7 +21,7 @@ use std::{
     time::Duration,
 };
 
-use announcer_core::forwarding::{Frontend, table_history::Table};
+use announcer_core::forwarding::{Frontend, table_history::MaglevTable};
 use announcer_schedule::{Fault, NodeId, WARM_UP, Watch};
 
 pub(crate) use self::binding::Binding;
@@ -165,7 +165,7 @@ struct NodeHistory {
     outdated_at: BTreeMap<usize, Duration>,
     /// For each Service whose current endpoints the node lacks, the time of the first change that it has missed.
     outdated_since: BTreeMap<usize, Duration>,
-    newest_tables: BTreeMap<Frontend, Table>,
+    newest_tables: BTreeMap<Frontend, MaglevTable>,
     /// The last trace line printed for the node's view of its peers, VIPs and Maglev tables.
     traced: String,
 }

@@ -28,20 +28,20 @@ pub const MAX_SINGLE_NODE_TABLES: usize = 8;
 
 /// A Maglev table, identified by its inputs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Table {
+pub enum MaglevTable {
     /// A Maglev table of size `rows`, computed from `weights`. The weights are normalized by [`Weights::reduced`].
     Computed { weights: Weights, rows: u32 },
     /// A table that was found in the BPF maps at startup, and whose inputs are unknown.
     Adopted(TableRef),
 }
 
-impl Default for Table {
+impl Default for MaglevTable {
     fn default() -> Self {
         Self::Computed { weights: Weights::default(), rows: 0 }
     }
 }
 
-impl Table {
+impl MaglevTable {
     /// Returns the Maglev table for `weights`. `previous` is the size of the current table.
     #[must_use]
     pub fn of(weights: &Weights, previous: u32) -> Self {
@@ -75,7 +75,7 @@ impl Table {
 /// A Maglev table that has been superseded by a newer one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EarlierTable {
-    pub table: Table,
+    pub table: MaglevTable,
     /// When the table was superseded.
     pub superseded: Ticks,
 }
@@ -83,7 +83,7 @@ pub struct EarlierTable {
 /// The current and previous Maglev tables of one Service port.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct History {
-    pub newest: Table,
+    pub newest: MaglevTable,
     /// The previous Maglev tables, newest first. There are at most [`MAX_EARLIER_TABLES`], all distinct from each other
     /// and from `newest`.
     pub earlier: Vec<EarlierTable>,
@@ -100,7 +100,7 @@ pub struct History {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct FlowCounts {
     /// Number of flows that depend on each previous Maglev table.
-    pub by_table: BTreeMap<Table, u64>,
+    pub by_table: BTreeMap<MaglevTable, u64>,
     /// Number of UDP flows and session affinities that this node holds although the Maglev table selects another node
     /// for them, because this node acted as a fallback.
     pub displaced: u64,
@@ -110,7 +110,7 @@ impl FlowCounts {
     /// Returns the number of flows that depend on a previous table. A table that was superseded after the scan is
     /// assumed to be in use.
     #[must_use]
-    pub fn needing(&self, table: &Table) -> u64 {
+    pub fn needing(&self, table: &MaglevTable) -> u64 {
         self.by_table.get(table).copied().unwrap_or(1)
     }
 }
@@ -158,10 +158,10 @@ pub struct HistoryChange {
 impl History {
     /// Creates a table history from the Maglev tables found in the BPF maps.
     #[must_use]
-    pub fn adopted(newest: Table, earlier: Vec<EarlierTable>, added: Ticks) -> Self {
+    pub fn adopted(newest: MaglevTable, earlier: Vec<EarlierTable>, added: Ticks) -> Self {
         let weights = match &newest {
-            Table::Computed { weights, .. } => weights.clone(),
-            Table::Adopted(_) => Weights::default(),
+            MaglevTable::Computed { weights, .. } => weights.clone(),
+            MaglevTable::Adopted(_) => Weights::default(),
         };
         Self { newest, earlier, added, weights, adding_since: None }
     }
@@ -173,7 +173,7 @@ impl History {
     }
 
     /// Iterates over the current and previous Maglev tables, newest first.
-    pub fn tables(&self) -> impl Iterator<Item = &Table> {
+    pub fn tables(&self) -> impl Iterator<Item = &MaglevTable> {
         std::iter::once(&self.newest).chain(self.earlier.iter().map(|earlier| &earlier.table))
     }
 
@@ -183,8 +183,8 @@ impl History {
         let mut flows = inputs.table_use.flows.to_vec();
         flows.resize(self.earlier.len(), 0);
         let mut step = HistoryChange { changed: self.drop_unneeded(inputs, &mut flows), ..HistoryChange::default() };
-        let is_current = *inputs.weights == self.weights && matches!(self.newest, Table::Computed { .. });
-        let wanted = if is_current { self.newest.clone() } else { Table::of(inputs.weights, self.newest.rows()) };
+        let is_current = *inputs.weights == self.weights && matches!(self.newest, MaglevTable::Computed { .. });
+        let wanted = if is_current { self.newest.clone() } else { MaglevTable::of(inputs.weights, self.newest.rows()) };
         if wanted == self.newest {
             self.weights = inputs.weights.clone();
             self.adding_since = None;
@@ -212,16 +212,21 @@ impl History {
     /// If that includes the newest table, the previous one takes its place, provided that all of its nodes still have
     /// endpoints in `weights`. Otherwise, new flows go to `node`, whose single-node table needs no room. The next
     /// [`Self::advance`] tries the full table again.
-    pub fn keep_stored(&mut self, is_stored: impl Fn(&Table) -> bool, weights: &Weights, node: Option<&NodeName>) {
+    pub fn keep_stored(
+        &mut self,
+        is_stored: impl Fn(&MaglevTable) -> bool,
+        weights: &Weights,
+        node: Option<&NodeName>,
+    ) {
         self.earlier.retain(|earlier| is_stored(&earlier.table));
         if is_stored(&self.newest) {
             return;
         }
-        let is_usable = |table: &&Table| {
+        let is_usable = |table: &&MaglevTable| {
             table.rows() > 1 && table.nodes().is_some_and(|mut nodes| nodes.all(|node| weights.get(node) > 0))
         };
         let previous = self.earlier.first().map(|earlier| &earlier.table).filter(is_usable);
-        self.newest = previous.cloned().or_else(|| node.cloned().map(Table::single)).unwrap_or_default();
+        self.newest = previous.cloned().or_else(|| node.cloned().map(MaglevTable::single)).unwrap_or_default();
         self.earlier.retain(|earlier| earlier.table != self.newest);
         (self.weights, self.adding_since) = (Weights::default(), None);
     }
@@ -231,13 +236,13 @@ impl History {
     ///
     /// Does nothing and returns false if there are fewer than 2 or more than [`MAX_SINGLE_NODE_TABLES`] nodes.
     pub(super) fn assume_earlier_owners(&mut self, now: Ticks) -> bool {
-        let nodes: BTreeSet<NodeName> = self.tables().filter_map(Table::nodes).flatten().cloned().collect();
+        let nodes: BTreeSet<NodeName> = self.tables().filter_map(MaglevTable::nodes).flatten().cloned().collect();
         if !(2..=MAX_SINGLE_NODE_TABLES).contains(&nodes.len()) {
             return false;
         }
         self.earlier.retain(|earlier| earlier.table.nodes().is_none());
         self.earlier.truncate(MAX_EARLIER_TABLES - nodes.len());
-        let singles = nodes.into_iter().map(Table::single).filter(|single| *single != self.newest);
+        let singles = nodes.into_iter().map(MaglevTable::single).filter(|single| *single != self.newest);
         self.earlier.extend(singles.map(|table| EarlierTable { table, superseded: now }));
         self.added = now;
         true
@@ -262,7 +267,7 @@ impl History {
     /// (`only_adds`).
     fn supersede(
         &self,
-        wanted: &Table,
+        wanted: &MaglevTable,
         ticks: Ticks,
         flows: Vec<u64>,
         only_adds: bool,
@@ -296,7 +301,7 @@ impl History {
 /// single-node table maps every flow to its node.
 ///
 /// Returns `None` if a table's nodes are unknown, or if there are more than [`MAX_SINGLE_NODE_TABLES`] nodes.
-pub(super) fn collapsed_to_nodes(list: &[(EarlierTable, u64)], wanted: &Table) -> Option<Vec<EarlierTable>> {
+pub(super) fn collapsed_to_nodes(list: &[(EarlierTable, u64)], wanted: &MaglevTable) -> Option<Vec<EarlierTable>> {
     let mut nodes: BTreeSet<&NodeName> = wanted.nodes()?.collect();
     for (earlier, _) in list {
         nodes.extend(earlier.table.nodes()?);
@@ -304,7 +309,7 @@ pub(super) fn collapsed_to_nodes(list: &[(EarlierTable, u64)], wanted: &Table) -
     if nodes.len() > MAX_SINGLE_NODE_TABLES {
         return None;
     }
-    let is_single = |table: &Table| matches!(table, Table::Computed { rows: 1, .. });
+    let is_single = |table: &MaglevTable| matches!(table, MaglevTable::Computed { rows: 1, .. });
     let (kept, replaced): (Vec<_>, Vec<_>) = {
         let mut room = MAX_EARLIER_TABLES - nodes.len();
         list.iter().map(|(earlier, _)| earlier).partition(|earlier| {
@@ -315,7 +320,7 @@ pub(super) fn collapsed_to_nodes(list: &[(EarlierTable, u64)], wanted: &Table) -
     };
     // Use the timestamp of the newest replaced table, so that no UDP flow loses its table too early.
     let superseded = replaced.first()?.superseded;
-    let singles = nodes.into_iter().map(|node| EarlierTable { table: Table::single(node.clone()), superseded });
+    let singles = nodes.into_iter().map(|node| EarlierTable { table: MaglevTable::single(node.clone()), superseded });
     let singles = singles.filter(|single| single.table != *wanted);
     Some(kept.into_iter().cloned().chain(singles).collect())
 }

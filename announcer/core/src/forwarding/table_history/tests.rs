@@ -52,7 +52,7 @@ fn step_with_flows(
 /// Builds a history with `len` previous Maglev tables. The tables span ten nodes, which is too many for the history to
 /// be compacted.
 fn history_of(len: u32) -> History {
-    let table = |n: u32| Table::of(&(0..10).map(|node| (format!("n{node}"), 1 + (node + 1) * n)).collect(), 0);
+    let table = |n: u32| MaglevTable::of(&(0..10).map(|node| (format!("n{node}"), 1 + (node + 1) * n)).collect(), 0);
     let earlier = (1..=len).map(|n| EarlierTable { table: table(n), superseded: n }).collect();
     History::adopted(table(len + 1), earlier, 0)
 }
@@ -62,7 +62,7 @@ fn first_endpoint_creates_maglev_table_immediately() {
     let mut history = History::default();
     let done = step(&mut history, &weights(&[("n1", 1)]), at(5));
     assert_eq!(done, HistoryChange { changed: true, ..HistoryChange::default() });
-    assert_eq!((history.newest.clone(), history.earlier.len()), (Table::single("n1".into()), 0));
+    assert_eq!((history.newest.clone(), history.earlier.len()), (MaglevTable::single("n1".into()), 0));
     assert_eq!(step(&mut history, &weights(&[("n1", 1)]), at(6)), HistoryChange::default());
 }
 
@@ -93,7 +93,7 @@ fn endpoint_removal_applies_immediately_despite_pending_additions() {
     step(&mut history, &weights(&[("n1", 1), ("n2", 3)]), at(10));
     let lost = weights(&[("n2", 3)]);
     assert!(step(&mut history, &lost, at(10)).changed);
-    assert_eq!(history.newest, Table::single("n2".into()));
+    assert_eq!(history.newest, MaglevTable::single("n2".into()));
 }
 
 #[test]
@@ -117,9 +117,9 @@ fn earlier_maglev_table_is_reused_when_endpoint_change_is_reverted() {
     step(&mut history, &one, at(10));
     step(&mut history, &both, at(20));
     assert!(step(&mut history, &both, at(21)).changed);
-    assert_eq!(history.newest, Table::of(&both, 0));
+    assert_eq!(history.newest, MaglevTable::of(&both, 0));
     let earlier: Vec<_> = history.earlier.iter().map(|earlier| (earlier.table.clone(), earlier.superseded)).collect();
-    assert_eq!(earlier, [(Table::of(&one, 0), ticks(at(21)))]);
+    assert_eq!(earlier, [(MaglevTable::of(&one, 0), ticks(at(21)))]);
 }
 
 #[test]
@@ -134,7 +134,9 @@ fn maglev_table_is_unchanged_when_all_node_weights_scale_equally() {
 #[test]
 fn adding_endpoint_is_deferred_if_it_would_evict_maglev_table_in_use() {
     let mut history = history_of(16);
-    let Table::Computed { weights: now, .. } = history.newest.clone() else { panic!("expected a computed table") };
+    let MaglevTable::Computed { weights: now, .. } = history.newest.clone() else {
+        panic!("expected a computed table")
+    };
     let more: Weights = now.iter().map(|(name, w)| (name.clone(), w)).chain([("n77".into(), 5)]).collect();
     step_with_flows(&mut history, &more, at(0), &[1; 16], false);
     let waits = step_with_flows(&mut history, &more, at(9), &[1; 16], false);
@@ -152,7 +154,9 @@ fn adding_endpoint_is_deferred_if_it_would_evict_maglev_table_in_use() {
 #[test]
 fn full_history_evicts_least_used_maglev_table_when_endpoint_is_removed() {
     let mut history = history_of(16);
-    let Table::Computed { weights: now, .. } = history.newest.clone() else { panic!("expected a computed table") };
+    let MaglevTable::Computed { weights: now, .. } = history.newest.clone() else {
+        panic!("expected a computed table")
+    };
     let less: Weights = now.iter().skip(1).map(|(name, w)| (name.clone(), w)).collect();
     let mut needed = [9; 16];
     needed[5] = 2;
@@ -165,7 +169,9 @@ fn full_history_evicts_least_used_maglev_table_when_endpoint_is_removed() {
 #[test]
 fn old_maglev_table_is_dropped_once_all_nodes_report_no_flows() {
     let mut history = history_of(3);
-    let Table::Computed { weights: now, .. } = history.newest.clone() else { panic!("expected a computed table") };
+    let MaglevTable::Computed { weights: now, .. } = history.newest.clone() else {
+        panic!("expected a computed table")
+    };
     assert_eq!(step_with_flows(&mut history, &now, at(0), &[0, 1, 0], false), HistoryChange::default());
     assert!(step_with_flows(&mut history, &now, at(0), &[0, 1, 0], true).changed);
     assert_eq!(history.earlier.len(), 1);
@@ -184,7 +190,9 @@ fn maglev_change_timestamp_is_updated_only_when_table_is_added() {
 #[test]
 fn unused_maglev_table_expires_after_udp_flow_timeout() {
     let mut history = history_of(2);
-    let Table::Computed { weights: now, .. } = history.newest.clone() else { panic!("expected a computed table") };
+    let MaglevTable::Computed { weights: now, .. } = history.newest.clone() else {
+        panic!("expected a computed table")
+    };
     let age = ticks_of_ms(UDP_TIMEOUT_MS);
     let mut udp = |ticks, flows: &[u64]| {
         let table_use = TableUse { flows, complete: false };
@@ -214,8 +222,8 @@ impl Simulation {
 
     /// Returns the node that each Maglev table in the history selects for the flow hash, newest table first.
     fn owners(&self, hash: u32) -> Vec<u8> {
-        let primary = |table: &Table| {
-            let Table::Computed { weights, rows } = table else { panic!("expected a computed table") };
+        let primary = |table: &MaglevTable| {
+            let MaglevTable::Computed { weights, rows } = table else { panic!("expected a computed table") };
             let node = primary_of(weights, *rows, hash)?;
             weights.iter().nth(node.into())?.0.parse().ok()
         };
@@ -229,8 +237,8 @@ impl Simulation {
 
     /// Returns the cluster-wide number of flows that depend on each previous Maglev table.
     fn flows_by_table(&self) -> Vec<u64> {
-        let leads = |table: &Table, hash: u32, node: u8| {
-            let Table::Computed { weights, rows } = table else { panic!("expected a computed table") };
+        let leads = |table: &MaglevTable, hash: u32, node: u8| {
+            let MaglevTable::Computed { weights, rows } = table else { panic!("expected a computed table") };
             let owner = usize::from(primary_of(weights, *rows, hash).unwrap());
             weights.iter().nth(owner).is_some_and(|(name, _)| **name == *node.to_string())
         };

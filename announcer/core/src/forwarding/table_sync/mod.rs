@@ -20,7 +20,7 @@ use announcer_ebpf::abi::{MAX_EARLIER_TABLES, Ticks, ticks_of_ms};
 use super::{
     Frontend,
     maglev::rows_for,
-    table_history::{EarlierTable, FlowCounts, History, Table, collapsed_to_nodes},
+    table_history::{EarlierTable, FlowCounts, History, MaglevTable, collapsed_to_nodes},
 };
 use crate::{
     stable_hash::{FNV_OFFSET_BASIS, finalise, fnv1a},
@@ -43,7 +43,7 @@ pub type PeerTableList = Arc<[PeerTable]>;
 /// A current or previous Maglev table, as published by a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerTable {
-    pub table: Table,
+    pub table: MaglevTable,
     /// When the table was superseded, in ticks of the local datapath's clock. For the newest table, this is when the
     /// table was installed.
     pub since: Ticks,
@@ -100,8 +100,8 @@ impl NodeTables {
 /// Whether the history contains only the Maglev table that every node computes from the current endpoints.
 fn is_plain(history: &History) -> bool {
     let has_usual_size = match &history.newest {
-        Table::Computed { weights, rows } => *rows == rows_for(weights.len(), 0),
-        Table::Adopted(_) => false,
+        MaglevTable::Computed { weights, rows } => *rows == rows_for(weights.len(), 0),
+        MaglevTable::Adopted(_) => false,
     };
     has_usual_size && history.earlier.is_empty()
 }
@@ -114,7 +114,7 @@ fn peer_table_list(history: &History, flows: &FlowCounts) -> PeerTableList {
         flows: magnitude(flows.needing(&earlier.table)),
     });
     // Peers could not identify a table whose inputs are unknown.
-    std::iter::once(newest).chain(earlier.filter(|earlier| !matches!(earlier.table, Table::Adopted(_)))).collect()
+    std::iter::once(newest).chain(earlier.filter(|earlier| !matches!(earlier.table, MaglevTable::Adopted(_)))).collect()
 }
 
 /// Rounds a flow count down to a power of ten, so that a busy Service's table history is not republished after every
@@ -125,11 +125,11 @@ fn magnitude(flows: u64) -> u64 {
 
 /// Caches the fingerprint of each frontend's newest Maglev table, by the frontend's position in the list of all.
 #[derive(Debug, Clone, Default)]
-pub struct TableFingerprints(Vec<(Table, u64)>);
+pub struct TableFingerprints(Vec<(MaglevTable, u64)>);
 
 impl TableFingerprints {
     /// Returns the fingerprint of `table`. The caller must visit the positions in order, starting at 0.
-    fn of(&mut self, position: usize, table: &Table) -> u64 {
+    fn of(&mut self, position: usize, table: &MaglevTable) -> u64 {
         match self.0.get_mut(position) {
             Some((cached, _)) if cached == table => {}
             Some(outdated) => *outdated = (table.clone(), table.fingerprint()),
@@ -139,7 +139,7 @@ impl TableFingerprints {
     }
 }
 
-impl Table {
+impl MaglevTable {
     /// Returns a hash of the Maglev table's size and weights, or 0 if they are unknown. All nodes compute the same
     /// hash.
     ///
@@ -275,7 +275,7 @@ impl PeerTableView {
 
     /// Returns the number of flows on other nodes that depend on `table`. The result is at least 1 if another node
     /// installed or superseded the table recently, because its flow count may be out of date.
-    fn flows(&self, table: &Table, now: Ticks) -> u64 {
+    fn flows(&self, table: &MaglevTable, now: Ticks) -> u64 {
         let peers = self.tables.iter().find(|peer| peer.peer_table.table == *table);
         peers.map_or(0, |peer| peer.peer_table.flows.max(u64::from(age(peer.latest, now) < KEEP_SUPERSEDED_TICKS)))
     }
@@ -292,7 +292,7 @@ impl PeerTableView {
     }
 
     /// Returns a peer's newest Maglev table, for use by a node that has no table yet.
-    fn newest(&self) -> Option<&Table> {
+    fn newest(&self) -> Option<&MaglevTable> {
         self.tables
             .iter()
             .find(|peer| peer.newest && peer.peer_table.table.rows() > 0)
@@ -304,12 +304,12 @@ impl PeerTableView {
     ///
     /// A table's size depends on the sizes of earlier tables, so a restarted node may compute a different size than its
     /// peers. All nodes converge on the largest size.
-    fn larger(&self, newest: &Table) -> Option<&Table> {
-        let Table::Computed { weights: own_weights, rows: own_rows } = newest else { return None };
+    fn larger(&self, newest: &MaglevTable) -> Option<&MaglevTable> {
+        let MaglevTable::Computed { weights: own_weights, rows: own_rows } = newest else { return None };
         let peers = self.tables.iter().filter(|peer| peer.newest).map(|peer| &peer.peer_table.table);
         peers
             .filter(
-                |table| matches!(table, Table::Computed { weights, rows } if weights == own_weights && rows > own_rows),
+                |table| matches!(table, MaglevTable::Computed { weights, rows } if weights == own_weights && rows > own_rows),
             )
             .max_by_key(|table| table.rows())
     }
@@ -333,7 +333,7 @@ impl History {
                 *self = Self::adopted(replacement, std::mem::take(&mut self.earlier), now);
             }
         }
-        let is_own = |table: &Table| self.tables().any(|own| own == table);
+        let is_own = |table: &MaglevTable| self.tables().any(|own| own == table);
         let mut list = self.earlier.clone();
         for PeerViewTable { peer_table: PeerTable { table, since, flows }, newest, latest } in &view.tables {
             // Nodes drop an unused table at slightly different times, and must not fetch it back from each other.
@@ -345,7 +345,7 @@ impl History {
             }
         }
         if list.len() > MAX_EARLIER_TABLES {
-            let find = |table: &Table| view.tables.iter().find(|peer| peer.peer_table.table == *table);
+            let find = |table: &MaglevTable| view.tables.iter().find(|peer| peer.peer_table.table == *table);
             let with_flows: Vec<(EarlierTable, u64)> = list
                 .iter()
                 .map(|earlier| (earlier.clone(), find(&earlier.table).map_or(1, |peer| peer.peer_table.flows)))

@@ -44,8 +44,8 @@ fn name(node: u8) -> NodeName {
     format!("n{node}").into()
 }
 
-fn owner(table: &Table, hash: u32) -> Option<NodeName> {
-    let Table::Computed { weights, rows } = table else { return None };
+fn owner(table: &MaglevTable, hash: u32) -> Option<NodeName> {
+    let MaglevTable::Computed { weights, rows } = table else { return None };
     let owner = *maglev::table(weights, *rows).get(row(hash, *rows) as usize)?;
     weights.iter().nth(owner.into()).map(|(name, _)| name.clone())
 }
@@ -120,9 +120,9 @@ impl Cluster {
     }
 
     /// Returns the distinct histories. Previous tables are sorted, because their order does not matter.
-    fn histories(&self) -> BTreeSet<Vec<Table>> {
+    fn histories(&self) -> BTreeSet<Vec<MaglevTable>> {
         let sorted = |node: &Node| {
-            let mut tables: Vec<Table> = node.history.tables().cloned().collect();
+            let mut tables: Vec<MaglevTable> = node.history.tables().cloned().collect();
             tables[1..].sort();
             tables
         };
@@ -183,7 +183,7 @@ fn restarted_node_adopts_maglev_tables_and_table_size_from_peers() {
     cluster.update_all();
     cluster.pass(5);
     let before = cluster.nodes["n0"].history.tables().cloned().collect::<Vec<_>>();
-    assert_eq!(before.iter().map(Table::rows).collect::<Vec<_>>(), [1_021, 1_021]);
+    assert_eq!(before.iter().map(MaglevTable::rows).collect::<Vec<_>>(), [1_021, 1_021]);
     cluster.nodes.insert(name(3), Node { pods: cluster.pods.clone(), ..Node::default() });
     cluster.pass(30);
     assert_eq!(cluster.histories(), [before].into());
@@ -202,13 +202,13 @@ fn nodes_agree_on_maglev_tables_even_if_some_missed_endpoint_updates() {
     cluster.pass(2);
     cluster.update_all();
     cluster.pass(60);
-    assert_eq!(cluster.histories(), [vec![Table::default()]].into());
+    assert_eq!(cluster.histories(), [vec![MaglevTable::default()]].into());
 }
 
 #[test]
 fn maglev_history_digest_ignores_order_of_previous_tables() {
     let digest = |nodes: &[u8]| {
-        let table = |node: &u8| Table::single(name(*node));
+        let table = |node: &u8| MaglevTable::single(name(*node));
         let earlier = nodes[1..].iter().map(|node| EarlierTable { table: table(node), superseded: 0 }).collect();
         let history = History::adopted(table(&nodes[0]), earlier, 0);
         NodeTables::of([(HTTP, &history, &FlowCounts::default())].into_iter(), &mut TableFingerprints::default()).digest
@@ -230,8 +230,11 @@ fn node_notifies_peers_of_flows_that_it_serves_in_place_of_another_node() {
 
 #[test]
 fn maglev_table_fingerprints_are_stable_across_releases() {
-    assert_eq!(Table::of(&weights(&[("n1", 1), ("n2", 3)]), 0).fingerprint(), 0x1408_2ce9_3785_8915);
-    assert_ne!(Table::of(&weights(&[("n1", 1)]), 0).fingerprint(), Table::of(&weights(&[("n2", 1)]), 0).fingerprint());
+    assert_eq!(MaglevTable::of(&weights(&[("n1", 1), ("n2", 3)]), 0).fingerprint(), 0x1408_2ce9_3785_8915);
+    assert_ne!(
+        MaglevTable::of(&weights(&[("n1", 1)]), 0).fingerprint(),
+        MaglevTable::of(&weights(&[("n2", 1)]), 0).fingerprint()
+    );
 }
 
 proptest! {

@@ -10,7 +10,7 @@ mod whole_ip;
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use announcer_core::{
-    forwarding::{Backend, Forwarding, Frontend, maglev::Weights, table_history::Table},
+    forwarding::{Backend, Forwarding, Frontend, maglev::Weights, table_history::MaglevTable},
     state::{AttachMode, Moment, Protocol},
 };
 use announcer_ebpf::conntrack;
@@ -416,5 +416,5 @@ fn test_fixture_weights_nodes_by_pod_count() {
     let plan = plan(&[Pods(80, 1, 2)]);
     let weights: Weights = [("n1", 2)].into_iter().collect();
     assert_eq!(plan.services[&frontend(80)].weights, weights);
-    assert_eq!(Table::of(&weights, 0).rows(), 1);
+    assert_eq!(MaglevTable::of(&weights, 0).rows(), 1);
 }

@@ -34,7 +34,7 @@ fn plan_with_n2(state: Option<NodeState>) -> Forwarding {
 }
 
 /// Adds to `plan` a Maglev table history for port 80, as if received from the peer n3.
-fn add_peer_history(plan: &mut Forwarding, newest: Table, displaced: u64) {
+fn add_peer_history(plan: &mut Forwarding, newest: MaglevTable, displaced: u64) {
     let (history, flows) = (History::adopted(newest, Vec::new(), 0), FlowCounts { displaced, ..FlowCounts::default() });
     let tables = NodeTables::of([(frontend(80), &history, &flows)].into_iter(), &mut TableFingerprints::default());
     plan.peer_tables = view_of_peers(&[("n3".into(), Arc::new(tables))].into(), "n1", &["n3".into()].into());
@@ -85,7 +85,7 @@ fn agent_overwrites_node_health_that_peers_set_while_it_was_down() {
 fn unknown_node_in_maglev_table_from_peer_is_treated_as_unresponsive() {
     let (mut agent, mut plan) = (Agent::new(), plan(&[Pods(80, 1, 1)]));
     agent.apply(&plan);
-    add_peer_history(&mut plan, Table::of(&[("n1", 1), ("n9", 1)].into_iter().collect(), 0), 1);
+    add_peer_history(&mut plan, MaglevTable::of(&[("n1", 1), ("n9", 1)].into_iter().collect(), 0), 1);
     agent.apply(&plan);
     agent.apply(&plan);
     assert_eq!(agent.node("n9"), NodeEntry { rank: rank("n9"), ..NodeEntry::default() });
@@ -100,7 +100,7 @@ fn unknown_node_in_maglev_table_from_peer_is_treated_as_unresponsive() {
 fn service_map_entry_is_flagged_while_peer_serves_flows_as_maglev_fallback() {
     let (mut agent, quiet) = (Agent::new(), plan(&[Pods(80, 1, 1)]));
     let mut displaced = quiet.clone();
-    add_peer_history(&mut displaced, Table::single("n1".into()), 5);
+    add_peer_history(&mut displaced, MaglevTable::single("n1".into()), 5);
     for (plan, expected) in [(&quiet, 0), (&displaced, 1), (&quiet, 0)] {
         agent.apply(plan);
         assert_eq!((agent.entry(80).displaced_flows, agent.entry(80).flags), (expected, 0));
