@@ -160,13 +160,13 @@ fn best_path(paths: &[(Path, PathResult)], was_tunnelled: bool) -> Option<&(Path
 /// This node is included even if its heartbeat Lease is missing. The datapath searches for a flow by visiting nodes in
 /// rank order, and the search is only guaranteed to end if this node knows its own rank.
 pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeName, ForwardingNode> {
-    let reports = state.membership.heartbeats().iter().map(|(name, heartbeat)| (name, &heartbeat.report));
+    let reports = state.membership.reports();
     let is_alive = |name: &str| election.node_states.get(name).is_none_or(|state| state.is_responding());
     let living = reports.clone().filter(|(name, _)| is_alive(name));
     let routed: BTreeSet<Family> = living.flat_map(|(_, report)| families_with_router(report)).collect();
     let entry_links = entry_links(state);
-    let node = |name: &String, report: &NodeReport| {
-        let me = *name == state.node_name;
+    let node = |name: &str, report: &NodeReport| {
+        let me = name == state.node_name;
         let mut node = ForwardingNode {
             me,
             state: if me { Some(NodeState::Up) } else { election.node_states.get(name).copied() },
@@ -192,8 +192,8 @@ pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeN
         node
     };
     let unreported = NodeReport::default();
-    let own = (&state.node_name, state.membership.own_report().unwrap_or(&unreported));
-    iter::once(own).chain(reports).map(|(name, report)| (NodeName::from(name.as_str()), node(name, report))).collect()
+    let own = (state.node_name.as_str(), state.membership.own_report().unwrap_or(&unreported));
+    iter::once(own).chain(reports).map(|(name, report)| (NodeName::from(name), node(name, report))).collect()
 }
 
 /// Returns the IP families in which a node's default route has a gateway. A route without one usually leads into a VPN,

@@ -1,6 +1,6 @@
 //! A saved copy of the [`ClusterState`], which lets the agent restart while the API server is unreachable.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
@@ -97,16 +97,15 @@ impl Snapshot {
     pub fn into_events(self) -> Vec<StateEvent> {
         let claimed =
             self.unrecorded_leaders.into_iter().map(|(vip, node, term)| StateEvent::LeaderClaimed { vip, node, term });
-        let (cilium_pools, pools) = self.pools.into_iter().partition(|(name, _)| names::cilium_name(name).is_some());
-        let (cilium_policies, policies) =
-            self.policies.into_iter().partition(|(name, _)| names::cilium_name(name).is_some());
+        let (cilium_pools, pools) = by_owner(self.pools);
+        let (cilium_policies, policies) = by_owner(self.policies);
         let lists = [
             StateEvent::Cluster(self.cluster),
             StateEvent::Nodes(WatchUpdate::Replace(self.nodes)),
-            StateEvent::Pools(WatchUpdate::Replace(pools)),
-            StateEvent::Policies(WatchUpdate::Replace(policies)),
-            StateEvent::CiliumPools(WatchUpdate::Replace(cilium_pools)),
-            StateEvent::CiliumPolicies(WatchUpdate::Replace(cilium_policies)),
+            StateEvent::Pools(pools),
+            StateEvent::Policies(policies),
+            StateEvent::CiliumPools(cilium_pools),
+            StateEvent::CiliumPolicies(cilium_policies),
             StateEvent::Leases(WatchUpdate::Replace(self.leases)),
             StateEvent::EndpointSlices(WatchUpdate::Replace(self.slices)),
             StateEvent::Services(WatchUpdate::Replace(self.services)),
@@ -147,7 +146,7 @@ fn bgp_lists(objects: BgpObjects) -> [StateEvent; 6] {
 }
 
 /// Splits `objects` into Cilium's and announcer's, in that order.
-fn by_owner<V>(objects: BTreeMap<String, V>) -> (WatchUpdate<String, V>, WatchUpdate<String, V>) {
+fn by_owner<V>(objects: impl IntoIterator<Item = (String, V)>) -> (WatchUpdate<String, V>, WatchUpdate<String, V>) {
     let (ciliums, own) = objects.into_iter().partition(|(name, _)| names::cilium_name(name).is_some());
     (WatchUpdate::Replace(ciliums), WatchUpdate::Replace(own))
 }

@@ -30,6 +30,11 @@ pub(super) fn apply_update_of_owner<V: PartialEq + Clone>(
     (changed, versions(map) != before)
 }
 
+/// Sets `field` to `new`. Returns whether its value changed.
+pub(super) fn assign<T: PartialEq>(field: &mut T, new: T) -> bool {
+    std::mem::replace(field, new) != *field
+}
+
 /// Applies a watch update to a map. Returns whether anything changed, and whether any object was deleted.
 pub(super) fn apply_update<K: Ord, V: PartialEq>(map: &mut BTreeMap<K, V>, update: WatchUpdate<K, V>) -> (bool, bool) {
     match update {

@@ -19,7 +19,7 @@ use super::{
     snapshot::Snapshot,
     timers::{ALLOCATOR_TIMEOUT, ALLOCATOR_TURN},
     unreadable,
-    update::{apply_shared_update, apply_update, apply_update_of_owner},
+    update::{apply_shared_update, apply_update, apply_update_of_owner, assign},
 };
 use crate::names;
 
@@ -357,10 +357,7 @@ impl ClusterState {
             }
             StateEvent::Cluster(uid) => {
                 self.objects.listed_kinds.insert(Kind::Cluster);
-                let uid = Some(uid);
-                let changed = self.objects.cluster_uid != uid;
-                self.objects.cluster_uid = uid;
-                ChangeSet { cluster: changed, ..ChangeSet::default() }
+                ChangeSet { cluster: assign(&mut self.objects.cluster_uid, Some(uid)), ..ChangeSet::default() }
             }
             StateEvent::ApiServer(addresses) => {
                 self.objects.api_server = addresses;
@@ -371,41 +368,40 @@ impl ClusterState {
                 self.host.apply_links(table)
             }
             StateEvent::Cilium(new) => {
-                let links = std::mem::replace(&mut self.objects.cilium, new) != self.objects.cilium;
+                let links = assign(&mut self.objects.cilium, new);
                 ChangeSet { links, ..ChangeSet::default() }
             }
             StateEvent::Dhcp(new) => {
-                let pools = std::mem::replace(&mut self.host.dhcp, new) != self.host.dhcp;
+                let pools = assign(&mut self.host.dhcp, new);
                 ChangeSet { pools, specs: pools, ..ChangeSet::default() }
             }
             StateEvent::Prefixes(new) => {
-                let links = std::mem::replace(&mut self.host.advertised, new) != self.host.advertised;
+                let links = assign(&mut self.host.advertised, new);
                 ChangeSet { links, ..ChangeSet::default() }
             }
             StateEvent::Routers(new) => {
-                let links = std::mem::replace(&mut self.host.discovered_routers, new) != self.host.discovered_routers;
+                let links = assign(&mut self.host.discovered_routers, new);
                 ChangeSet { links, ..ChangeSet::default() }
             }
             StateEvent::Peers(peering) => self.apply_peers(peering, now),
             StateEvent::Datapaths(datapaths) => self.membership.apply_datapaths(datapaths, now),
             StateEvent::Paths(new) => {
-                let peers = std::mem::replace(&mut self.host.paths, new) != self.host.paths;
+                let peers = assign(&mut self.host.paths, new);
                 ChangeSet { peers, loss: peers, ..ChangeSet::default() }
             }
-            StateEvent::SourceTranslated => ChangeSet {
-                peers: !std::mem::replace(&mut self.host.has_seen_translation, true),
-                ..ChangeSet::default()
-            },
+            StateEvent::SourceTranslated => {
+                ChangeSet { peers: assign(&mut self.host.has_seen_translation, true), ..ChangeSet::default() }
+            }
             StateEvent::PacketLoss(new) => {
-                let peers = std::mem::replace(&mut self.host.has_packet_loss, new) != new;
+                let peers = assign(&mut self.host.has_packet_loss, new);
                 ChangeSet { peers, loss: peers, ..ChangeSet::default() }
             }
             StateEvent::Gateways(new) => {
-                let peers = std::mem::replace(&mut self.host.gateway_results, new) != self.host.gateway_results;
+                let peers = assign(&mut self.host.gateway_results, new);
                 ChangeSet { peers, loss: peers, ..ChangeSet::default() }
             }
             StateEvent::HypervisorFirewall(new) => {
-                let peers = std::mem::replace(&mut self.host.hypervisor_firewall, new) != new;
+                let peers = assign(&mut self.host.hypervisor_firewall, new);
                 ChangeSet { peers, ..ChangeSet::default() }
             }
             StateEvent::LeaderClaimed { vip, node, term } => {
