@@ -42,13 +42,5 @@ impl Args {
 /// # Errors
 /// Fails if the agent's version has a different format.
 pub(crate) async fn next_sample(running: &mut Running, pod: &AgentPod) -> anyhow::Result<Option<Top>> {
-    let mut document = String::new();
-    while let Some(line) = running.line().await {
-        document += &line;
-        // The JSON is indented, so only the end of a document has a brace in the first column.
-        if line == "}" {
-            return serde_json::from_str(&document).with_context(|| pod.incompatible());
-        }
-    }
-    Ok(None)
+    running.object().await.with_context(|| pod.incompatible())
 }

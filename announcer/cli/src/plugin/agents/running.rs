@@ -2,6 +2,7 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Status;
 use kube::api::AttachedProcess;
+use serde::de::DeserializeOwned;
 use tokio::{
     io::{AsyncRead, AsyncReadExt},
     sync::mpsc,
@@ -23,7 +24,7 @@ pub(crate) struct Running {
     pod: AgentPod,
     chunks: mpsc::Receiver<Chunk>,
     exit_code: JoinHandle<Result<u8, AgentError>>,
-    /// Output that [`Self::line`] has received but not returned.
+    /// Output that has been received but not returned.
     stdout: Vec<u8>,
     stderr: Vec<u8>,
 }
@@ -63,6 +64,21 @@ impl Running {
         }
     }
 
+    /// Returns the next JSON object of standard output, or `None` at the end. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails if the object is not a valid `T`.
+    pub(crate) async fn object<T: DeserializeOwned>(&mut self) -> serde_json::Result<Option<T>> {
+        loop {
+            if let Some(object) = take_object(&mut self.stdout)? {
+                return Ok(Some(object));
+            }
+            if self.buffer_chunk().await.is_none() {
+                return Ok(None);
+            }
+        }
+    }
+
     /// Returns the next bytes of standard output, or `None` at the end. Standard error is kept for [`Self::finish`].
     pub(crate) async fn bytes(&mut self) -> Option<Vec<u8>> {
         while self.stdout.is_empty() {
@@ -99,6 +115,24 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         self.exit_code.abort();
+    }
+}
+
+/// Removes the first JSON object from `buffer`. Returns `None` if more output is needed.
+fn take_object<T: DeserializeOwned>(buffer: &mut Vec<u8>) -> serde_json::Result<Option<T>> {
+    // A large object arrives in many chunks. Parsing it again after each would take quadratic time.
+    if !buffer.trim_ascii_end().ends_with(b"}") {
+        return Ok(None);
+    }
+    let mut objects = serde_json::Deserializer::from_slice(buffer).into_iter::<T>();
+    match objects.next() {
+        Some(Ok(object)) => {
+            let end = objects.byte_offset();
+            buffer.drain(..end);
+            Ok(Some(object))
+        }
+        Some(Err(error)) if !error.is_eof() => Err(error),
+        _ => Ok(None),
     }
 }
 
@@ -145,9 +179,23 @@ fn exit_code(status: &Status) -> Result<u8, String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::{Value, from_value, json};
 
     use super::*;
+
+    #[test]
+    fn objects_are_read_regardless_of_indentation_and_chunk_size() {
+        let output = b"{\"a\":{\n}\n,\"b\":\"}\"}{\n  \"c\": 1\n}\n";
+        for size in 1..=output.len() {
+            let (mut buffer, mut objects) = (Vec::new(), Vec::new());
+            for chunk in output.chunks(size) {
+                buffer.extend_from_slice(chunk);
+                objects.extend(std::iter::from_fn(|| take_object::<Value>(&mut buffer).unwrap()));
+            }
+            assert_eq!(objects, [json!({"a": {}, "b": "}"}), json!({"c": 1})], "{size}");
+        }
+        assert!(take_object::<Value>(&mut b"{]}".to_vec()).is_err());
+    }
 
     #[test]
     fn exit_code_is_read_from_status_and_runtime_failure_is_error() {
