@@ -3,19 +3,19 @@
 //! Only VIPs with a Lease count. The allocator creates one only for an address that an administrator has put in a pool,
 //! so a tenant cannot select an interface with `spec.externalIPs`.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::collections::BTreeSet;
 
 use super::{ElectionSettings, candidates::CandidateIndex};
 use crate::state::{
     BgpPeerAddress, ClusterState, Link, Liveness, Moment, Resolver, bgp_peers,
     bgp_selection::active_clusters,
     link_pattern::LinkPattern,
-    segments::{anycast, is_link_local},
+    segments::{anycast, is_in_subnet, is_link_local},
 };
 
 /// Returns the names of the [selectable](crate::state::event::LinkTable::selectable) interfaces that a VIP needs.
 ///
-/// | The VIP is in a subnet of | Selected interfaces |
+/// | The VIP is on-link on | Selected interfaces |
 /// | --- | --- |
 /// | the default interface | None. |
 /// | selectable interfaces | Those, unless the VIP's policies allow the default interface instead. |
@@ -42,17 +42,17 @@ pub fn additional_links(state: &ClusterState, now: Moment, settings: &ElectionSe
         // and the address would be allocated again.
         let mut subnets = table.selectable.values().flat_map(|link| &link.addresses);
         let is_anycast = subnets.any(|net| anycast(net) == Some(*vip));
-        if is_anycast || table.links.values().any(|link| is_in_subnet(link, *vip)) {
+        if is_anycast || table.links.values().any(|link| state.is_on_link(link, *vip)) {
             continue;
         }
         let policies = index.link_patterns(*vip, lease);
-        let has_subnet = table.selectable.values().any(|link| is_in_subnet(link, *vip));
+        let has_subnet = table.selectable.values().any(|link| state.is_on_link(link, *vip));
         let is_needed = |link: &&Link| {
             let matches = |pattern: &LinkPattern| pattern.matches(&link.name);
             if has_subnet {
                 let allows =
                     |patterns: &&[LinkPattern]| patterns.iter().any(matches) || !patterns.iter().any(matches_default);
-                is_in_subnet(link, *vip) && (policies.is_empty() || policies.iter().any(allows))
+                state.is_on_link(link, *vip) && (policies.is_empty() || policies.iter().any(allows))
             } else {
                 let mut patterns = policies.iter().copied().flatten();
                 is_connected(link) && patterns.any(|pattern| matches(pattern) && !matches_default(pattern))
@@ -85,7 +85,8 @@ fn connects_to(state: &ClusterState, link: &Link, address: &BgpPeerAddress) -> b
     match address {
         BgpPeerAddress::Link(name) => *name == link.name,
         _ => bgp_peers::find(state, address).is_ok_and(|(ip, scope)| match scope {
-            0 => is_in_subnet(link, ip),
+            // The kernel opens the session, and it may ignore advertised prefixes.
+            0 => !is_link_local(ip) && link.addresses.iter().any(|net| is_in_subnet(net, ip)),
             index => index == link.index,
         }),
     }
@@ -105,18 +106,12 @@ fn is_default_path_false(state: &ClusterState, peer: &str) -> bool {
     is_absent && state.membership.is_connected(peer) || has_delivered(false) && !has_delivered(true)
 }
 
-/// Whether `vip` is in a subnet of `link`.
-pub(crate) fn is_in_subnet(link: &Link, vip: IpAddr) -> bool {
-    !is_link_local(vip)
-        && link.addresses.iter().any(|net| net.contains(&vip) && net.prefix_len() < net.max_prefix_len())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{
-        election::fixtures::{at, node, service, state, vip_lease},
-        state::{PeerRoute, StateEvent, event::LinkTable},
+        election::fixtures::{at, node, report, service, state, vip_lease},
+        state::{AdvertisedPrefix, PeerRoute, StateEvent, event::LinkTable},
     };
 
     /// Builds a node with the default interface `eth0` in 192.0.2.0/24, and with the given VIP and policy interfaces.
@@ -185,6 +180,26 @@ mod tests {
         for vip in ["192.0.2.7", "203.0.113.7", "fe80::7"] {
             assert!(selected(&node_with(vip, &[])).is_empty(), "{vip}");
         }
+    }
+
+    #[test]
+    fn vip_in_advertised_prefix_of_default_interface_selects_no_interface() {
+        for (vip, prefix, policy) in [("fd00:1::200", "fd00:1::/64", "eth.*"), ("fd00:2::200", "fd00:2::/64", "vlan50")]
+        {
+            let mut state = node_with(vip, &[policy]);
+            assert_eq!(selected(&state).len(), 1, "{vip}");
+            let mut own = report(0);
+            own.links[0].prefixes.push(AdvertisedPrefix::new(prefix.parse().unwrap(), 600, 600, 0));
+            state.set_own_report(&own);
+            assert!(selected(&state).is_empty(), "{vip}");
+        }
+    }
+
+    #[test]
+    fn vip_in_ipv4_link_local_subnet_selects_its_interface() {
+        let mut state = node_with("169.254.0.7", &[]);
+        state.host.link_table.selectable.get_mut("eth1").unwrap().addresses.push("169.254.0.1/16".parse().unwrap());
+        assert_eq!(selected(&state), ["eth1"]);
     }
 
     #[test]

@@ -19,8 +19,10 @@ use super::{
     ranking::{Fitness, Needs, Ranking},
 };
 use crate::state::{
-    AgentState, ClusterState, Link, LinkReport, Moment, NodeReport, Policy, ProxyState, Resolver, Service, VipLease,
-    bgp_selection, link_pattern::LinkPattern,
+    AgentState, ClusterState, LinkReport, Moment, NodeReport, Policy, ProxyState, Resolver, Service, VipLease,
+    bgp_selection,
+    link_pattern::LinkPattern,
+    segments::{is_in_subnet, is_subnet},
 };
 
 /// The nodes that are eligible to be a VIP's leader.
@@ -178,7 +180,7 @@ impl<'a> CandidateIndex<'a> {
             .all_links()
             .flat_map(LinkReport::networks)
             .chain(additional.flat_map(|link| &link.addresses).map(IpNet::trunc))
-            .filter(|net| net.prefix_len() < net.max_prefix_len() && !is_link_local(net))
+            .filter(is_subnet)
             .collect();
         Self {
             state,
@@ -233,7 +235,7 @@ impl<'a> CandidateIndex<'a> {
                 .filter(|compiled| compiled.policy.node_selector.matches(&object.labels))
                 .collect();
             let is_allowed = |link: &&LinkReport| {
-                self.is_in_networks(link.networks(), &key.networks)
+                (key.networks.is_empty() || link.is_on_link(vip))
                     && selecting.iter().any(|compiled| compiled.allows_link(&link.name))
             };
             let mut allowed = heartbeat.report.links.iter().filter(is_allowed).peekable();
@@ -274,7 +276,7 @@ impl<'a> CandidateIndex<'a> {
     /// if no policy selects the VIP.
     pub(super) fn obstacles(&self, vip: IpAddr, lease: &VipLease, now: Moment) -> Vec<(&'a str, Obstacle)> {
         let Ok(policies) = self.policies_of(vip, lease) else { return Vec::new() };
-        let networks = self.networks_of(vip);
+        let is_off_link = self.is_off_link(vip);
         let serving = serving_nodes(self.resolver, vip, lease);
         let exposed = exposed_nodes(self.resolver, lease);
         let obstacle = |node: &str, report: &NodeReport| {
@@ -285,7 +287,7 @@ impl<'a> CandidateIndex<'a> {
                 .filter(|compiled| labels.is_none_or(|labels| compiled.policy.node_selector.matches(labels)))
                 .collect();
             let is_allowed = |link: &&LinkReport| {
-                self.is_in_networks(link.networks(), &networks)
+                (is_off_link || link.is_on_link(vip))
                     && selecting.iter().any(|compiled| compiled.allows_link(&link.name))
             };
             if let Err(reason) = may_lead(self.state, node, now) {
@@ -310,14 +312,12 @@ impl<'a> CandidateIndex<'a> {
     /// a leader must keep answering until another node takes over.
     pub(super) fn own_links(&self, vip: IpAddr, lease: &VipLease) -> BTreeSet<String> {
         let Ok(policies) = self.policies_of(vip, lease) else { return BTreeSet::new() };
-        let networks = self.networks_of(vip);
+        let is_off_link = self.is_off_link(vip);
         self.state
             .host
             .links
             .values()
-            .filter(|link| {
-                link.up && link.attached.is_some() && self.is_in_networks(self.own_networks(link), &networks)
-            })
+            .filter(|link| link.up && link.attached.is_some() && (is_off_link || self.state.is_on_link(link, vip)))
             .filter(|link| policies.iter().any(|index| self.policies[*index].allows_link(&link.name)))
             .map(|link| link.name.clone())
             .collect()
@@ -340,11 +340,10 @@ impl<'a> CandidateIndex<'a> {
     /// Whether `node` reports that it can announce `vip`. If the node has no heartbeat Lease, and therefore no report,
     /// returns true: its claim to be the leader is accepted as evidence.
     pub(super) fn reports_it_can_lead(&self, node: &str, vip: IpAddr) -> bool {
-        let networks = self.networks_of(vip);
+        let is_off_link = self.is_off_link(vip);
         self.state.membership.heartbeats().get(node).is_none_or(|heartbeat| {
-            let is_usable = |link: &LinkReport| {
-                heartbeat.report.is_working(link) && self.is_in_networks(link.networks(), &networks)
-            };
+            let is_usable =
+                |link: &LinkReport| heartbeat.report.is_working(link) && (is_off_link || link.is_on_link(vip));
             heartbeat.report.ready
                 && !heartbeat.report.leaving
                 && !self.state.membership.is_impaired(node)
@@ -395,32 +394,16 @@ impl<'a> CandidateIndex<'a> {
                 && state.leader(vip).node.is_none()
                 && state.membership.heartbeats().values().any(|heartbeat| !heartbeat.report.bgp_sessions.is_empty())
         };
-        self.networks_of(vip).is_empty()
-            && (bgp_selection::is_selected(state, vip, &lease.services) || may_be_selected())
+        self.is_off_link(vip) && (bgp_selection::is_selected(state, vip, &lease.services) || may_be_selected())
     }
 
     /// Returns the indices of the subnets that contain `vip`.
     fn networks_of(&self, vip: IpAddr) -> Vec<usize> {
-        (0..self.networks.len()).filter(|index| self.networks[*index].contains(&vip)).collect()
+        (0..self.networks.len()).filter(|index| is_in_subnet(&self.networks[*index], vip)).collect()
     }
 
-    /// Whether an interface is in one of the subnets that contain a VIP.
-    ///
-    /// `link` yields the interface's subnets. `networks` holds the indices of the subnets that contain the VIP. If
-    /// `networks` is empty, the VIP is routed to the LAN, and any interface matches.
-    fn is_in_networks(&self, mut link: impl Iterator<Item = IpNet>, networks: &[usize]) -> bool {
-        networks.is_empty() || link.any(|net| networks.iter().any(|index| self.networks[*index] == net))
+    /// Whether `vip` is on-link on no node. It is then routed to the LAN, and any interface may announce it.
+    fn is_off_link(&self, vip: IpAddr) -> bool {
+        !self.networks.iter().any(|net| is_in_subnet(net, vip))
     }
-
-    /// Returns the subnets of a local interface, including on-link prefixes.
-    fn own_networks(&self, link: &Link) -> impl Iterator<Item = IpNet> {
-        let reported = self.state.membership.own_report().into_iter().flat_map(|report| &report.links);
-        let advertised = reported.filter(|report| report.name == link.name).flat_map(|report| &report.prefixes);
-        link.addresses.iter().map(IpNet::trunc).chain(advertised.map(|prefix| prefix.net.into()))
-    }
-}
-
-/// Whether `net` is IPv6 link-local. Every interface has that prefix, so it does not indicate where a VIP belongs.
-fn is_link_local(net: &IpNet) -> bool {
-    matches!(net, IpNet::V6(net) if net.addr().is_unicast_link_local())
 }

@@ -176,10 +176,7 @@ impl<'a> VipInputsBuilder<'a> {
     fn has_lost_carrier(&self, node: &str, vip: IpAddr) -> bool {
         let Some(report) = self.state.membership.report_of(node) else { return true };
         report.links.iter().all(|link| !link.up)
-            || report
-                .links
-                .iter()
-                .any(|link| !report.is_working(link) && link.networks().any(|network| network.contains(&vip)))
+            || report.links.iter().any(|link| !report.is_working(link) && link.is_on_link(vip))
     }
 
     /// Whether this node reaches none of the VIP's endpoints, while another candidate may reach one.

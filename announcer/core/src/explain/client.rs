@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::{Chain, Check, CheckResult, Failed, Step, join};
-use crate::state::{ClusterState, Family, ObjectName, Service};
+use crate::state::{ClusterState, Family, ObjectName, Service, segments::is_in_subnet};
 
 /// Maximum number of source ranges that a message lists.
 const MAX_LISTED: usize = 5;
@@ -16,7 +16,7 @@ fn restriction(state: &ClusterState, (name, service): (&ObjectName, &Service), i
     let ranges = service.source_ranges.as_ref()?;
     let allows_lan = |vip: &IpAddr| {
         let Some(filter) = service.source_filter(Family::of(*vip)) else { return true };
-        let lan = state.membership.all_links().flat_map(|link| link.networks()).find(|net| net.contains(vip));
+        let lan = state.membership.all_links().flat_map(|link| link.networks()).find(|net| is_in_subnet(net, *vip));
         if filter.is_deny_list {
             return lan.is_some_and(|lan| filter.admits(&lan));
         }

@@ -349,8 +349,7 @@ impl<'a> Chain<'a> {
     /// Returns [`Path::leader`] and [`Path::is_routed`].
     fn announced(&mut self, vip: IpAddr, now: Moment) -> Result<(String, bool), Failed> {
         let advertisers = RouteCheck::new(self.state, now).advertisers(vip);
-        let is_on_link =
-            |node: &str| vantage::link_of(self.state, node, vip).is_some_and(|link| vantage::is_near(link, vip));
+        let is_on_link = |node: &str| vantage::link_of(self.state, node, vip).is_some_and(|link| link.is_on_link(vip));
         let leader = self
             .state
             .leader(vip)

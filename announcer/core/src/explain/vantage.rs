@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::Path;
-use crate::state::{ClusterState, LinkReport, Moment};
+use crate::state::{ClusterState, LinkReport, Moment, segments::is_ipv6_link_local};
 
 /// A node that can act as a client on the VIP's LAN.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,25 +20,19 @@ pub struct Vantage {
 #[must_use]
 pub fn link_of<'a>(state: &'a ClusterState, node: &str, vip: IpAddr) -> Option<&'a LinkReport> {
     let links = || state.membership.links_of(node).iter();
-    links().find(|link| link.up && is_near(link, vip)).or_else(|| links().find(|link| link.up))
-}
-
-/// Whether `address` is in a subnet of `link`.
-pub(super) fn is_near(link: &LinkReport, address: IpAddr) -> bool {
-    link.networks().any(|net| net.contains(&address))
+    links().find(|link| link.up && link.is_on_link(vip)).or_else(|| links().find(|link| link.up))
 }
 
 /// Whether `client` is in the leader's subnet, like the sources of the test connections.
 pub(super) fn is_on_link(state: &ClusterState, path: &Path, client: IpAddr) -> bool {
-    link_of(state, &path.leader, path.vip).is_some_and(|link| is_near(link, client))
+    link_of(state, &path.leader, path.vip).is_some_and(|link| link.is_on_link(client))
 }
 
 /// Returns the address of `link` in the family of `vip`, preferring one in the same subnet.
 #[must_use]
 pub fn address_of(link: &LinkReport, vip: IpAddr) -> Option<IpAddr> {
-    let is_link_local = |ip: IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
     let usable =
-        link.addresses.iter().filter(|net| net.addr().is_ipv4() == vip.is_ipv4() && !is_link_local(net.addr()));
+        link.addresses.iter().filter(|net| net.addr().is_ipv4() == vip.is_ipv4() && !is_ipv6_link_local(net.addr()));
     usable.min_by_key(|net| !net.contains(&vip)).map(|net| net.addr())
 }
 
@@ -46,7 +40,7 @@ pub fn address_of(link: &LinkReport, vip: IpAddr) -> Option<IpAddr> {
 #[must_use]
 pub fn neighbour_address(state: &ClusterState, from: &str, node: &str, vip: IpAddr) -> Option<IpAddr> {
     let own = link_of(state, from, vip).filter(|_| from != node)?;
-    address_of(link_of(state, node, vip)?, vip).filter(|address| is_near(own, *address))
+    address_of(link_of(state, node, vip)?, vip).filter(|address| own.is_on_link(*address))
 }
 
 /// Returns the nodes that can probe `path`, best first. `local_node` wins a tie, because it needs no relay.
@@ -56,11 +50,11 @@ pub fn neighbour_address(state: &ClusterState, from: &str, node: &str, vip: IpAd
 pub fn vantages(state: &ClusterState, path: &Path, local_node: Option<&str>, now: Moment) -> Vec<Vantage> {
     let leaders = link_of(state, &path.leader, path.vip);
     // A VIP outside the node subnets is probed from the leader's subnet.
-    let segment = leaders.filter(|link| !is_near(link, path.vip)).and_then(|link| address_of(link, path.vip));
+    let segment = leaders.filter(|link| !link.is_on_link(path.vip)).and_then(|link| address_of(link, path.vip));
     let service = state.objects.services.get(&path.service);
     let backend_nodes = path.backend_nodes(state);
     let vantage = |node: &String| {
-        let link = link_of(state, node, path.vip).filter(|link| is_near(link, segment.unwrap_or(path.vip)))?;
+        let link = link_of(state, node, path.vip).filter(|link| link.is_on_link(segment.unwrap_or(path.vip)))?;
         Some(Vantage {
             node: node.clone(),
             interface: link.name.clone(),

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use crate::state::{ClusterState, LinkReport, NodeName, NodeReport, ProxyState};
+use crate::state::{ClusterState, NodeName, NodeReport, ProxyState};
 
 /// The state of a node's proxy. A better state sorts first, and earlier fields take precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,7 +44,7 @@ pub(crate) fn serving_nodes(state: &ClusterState, vip: IpAddr) -> Vec<&str> {
     // If the check succeeds on no node, a node without a result is no better than the others.
     let has_envoy = reports().any(|(node, report)| is_ready(node) && report.is_envoy_ready == Some(true));
     let rank = |(node, report): (&str, &NodeReport)| Rank {
-        is_outside_subnet: !report.links.iter().flat_map(LinkReport::networks).any(|net| net.contains(&vip)),
+        is_outside_subnet: !report.links.iter().any(|link| link.is_on_link(vip)),
         is_node_unready: !is_ready(node),
         lacks_cilium: report.lacks_cilium_for(vip),
         is_envoy_down: has_envoy && report.is_envoy_ready == Some(false),

@@ -13,9 +13,10 @@ use super::{
     candidate_paths::{candidates, is_configured_on_segment, routable},
 };
 use crate::{
-    election::{Election, additional_links::is_in_subnet},
+    election::Election,
     state::{
         ClusterState, Family, Link, NodeName, NodeReport, NodeState, Path, PathResult, PathState, Reach, ReportedPaths,
+        segments::is_in_subnet,
     },
 };
 
@@ -71,7 +72,7 @@ impl ForwardingNode {
     /// Whether the node, as the leader of `vip`, needs that VIP's replies because it takes a detour to this node.
     #[must_use]
     pub fn relays_replies_of(&self, vip: IpAddr) -> bool {
-        self.relays_replies && !self.shared_subnets.iter().any(|net| net.contains(&vip))
+        self.relays_replies && !self.shared_subnets.iter().any(|net| is_in_subnet(net, vip))
     }
 
     /// Whether the node is in a subnet of this node, but only a tunnel reaches it.
@@ -107,7 +108,7 @@ impl ForwardingNode {
             let paths: Vec<_> = candidates(state, own, peer).into_iter().map(with_result).collect();
             if let Some((best, result)) = best_path(&paths, was_tunnelled) {
                 if !best.reach.remote && result.state.is_usable() {
-                    self.shared_subnets.extend(&own.addresses);
+                    self.shared_subnets.extend(state.networks_of(own));
                 }
                 self.links.insert(own.name.clone(), best.reach);
             }
@@ -210,9 +211,9 @@ pub fn entry_links(state: &ClusterState) -> Vec<&Link> {
     state.host.links.values().filter(has_vip).collect()
 }
 
-/// Whether packets to `vip` can arrive on `own`: the VIP is in its subnet, or in that of no interface.
+/// Whether packets to `vip` can arrive on `own`: the VIP is on-link there, or on no interface.
 pub(super) fn may_receive(state: &ClusterState, own: &Link, vip: IpAddr) -> bool {
-    own.up && (is_in_subnet(own, vip) || !state.host.links.values().any(|link| is_in_subnet(link, vip)))
+    own.up && (state.is_on_link(own, vip) || state.on_link_interface(vip).is_none())
 }
 
 impl Forwarding {

@@ -15,8 +15,8 @@ use super::{
     incremental::frontends_of,
 };
 use crate::state::{
-    ClusterState, Family, Forwarder, LinkReport, NodeName, ObjectName, PortRanges, ResolvedEndpoint, Resolver, Service,
-    segments::is_link_local,
+    ClusterState, Family, Forwarder, NodeName, ObjectName, PortRanges, ResolvedEndpoint, Resolver, Service,
+    segments::{is_link_local, is_subnet},
     whole_ip::{WholeIp, pod_nodes},
 };
 
@@ -112,10 +112,9 @@ pub(super) fn add(
 
 impl WholeIpPlan {
     fn new(state: &ClusterState, whole: &WholeIp<'_>, service: &Service, vip: IpAddr) -> Self {
-        let link = state.host.links.values().find(|link| link.addresses.iter().any(|net| net.contains(&vip)));
         let egress = whole.has_egress().then(|| Egress {
             created: service.created,
-            link: link.map(|link| link.name.clone()),
+            link: state.on_link_interface(vip).map(|link| link.name.clone()),
             other_subnets: other_subnets(state, vip),
             sees_node_port_replies: state.objects.cilium.is_service_proxy() || !state.host.uses_kube_proxy,
         });
@@ -128,13 +127,8 @@ impl WholeIpPlan {
 
 /// Returns [`Egress::other_subnets`].
 fn other_subnets(state: &ClusterState, vip: IpAddr) -> Vec<IpNet> {
-    let mut subnets: BTreeSet<IpNet> =
-        state.host.links.values().flat_map(|link| &link.addresses).map(IpNet::trunc).collect();
-    if let Some(report) = state.membership.report_of(&state.node_name) {
-        // The report adds the prefixes from Router Advertisements, even those from before a restart.
-        subnets.extend(report.links.iter().flat_map(LinkReport::networks));
-    }
-    subnets.retain(|net| net.prefix_len() < net.max_prefix_len() && !is_link_local(net.addr()));
+    let mut subnets: BTreeSet<IpNet> = state.host.links.values().flat_map(|link| state.networks_of(link)).collect();
+    subnets.retain(|net| is_subnet(net) && !is_link_local(net.addr()));
     subnets.retain(|net| Family::of(net.addr()) == Family::of(vip) && !net.contains(&vip));
     subnets.into_iter().take(MAX_OTHER_SUBNETS).collect()
 }

@@ -7,7 +7,7 @@ use std::{
 
 use crate::{
     problem::{ObjectKind, Problem, ProblemKind},
-    state::{ClusterState, Forwarder, LinkReport, NodeReport, ResolvedService},
+    state::{ClusterState, Forwarder, LinkReport, NodeReport, ResolvedService, segments::is_ipv6_link_local},
 };
 
 /// The default MTU of Ethernet, in bytes (RFC 894).
@@ -46,8 +46,7 @@ pub(super) fn uplink_mismatches(state: &ClusterState) -> Vec<Problem> {
     let uplinks = state.membership.reports().filter_map(|(node, report)| Some((node, uplink(report)?)));
     let mut largest = BTreeMap::new();
     for (_, link) in uplinks.clone() {
-        for subnet in link.networks().filter(|net| !matches!(net.addr(), IpAddr::V6(ip) if ip.is_unicast_link_local()))
-        {
+        for subnet in link.networks().filter(|net| !is_ipv6_link_local(net.addr())) {
             let mtu = largest.entry(subnet).or_insert(0);
             *mtu = link.mtu.min(ETHERNET_MTU).max(*mtu);
         }
@@ -66,7 +65,7 @@ fn uplink(report: &NodeReport) -> Option<&LinkReport> {
 /// frames.
 fn mtu(state: &ClusterState, node: &str, vip: IpAddr) -> Option<u32> {
     let links = state.membership.links_of(node).iter();
-    let near = links.filter(|link| link.up && link.mtu > 0 && link.networks().any(|net| net.contains(&vip)));
+    let near = links.filter(|link| link.up && link.mtu > 0 && link.is_on_link(vip));
     near.map(|link| link.mtu).max()
 }
 

@@ -14,7 +14,7 @@ use crate::{
         local_endpoints::serving_nodes,
     },
     problem::{ObjectKind, Problem, ProblemKind},
-    state::{ClusterState, Family, LinkReport, ObjectName, ResolvedService, Resolver},
+    state::{ClusterState, Family, LinkReport, ObjectName, ResolvedService, Resolver, segments::is_in_subnet},
 };
 
 /// The result of announcing a VIP by ARP or NDP.
@@ -91,7 +91,8 @@ impl<'c, 's> VipCheck<'c, 's> {
                 Announceable::No(why) => Layer2::Failed(not_announced(vip, why)),
             },
         };
-        let is_outside = self.subnets_like(vip).next().is_some() && !self.subnets.iter().any(|net| net.contains(&vip));
+        let is_outside =
+            self.subnets_like(vip).next().is_some() && !self.subnets.iter().any(|net| is_in_subnet(net, vip));
         VipHealth { layer2, route, route_problems, is_outside }
     }
 

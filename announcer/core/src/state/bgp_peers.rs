@@ -2,20 +2,20 @@
 
 use std::net::IpAddr;
 
-use super::{BgpPeerAddress, ClusterState, Family, Link};
+use super::{BgpPeerAddress, ClusterState, Family, Link, segments::is_ipv6_link_local};
 
 /// Returns the peer's address and scope ID (the interface index for a link-local address, otherwise 0). Fails if the
 /// interface, default route or Router Advertisement that it depends on is missing.
 pub(crate) fn find(state: &ClusterState, address: &BgpPeerAddress) -> Result<(IpAddr, u32), String> {
     match address {
-        BgpPeerAddress::Ip { ip, link: None } if is_link_local(*ip) => Err(format!(
+        BgpPeerAddress::Ip { ip, link: None } if is_ipv6_link_local(*ip) => Err(format!(
             "peer address {ip} is link-local; set peerInterface to the interface that connects to the peer"
         )),
-        BgpPeerAddress::Ip { ip, link: Some(name) } if is_link_local(*ip) => Ok((*ip, link(state, name)?.index)),
+        BgpPeerAddress::Ip { ip, link: Some(name) } if is_ipv6_link_local(*ip) => Ok((*ip, link(state, name)?.index)),
         BgpPeerAddress::Ip { ip, .. } => Ok((*ip, 0)),
         BgpPeerAddress::DefaultGateway(family) => {
             let (link, gateway) = default_route(state, *family)?;
-            Ok((gateway, if is_link_local(gateway) { link.index } else { 0 }))
+            Ok((gateway, if is_ipv6_link_local(gateway) { link.index } else { 0 }))
         }
         BgpPeerAddress::Link(name) => neighbour(state, link(state, name)?),
         BgpPeerAddress::LinkOfDefaultRoute(family) => neighbour(state, default_route(state, *family)?.0),
@@ -36,18 +36,14 @@ pub(crate) fn of_link(state: &ClusterState, name: &str, family: Family) -> Resul
 /// If the subnet of `ip` is attached only to interfaces that announcer does not use, returns the name of one of those
 /// interfaces. Otherwise, returns `None`.
 pub(crate) fn unserved_link(state: &ClusterState, ip: IpAddr) -> Option<&String> {
-    if is_link_local(ip) || state.host.links.values().any(|link| is_in_subnet(link, ip)) {
+    if is_ipv6_link_local(ip) || state.host.links.values().any(|link| is_connected_to(link, ip)) {
         return None;
     }
-    state.host.other_links.values().find(|link| is_in_subnet(link, ip)).map(|link| &link.name)
+    state.host.other_links.values().find(|link| is_connected_to(link, ip)).map(|link| &link.name)
 }
 
-fn is_in_subnet(link: &Link, ip: IpAddr) -> bool {
+fn is_connected_to(link: &Link, ip: IpAddr) -> bool {
     link.addresses.iter().any(|net| net.contains(&ip))
-}
-
-fn is_link_local(ip: IpAddr) -> bool {
-    matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
 fn link<'s>(state: &'s ClusterState, name: &str) -> Result<&'s Link, String> {
@@ -72,7 +68,7 @@ fn default_route(state: &ClusterState, family: Family) -> Result<(&Link, IpAddr)
 
 /// Returns the router discovered from Router Advertisements on an interface (RFC 4861).
 fn neighbour(state: &ClusterState, link: &Link) -> Result<(IpAddr, u32), String> {
-    let by_route = link.gateways.iter().map(|(_, ip)| *ip).find(|ip| is_link_local(*ip));
+    let by_route = link.gateways.iter().map(|(_, ip)| *ip).find(|ip| is_ipv6_link_local(*ip));
     let router = by_route.or_else(|| state.host.discovered_routers.get(&link.index).copied().map(IpAddr::V6));
     let router = router.ok_or_else(|| {
         format!(

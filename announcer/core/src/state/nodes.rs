@@ -366,9 +366,8 @@ impl NodeReport {
         if self.links_without_cilium.is_empty() {
             return false;
         }
-        let is_in_subnet = |link: &LinkReport| link.networks().any(|net| net.contains(&vip));
-        let is_routed = !self.links.iter().any(is_in_subnet);
-        let mut receiving = self.links.iter().filter(|link| is_routed || is_in_subnet(link));
+        let is_routed = !self.links.iter().any(|link| link.is_on_link(vip));
+        let mut receiving = self.links.iter().filter(|link| is_routed || link.is_on_link(vip));
         receiving.all(|link| self.links_without_cilium.contains(&link.name))
     }
 
@@ -398,7 +397,8 @@ pub struct LinkReport {
 }
 
 impl LinkReport {
-    /// Returns the interface's subnets, including advertised prefixes.
+    /// Returns the prefixes of the interface's addresses, and its advertised prefixes.
+    /// To place a VIP, use `is_on_link`.
     pub fn networks(&self) -> impl Iterator<Item = IpNet> {
         let advertised = self.prefixes.iter().map(|prefix| prefix.net.into());
         self.addresses.iter().map(IpNet::trunc).chain(advertised)

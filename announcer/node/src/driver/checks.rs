@@ -153,9 +153,7 @@ fn peer_problems(controller: &Controller, node: &Object, now: Moment) -> Vec<Pro
 fn filter_problems(controller: &Controller, platform: &impl Platform) -> Vec<Problem> {
     let (state, forwarding) = (controller.state(), controller.forwarding());
     // A VIP is announced on an interface without an IPv4 address only if it is in no other interface's subnet.
-    let subnets: Vec<_> = state.host.links.values().flat_map(|link| &link.addresses).collect();
-    let has_outside_vip =
-        forwarding.vips.keys().any(|vip| vip.is_ipv4() && !subnets.iter().any(|net| net.contains(vip)));
+    let has_outside_vip = forwarding.vips.keys().any(|vip| vip.is_ipv4() && state.on_link_interface(*vip).is_none());
     let mut problems = Vec::new();
     for link in state.host.links.values() {
         let message = reverse_path_problem(link, has_outside_vip, |name| platform.rp_filter(name));

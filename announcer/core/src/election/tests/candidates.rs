@@ -111,3 +111,11 @@ fn unrelated_partition_does_not_exclude_leader_that_suspects_backend_node() {
     heartbeats.get_mut(&node(3)).unwrap().report.reachability.partitioned_from.insert(node(4));
     assert_eq!(decision(&state, 0).reason, Reason::LeaderStays);
 }
+
+#[test]
+fn address_that_is_not_reported_yet_puts_vip_on_local_interface() {
+    let mut state = state(2, &[Some(0)], at(NOW));
+    state.host.links.get_mut("eth0").unwrap().addresses = vec!["192.0.2.200/23".parse().unwrap()];
+    let index = CandidateIndex::new(Resolver::on_node(&state), at(NOW), &ElectionSettings::default());
+    assert!(index.own_links(vip(0), &state.objects.vip_leases[&vip(0)]).contains("eth0"));
+}

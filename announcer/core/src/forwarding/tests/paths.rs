@@ -3,11 +3,15 @@
 use super::{cluster, endpoint, ip, mac, net, plan, web};
 use crate::{
     election::Election,
-    forwarding::{connectivity, nodes::nodes, path_problems::path_problems},
+    forwarding::{
+        connectivity,
+        nodes::{may_receive, nodes},
+        path_problems::path_problems,
+    },
     problem::ProblemKind,
     state::{
-        AttachMode, ClusterState, Connectivity, Family, Link, LinkReport, Mac, NodeReport, NodeState, Path, PathResult,
-        PathState, PeerRoute, Reach, ReportedPaths,
+        AdvertisedPrefix, AttachMode, ClusterState, Connectivity, Family, Link, LinkReport, Mac, NodeReport, NodeState,
+        Path, PathResult, PathState, PeerRoute, Reach, ReportedPaths,
     },
 };
 use announcer_ebpf::abi::SourceKind;
@@ -103,6 +107,31 @@ fn detour_of_leader_leaves_replies_in_shared_subnet_direct() {
     report(&mut state, "n2").paths = Some(ReportedPaths { detoured: ["n1".to_owned()].into(), ..Default::default() });
     let leader = &nodes(&state, &election)["n2"];
     assert!(leader.relays_replies_of(ip("10.50.0.9")) && !leader.relays_replies_of(super::VIP));
+}
+
+/// Reports an advertised prefix on `eth0` of n1, and returns an IP in it.
+pub(super) fn advertise_prefix(state: &mut ClusterState) -> std::net::IpAddr {
+    let link = &mut report(state, "n1").links[0];
+    link.name = "eth0".to_owned();
+    link.prefixes.push(AdvertisedPrefix::new("2001:db8::/64".parse().unwrap(), 600, 600, 0));
+    ip("2001:db8::7")
+}
+
+#[test]
+fn detour_of_leader_leaves_replies_in_advertised_prefix_direct() {
+    let (mut state, election) = cluster();
+    let vip = advertise_prefix(&mut state);
+    report(&mut state, "n2").paths = Some(ReportedPaths { detoured: ["n1".to_owned()].into(), ..Default::default() });
+    let leader = &nodes(&state, &election)["n2"];
+    assert!(leader.relays_replies_of(ip("2001:db8:1::7")) && !leader.relays_replies_of(vip));
+}
+
+#[test]
+fn vip_in_advertised_prefix_arrives_only_on_that_interface() {
+    let (mut state, _) = cluster();
+    add_private_network(&mut state);
+    let vip = advertise_prefix(&mut state);
+    assert_eq!(["eth0", "eth1"].map(|name| may_receive(&state, &state.host.links[name], vip)), [true, false]);
 }
 
 #[test]

@@ -81,6 +81,19 @@ fn connected_subnets_without_vip_are_excluded_from_egress() {
     assert_eq!(source.settings.other_subnets, [net("192.168.5.0/24")]);
 }
 
+#[test]
+fn egress_uses_interface_on_which_prefix_of_vip_is_advertised() {
+    let (mut state, election) = annotated();
+    let vip = paths::advertise_prefix(&mut state);
+    state.objects.pools.insert("lan".into(), Pool { allow_egress: true, ..pool(&["2001:db8::/120"]) });
+    state.objects.endpoints.insert(web(), vec![endpoint("n1", "fd00:244::5")].into());
+    service(&mut state).ingress = vec![Ingress { ip: vip, ip_mode: None }];
+    claim(&mut state, vip, [web()]);
+    let plan = plan(&state, &election);
+    let source = egress_sources(&plan.local_services())[&ip("fd00:244::5")];
+    assert_eq!(source.settings.link.as_deref(), Some("eth0"));
+}
+
 /// Kubernetes lists a pod that lacks the named `targetPort` in an EndpointSlice without ports.
 #[test]
 fn pod_without_target_port_has_egress_but_gets_no_new_flows() {

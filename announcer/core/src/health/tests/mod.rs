@@ -508,3 +508,11 @@ fn ignored_classless_service_is_reported_until_it_has_ip() {
     state.objects.services.remove(&name(1));
     expect(&state, NOW, Verdict::Healthy, &[]);
 }
+
+#[test]
+fn host_prefix_does_not_put_vip_inside_node_subnets() {
+    let mut state = cluster(2, 1, ELSEWHERE);
+    report(&mut state, "n1").links[0].addresses.push(vip(ELSEWHERE, 0).into());
+    let check = AnnounceableCheck::new(Resolver::new(&state), NOW, &ElectionSettings::default());
+    assert!(VipCheck::new(&state, &check).check(vip(ELSEWHERE, 0), &name(0)).is_outside);
+}

@@ -157,8 +157,7 @@ fn internal(state: &ClusterState, leased: impl Iterator<Item = IpAddr>) -> BTree
         return new;
     }
     // Some CNI plugins ignore the Nodes' pod CIDRs, which may then overlap the LAN.
-    let is_on_lan =
-        |ip: &IpAddr| state.host.links.values().flat_map(|link| &link.addresses).any(|net| net.contains(ip));
+    let is_on_lan = |ip: &IpAddr| state.on_link_interface(*ip).is_some();
     let is_of_pod =
         |ip: &IpAddr| state.objects.nodes.values().flat_map(|node| &node.pod_cidrs).any(|net| net.contains(ip));
     let cluster_ips =
