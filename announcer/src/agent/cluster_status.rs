@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use announcer_core::{
     health::{self, Health, Presence, Verdict},
     problem::Severity,
-    state::{ClusterState, Moment, ObjectName, Service},
+    state::{ClusterState, Moment, NamedService},
 };
 use announcer_kube::view::{ClusterView, local::LocalDetails};
 use strum::VariantArray;
@@ -37,7 +37,7 @@ pub(super) fn complete_readings(readings: Readings, state: &ClusterState, now: M
         unhealthy: unhealthy.map(|(name, verdict, finding)| (name.clone(), verdict, finding.problem.kind)).collect(),
         vip_services: vip_services.collect(),
         services: served.len(),
-        services_waiting: served.iter().filter(|(_, service)| service.ingress.is_empty()).count(),
+        services_waiting: served.iter().filter(|named| named.service.ingress.is_empty()).count(),
         problems: count_problems(&health),
         endpoints: count_endpoints(state, &served),
         ..readings
@@ -45,12 +45,12 @@ pub(super) fn complete_readings(readings: Readings, state: &ClusterState, now: M
 }
 
 /// Returns the Services that have an IP address from announcer or are waiting for one.
-fn served_services(state: &ClusterState) -> impl Iterator<Item = (&ObjectName, &Service)> {
-    health::managed_services(state).into_keys().filter_map(|name| state.objects.services.get_key_value(name))
+fn served_services(state: &ClusterState) -> impl Iterator<Item = NamedService<'_>> {
+    health::managed_services(state).into_keys().filter_map(|name| state.objects.named_service(name))
 }
 
-fn count_endpoints(state: &ClusterState, services: &[(&ObjectName, &Service)]) -> usize {
-    services.iter().filter_map(|(name, _)| state.objects.endpoints.get(name)).map(|endpoints| endpoints.len()).sum()
+fn count_endpoints(state: &ClusterState, services: &[NamedService<'_>]) -> usize {
+    services.iter().filter_map(|named| state.objects.endpoints.get(named.name)).map(|endpoints| endpoints.len()).sum()
 }
 
 fn count_verdicts(health: &Health) -> BTreeMap<Verdict, usize> {

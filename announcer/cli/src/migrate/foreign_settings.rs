@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use announcer_core::{
     ipam::IpamSettings,
-    state::{ClusterState, foreign::ForeignSetting},
+    state::{ClusterState, NamedService, foreign::ForeignSetting},
 };
 
 use super::{Note, abbreviated_list, served};
@@ -15,7 +15,7 @@ use super::{Note, abbreviated_list, served};
 /// announces.
 pub(super) fn notes(migrated: &ClusterState, settings: &IpamSettings) -> Vec<Note> {
     let mut services = BTreeMap::<ForeignSetting<'_>, Vec<String>>::new();
-    for (name, service) in served(migrated, settings) {
+    for NamedService { name, service } in served(migrated, settings) {
         for finding in service.foreign_settings(name, &migrated.objects.policies) {
             services.entry(finding).or_default().push(name.to_string());
         }

@@ -6,7 +6,7 @@
 
 use announcer_core::{
     names,
-    state::{ClusterState, ObjectName, Policy, Service},
+    state::{ClusterState, NamedService, ObjectName, Policy, Service},
 };
 use announcer_kube::crd::{L2AnnouncementPolicy, L2AnnouncementPolicySpec, LabelSelectorOperator};
 use kube::ResourceExt;
@@ -30,7 +30,7 @@ pub(super) fn is_deferred(object: &Value) -> bool {
 ///
 /// Changes nothing if `objects` contains no such Lease.
 pub(super) fn pin(migration: &mut Migration, objects: &[Value], state: &ClusterState) {
-    let pin_of = |(name, service): (&ObjectName, &Service)| {
+    let pin_of = |NamedService { name, service }: NamedService<'_>| {
         let lease = format!("cilium-l2announce-{}-{}", name.namespace, name.name);
         let lease = of_kind(objects, LEASES.kind).find(|object| name_of(object) == lease)?;
         let node = lease["spec"]["holderIdentity"].as_str().filter(|node| !node.is_empty())?;
@@ -38,8 +38,8 @@ pub(super) fn pin(migration: &mut Migration, objects: &[Value], state: &ClusterS
             state.objects.nodes.get(node).and_then(|node| node.labels.get(HOSTNAME)).map_or(node, String::as_str);
         policy(name, hostname, &announcing(&migration.policies, name, service)?.spec)
     };
-    let is_envoys = |(_, service): &(&ObjectName, &Service)| service.is_cilium_proxy();
-    let pins: Vec<_> = state.objects.services.iter().filter(is_envoys).filter_map(pin_of).collect();
+    let proxied = state.objects.named_services().filter(|named| named.service.is_cilium_proxy());
+    let pins: Vec<_> = proxied.filter_map(pin_of).collect();
     if pins.is_empty() {
         return;
     }

@@ -26,7 +26,7 @@ pub(super) fn add_pool(provider: Provider, migration: &mut Migration, state: &Cl
     let is_in_pool =
         |ip: &IpAddr| pools.iter().flat_map(|pool| &pool.blocks).any(|block| contains(block.first, block.last, *ip));
     let is_node_address = |ip: &IpAddr| state.objects.nodes.values().any(|node| node.addresses.contains(ip));
-    let assigned = served(state, settings).flat_map(|(_, service)| service.ingress_ips());
+    let assigned = served(state, settings).flat_map(|named| named.service.ingress_ips());
     let policies: Vec<Policy> =
         migration.policies.iter().map(Policy::from).filter(|policy| policy.external_ips).collect();
     let external = state.objects.services.iter().filter(|(name, service)| {

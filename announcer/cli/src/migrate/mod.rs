@@ -34,7 +34,7 @@ use announcer_core::{
     health::managed_services,
     ipam::IpamSettings,
     names,
-    state::{Classless, ClusterState, ObjectName, Service},
+    state::{Classless, ClusterState, NamedService, ObjectName, Service},
 };
 use announcer_kube::crd::{L2AnnouncementPolicy, LoadBalancerIPPool, LoadBalancerIPPoolSpec};
 use kube::Resource;
@@ -294,9 +294,9 @@ fn settings(provider: Provider, state: &ClusterState) -> IpamSettings {
 }
 
 /// Returns the Services that announcer would manage with these settings.
-fn served<'a>(state: &'a ClusterState, settings: &IpamSettings) -> impl Iterator<Item = (&'a ObjectName, &'a Service)> {
+fn served<'a>(state: &'a ClusterState, settings: &IpamSettings) -> impl Iterator<Item = NamedService<'a>> {
     let is_served = |class: &Option<String>| class.as_ref().is_none_or(|class| settings.classes.contains(class));
-    state.objects.services.iter().filter(move |(_, service)| service.load_balancer && is_served(&service.class))
+    state.objects.named_services().filter(move |named| named.service.load_balancer && is_served(&named.service.class))
 }
 
 /// Returns the cluster state with the converted objects and the edits of Services applied.

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use announcer_core::{
     ipam::{IpamSettings, preview::Preview},
     state::{
-        BgpPeerConfig, ClusterState, Family, ForwardingMode, ObjectName, Resolver, Service, ServiceForwarding,
-        admission::Fallback,
+        BgpPeerConfig, ClusterState, Family, ForwardingMode, NamedService, ObjectName, Resolver, Service,
+        ServiceForwarding, admission::Fallback,
     },
 };
 use serde::Serialize;
@@ -42,7 +42,7 @@ pub(super) fn check(migration: &mut Migration, migrated: &ClusterState, settings
     for (name, over) in exceeded.iter().filter(|(_, over)| over.fallback == Fallback::Closed) {
         migration.blockers.push(Note::new(format!("Service {name}"), over.to_string()));
     }
-    for (name, service) in served(migrated, settings) {
+    for NamedService { name, service } in served(migrated, settings) {
         let mut now: Vec<IpAddr> = service.ingress_ips().collect();
         now.sort_unstable();
         now.dedup();

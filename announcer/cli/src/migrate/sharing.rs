@@ -8,7 +8,7 @@ use std::{
 use announcer_core::{
     ipam::IpamSettings,
     names::{SHARING_KEY_ANNOTATIONS, SHARING_NAMESPACES_ANNOTATIONS},
-    state::{ClusterState, ObjectName, Service},
+    state::{ClusterState, NamedService, ObjectName, Service},
 };
 
 use super::{ServiceEdit, served};
@@ -18,20 +18,20 @@ use super::{ServiceEdit, served};
 /// The annotations may be missing because kube-vip requires no sharing key, and MetalLB requires no opt-in for sharing
 /// across namespaces.
 pub(super) fn edits(state: &ClusterState, settings: &IpamSettings) -> Vec<ServiceEdit> {
-    let mut sharers = BTreeMap::<IpAddr, Vec<(&ObjectName, &Service)>>::new();
-    for (name, service) in served(state, settings) {
-        let addresses: BTreeSet<IpAddr> = service.ingress_ips().collect();
-        addresses.into_iter().for_each(|ip| sharers.entry(ip).or_default().push((name, service)));
+    let mut sharers = BTreeMap::<IpAddr, Vec<NamedService<'_>>>::new();
+    for named in served(state, settings) {
+        let addresses: BTreeSet<IpAddr> = named.service.ingress_ips().collect();
+        addresses.into_iter().for_each(|ip| sharers.entry(ip).or_default().push(named));
     }
     let mut edits = BTreeMap::<&ObjectName, BTreeMap<String, String>>::new();
     for (ip, services) in sharers.into_iter().filter(|(_, services)| services.len() > 1) {
         let first =
             |keys: &[&str], service: &Service| keys.iter().find_map(|key| service.annotations.get(*key).cloned());
         let keys: BTreeSet<Option<String>> =
-            services.iter().map(|(_, service)| first(&SHARING_KEY_ANNOTATIONS, service)).collect();
-        let namespaces: BTreeSet<&str> = services.iter().map(|(name, _)| name.namespace.as_str()).collect();
-        for (name, service) in &services {
-            let edit = edits.entry(*name).or_default();
+            services.iter().map(|named| first(&SHARING_KEY_ANNOTATIONS, named.service)).collect();
+        let namespaces: BTreeSet<&str> = services.iter().map(|named| named.name.namespace.as_str()).collect();
+        for NamedService { name, service } in services {
+            let edit = edits.entry(name).or_default();
             if keys.len() > 1 || keys.contains(&None) {
                 edit.entry(SHARING_KEY_ANNOTATIONS[0].to_owned()).or_insert_with(|| ip.to_string());
             }

@@ -91,8 +91,7 @@ fn attracted(state: &ClusterState, forwarding: &Forwarding) -> [Vec<IpNet>; 2] {
         return Default::default();
     }
     for (vip, lease) in state.objects.served_vip_leases().filter(|(vip, _)| is_aggregating || is_passthrough(vip)) {
-        let services: Vec<_> =
-            lease.services.iter().filter_map(|name| state.objects.services.get_key_value(name)).collect();
+        let services: Vec<_> = lease.services.iter().filter_map(|name| state.objects.named_service(name)).collect();
         let selecting = configs.iter().flat_map(|config| entries(state, config, *vip, &services));
         let prefixes: Vec<_> = selecting.map(|(entry, _)| prefix(*vip, entry)).collect();
         passthrough_vips.extend((is_passthrough(vip) && !prefixes.is_empty()).then(|| IpNet::from(*vip)));

@@ -136,8 +136,7 @@ impl<'s> RouteCheck<'s> {
     }
 
     fn sessions_for(&self, vip: IpAddr, services: &BTreeSet<ObjectName>) -> Vec<(&SharedSession<'s>, Entries<'s>)> {
-        let services: Vec<_> =
-            services.iter().filter_map(|name| self.state.objects.services.get_key_value(name)).collect();
+        let services: Vec<_> = services.iter().filter_map(|name| self.state.objects.named_service(name)).collect();
         let all = self.sessions.iter().map(|session| (session, entries(self.state, &session.config, vip, &services)));
         all.filter(|(_, entries)| !entries.is_empty()).collect()
     }

@@ -5,14 +5,18 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::{Chain, Check, CheckResult, Failed, Step, join};
-use crate::state::{ClusterState, Family, ObjectName, Service, segments::is_in_subnet};
+use crate::state::{ClusterState, Family, NamedService, segments::is_in_subnet};
 
 /// Maximum number of source ranges that a message lists.
 const MAX_LISTED: usize = 5;
 
 /// Describes the Service's source ranges, if it has any. They pass only if they allow the whole subnet of each IP,
 /// because the nodes, from which the test connections come, may be the only hosts that they allow.
-fn restriction(state: &ClusterState, (name, service): (&ObjectName, &Service), ips: &[IpAddr]) -> Option<Check> {
+fn restriction(
+    state: &ClusterState,
+    NamedService { name, service }: NamedService<'_>,
+    ips: &[IpAddr],
+) -> Option<Check> {
     let ranges = service.source_ranges.as_ref()?;
     let allows_lan = |vip: &IpAddr| {
         let Some(filter) = service.source_filter(Family::of(*vip)) else { return true };
@@ -40,9 +44,10 @@ fn restriction(state: &ClusterState, (name, service): (&ObjectName, &Service), i
 }
 
 impl Chain<'_> {
-    pub(super) fn admits(&mut self, name: &ObjectName, service: &Service, addresses: &[IpAddr]) -> Result<(), Failed> {
+    pub(super) fn admits(&mut self, named: NamedService<'_>, addresses: &[IpAddr]) -> Result<(), Failed> {
+        let NamedService { name, service } = named;
         let Some(client) = self.query.client else {
-            self.findings.extend(restriction(self.state, (name, service), addresses));
+            self.findings.extend(restriction(self.state, named, addresses));
             return Ok(());
         };
         if let Some(who) = inside(self.state, client) {

@@ -2,11 +2,11 @@
 
 use std::net::IpAddr;
 
-use super::{Check, CheckResult, Message, Named, Path, Step};
-use crate::state::{ClusterState, Resolver};
+use super::{Check, CheckResult, Message, Path, Step};
+use crate::state::{ClusterState, ObjectName, Resolver};
 
 /// Describes the Service's forwarding mode.
-pub(super) fn describe(state: &ClusterState, (name, _): Named<'_>) -> Message {
+pub(super) fn describe(state: &ClusterState, name: &ObjectName) -> Message {
     let modes = Resolver::new(state).port_modes(name);
     match modes.iter().flatten().next() {
         Some(why) if modes.contains(&None) => {

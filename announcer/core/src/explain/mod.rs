@@ -53,8 +53,8 @@ use crate::{
     health::{diagnosis::diagnose, whole_ip::faults},
     problem::{ObjectKind, ProblemKind},
     state::{
-        ClusterState, Forwarder, ForwardingSettings, Moment, ObjectName, Protocol, ResolvedEndpoint, Resolver, Service,
-        ServicePort, endpoint_slices::SliceEndpoint, whole_ip::WholeIp,
+        ClusterState, Forwarder, ForwardingSettings, Moment, NamedService, ObjectName, Protocol, ResolvedEndpoint,
+        Resolver, Service, ServicePort, endpoint_slices::SliceEndpoint, whole_ip::WholeIp,
     },
 };
 
@@ -133,14 +133,14 @@ impl Path {
 
     /// Returns the endpoints that get new connections, each with its address if that is known.
     fn endpoints<'s>(&self, state: &'s ClusterState) -> Vec<(ResolvedEndpoint<'s>, Option<SocketAddr>)> {
-        let Some(service) = state.objects.services.get(&self.service) else { return Vec::new() };
-        for group in Resolver::new(state).resolve(&self.service, service, Some(self.vip)).groups {
+        let Some(named) = state.objects.named_service(&self.service) else { return Vec::new() };
+        for group in Resolver::new(state).resolve(named.name, named.service, Some(self.vip)).groups {
             if let Some(port) = group.ports.iter().find(|port| *port.spec == self.port) {
                 return group.accepting(group.forwarder()).map(|one| (*one, port.address_of(one))).collect();
             }
         }
         // The port is in a range.
-        let Some(whole) = WholeIp::of(Resolver::new(state), (&self.service, service), self.vip) else {
+        let Some(whole) = WholeIp::of(Resolver::new(state), named, self.vip) else {
             return Vec::new();
         };
         whole.pods.accepting(Forwarder::Datapath).map(|pod| (*pod, Some((pod.ip, self.port.port).into()))).collect()
@@ -205,8 +205,8 @@ impl<'a> Chain<'a> {
         };
         let services = self.with_port(&services)?;
         let mut paths = Vec::new();
-        for (name, service) in self.owners(services) {
-            paths.extend(self.of_service(name, service, now)?);
+        for named in self.owners(services) {
+            paths.extend(self.of_service(named, now)?);
         }
         let refused = tunnels::refused(self.state, now);
         if refused.refuses() && tunnels::are_used(self.state, now) {
@@ -224,8 +224,9 @@ impl<'a> Chain<'a> {
     /// `services`.
     ///
     /// Listing the IP in `externalIPs` does not count as an allocation, because any tenant can set that field.
-    fn owners(&self, mut services: Vec<Named<'a>>) -> Vec<Named<'a>> {
-        let is_given = |(_, service): &Named<'_>| service.ingress.iter().any(|ingress| self.query.is_about(ingress.ip));
+    fn owners(&self, mut services: Vec<NamedService<'a>>) -> Vec<NamedService<'a>> {
+        let is_given =
+            |named: &NamedService<'_>| named.service.ingress.iter().any(|ingress| self.query.is_about(ingress.ip));
         if services.iter().any(is_given) {
             services.retain(is_given);
         }
@@ -233,11 +234,12 @@ impl<'a> Chain<'a> {
     }
 
     /// Checks one Service and returns a [`Path`] for each requested VIP and port.
-    fn of_service(&mut self, name: &ObjectName, service: &Service, now: Moment) -> Result<Vec<Path>, Failed> {
+    fn of_service(&mut self, named: NamedService<'_>, now: Moment) -> Result<Vec<Path>, Failed> {
+        let NamedService { name, service } = named;
         let addresses = self.addresses(service);
         // A port in a range has the endpoints of all declared ports.
         let declared = self.query.port.filter(|wanted| service.ports.iter().any(|port| port.port == *wanted));
-        let impacts = diagnose(self.state, (name, service), &addresses, declared, now);
+        let impacts = diagnose(self.state, named, &addresses, declared, now);
         let failure = service_health::failure(name, &impacts);
         let is_refused = impacts.iter().any(|impact| impact.problem.kind == ProblemKind::AddressRefused);
         if !addresses.is_empty() && !is_refused && failure.as_ref().is_none_or(|failure| failure.step != Step::Address)
@@ -254,15 +256,14 @@ impl<'a> Chain<'a> {
         }
         self.describe_endpoints(name, service);
         let mut ports = match self.query.port {
-            Some(port) => whole_ip::ports_with_number(self.state, (name, service), port),
+            Some(port) => whole_ip::ports_with_number(self.state, named, port),
             None => service.ports.clone(),
         };
         // TCP ports first, because they can always be tested.
         ports.sort_by_key(|port| port.protocol != Protocol::Tcp);
         let pods: Arc<[_]> =
             self.state.objects.endpoints.get(name).into_iter().flat_map(|all| all.all()).cloned().collect();
-        let may_be_placeholder =
-            self.query.port.is_none() && whole_ip::open_ranges(self.state, (name, service)).is_some();
+        let may_be_placeholder = self.query.port.is_none() && whole_ip::open_ranges(self.state, named).is_some();
         let mut paths = Vec::new();
         for vip in &addresses {
             let (leader, is_routed) = self.announced(*vip, now)?;
@@ -288,16 +289,16 @@ impl<'a> Chain<'a> {
             };
             paths.extend(ports.iter().map(path));
         }
-        self.admits(name, service, &addresses)?;
-        self.passed(Step::Forwarding, forwarding_mode::describe(self.state, (name, service)));
-        for text in whole_ip::describe(self.state, (name, service)) {
+        self.admits(named, &addresses)?;
+        self.passed(Step::Forwarding, forwarding_mode::describe(self.state, name));
+        for text in whole_ip::describe(self.state, named) {
             self.passed(Step::Forwarding, text);
         }
         Ok(paths)
     }
 
     /// Returns those of `services` that expose the requested port. The step fails if none does.
-    fn with_port(&mut self, services: &[Named<'a>]) -> Result<Vec<Named<'a>>, Failed> {
+    fn with_port(&mut self, services: &[NamedService<'a>]) -> Result<Vec<NamedService<'a>>, Failed> {
         let Some(port) = self.query.port else { return Ok(services.to_vec()) };
         let having: Vec<_> = services
             .iter()
@@ -305,7 +306,7 @@ impl<'a> Chain<'a> {
             .copied()
             .collect();
         if having.is_empty() {
-            let ports = |named @ (name, service): &Named<'_>| {
+            let ports = |named @ NamedService { name, service }: &NamedService<'_>| {
                 let ports: BTreeSet<u16> = service.ports.iter().map(|port| port.port).collect();
                 let ranges = whole_ip::open_ranges(self.state, *named).map(|ranges| ranges.to_string());
                 let exposed = join(ports.iter().map(u16::to_string).chain(ranges));
@@ -374,8 +375,6 @@ impl<'a> Chain<'a> {
         }
     }
 }
-
-type Named<'a> = (&'a ObjectName, &'a Service);
 
 /// Formats a list as "a", "a and b" or "a, b and c".
 fn join<T: ToString>(items: impl IntoIterator<Item = T>) -> String {

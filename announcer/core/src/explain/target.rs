@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use super::{Message, Named, Query, Target, join};
-use crate::state::{ClusterState, ObjectName, Service};
+use super::{Message, Query, Target, join};
+use crate::state::{ClusterState, NamedService, ObjectName, Service};
 
 /// The external-dns annotation that holds a Service's host names.
 const HOST_ANNOTATION: &str = "external-dns.alpha.kubernetes.io/hostname";
@@ -12,26 +12,26 @@ const HOST_ANNOTATION: &str = "external-dns.alpha.kubernetes.io/hostname";
 ///
 /// # Errors
 /// Fails if no Service matches the target.
-pub(super) fn services<'a>(state: &'a ClusterState, query: &Query) -> Result<(String, Vec<Named<'a>>), Message> {
+pub(super) fn services<'a>(state: &'a ClusterState, query: &Query) -> Result<(String, Vec<NamedService<'a>>), Message> {
     match &query.target {
-        Target::Service(name) => match state.objects.services.get_key_value(name) {
+        Target::Service(name) => match state.objects.named_service(name) {
             Some(named) => Ok((format!("{name} is a Service."), vec![named])),
             None => Err(no_such_service(state, name)),
         },
         Target::Address(ip) => match having(state, *ip) {
             found if found.is_empty() => Err(unassigned(state, *ip)),
-            found => Ok((format!("{ip} belongs to {}.", join(found.iter().map(|(name, _)| name))), found)),
+            found => Ok((format!("{ip} belongs to {}.", join(found.iter().map(|named| named.name))), found)),
         },
         Target::Name(host, addresses) => by_host(state, host, addresses),
     }
 }
 
 /// Returns the Services that have `ip` as a load balancer IP or external IP.
-fn having(state: &ClusterState, ip: IpAddr) -> Vec<Named<'_>> {
+fn having(state: &ClusterState, ip: IpAddr) -> Vec<NamedService<'_>> {
     let has = |service: &Service| service.external_ips.contains(&ip) || service.has_ingress_ip(ip);
-    let mut found: Vec<Named<'_>> = state.objects.services.iter().filter(|(_, service)| has(service)).collect();
+    let mut found: Vec<NamedService<'_>> = state.objects.named_services().filter(|named| has(named.service)).collect();
     // Sort `externalIPs` last, because any tenant can set them.
-    found.sort_by_key(|(_, service)| service.external_ips.contains(&ip));
+    found.sort_by_key(|named| named.service.external_ips.contains(&ip));
     found
 }
 
@@ -67,12 +67,16 @@ fn unassigned(state: &ClusterState, ip: IpAddr) -> Message {
     }
 }
 
-fn by_host<'a>(state: &'a ClusterState, host: &str, addresses: &[IpAddr]) -> Result<(String, Vec<Named<'a>>), Message> {
-    let mut found: Vec<Named<'_>> = addresses.iter().flat_map(|ip| having(state, *ip)).collect();
+fn by_host<'a>(
+    state: &'a ClusterState,
+    host: &str,
+    addresses: &[IpAddr],
+) -> Result<(String, Vec<NamedService<'a>>), Message> {
+    let mut found: Vec<NamedService<'_>> = addresses.iter().flat_map(|ip| having(state, *ip)).collect();
     let mut observed = BTreeSet::new();
-    found.retain(|(name, _)| observed.insert(*name));
+    found.retain(|named| observed.insert(named.name));
     if !found.is_empty() {
-        return Ok((format!("{host} resolves to the IP of {}.", join(found.iter().map(|(name, _)| name))), found));
+        return Ok((format!("{host} resolves to the IP of {}.", join(found.iter().map(|named| named.name))), found));
     }
     let names_it = |service: &Service| {
         service.annotations.get(HOST_ANNOTATION).is_some_and(|hosts| hosts.split(',').any(|one| one.trim() == host))

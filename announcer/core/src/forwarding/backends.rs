@@ -11,8 +11,8 @@ use std::{
 
 use super::{Backend, Frontend, addresses::PodRanges, local_proxy::ProxyNodes, maglev::Weights};
 use crate::state::{
-    ClusterState, Family, Forwarder, ForwardingSettings, NodeName, ObjectName, Passthrough, PortGroup, Protocol,
-    ResolvedEndpoint, Resolver, Service, source_ranges::SourceRangeError,
+    ClusterState, Family, Forwarder, ForwardingSettings, NamedService, NodeName, ObjectName, Passthrough, PortGroup,
+    Protocol, ResolvedEndpoint, Resolver, source_ranges::SourceRangeError,
 };
 
 /// Everything that a Service's backends depend on, apart from the Service and its endpoints. If it changes, all cached
@@ -85,11 +85,11 @@ impl CachedBackends {
         &mut self,
         roles: &NodeRoles,
         state: &ClusterState,
-        (name, service): (&ObjectName, &Service),
+        named: NamedService<'_>,
         vip: IpAddr,
     ) -> impl Iterator<Item = (Frontend, &Arc<Backend>)> {
-        let key = (Family::of(vip), service.is_cilium_proxy().then_some(vip));
-        let ports = self.families.entry(key).or_insert_with(|| backends(roles, state, (name, service), vip));
+        let key = (Family::of(vip), named.service.is_cilium_proxy().then_some(vip));
+        let ports = self.families.entry(key).or_insert_with(|| backends(roles, state, named, vip));
         ports.iter().map(move |(protocol, port, backend)| (Frontend { vip, protocol: *protocol, port: *port }, backend))
     }
 }
@@ -97,7 +97,7 @@ impl CachedBackends {
 fn backends(
     roles: &NodeRoles,
     state: &ClusterState,
-    (name, service): (&ObjectName, &Service),
+    NamedService { name, service }: NamedService<'_>,
     vip: IpAddr,
 ) -> Vec<PortBackend> {
     let ranges = service.source_filter(Family::of(vip));
@@ -167,7 +167,7 @@ pub(super) fn local_addresses(
 pub(super) fn without_entries(
     roles: &NodeRoles,
     state: &ClusterState,
-    (name, service): (&ObjectName, &Service),
+    NamedService { name, service }: NamedService<'_>,
     vip: IpAddr,
 ) -> Backend {
     let resolved = Resolver::assuming(state, roles.cilium_first).resolve(name, service, Some(vip));

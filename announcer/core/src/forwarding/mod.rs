@@ -43,7 +43,7 @@ use crate::{
     election::{Election, VipDecision},
     problem::{ObjectKind, Problem, ProblemKind},
     state::{
-        ClusterState, Mac, NodeName, ObjectName, Passthrough, Protocol, Resolver, Service, Sharing, SourceFilter,
+        ClusterState, Mac, NamedService, NodeName, ObjectName, Passthrough, Protocol, Resolver, Sharing, SourceFilter,
         VipLease, admission::Fallback,
     },
 };
@@ -333,29 +333,29 @@ impl Planner {
         reserved: &BTreeMap<IpAddr, String>,
         (vip, lease): (IpAddr, &VipLease),
     ) {
-        let mut services: Vec<(&ObjectName, &Service)> = lease
+        let mut services: Vec<NamedService<'_>> = lease
             .services
             .iter()
-            .filter_map(|name| state.objects.services.get_key_value(name))
-            .filter(|(name, service)| may_serve_at(state, name, service, vip))
+            .filter_map(|name| state.objects.named_service(name))
+            .filter(|named| may_serve_at(state, named.name, named.service, vip))
             .collect();
         if services.is_empty() {
             return;
         }
         if let Some(owner) = reserved.get(&vip) {
-            plan.refused.extend(services.iter().map(|(name, _)| ServiceRefusal::NotForServices {
+            plan.refused.extend(services.iter().map(|named| ServiceRefusal::NotForServices {
                 vip,
                 owner: owner.clone(),
-                service: (*name).clone(),
+                service: named.name.clone(),
             }));
             return;
         }
         // If two Services on the VIP use the same port, the Service that was modified after allocation will lose the
         // VIP. Until then, the other Service gets the port.
-        let has_changed = |(name, service): (&ObjectName, &Service)| {
+        let has_changed = |NamedService { name, service }: NamedService<'_>| {
             lease.services.len() > 1 && !Sharing::is_unchanged(lease, name, service)
         };
-        services.sort_by_cached_key(|named| (has_changed(*named), named.1.created, named.0));
+        services.sort_by_cached_key(|named| (has_changed(*named), named.service.created, named.name));
         let decision = election.vips.get(&vip);
         let mut entry = Vip {
             leader_links: decision.map(|decision| decision.leader_links.clone()).unwrap_or_default(),
@@ -366,12 +366,12 @@ impl Planner {
             pass_requests: state.objects.cilium.announces && decision.is_none_or(VipDecision::is_vacant),
         };
         let mut is_closed = false;
-        for (name, service) in services {
-            match state.admission.over_limit_at(service, vip) {
-                None => entry.passthrough |= self.serve(plan, state, vip, name, service),
+        for named in services {
+            match state.admission.over_limit_at(named.service, vip) {
+                None => entry.passthrough |= self.serve(plan, state, vip, named),
                 Some(over) if over.fallback == Fallback::Closed => is_closed = true,
                 Some(_) => {
-                    let backend = backends::without_entries(&self.roles, state, (name, service), vip);
+                    let backend = backends::without_entries(&self.roles, state, named, vip);
                     plan.over_limit.entry(vip).or_default().push(Arc::new(backend));
                     entry.passthrough = true;
                 }
@@ -384,19 +384,13 @@ impl Planner {
 
     /// Adds a Service's ports on `vip` to the forwarding plan. Returns whether kube-proxy or Cilium forwards any of
     /// these ports.
-    fn serve(
-        &mut self,
-        plan: &mut Forwarding,
-        state: &ClusterState,
-        vip: IpAddr,
-        name: &ObjectName,
-        service: &Service,
-    ) -> bool {
+    fn serve(&mut self, plan: &mut Forwarding, state: &ClusterState, vip: IpAddr, named: NamedService<'_>) -> bool {
+        let NamedService { name, service } = named;
         let errors = service.source_range_errors().into_iter();
         plan.refused.extend(errors.map(|error| ServiceRefusal::SourceRanges { service: name.clone(), error }));
         let cached = cached_backends(&mut self.backends, &self.roles, state, name);
         let mut passthrough = false;
-        for (frontend, backend) in cached.backends(&self.roles, state, (name, service), vip) {
+        for (frontend, backend) in cached.backends(&self.roles, state, named, vip) {
             passthrough |= backend.passthrough.is_some();
             if let Some(first) = plan.services.get(&frontend) {
                 plan.refused.insert(ServiceRefusal::PortTaken {
@@ -410,7 +404,7 @@ impl Planner {
             }
             plan.services.insert(frontend, Arc::clone(backend));
         }
-        whole_ip::add(plan, &self.roles, state, (name, service), vip);
+        whole_ip::add(plan, &self.roles, state, named, vip);
         passthrough
     }
 

@@ -15,7 +15,8 @@ use super::{
     incremental::frontends_of,
 };
 use crate::state::{
-    ClusterState, Family, Forwarder, NodeName, ObjectName, PortRanges, ResolvedEndpoint, Resolver, Service,
+    ClusterState, Family, Forwarder, NamedService, NodeName, ObjectName, PortRanges, ResolvedEndpoint, Resolver,
+    Service,
     segments::{is_link_local, is_subnet},
     whole_ip::{WholeIp, pod_nodes},
 };
@@ -81,7 +82,7 @@ pub(super) fn add(
     plan: &mut Forwarding,
     roles: &NodeRoles,
     state: &ClusterState,
-    named @ (name, service): (&ObjectName, &Service),
+    named @ NamedService { name, service }: NamedService<'_>,
     vip: IpAddr,
 ) {
     let whole = WholeIp::of(Resolver::assuming(state, roles.cilium_first), named, vip);

@@ -8,7 +8,7 @@ use super::findings::name_some;
 use crate::{
     names,
     problem::ProblemKind,
-    state::{Classless, ClusterState, ObjectName, Service},
+    state::{Classless, ClusterState, NamedService, ObjectName, Service},
 };
 
 /// Label of the Services that belong to a Gateway (Gateway API, GEP-1762).
@@ -67,7 +67,7 @@ pub(crate) fn unserved_class(service: &Service, classless: Classless) -> (Proble
 /// Describes `ip`, which is in the Service's status or `spec.externalIPs`, if announcer does not serve the Service on it.
 pub(super) fn unserved_ip(
     state: &ClusterState,
-    (name, service): (&ObjectName, &Service),
+    NamedService { name, service }: NamedService<'_>,
     ip: IpAddr,
 ) -> Option<(ProblemKind, String)> {
     let owners = state.objects.served_vip_lease(ip).map(|lease| &lease.services).filter(|owners| !owners.is_empty());

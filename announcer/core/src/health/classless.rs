@@ -4,13 +4,13 @@ use super::findings::name_some;
 use crate::{
     names,
     problem::{ObjectKind, Problem, ProblemKind},
-    state::{Classless, ClusterState, ObjectName, Service},
+    state::{Classless, ClusterState, NamedService, ObjectName, Service},
 };
 
 /// The Services that announcer leaves to another allocator, which has assigned them no IP.
 #[derive(Debug)]
 pub struct IgnoredServices<'s> {
-    pub pending: Vec<(&'s ObjectName, &'s Service)>,
+    pub pending: Vec<NamedService<'s>>,
     /// A Service that the other allocator does serve.
     served: Option<&'s ObjectName>,
     classless: Classless,
@@ -23,12 +23,13 @@ impl<'s> IgnoredServices<'s> {
         let classless = state.allocator_report()?.classless;
         let (pending, served): (Vec<_>, Vec<_>) = state
             .objects
-            .services
-            .iter()
-            .filter(|(_, service)| service.load_balancer && service.class.is_none() && !service.deleting)
-            .filter(|(_, service)| service.conditions.iter().all(|condition| condition.kind != names::CONDITION_IPAM))
-            .partition(|(_, service)| service.ingress.is_empty());
-        let served = served.first().map(|(name, _)| *name);
+            .named_services()
+            .filter(|NamedService { service, .. }| {
+                service.load_balancer && service.class.is_none() && !service.deleting
+            })
+            .filter(|named| named.service.conditions.iter().all(|condition| condition.kind != names::CONDITION_IPAM))
+            .partition(|named| named.service.ingress.is_empty());
+        let served = served.first().map(|named| named.name);
         let are_ignored = matches!((classless, served), (Classless::No, _) | (Classless::Auto, Some(_)));
         (are_ignored && !pending.is_empty()).then_some(Self { pending, served, classless })
     }
@@ -49,7 +50,7 @@ impl<'s> IgnoredServices<'s> {
                 names::CLASS
             ),
         };
-        let pending = name_some(self.pending.iter().map(|(name, _)| name));
+        let pending = name_some(self.pending.iter().map(|named| named.name));
         let message = format!("Services without a loadBalancerClass have no IP ({pending}), because {cause}");
         Problem::new(ProblemKind::ClasslessIgnored, ObjectKind::Cluster, message)
     }

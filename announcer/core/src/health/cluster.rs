@@ -12,7 +12,7 @@ use crate::{
     forwarding::tunnels,
     names,
     problem::{ObjectKind, Problem, ProblemKind},
-    state::{ClusterState, Family, Moment, ObjectName, Pool, Service},
+    state::{ClusterState, Family, Moment, NamedService, Pool, Service},
     status_reason::StatusReason,
 };
 
@@ -105,7 +105,7 @@ pub(super) fn add_findings(state: &ClusterState, now: Moment, findings: &mut Fin
     let waiting = LazyCell::new(|| {
         let is_waiting =
             |service: &Service| service.conditions.iter().any(|one| one.reason == StatusReason::OutOfIPs.name());
-        state.objects.services.iter().filter(|(_, service)| is_waiting(service)).collect::<Vec<_>>()
+        state.objects.named_services().filter(|named| is_waiting(named.service)).collect::<Vec<_>>()
     });
     for (name, pool) in &state.objects.pools {
         let mut add = |kind, message: &str| problems.push(Problem::new(kind, ObjectKind::Pool.named(name), message));
@@ -115,9 +115,7 @@ pub(super) fn add_findings(state: &ClusterState, now: Moment, findings: &mut Fin
         // A DHCP pool counts only the addresses that it has leased, so it always looks full.
         let counts = pool.counts.filter(|_| pool.dhcp.is_none()).unwrap_or_default();
         for (family, [total, available, _]) in [(Family::V4, counts.v4), (Family::V6, counts.v6)] {
-            if total > 0
-                && available == 0
-                && waiting.iter().any(|service| may_use(*service, (name.as_str(), pool), family))
+            if total > 0 && available == 0 && waiting.iter().any(|named| may_use(*named, (name.as_str(), pool), family))
             {
                 let message = format!(
                     "the pool has no free {family} address ({total} in use); add a range to the pool's spec.blocks"
@@ -132,7 +130,7 @@ pub(super) fn add_findings(state: &ClusterState, now: Moment, findings: &mut Fin
 }
 
 /// Whether a Service could get an address of `family` from a pool, if one were free.
-fn may_use((name, service): (&ObjectName, &Service), (pool_name, pool): (&str, &Pool), family: Family) -> bool {
+fn may_use(NamedService { name, service }: NamedService<'_>, (pool_name, pool): (&str, &Pool), family: Family) -> bool {
     service.families.contains(&family)
         && service.annotations.get(names::POOL_ANNOTATION).map_or(pool.auto_assign, |requested| requested == pool_name)
         && pool.selector.matches(&service.selectable_labels(name))

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     problem::{ObjectKind, Problem, ProblemKind},
-    state::{ClusterState, Moment, ObjectName, Resolver, Service},
+    state::{ClusterState, Moment, NamedService, Resolver},
 };
 
 /// A finding, and what it means for the IPs and ports that were assessed.
@@ -34,7 +34,7 @@ impl Impact {
 /// `ips` must be empty only if the Service has no IP. If `port` is `None`, all ports are assessed.
 pub(crate) fn diagnose(
     state: &ClusterState,
-    (name, service): (&ObjectName, &Service),
+    named @ NamedService { name, service }: NamedService<'_>,
     ips: &[IpAddr],
     port: Option<u16>,
     now: Moment,
@@ -54,7 +54,7 @@ pub(crate) fn diagnose(
     let unserved = if ips.is_empty() && (managed.is_empty() || !service.load_balancer) {
         Some(addresses::unmanaged(state, name, service))
     } else {
-        ips.iter().find_map(|ip| addresses::unserved_ip(state, (name, service), *ip))
+        ips.iter().find_map(|ip| addresses::unserved_ip(state, named, *ip))
     };
     if let Some((kind, message)) = unserved {
         // Only a competing allocator can be the cause. All other findings are consequences.

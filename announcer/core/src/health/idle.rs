@@ -4,7 +4,7 @@ use super::settings::is_silenced;
 use crate::{
     names,
     problem::ProblemKind,
-    state::{ClusterState, Moment, ObjectName, Resolver, Service, lost_endpoints::is_out_of_service},
+    state::{ClusterState, Moment, NamedService, ObjectName, Resolver, Service, lost_endpoints::is_out_of_service},
 };
 
 /// How long the first pods of a new Service may take to become ready.
@@ -25,7 +25,11 @@ pub(super) enum Absence {
 
 impl Absence {
     /// Returns `None` if the Service has endpoints that should be ready, or needs none.
-    pub(super) fn of(state: &ClusterState, (name, service): (&ObjectName, &Service), now: Moment) -> Option<Self> {
+    pub(super) fn of(
+        state: &ClusterState,
+        NamedService { name, service }: NamedService<'_>,
+        now: Moment,
+    ) -> Option<Self> {
         if service.is_cilium_proxy() {
             return None;
         }
@@ -54,7 +58,7 @@ impl Absence {
 /// Whether the Service exists and is [idle](super::Verdict::Idle).
 #[must_use]
 pub fn is_idle(state: &ClusterState, name: &ObjectName, now: Moment) -> bool {
-    state.objects.services.get(name).and_then(|service| Absence::of(state, (name, service), now)) == Some(Absence::Idle)
+    state.objects.named_service(name).and_then(|named| Absence::of(state, named, now)) == Some(Absence::Idle)
 }
 
 /// Whether each of the Service's pods is terminating, or is not ready yet because the Service is new.

@@ -20,7 +20,7 @@ use crate::{
     names,
     problem::{ObjectKind, Problem, ProblemKind},
     state::{
-        ClusterState, Family, ObjectName, Protocol, ResolvedEndpoint, ResolvedService, Resolver, Service,
+        ClusterState, Family, NamedService, ObjectName, Protocol, ResolvedEndpoint, ResolvedService, Resolver, Service,
         TrafficPolicy, VipLease, admission::Fallback,
     },
     status_reason::StatusReason,
@@ -31,7 +31,7 @@ use crate::{
 pub fn managed_services(state: &ClusterState) -> BTreeMap<&ObjectName, Vec<IpAddr>> {
     managed(
         state,
-        state.objects.services.iter(),
+        state.objects.named_services(),
         state.objects.served_vip_leases().map(|(vip, lease)| (*vip, lease)),
         |_| true,
     )
@@ -42,13 +42,13 @@ pub(super) fn managed_among<'s>(
     state: &'s ClusterState,
     names: &BTreeSet<&ObjectName>,
 ) -> BTreeMap<&'s ObjectName, Vec<IpAddr>> {
-    let services = names.iter().filter_map(|name| state.objects.services.get_key_value(*name));
+    let services = names.iter().filter_map(|name| state.objects.named_service(name));
     managed(state, services, state.served_vip_leases_of(names).into_iter(), |name| names.contains(name))
 }
 
 fn managed<'s>(
     state: &'s ClusterState,
-    services: impl Iterator<Item = (&'s ObjectName, &'s Service)>,
+    services: impl Iterator<Item = NamedService<'s>>,
     leases: impl Iterator<Item = (IpAddr, &'s VipLease)>,
     is_wanted: impl Fn(&ObjectName) -> bool,
 ) -> BTreeMap<&'s ObjectName, Vec<IpAddr>> {
@@ -57,8 +57,8 @@ fn managed<'s>(
             || service.condition(names::CONDITION_IPAM).is_some()
             || settings::mistyped_class(state, service).is_some()
     };
-    let requesting = services.filter(|(_, service)| service.load_balancer && is_requested(service));
-    let mut services: BTreeMap<_, Vec<IpAddr>> = requesting.map(|(name, _)| (name, Vec::new())).collect();
+    let requesting = services.filter(|named| named.service.load_balancer && is_requested(named.service));
+    let mut services: BTreeMap<_, Vec<IpAddr>> = requesting.map(|named| (named.name, Vec::new())).collect();
     for (vip, lease) in leases {
         for name in lease.services.iter().filter(|name| is_wanted(name) && state.objects.services.contains_key(name)) {
             services.entry(name).or_default().push(vip);
@@ -121,12 +121,13 @@ impl ServiceCheck<'_, '_> {
         let Some(service) = self.state.objects.services.get(name).filter(|service| !service.deleting) else { return };
         let mut effects: Vec<Effect> = self.stale.iter().map(|id| (*id, Verdict::Unknown)).collect();
         effects.extend(self.nodes.reported_about(&ObjectKind::Service.named(name)));
-        let absence = Absence::of(self.state, (name, service), self.vips.announceable.now());
+        let named = NamedService { name, service };
+        let absence = Absence::of(self.state, named, self.vips.announceable.now());
         let mut subject = Subject { name, service, absence, findings, vip_findings: self.vip_findings, effects };
         for message in settings::mistyped_annotations(service) {
             subject.add(ProblemKind::UnknownAnnotation, message, Verdict::Degraded);
         }
-        for (kind, message) in whole_ip::faults(self.state, (name, service)) {
+        for (kind, message) in whole_ip::faults(self.state, named) {
             subject.add(kind, message, Verdict::Degraded);
         }
         let is_published = |vip: &IpAddr| service.has_ingress_ip(*vip) || service.external_ips.contains(vip);

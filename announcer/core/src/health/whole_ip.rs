@@ -12,7 +12,7 @@ use crate::{
     names::{EGRESS_ANNOTATION, PORTS_ANNOTATION, TRAFFIC_CHECK_ANNOTATION},
     problem::ProblemKind,
     state::{
-        ClusterState, Family, ObjectName, Resolver, Service,
+        ClusterState, Family, NamedService, Resolver,
         whole_ip::{WholeIp, pod_nodes},
     },
 };
@@ -22,7 +22,7 @@ pub(super) const KINDS: [ProblemKind; 3] =
     [ProblemKind::PortRangesRefused, ProblemKind::EgressRefused, ProblemKind::SessionAffinityMissing];
 
 /// Returns one message for each kind of fault that the Service has on any of its VIPs.
-pub(crate) fn faults(state: &ClusterState, named: (&ObjectName, &Service)) -> BTreeMap<ProblemKind, String> {
+pub(crate) fn faults(state: &ClusterState, named: NamedService<'_>) -> BTreeMap<ProblemKind, String> {
     let mut faults = BTreeMap::new();
     for (vip, whole) in on_each_vip(state, named) {
         let ranges = whole.ranges.as_ref().err().map(|why| format!("{PORTS_ANNOTATION} is ignored: {why}"));
@@ -41,21 +41,18 @@ pub(crate) fn faults(state: &ClusterState, named: (&ObjectName, &Service)) -> BT
 }
 
 /// Evaluates the Service's annotations for each of its VIPs.
-pub(crate) fn on_each_vip<'s>(
-    state: &'s ClusterState,
-    named @ (name, service): (&ObjectName, &'s Service),
-) -> Vec<(IpAddr, WholeIp<'s>)> {
-    if !service.requests_whole_ip() {
+pub(crate) fn on_each_vip<'s>(state: &'s ClusterState, named: NamedService<'s>) -> Vec<(IpAddr, WholeIp<'s>)> {
+    if !named.service.requests_whole_ip() {
         return Vec::new();
     }
-    let vips = state.served_vip_leases_of(&BTreeSet::from([name])).into_keys();
+    let vips = state.served_vip_leases_of(&BTreeSet::from([named.name])).into_keys();
     vips.filter_map(|vip| Some((vip, WholeIp::of(Resolver::new(state), named, vip)?))).collect()
 }
 
 /// Describes a pod that does not use the IP of a Service whose egress is in effect.
 fn pod_without_egress(
     state: &ClusterState,
-    (name, service): (&ObjectName, &Service),
+    NamedService { name, service }: NamedService<'_>,
     whole: &WholeIp<'_>,
     family: Family,
 ) -> Option<String> {
@@ -64,7 +61,7 @@ fn pod_without_egress(
         return Some(format!("{EGRESS_ANNOTATION} is ignored for pod {}: run announcer on its node", pod.ip));
     }
     let is_own = |ip: &IpAddr| pods.binary_search_by_key(ip, |pod| pod.ip).is_ok();
-    for named @ (older, other) in state.objects.services.iter() {
+    for named @ NamedService { name: older, service: other } in state.objects.named_services() {
         if (other.created, older) < (service.created, name)
             && other.requests_egress() == Ok(true)
             && let Some(pod) = state.objects.endpoint_addresses(older).map(|(ip, _)| ip).find(is_own)
@@ -81,7 +78,7 @@ fn pod_without_egress(
 
 fn missing_affinity(
     state: &ClusterState,
-    (name, service): (&ObjectName, &Service),
+    NamedService { name, service }: NamedService<'_>,
     whole: &WholeIp<'_>,
 ) -> Option<String> {
     whole.open_ranges().filter(|_| !is_silenced(state, name))?;

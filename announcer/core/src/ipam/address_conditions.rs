@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::{conflict::AddressConflicts, ownership::NamedService, refusal::cut, reserved::ReservedAddresses};
+use super::{conflict::AddressConflicts, refusal::cut, reserved::ReservedAddresses};
 use crate::{
     election::announceable::{Announceable, AnnounceableCheck},
     health::{
@@ -12,7 +12,7 @@ use crate::{
     },
     names,
     problem::ProblemKind,
-    state::{ClusterState, Condition, Service, TrafficPolicy},
+    state::{ClusterState, Condition, NamedService, Service, TrafficPolicy},
     status_reason::StatusReason,
 };
 
@@ -93,7 +93,7 @@ impl<'a, 's> AddressConditions<'a, 's> {
     }
 
     /// Returns the `Unreachable` condition, or `None` if the Service has not been unreachable for long enough.
-    pub(super) fn unreachable(&self, (name, service): NamedService<'_>) -> Option<Condition> {
+    pub(super) fn unreachable(&self, NamedService { name, service }: NamedService<'_>) -> Option<Condition> {
         let current = unreachable_condition(service);
         let (reason, message) = match self.health.change(name) {
             Some(ConditionChange::Set((reason, message))) => (reason.name().to_owned(), message.clone()),
@@ -112,14 +112,18 @@ impl<'a, 's> AddressConditions<'a, 's> {
 
     /// Whether the Service is idle and has `externalTrafficPolicy: Local`. In passthrough mode, it is then normal that
     /// no node announces its addresses.
-    pub(super) fn awaits_local_pod(&self, (name, service): NamedService<'_>) -> bool {
+    pub(super) fn awaits_local_pod(&self, NamedService { name, service }: NamedService<'_>) -> bool {
         service.traffic_policy == TrafficPolicy::Local
             && self.announceable.is_some_and(|check| is_idle(self.state, name, check.now()))
     }
 
     /// Returns the `Announced` condition, which reports the nodes that announce the addresses, or why no node does.
     /// Returns `None` if the Service has no addresses or the result is not known yet.
-    pub(super) fn announced(&self, (name, service): NamedService<'_>, addresses: &[IpAddr]) -> Option<Condition> {
+    pub(super) fn announced(
+        &self,
+        NamedService { name, service }: NamedService<'_>,
+        addresses: &[IpAddr],
+    ) -> Option<Condition> {
         let current = announced_condition(service);
         let check = match &self.vips {
             _ if addresses.is_empty() => return None,
@@ -174,7 +178,12 @@ impl<'a, 's> AddressConditions<'a, 's> {
         })
     }
 
-    fn check(&self, check: &AnnounceableCheck<'_>, (name, _): NamedService<'_>, ip: IpAddr) -> Announceable {
+    fn check(
+        &self,
+        check: &AnnounceableCheck<'_>,
+        NamedService { name, .. }: NamedService<'_>,
+        ip: IpAddr,
+    ) -> Announceable {
         let lease = self.state.objects.vip_leases.get(&ip);
         // An address that another host uses is not announced.
         if let Some(why) = self.conflicts.withheld(ip) {

@@ -11,7 +11,7 @@ use super::{
     sharing::SharingConflict,
 };
 use crate::{
-    state::{Family, FamilyPolicy},
+    state::{Family, FamilyPolicy, NamedService},
     status_reason::StatusReason,
 };
 
@@ -23,7 +23,7 @@ impl Assignments<'_, '_> {
             (0..self.claims.len()).partition(|i| !self.claims[*i].request.addresses.is_empty());
         for i in specific.into_iter().chain(any) {
             let claim = &self.claims[i];
-            let (_, service) = claim.named;
+            let service = claim.named.service;
             if service.deleting {
                 continue;
             }
@@ -72,7 +72,7 @@ impl Assignments<'_, '_> {
     /// Allocates an address for each IP family that the Service still needs. With `PreferDualStack`, one family is
     /// enough.
     fn assign_any(&mut self, index: usize) {
-        let (_, service) = self.claims[index].named;
+        let service = self.claims[index].named.service;
         let mut refusals = Vec::new();
         for family in request::families(service) {
             if !self.claims[index].has(family) {
@@ -103,12 +103,12 @@ impl Assignments<'_, '_> {
 
     /// Checks whether the requested `ip` can be assigned to the Service.
     fn check(&self, index: usize, ip: IpAddr) -> Result<(), Refusal> {
-        let ServiceClaim { named: (_, service), request, .. } = &self.claims[index];
+        let ServiceClaim { named: NamedService { service, .. }, request, .. } = &self.claims[index];
         if !request::families(service).contains(&Family::of(ip)) {
             return Err(Refusal::other_family(ip));
         }
         if let Some((by, conflict @ SharingConflict::NotServed)) = self.conflicting_service(index, ip) {
-            return Err(Refusal::taken(ip, by, self.claims[index].named.0, &conflict));
+            return Err(Refusal::taken(ip, by, self.claims[index].named.name, &conflict));
         }
         // kube-proxy in IPVS mode adds Service addresses to a local interface.
         let is_used = self.users.contains_key(&ip);
@@ -132,12 +132,12 @@ impl Assignments<'_, '_> {
             } else if !pool.can_assign(ip) {
                 (4, Refusal::excluded_by_pool(ip, pool.name))
             } else if let Some((by, conflict)) = self.conflicting_service(index, ip) {
-                (5, Refusal::taken(ip, by, self.claims[index].named.0, &conflict))
-            } else if self.count_like(self.claims[index].named.0, ip) >= pool.pool.max_addresses {
+                (5, Refusal::taken(ip, by, self.claims[index].named.name, &conflict))
+            } else if self.count_like(self.claims[index].named.name, ip) >= pool.pool.max_addresses {
                 (5, Refusal::too_many(ip, pool.name, pool.pool.max_addresses))
             } else if self.is_leased_to_another(index, ip) {
                 (5, Refusal::leased_to_another(ip))
-            } else if let Some(until) = self.freed.kept_until(ip, self.claims[index].named.0, self.pools) {
+            } else if let Some(until) = self.freed.kept_until(ip, self.claims[index].named.name, self.pools) {
                 (5, Refusal::kept(ip, until))
             } else {
                 return Ok(());
@@ -176,7 +176,7 @@ impl Assignments<'_, '_> {
             open.retain(|i| dhcp::gives(pools.list[*i].pool, family));
         }
         if !is_named && family == Family::V4 {
-            open.sort_by_key(|i| pools.dhcp.rank(self.claims[index].named.1, pools.list[*i].name));
+            open.sort_by_key(|i| pools.dhcp.rank(self.claims[index].named.service, pools.list[*i].name));
         }
         let mut silent_server = None;
         for i in &open {
@@ -257,7 +257,7 @@ impl Assignments<'_, '_> {
             let is_free = !self.is_taken(*ip) && !is_reserved && self.pools.dhcp.of(*ip).is_none();
             Family::of(*ip) == family && is_open && is_free
         };
-        let until = |ip| self.freed.kept_until(ip, self.claims[index].named.0, self.pools);
+        let until = |ip| self.freed.kept_until(ip, self.claims[index].named.name, self.pools);
         let all = self.freed.oldest_first().into_iter().filter(is_free);
         all.map(|ip| (ip, until(ip))).min_by_key(|(_, until)| *until)
     }
@@ -292,7 +292,7 @@ impl ServiceClaim<'_> {
     /// writes. Addresses under a deprecated IPv6 prefix come last.
     fn sort_addresses(&mut self, is_outdated: impl Fn(&IpAddr) -> bool) {
         let current: Vec<IpAddr> = status_addresses(self.named).collect();
-        let families = request::families(self.named.1);
+        let families = request::families(self.named.service);
         let is_second = |ip: &IpAddr| families.first() != Some(&Family::of(*ip));
         let position = |list: &[IpAddr], ip: &IpAddr| list.iter().position(|one| one == ip).unwrap_or(usize::MAX);
         self.addresses.sort_by_cached_key(|ip| {
@@ -303,7 +303,7 @@ impl ServiceClaim<'_> {
 
     /// Records an allocation failure if the Service is `RequireDualStack` but requests addresses of only one family.
     fn refuse_missing_family(&mut self) {
-        let (_, service) = self.named;
+        let service = self.named.service;
         let is_requested = |family: &Family| self.request.addresses.iter().any(|ip| Family::of(*ip) == *family);
         if service.family_policy == FamilyPolicy::RequireDualStack
             && let Some(missing) = request::families(service).into_iter().find(|family| !is_requested(family))

@@ -9,7 +9,7 @@ use std::{
 
 use super::{
     freed::FreedAddresses,
-    ownership::{NamedService, ServiceOwnership},
+    ownership::ServiceOwnership,
     plan::{IpMode, Users},
     pools::Pools,
     refusal::Refusal,
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     dhcp::DhcpLeaseRequest,
-    state::{ClusterState, Family, Mac, ObjectName, Protocol, Sharing, overwrites::is_foreign},
+    state::{ClusterState, Family, Mac, NamedService, ObjectName, Protocol, Sharing, overwrites::is_foreign},
 };
 
 /// Maximum number of addresses that are quarantined because another host uses them.
@@ -163,7 +163,8 @@ impl<'p, 'w> Assignments<'p, 'w> {
         pools: &'p Pools<'w>,
         reserved: &'p ReservedAddresses<'w>,
     ) -> Self {
-        let claim = |(name, service): &NamedService<'w>| {
+        let claim = |&named: &NamedService<'w>| {
+            let NamedService { name, service } = named;
             let sharing = Sharing::of(service);
             let request = Request::of(service);
             let refused = state.admission.vips_without_room(service).map(|(ip, _)| ip);
@@ -172,7 +173,7 @@ impl<'p, 'w> Assignments<'p, 'w> {
             let mut request = request.resolved(pools, service);
             request.addresses.retain(|ip| !without_room.contains(ip));
             ServiceClaim {
-                named: (name, service),
+                named,
                 request,
                 sharing_terms: sharing.as_ref().map(Sharing::terms),
                 sharing,
@@ -186,7 +187,7 @@ impl<'p, 'w> Assignments<'p, 'w> {
         };
         Self {
             claims: ownership.ours.iter().map(claim).collect(),
-            claim_index: ownership.ours.iter().enumerate().map(|(i, named)| (named.0, i)).collect(),
+            claim_index: ownership.ours.iter().enumerate().map(|(i, named)| (named.name, i)).collect(),
             users: HashMap::new(),
             shared: HashMap::new(),
             freed: FreedAddresses::default(),
@@ -210,7 +211,7 @@ impl<'p, 'w> Assignments<'p, 'w> {
         // the status was written.
         let (mut unchanged, mut changed, mut status_only, mut lease_only) = (vec![], vec![], vec![], vec![]);
         for (i, claim) in self.claims.iter_mut().enumerate() {
-            let (name, service) = claim.named;
+            let NamedService { name, service } = claim.named;
             let leased = ownership.leased_addresses(name);
             let is_own = |ip: &IpAddr| leased.is_empty() || leased.contains(ip) || claim.request.addresses.contains(ip);
             claim.overwriting =
@@ -285,7 +286,7 @@ impl<'p, 'w> Assignments<'p, 'w> {
     /// Returns why the Service must release `ip`, or `None` if it may keep the address. Conflicts with other Services
     /// are not considered.
     pub(super) fn release_reason(&self, index: usize, ip: IpAddr) -> Option<ReleaseReason> {
-        let ServiceClaim { named: (_, service), request, .. } = &self.claims[index];
+        let ServiceClaim { named: NamedService { service, .. }, request, .. } = &self.claims[index];
         // A Service that is being deleted keeps the addresses in its status until it is gone, and gets no others.
         if service.deleting {
             return (!has_in_status(self.claims[index].named, ip)).then_some(ReleaseReason::NotRequested);
@@ -350,13 +351,13 @@ impl<'p, 'w> Assignments<'p, 'w> {
         let conflict_with = |user: &usize| {
             let other = &self.claims[*user];
             let conflict =
-                sharing_conflict((own.named.0, own.sharing.as_ref()), (other.named.0, other.sharing.as_ref()))?;
-            Some((other.named.0, conflict))
+                sharing_conflict((own.named.name, own.sharing.as_ref()), (other.named.name, other.sharing.as_ref()))?;
+            Some((other.named.name, conflict))
         };
         let is_full = users.len() >= MAX_SERVICES;
         users.iter().find_map(conflict_with).or_else(|| {
             let first = users.first().filter(|_| is_full)?;
-            Some((self.claims[*first].named.0, SharingConflict::TooMany))
+            Some((self.claims[*first].named.name, SharingConflict::TooMany))
         })
     }
 
@@ -398,7 +399,7 @@ impl<'p, 'w> Assignments<'p, 'w> {
     pub(super) fn users_of(&self, ip: IpAddr) -> impl Iterator<Item = (&'w ObjectName, Option<&String>)> {
         let users = self.users.get(&ip).into_iter().flatten().map(|user| &self.claims[*user]);
         let external = self.external_ips.get(&ip).map(|name| (*name, None));
-        users.map(|claim| (claim.named.0, claim.sharing_terms.as_ref())).chain(external)
+        users.map(|claim| (claim.named.name, claim.sharing_terms.as_ref())).chain(external)
     }
 
     /// Returns the data to record in the Lease for `ip`: its Services, the hashes of their IP sharing settings, and its
@@ -471,12 +472,14 @@ pub(super) fn has_address_conflict(state: &ClusterState, ip: IpAddr) -> bool {
     state.objects.vip_leases.get(&ip).is_some_and(|lease| lease.conflict.is_some()) && state.leader(ip).node.is_none()
 }
 
-fn has_in_status((_, service): NamedService<'_>, ip: IpAddr) -> bool {
+fn has_in_status(NamedService { service, .. }: NamedService<'_>, ip: IpAddr) -> bool {
     service.ingress.iter().any(|ingress| ingress.ip == ip)
 }
 
 /// The addresses in the Service's status, without duplicates.
-pub(super) fn status_addresses<'w>((_, service): NamedService<'w>) -> impl Iterator<Item = IpAddr> + use<'w> {
+pub(super) fn status_addresses<'w>(
+    NamedService { service, .. }: NamedService<'w>,
+) -> impl Iterator<Item = IpAddr> + use<'w> {
     let ingress = &service.ingress;
     ingress
         .iter()

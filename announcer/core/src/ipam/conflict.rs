@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use super::{ownership::NamedService, reserved::ReservedAddresses, warning_condition::ADDRESS_CONFLICT};
+use super::{reserved::ReservedAddresses, warning_condition::ADDRESS_CONFLICT};
 use crate::{
     address_conflict::describe_conflict,
-    state::{ClusterState, Condition},
+    state::{ClusterState, Condition, NamedService},
 };
 
 /// The address conflicts that are recorded in the VIP Leases. Maps each affected VIP to a description of the conflict,
@@ -31,7 +31,7 @@ impl AddressConflicts {
     /// The conflict condition for a Service with these addresses, or `None` if there is no conflict.
     pub(super) fn condition(
         &self,
-        (_, service): NamedService<'_>,
+        NamedService { service, .. }: NamedService<'_>,
         addresses: &[IpAddr],
         reserved: &ReservedAddresses<'_>,
     ) -> Option<Condition> {

@@ -9,15 +9,11 @@ use std::{
     net::IpAddr,
 };
 
-use super::{
-    assignments::Assignments,
-    ownership::{NamedService, ServiceOwnership},
-    pools::Pools,
-};
-use crate::state::{ClusterState, ObjectName};
+use super::{assignments::Assignments, ownership::ServiceOwnership, pools::Pools};
+use crate::state::{ClusterState, NamedService, ObjectName};
 
 /// Whether the Service has `ip` only as an externalIP, and not in its status.
-pub(super) fn is_only_external((_, service): NamedService<'_>, ip: IpAddr) -> bool {
+pub(super) fn is_only_external(NamedService { service, .. }: NamedService<'_>, ip: IpAddr) -> bool {
     service.external_ips.contains(&ip) && service.ingress.iter().all(|ingress| ingress.ip != ip)
 }
 
@@ -39,12 +35,12 @@ pub(super) fn assign<'w>(
     let policies: Vec<_> = policies.collect();
     // This plan removes the addresses from the status of these Services.
     let cleared = ownership.disowned.iter().filter(|named| !ownership.assigned_addresses(**named, pools).is_empty());
-    let cleared: HashSet<&ObjectName> = cleared.map(|named| named.0).collect();
+    let cleared: HashSet<&ObjectName> = cleared.map(|named| named.name).collect();
     let mut requests = Vec::new();
     for named in
-        state.objects.services.iter().filter(|(_, service)| !service.external_ips.is_empty() && !service.deleting)
+        state.objects.named_services().filter(|named| !named.service.external_ips.is_empty() && !named.service.deleting)
     {
-        let (name, service) = named;
+        let NamedService { name, service } = named;
         let labels = service.selectable_labels(name);
         let is_selected = |ip: &IpAddr| {
             policies.iter().any(|policy| policy.service_selector.matches(&labels) && policy.pools.contains(state, *ip))

@@ -12,10 +12,10 @@ impl Assignments<'_, '_> {
     /// addresses.
     pub(super) fn check_forwarding_modes(&mut self, state: &ClusterState) {
         for claim in &mut self.claims {
-            match state.admission.over_limit(claim.named.1).filter(|over| over.fallback != Fallback::Unaffected) {
+            match state.admission.over_limit(claim.named.service).filter(|over| over.fallback != Fallback::Unaffected) {
                 // The first refusal gives the condition its reason, on which admission relies.
                 Some(over) => claim.refusals.insert(0, Refusal::over_limit(over)),
-                None => claim.refusals.extend(refusal(state, claim.named.1)),
+                None => claim.refusals.extend(refusal(state, claim.named.service)),
             }
         }
     }

@@ -1,17 +1,20 @@
 //! The Service condition that lists the annotations and labels that do not have their full effect.
 
-use super::{ownership::NamedService, warning_condition::SETTINGS_IGNORED};
+use super::warning_condition::SETTINGS_IGNORED;
 use crate::{
     health::whole_ip,
     names,
-    state::{ClusterState, Condition},
+    state::{ClusterState, Condition, NamedService},
 };
 
 /// Maximum number of settings that the message describes. Further settings are only counted.
 const MAX_DESCRIBED: usize = 4;
 
 /// Returns the Service's `SettingsIgnored` condition, or `None` if all of its settings have their effect.
-pub(super) fn condition(state: &ClusterState, named @ (name, service): NamedService<'_>) -> Option<Condition> {
+pub(super) fn condition(
+    state: &ClusterState,
+    named @ NamedService { name, service }: NamedService<'_>,
+) -> Option<Condition> {
     let mut findings = service.foreign_settings(name, &state.objects.policies);
     if !service.names_other_proxy(state.objects.cilium.proxy_name.as_deref()) {
         findings.retain(|finding| finding.key != names::PROXY_NAME_LABEL);

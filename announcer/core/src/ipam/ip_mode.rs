@@ -1,9 +1,11 @@
 //! `ipMode` in a Service's status: how nodes and pods reach its address (KEP-1860).
 
-use super::{assignments::Assignments, ownership::NamedService, plan::IpMode, refusal::Refusal};
+use super::{assignments::Assignments, plan::IpMode, refusal::Refusal};
 use crate::{
     names,
-    state::{CiliumXdp, ClusterState, Resolver, Service, admission::Fallback, source_ranges::SourceRangeError},
+    state::{
+        CiliumXdp, ClusterState, NamedService, Resolver, Service, admission::Fallback, source_ranges::SourceRangeError,
+    },
 };
 
 impl Assignments<'_, '_> {
@@ -13,7 +15,7 @@ impl Assignments<'_, '_> {
     /// proxy. Otherwise, the proxy would serve the denied clients whose packets bypass the datapath.
     pub(super) fn set_ip_modes(&mut self, state: &ClusterState) {
         for claim in &mut self.claims {
-            let service = claim.named.1;
+            let service = claim.named.service;
             let denies_all = service.source_range_errors().iter().any(SourceRangeError::denies_all);
             if denies_all || is_deny_list_misread(state, service) {
                 claim.ip_mode = IpMode::Proxy;
@@ -71,14 +73,14 @@ fn requested(service: &Service) -> Result<IpMode, Refusal> {
 }
 
 /// Whether kube-proxy or Cilium serves any IP of the Service. They ignore addresses with `ipMode: Proxy`.
-fn must_be_visible_to_proxy(state: &ClusterState, named @ (_, service): NamedService<'_>) -> bool {
+fn must_be_visible_to_proxy(state: &ClusterState, named @ NamedService { service, .. }: NamedService<'_>) -> bool {
     service.is_cilium_proxy()
         || is_passed_through(state, named)
         || state.admission.vips_without_room(service).any(|(_, over)| over.fallback == Fallback::Passthrough)
 }
 
 /// Whether kube-proxy or Cilium, rather than the datapath, forwards the Service's traffic.
-pub(super) fn is_passed_through(state: &ClusterState, (name, service): NamedService<'_>) -> bool {
+pub(super) fn is_passed_through(state: &ClusterState, NamedService { name, service }: NamedService<'_>) -> bool {
     let resolved = Resolver::new(state).resolve(name, service, None);
     resolved.passthrough.is_some() || resolved.needs_service_proxy()
 }

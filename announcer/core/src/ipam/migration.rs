@@ -49,10 +49,10 @@ impl<'w> Migrations<'w> {
                 status.condition.last_transition.filter(|_| is_announced).map(|notified| notified + GRACE_PERIOD_SECS);
             let waits = due.filter(|due| *due > now);
             migrations.recheck_at = migrations.recheck_at.into_iter().chain(waits).min();
-            if is_announced && waits.is_none() && busy_namespaces.insert(&claim.named.0.namespace) {
+            if is_announced && waits.is_none() && busy_namespaces.insert(&claim.named.name.namespace) {
                 continue;
             }
-            migrations.waiting.insert(claim.named.0, (!is_announced).then_some(status));
+            migrations.waiting.insert(claim.named.name, (!is_announced).then_some(status));
             migrations.kept.extend(leaving);
         }
         migrations

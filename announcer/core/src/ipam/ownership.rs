@@ -8,7 +8,7 @@ use std::{
 use super::{IpamSettings, assignments::status_addresses, external_ips::is_only_external, pools::Pools};
 use crate::{
     names,
-    state::{Classless, ClusterState, Condition, ObjectName, Service},
+    state::{Classless, ClusterState, Condition, NamedService, ObjectName, Service},
 };
 
 /// Conditions and annotations that other allocators leave on the Services that they serve.
@@ -19,8 +19,6 @@ const FOREIGN_ANNOTATIONS: [&str; 4] = [
     "kube-vip.io/vipHost",
     "purelb.io/allocated-by",
 ];
-
-pub(super) type NamedService<'w> = (&'w ObjectName, &'w Service);
 
 /// Services, grouped by whether announcer manages them.
 #[derive(Debug)]
@@ -40,7 +38,7 @@ impl<'w> ServiceOwnership<'w> {
         let mut leased: HashMap<&ObjectName, Vec<IpAddr>> = HashMap::new();
         for (ip, lease) in &state.objects.vip_leases {
             for name in &lease.services {
-                let service = state.objects.services.get_key_value(name);
+                let service = state.objects.named_service(name);
                 if !service.is_some_and(|named| is_only_external(named, *ip)) {
                     leased.entry(name).or_default().push(*ip);
                 }
@@ -74,14 +72,14 @@ impl<'w> ServiceOwnership<'w> {
             })
             .map(|(name, _)| name)
             .collect();
-        for named in &state.objects.services {
-            if ours.contains(named.0) {
+        for named in state.objects.named_services() {
+            if ours.contains(named.name) {
                 ownership.ours.push(named);
-            } else if condition(named.1).is_some() || ownership.leased.contains_key(named.0) {
+            } else if condition(named.service).is_some() || ownership.leased.contains_key(named.name) {
                 ownership.disowned.push(named);
             }
         }
-        ownership.ours.sort_by_key(|(name, service)| (service.created, *name));
+        ownership.ours.sort_by_key(|named| (named.service.created, named.name));
         ownership
     }
 
@@ -96,7 +94,7 @@ impl<'w> ServiceOwnership<'w> {
     /// A LoadBalancer Service keeps its addresses if no other allocator has added one. Only the agents' settings have
     /// changed then, as in the rollback of a migration, and the next allocator adopts the addresses from the status.
     pub(super) fn assigned_addresses(&self, named: NamedService<'_>, pools: &Pools<'_>) -> Vec<IpAddr> {
-        let (name, service) = named;
+        let NamedService { name, service } = named;
         let (leased, marked) = (self.leased_addresses(name), condition(service).is_some());
         // While the type is LoadBalancer, another allocator may serve the Service, and only a Lease proves that an
         // address is ours.
@@ -115,11 +113,11 @@ impl<'w> ServiceOwnership<'w> {
     /// IP.
     pub(super) fn foreign_ips(&self, state: &'w ClusterState, pools: &Pools<'_>) -> HashMap<IpAddr, &'w ObjectName> {
         let cleared = self.disowned.iter().filter(|named| !self.assigned_addresses(**named, pools).is_empty());
-        let managed: HashSet<&ObjectName> = self.ours.iter().chain(cleared).map(|named| named.0).collect();
+        let managed: HashSet<&ObjectName> = self.ours.iter().chain(cleared).map(|named| named.name).collect();
         let mut ips = HashMap::new();
-        for named in state.objects.services.iter().filter(|(name, _)| !managed.contains(name)) {
+        for named in state.objects.named_services().filter(|named| !managed.contains(named.name)) {
             for ip in status_addresses(named) {
-                ips.entry(ip.to_canonical()).or_insert(named.0);
+                ips.entry(ip.to_canonical()).or_insert(named.name);
             }
         }
         for (ip, lease) in &state.objects.vip_leases {
@@ -198,7 +196,7 @@ mod tests {
         let settings =
             IpamSettings { classless, classes: vec!["other/served".into()], conflict_detection: false, unix_time: 0 };
         let ownership = ServiceOwnership::new(state, &settings, &pools);
-        ownership.ours.iter().map(|(name, _)| name.name.clone()).collect()
+        ownership.ours.iter().map(|named| named.name.name.clone()).collect()
     }
 
     #[test]

@@ -11,7 +11,7 @@ use super::{
     assignments::{Assignments, ReleaseReason, ServiceClaim, status_addresses},
     leases::LeaseWrites,
     migration::Migrations,
-    ownership::{NamedService, ServiceOwnership, condition, foreign_marks},
+    ownership::{ServiceOwnership, condition, foreign_marks},
     pools::Pools,
     refusal::{Refusal, cut, list},
     warning_condition::{ADDRESS_CONFLICT, SETTINGS_IGNORED},
@@ -21,7 +21,7 @@ use crate::{
     health::conditions::HealthConditions,
     names,
     problem::ProblemKind,
-    state::{ClusterState, Condition, ObjectName, overwrites::message_with_addresses},
+    state::{ClusterState, Condition, NamedService, ObjectName, overwrites::message_with_addresses},
     status_reason::StatusReason,
 };
 
@@ -57,8 +57,8 @@ impl Steps {
             steps.release_disowned(*named, ownership, pools, &mut lease_writes);
         }
         for (i, claim) in assignments.claims.iter().enumerate() {
-            if migrations.is_pending(claim.named.0) {
-                steps.announce_migration(claim, migrations.warning(claim.named.0), &mut lease_writes);
+            if migrations.is_pending(claim.named.name) {
+                steps.announce_migration(claim, migrations.warning(claim.named.name), &mut lease_writes);
             } else {
                 steps.write_service(i, claim, assignments, &mut lease_writes, &conditions);
             }
@@ -76,9 +76,7 @@ impl Steps {
         lease_writes: &mut LeaseWrites<'_>,
     ) {
         for (ip, name) in &assignments.external_ips {
-            let (writes, Some(named)) =
-                (lease_writes.take_creates(&[*ip]), state.objects.services.get_key_value(*name))
-            else {
+            let (writes, Some(named)) = (lease_writes.take_creates(&[*ip]), state.objects.named_service(name)) else {
                 continue;
             };
             if writes.is_empty() {
@@ -100,7 +98,7 @@ impl Steps {
         pools: &Pools<'_>,
         lease_writes: &mut LeaseWrites<'_>,
     ) {
-        let (name, service) = named;
+        let NamedService { name, service } = named;
         let marked = condition(service).is_some();
         let released = ownership.assigned_addresses(named, pools);
         let mut step = WriteSequence::default();
@@ -149,7 +147,7 @@ impl Steps {
         lease_writes: &mut LeaseWrites<'_>,
         conditions: &AddressConditions<'_, '_>,
     ) {
-        let named @ (name, service) = claim.named;
+        let named @ NamedService { name, service } = claim.named;
         let AddressChange { released, now, later, awaited, taken } =
             AddressChange::new(claim, lease_writes, conditions);
         let deletes = lease_writes.take_deletes(name);
@@ -232,7 +230,8 @@ impl AddressChange {
     fn new(claim: &ServiceClaim<'_>, lease_writes: &LeaseWrites<'_>, conditions: &AddressConditions<'_, '_>) -> Self {
         let current: Vec<IpAddr> = status_addresses(claim.named).collect();
         let new = without(&claim.addresses, &current);
-        let (reserved, later): (Vec<_>, _) = new.into_iter().partition(|ip| lease_writes.may_show(claim.named.0, *ip));
+        let (reserved, later): (Vec<_>, _) =
+            new.into_iter().partition(|ip| lease_writes.may_show(claim.named.name, *ip));
         let with = |answer: ProbeVerdict| {
             let of_this = |ip: &IpAddr| conditions.probe_verdict(claim.named, *ip) == answer;
             reserved.iter().copied().filter(of_this).collect()
@@ -267,7 +266,7 @@ fn final_status(claim: &ServiceClaim<'_>, taken: &[IpAddr], conditions: &Address
 
 /// Returns the write that sets a Service's status. If the plan has an earlier write to the same Service, this one
 /// conflicts, and the next plan repeats it.
-fn set_service((name, service): NamedService<'_>, status: ServiceStatus) -> Write {
+fn set_service(NamedService { name, service }: NamedService<'_>, status: ServiceStatus) -> Write {
     Write::SetService {
         service: name.clone(),
         uid: service.uid.clone(),
@@ -277,7 +276,7 @@ fn set_service((name, service): NamedService<'_>, status: ServiceStatus) -> Writ
 }
 
 /// The write that removes another allocator's annotations and conditions, if there are any.
-fn unmark((name, service): NamedService<'_>) -> Option<Write> {
+fn unmark(NamedService { name, service }: NamedService<'_>) -> Option<Write> {
     let [annotations, conditions] = foreign_marks(service);
     let (service, uid) = (name.clone(), service.uid.clone());
     (!annotations.is_empty() || !conditions.is_empty()).then_some(Write::Unmark {
@@ -317,7 +316,7 @@ fn interim_status(claim: &ServiceClaim<'_>, new: &[IpAddr]) -> ServiceStatus {
         cut(format!("the Service is changing addresses and is about to be assigned {}", join_addresses(new))),
     );
     let addresses = without(&claim.addresses, new);
-    let ignored = SETTINGS_IGNORED.current(claim.named.1).cloned();
+    let ignored = SETTINGS_IGNORED.current(claim.named.service).cloned();
     ServiceStatus {
         addresses,
         ip_mode: claim.ip_mode,
@@ -330,7 +329,7 @@ fn interim_status(claim: &ServiceClaim<'_>, new: &[IpAddr]) -> ServiceStatus {
 }
 
 pub(super) fn condition_of(claim: &ServiceClaim<'_>, status: bool, reason: StatusReason, message: String) -> Condition {
-    let (_, service) = claim.named;
+    let service = claim.named.service;
     let old = condition(service).filter(|old| old.status == status);
     Condition {
         kind: names::CONDITION_IPAM.to_owned(),
@@ -344,7 +343,7 @@ pub(super) fn condition_of(claim: &ServiceClaim<'_>, status: bool, reason: Statu
 }
 
 /// Whether the Service's current status already matches `status`.
-pub(super) fn is_shown((_, service): NamedService<'_>, status: &ServiceStatus) -> bool {
+pub(super) fn is_shown(NamedService { service, .. }: NamedService<'_>, status: &ServiceStatus) -> bool {
     let addresses = service.ingress.len() == status.addresses.len()
         && service.ingress.iter().zip(&status.addresses).all(|(ingress, ip)| {
             // An old API server does not know ipMode and drops it.
@@ -373,7 +372,7 @@ pub(super) fn is_same_condition(a: &Condition, b: &Condition) -> bool {
 fn assigned_events(claim: &ServiceClaim<'_>, new: &[IpAddr], assignments: &Assignments<'_, '_>) -> Vec<ObjectEvent> {
     let note = |ip: &IpAddr| {
         let pool = assignments.pool_of(*ip).map(|pool| format!(" from pool {pool}")).unwrap_or_default();
-        let others = assignments.users_of(*ip).map(|(name, _)| name).filter(|name| *name != claim.named.0);
+        let others = assignments.users_of(*ip).map(|(name, _)| name).filter(|name| *name != claim.named.name);
         let others: Vec<String> = others.map(ToString::to_string).collect();
         let others: Vec<&str> = others.iter().map(String::as_str).collect();
         let with = if others.is_empty() { String::new() } else { format!(", shared with {}", list(&others)) };
@@ -387,7 +386,7 @@ fn assigned_events(claim: &ServiceClaim<'_>, new: &[IpAddr], assignments: &Assig
 /// Returns the warning Event for a failed allocation, or `None` if the request is satisfied or the Service's condition
 /// already reports this failure.
 fn refused_event(claim: &ServiceClaim<'_>, new: &Condition) -> Option<ObjectEvent> {
-    let (_, service) = claim.named;
+    let service = claim.named.service;
     let is_new = condition(service).is_none_or(|old| (&old.reason, &old.message) != (&new.reason, &new.message));
     // A Service that exceeds a limit keeps its addresses.
     let reason = if new.reason == StatusReason::LimitExceeded.name() {
@@ -401,7 +400,10 @@ fn refused_event(claim: &ServiceClaim<'_>, new: &Condition) -> Option<ObjectEven
 
 /// Returns the warning Event for a Service whose addresses no node announces. Returns `None` if they are announced or
 /// the Service's `Announced` condition already reports the same cause.
-fn not_announced_event(named @ (_, service): NamedService<'_>, new: Option<&Condition>) -> Option<ObjectEvent> {
+fn not_announced_event(
+    named @ NamedService { service, .. }: NamedService<'_>,
+    new: Option<&Condition>,
+) -> Option<ObjectEvent> {
     let new = new.filter(|new| !new.status && !service.deleting)?;
     let is_new = announced_condition(service).is_none_or(|old| old.status || old.message != new.message);
     is_new.then(|| {
@@ -415,7 +417,10 @@ fn not_announced_event(named @ (_, service): NamedService<'_>, new: Option<&Cond
 }
 
 /// Returns the warning Event for a Service that has become unreachable, or is now unreachable for another reason.
-fn unreachable_event(named @ (_, service): NamedService<'_>, new: Option<&Condition>) -> Option<ObjectEvent> {
+fn unreachable_event(
+    named @ NamedService { service, .. }: NamedService<'_>,
+    new: Option<&Condition>,
+) -> Option<ObjectEvent> {
     let Condition { reason, message, .. } = new.filter(|_| !service.deleting)?;
     let is_new = unreachable_condition(service).is_none_or(|old| old.reason != *reason);
     is_new.then(|| {
@@ -425,7 +430,10 @@ fn unreachable_event(named @ (_, service): NamedService<'_>, new: Option<&Condit
 
 /// Returns the warning Event for settings that have no effect. Returns `None` if there are none or the Service's
 /// `SettingsIgnored` condition already lists them.
-fn ignored_event(named @ (_, service): NamedService<'_>, new: Option<&Condition>) -> Option<ObjectEvent> {
+fn ignored_event(
+    named @ NamedService { service, .. }: NamedService<'_>,
+    new: Option<&Condition>,
+) -> Option<ObjectEvent> {
     let new = new.filter(|_| !service.deleting)?;
     let is_new = SETTINGS_IGNORED.current(service).is_none_or(|old| old.message != new.message);
     is_new.then(|| service_event(named, EventSeverity::Warning, StatusReason::SettingsIgnored, new.message.clone()))
@@ -441,7 +449,7 @@ fn released_event(named: NamedService<'_>, ip: IpAddr, reason: &ReleaseReason) -
 }
 
 fn service_event(
-    (name, service): NamedService<'_>,
+    NamedService { name, service }: NamedService<'_>,
     severity: EventSeverity,
     reason: StatusReason,
     note: String,

@@ -5,12 +5,14 @@ use std::{
     net::IpAddr,
 };
 
-use super::{AdvertisedServices, BgpClusterConfig, BgpPeerConfig, ClusterState, Family, ObjectName, Service};
+use super::{
+    AdvertisedServices, BgpClusterConfig, BgpPeerConfig, ClusterState, Family, NamedService, ObjectName, Service,
+};
 use crate::names;
 
 /// Whether an advertisement selects `vip`, which `services` use, for any peer or routing daemon.
 pub(crate) fn is_selected(state: &ClusterState, vip: IpAddr, services: &BTreeSet<ObjectName>) -> bool {
-    let services: Vec<_> = services.iter().filter_map(|name| state.objects.services.get_key_value(name)).collect();
+    let services: Vec<_> = services.iter().filter_map(|name| state.objects.named_service(name)).collect();
     let default = BgpPeerConfig::default();
     active_clusters(state).any(|(name, cluster)| {
         let peers = cluster.peers.iter().filter_map(|peer| state.objects.bgp_peer_config(name, peer, &default).ok());
@@ -35,16 +37,17 @@ pub(crate) fn entries<'s>(
     state: &'s ClusterState,
     config: &BgpPeerConfig,
     vip: IpAddr,
-    services: &[(&'s ObjectName, &Service)],
+    services: &[NamedService<'s>],
 ) -> Vec<(&'s AdvertisedServices, &'s ObjectName)> {
     let Some(Some(selector)) = config.families.get(&Family::of(vip)) else { return Vec::new() };
     let advertisements = state.objects.bgp.advertisements.values().filter(|object| selector.matches(&object.labels));
     let pairs = advertisements
         .flat_map(|object| &object.services)
         .flat_map(|entry| services.iter().map(move |named| (entry, named)));
-    let selected =
-        pairs.filter(|(entry, (name, service))| selects(state, entry, vip, service, &service.selectable_labels(name)));
-    selected.map(|(entry, (name, _))| (entry, *name)).collect()
+    let selected = pairs.filter(|(entry, NamedService { name, service })| {
+        selects(state, entry, vip, service, &service.selectable_labels(name))
+    });
+    selected.map(|(entry, named)| (entry, named.name)).collect()
 }
 
 /// Whether a BGPServiceAdvertisement entry selects the address `ip` of a Service that has these labels.

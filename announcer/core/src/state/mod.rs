@@ -109,7 +109,8 @@ pub use self::{
     service_forwarding::ServiceForwarding,
     service_proxy::{ProxyHealth, ProxyProbes, ProxyState},
     services::{
-        Classless, Condition, Endpoint, Family, FamilyPolicy, Ingress, Protocol, Service, ServicePort, TrafficPolicy,
+        Classless, Condition, Endpoint, Family, FamilyPolicy, Ingress, NamedService, Protocol, Service, ServicePort,
+        TrafficPolicy,
     },
     shared_map::SharedMap,
     sharing::Sharing,

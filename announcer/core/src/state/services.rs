@@ -90,6 +90,13 @@ pub enum Classless {
     No,
 }
 
+/// A Service together with its name, which [`Service`] does not contain.
+#[derive(Debug, Clone, Copy)]
+pub struct NamedService<'s> {
+    pub name: &'s ObjectName,
+    pub service: &'s Service,
+}
+
 /// A Kubernetes Service. All types are tracked, because a Service that is no longer a LoadBalancer must still be
 /// cleaned up.
 #[derive(Debug, Clone, PartialEq, Default, serde::Serialize, serde::Deserialize)]

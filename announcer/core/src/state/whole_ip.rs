@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 use announcer_ebpf::abi::MAX_POD_NODES;
 
 use super::{
-    ClusterState, Family, ObjectName, Passthrough, PortGroup, PortRanges, ResolvedService, Resolver, Service,
+    ClusterState, Family, NamedService, Passthrough, PortGroup, PortRanges, ResolvedService, Resolver, Service,
     limits::Limit, pool_selection::belongs_to, port_ranges::PortRangeError,
 };
 use crate::names;
@@ -72,7 +72,7 @@ impl Service {
 impl<'s> WholeIp<'s> {
     /// Evaluates a Service's annotations for one of its VIPs. Returns `None` if it has none of them.
     #[must_use]
-    pub fn of(resolver: Resolver<'s>, (name, service): (&ObjectName, &'s Service), vip: IpAddr) -> Option<Self> {
+    pub fn of(resolver: Resolver<'s>, NamedService { name, service }: NamedService<'s>, vip: IpAddr) -> Option<Self> {
         if !service.requests_whole_ip() {
             return None;
         }

@@ -7,7 +7,7 @@ use announcer_core::{
     health::{IgnoredServices, conditions::SET_AFTER},
     ipam::{EventSeverity, EventSubject, ObjectEvent},
     problem::ProblemKind,
-    state::{ClusterState, Moment},
+    state::{ClusterState, Moment, NamedService},
     status_reason::StatusReason,
 };
 
@@ -20,7 +20,7 @@ impl ClasslessEvents {
     pub(super) fn take_due(&mut self, state: &ClusterState, now: Moment) -> Vec<ObjectEvent> {
         let (before, mut events) = (std::mem::take(&mut self.0), Vec::new());
         let Some(ignored) = IgnoredServices::of(state) else { return events };
-        for &(name, service) in &ignored.pending {
+        for &NamedService { name, service } in &ignored.pending {
             let mut due = before.get(&service.uid).copied().unwrap_or(Some(now + SET_AFTER));
             if due.take_if(|due| *due <= now).is_some() {
                 events.push(ObjectEvent {

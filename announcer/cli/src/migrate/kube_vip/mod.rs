@@ -10,7 +10,7 @@ use std::{
 
 use announcer_core::{
     ipam::ranges::{Overlay, Ranges, number},
-    state::{ClusterState, Family, ObjectName, Service},
+    state::{ClusterState, Family, NamedService},
 };
 use announcer_kube::crd::{
     L2AnnouncementPolicy, L2AnnouncementPolicySpec, LabelSelector, LabelSelectorOperator, LoadBalancerIPPool,
@@ -110,7 +110,7 @@ pub(super) fn convert(objects: &[Value], state: &ClusterState) -> Migration {
         )),
     }
     migration.policies = policies(&data);
-    let served = state.objects.services.iter().filter(|(_, service)| service.load_balancer);
+    let served = state.objects.named_services().filter(|named| named.service.load_balancer);
     migration.edits = served.filter_map(fix_dhcp_address).collect();
     if !migration.edits.is_empty() {
         let names = migration.edits.iter().map(|edit| edit.service.to_string()).collect();
@@ -278,7 +278,7 @@ fn unsupported_settings(config: &Value, data: &BTreeMap<String, String>) -> Vec<
 
 /// For a Service whose IP was assigned by DHCP, returns an edit that requests the same IP statically. Returns `None`
 /// for other Services.
-fn fix_dhcp_address((name, service): (&ObjectName, &Service)) -> Option<ServiceEdit> {
+fn fix_dhcp_address(NamedService { name, service }: NamedService<'_>) -> Option<ServiceEdit> {
     let is_any_address =
         |text: &String| text.split(',').any(|part| part.trim().parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()));
     let by_annotation = service.annotations.get(REQUESTED_IPS).is_some_and(is_any_address);

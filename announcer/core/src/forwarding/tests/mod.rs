@@ -13,7 +13,7 @@ use super::*;
 use crate::{
     election::{Reason, Refusal, VipDecision},
     state::{
-        Block, Endpoint, Heartbeat, Link, LinkReport, NodeReport, NodeState, Policy, Pool, Reach, ServicePort,
+        Block, Endpoint, Heartbeat, Link, LinkReport, NodeReport, NodeState, Policy, Pool, Reach, Service, ServicePort,
         TrafficPolicy, VipLease,
     },
 };

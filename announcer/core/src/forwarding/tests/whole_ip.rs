@@ -41,7 +41,7 @@ fn wildcards(plan: &Forwarding) -> Vec<Protocol> {
 fn refusals(change: impl FnOnce(&mut ClusterState)) -> [Option<Refusal>; 2] {
     let (mut state, election) = annotated();
     change(&mut state);
-    let whole = WholeIp::of(Resolver::new(&state), (&web(), &state.objects.services[&web()]), VIP).unwrap();
+    let whole = WholeIp::of(Resolver::new(&state), state.objects.named_service(&web()).unwrap(), VIP).unwrap();
     let plan = plan(&state, &election);
     assert!(backend(&state, &election).has_endpoints);
     assert_eq!(wildcards(&plan).is_empty(), whole.ranges.is_err() && whole.egress.is_err());

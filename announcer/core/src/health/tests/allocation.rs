@@ -83,7 +83,7 @@ fn classless_service_is_pending_only_if_allocator_serves_it() {
     first_service(&mut state).class = None;
     for (classless, kind) in [(Classless::Yes, AddressPending), (Classless::No, ClasslessIgnored)] {
         report(&mut state, "n1").classless = classless;
-        let impacts = diagnosis::diagnose(&state, (&name(0), &state.objects.services[&name(0)]), &[], None, NOW);
+        let impacts = diagnosis::diagnose(&state, state.objects.named_service(&name(0)).unwrap(), &[], None, NOW);
         assert_eq!(impacts[0].problem.kind, kind);
     }
 }

@@ -14,7 +14,9 @@ use crate::{
     dhcp::DhcpLeaseRequest,
     names,
     stable_hash::{FNV_OFFSET_BASIS, finalise, fnv1a},
-    state::{ClusterState, DhcpAnswer, DhcpClientId, DhcpLease, DhcpServer, Family, Mac, ObjectName, Service},
+    state::{
+        ClusterState, DhcpAnswer, DhcpClientId, DhcpLease, DhcpServer, Family, Mac, NamedService, ObjectName, Service,
+    },
 };
 
 /// All known DHCP leases.
@@ -186,7 +188,7 @@ impl Assignments<'_, '_> {
     ) -> Result<IpAddr, Refusal> {
         let view = &self.pools.list[pool];
         let leases = &self.pools.dhcp;
-        let (name, service) = self.claims[index].named;
+        let NamedService { name, service } = self.claims[index].named;
         let client = leases.client_id(name, service, view.name)?;
         let has_one = self.claims[index].addresses.iter().any(|ip| leases.of(*ip).is_some());
         let is_requested = self.dhcp_requests.contains_key(&client.mac);
@@ -221,7 +223,7 @@ impl Assignments<'_, '_> {
             return Err(Refusal::of_other_pool(ip, other));
         }
         match self.conflicting_service(index, ip) {
-            Some((by, conflict)) => Err(Refusal::taken(ip, by, self.claims[index].named.0, &conflict)),
+            Some((by, conflict)) => Err(Refusal::taken(ip, by, self.claims[index].named.name, &conflict)),
             None => Ok(ip),
         }
     }
@@ -238,7 +240,7 @@ impl Assignments<'_, '_> {
             let is_chosen = named.contains(i) || named.is_empty() && view.pool.auto_assign;
             view.pool.dhcp.is_some() && is_chosen && view.closed().is_none() && self.selects(*i, index)
         };
-        let rank = |i: &usize| self.pools.dhcp.rank(self.claims[index].named.1, self.pools.list[*i].name);
+        let rank = |i: &usize| self.pools.dhcp.rank(self.claims[index].named.service, self.pools.list[*i].name);
         let pool = (0..self.pools.list.len()).filter(is_usable).min_by_key(rank);
         match (ip, pool) {
             (IpAddr::V4(ip), Some(pool))
@@ -252,7 +254,7 @@ impl Assignments<'_, '_> {
 
     /// Whether the DHCP server leased `ip` to a different Service.
     pub(super) fn is_leased_to_another(&self, index: usize, ip: IpAddr) -> bool {
-        let (name, service) = self.claims[index].named;
+        let NamedService { name, service } = self.claims[index].named;
         self.pools.dhcp.of(ip).is_some_and(|lease| {
             let own = self.pools.dhcp.client_id(name, service, &lease.client.pool);
             !self.users.contains_key(&ip) && !own.is_ok_and(|own| own.mac == lease.client.mac)

@@ -12,8 +12,8 @@ use std::{
 };
 
 use super::{
-    AllocatorLease, BgpObjects, BgpPeer, BgpPeerConfig, ChangeSet, CiliumSettings, Kind, Lease, Moment, Node,
-    ObjectName, Policy, Pool, Service, ServiceEndpoints, SharedMap, UnreadableObjects, VipLease, WatchUpdate,
+    AllocatorLease, BgpObjects, BgpPeer, BgpPeerConfig, ChangeSet, CiliumSettings, Kind, Lease, Moment, NamedService,
+    Node, ObjectName, Policy, Pool, Service, ServiceEndpoints, SharedMap, UnreadableObjects, VipLease, WatchUpdate,
     endpoint_slices::EndpointSlices, overwrites::Overwrites, update::apply_update_of_owner,
 };
 use crate::names;
@@ -73,6 +73,17 @@ pub struct Objects {
 }
 
 impl Objects {
+    /// Returns all Services, ordered by name.
+    pub fn named_services(&self) -> impl Iterator<Item = NamedService<'_>> {
+        self.services.iter().map(|(name, service)| NamedService { name, service })
+    }
+
+    /// Returns the Service `name`, or `None` if it does not exist.
+    #[must_use]
+    pub fn named_service(&self, name: &ObjectName) -> Option<NamedService<'_>> {
+        self.services.get_key_value(name).map(|(name, service)| NamedService { name, service })
+    }
+
     /// Returns the Lease of every VIP that the nodes serve, in address order. A deleted Lease is included as long as a
     /// Service still uses its VIP.
     pub fn served_vip_leases(&self) -> impl Iterator<Item = (&IpAddr, &VipLease)> + Clone {
