@@ -4,7 +4,7 @@ use super::warning_condition::SETTINGS_IGNORED;
 use crate::{
     health::whole_ip,
     names,
-    state::{ClusterState, Condition, NamedService},
+    state::{ClusterState, Condition, NamedService, Resolver},
 };
 
 /// Maximum number of settings that the message describes. Further settings are only counted.
@@ -19,7 +19,7 @@ pub(super) fn condition(
     if !service.names_other_proxy(state.objects.cilium.proxy_name.as_deref()) {
         findings.retain(|finding| finding.key != names::PROXY_NAME_LABEL);
     }
-    let is_passthrough = !findings.is_empty() && super::ip_mode::is_passed_through(state, named);
+    let is_passthrough = !findings.is_empty() && Resolver::new(state).is_passed_through(named);
     let mut messages: Vec<String> = whole_ip::faults(state, named).into_values().collect();
     messages.extend(findings.iter().filter_map(|finding| finding.ignored(is_passthrough)));
     if messages.len() > MAX_DESCRIBED {

@@ -19,7 +19,7 @@ impl Assignments<'_, '_> {
             let denies_all = service.source_range_errors().iter().any(SourceRangeError::denies_all);
             if denies_all || is_deny_list_misread(state, service) {
                 claim.ip_mode = IpMode::Proxy;
-                if !denies_all && is_passed_through(state, claim.named) {
+                if !denies_all && Resolver::new(state).is_passed_through(claim.named) {
                     let refusal = Refusal::malformed(
                         "needs Cilium in passthrough mode, because other proxies would serve only the listed \
                          clients; no client is served in this mode; use dsr mode or an allow list",
@@ -75,14 +75,8 @@ fn requested(service: &Service) -> Result<IpMode, Refusal> {
 /// Whether kube-proxy or Cilium serves any IP of the Service. They ignore addresses with `ipMode: Proxy`.
 fn must_be_visible_to_proxy(state: &ClusterState, named @ NamedService { service, .. }: NamedService<'_>) -> bool {
     service.is_cilium_proxy()
-        || is_passed_through(state, named)
+        || Resolver::new(state).is_passed_through(named)
         || state.admission.vips_without_room(service).any(|(_, over)| over.fallback == Fallback::Passthrough)
-}
-
-/// Whether kube-proxy or Cilium, rather than the datapath, forwards the Service's traffic.
-pub(super) fn is_passed_through(state: &ClusterState, NamedService { name, service }: NamedService<'_>) -> bool {
-    let resolved = Resolver::new(state).resolve(name, service, None);
-    resolved.passthrough.is_some() || resolved.needs_service_proxy()
 }
 
 #[cfg(test)]

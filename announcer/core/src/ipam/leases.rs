@@ -12,7 +12,7 @@ use super::{
     assignments::Assignments,
     freed,
     migration::Migrations,
-    ownership::{ServiceOwnership, condition},
+    ownership::{ServiceOwnership, ipam_condition},
 };
 use crate::state::{ClusterState, ObjectName, VipLease};
 
@@ -137,7 +137,7 @@ impl<'w> LeaseWrites<'w> {
         let shows = ownership.leased_addresses(name).contains(&ip) && service.ingress.iter().any(|one| one.ip == ip);
         // Without our condition, only the Lease proves that the Service is ours. If a crash followed the Lease's
         // deletion, the next allocator would not know.
-        shows || (assignments.claim_of(name).is_some() && !service.deleting && condition(service).is_none())
+        shows || (assignments.claim_of(name).is_some() && !service.deleting && ipam_condition(service).is_none())
     }
 
     fn create_if_used(&mut self, ip: IpAddr, assignments: &Assignments<'_, 'w>) {

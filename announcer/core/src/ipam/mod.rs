@@ -142,7 +142,8 @@ pub fn plan_and_check<'s>(
         .min();
     let dhcp = assignments.dhcp_requests.values().cloned().collect();
     let now = announceable.map(AnnounceableCheck::now).unwrap_or_default();
-    let mut statuses = pool_status::steps(state, &pools, &assignments, &reserved, now);
+    let mut statuses = pool_status::steps(&pools, &assignments, &reserved);
+    statuses.extend(pool_status::policy_steps(state, now));
     statuses.extend(bgp_status::steps(state, now));
     IpamPlan { releases, grants, statuses, allocations: writes::allocations(&assignments), dhcp, recheck_at }
 }

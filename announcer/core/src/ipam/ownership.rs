@@ -75,7 +75,7 @@ impl<'w> ServiceOwnership<'w> {
         for named in state.objects.named_services() {
             if ours.contains(named.name) {
                 ownership.ours.push(named);
-            } else if condition(named.service).is_some() || ownership.leased.contains_key(named.name) {
+            } else if ipam_condition(named.service).is_some() || ownership.leased.contains_key(named.name) {
                 ownership.disowned.push(named);
             }
         }
@@ -95,7 +95,7 @@ impl<'w> ServiceOwnership<'w> {
     /// changed then, as in the rollback of a migration, and the next allocator adopts the addresses from the status.
     pub(super) fn assigned_addresses(&self, named: NamedService<'_>, pools: &Pools<'_>) -> Vec<IpAddr> {
         let NamedService { name, service } = named;
-        let (leased, marked) = (self.leased_addresses(name), condition(service).is_some());
+        let (leased, marked) = (self.leased_addresses(name), ipam_condition(service).is_some());
         // While the type is LoadBalancer, another allocator may serve the Service, and only a Lease proves that an
         // address is ours.
         let is_ours =
@@ -135,7 +135,7 @@ impl<'w> ServiceOwnership<'w> {
         // contains the address are enough, unless another allocator's annotations or conditions are also present.
         let [other_annotations, cilium_conditions] = foreign_marks(service);
         let is_marked_ours =
-            condition(service).is_some() && other_annotations.is_empty() && cilium_conditions.is_empty();
+            ipam_condition(service).is_some() && other_annotations.is_empty() && cilium_conditions.is_empty();
         // Cilium's pools are known only with `--cilium-objects read`, where announcer replaces Cilium's allocator and
         // inherits its assignments. Cilium's condition outweighs annotations left by an even earlier allocator.
         let may_be_inherited = other_annotations.is_empty() || !cilium_conditions.is_empty();
@@ -151,7 +151,9 @@ impl<'w> ServiceOwnership<'w> {
         // export or a user.
         if self.has_foreign_address(name, service, pools) {
             OwnerMark::Other
-        } else if condition(service).is_some() || !service.ingress.is_empty() || !self.leased_addresses(name).is_empty()
+        } else if ipam_condition(service).is_some()
+            || !service.ingress.is_empty()
+            || !self.leased_addresses(name).is_empty()
         {
             OwnerMark::Ours
         } else {
@@ -178,7 +180,7 @@ pub(super) fn foreign_marks(service: &Service) -> [Vec<&'static str>; 2] {
 }
 
 /// Returns the Service's `IPAMRequestSatisfied` condition, if announcer has set it.
-pub(super) fn condition(service: &Service) -> Option<&Condition> {
+pub(super) fn ipam_condition(service: &Service) -> Option<&Condition> {
     service.conditions.iter().find(|condition| condition.kind == names::CONDITION_IPAM)
 }
 
@@ -268,7 +270,7 @@ mod tests {
         let assigned = shown(&state, "web");
         state.objects.services.insert(name("new"), service());
         plans(&mut state, &IpamSettings { classless: Classless::No, ..IpamSettings::default() });
-        assert!(!assigned.is_empty() && condition(&state.objects.services[&name("web")]).is_none());
+        assert!(!assigned.is_empty() && ipam_condition(&state.objects.services[&name("web")]).is_none());
         assert_eq!(shown(&state, "web"), assigned);
         assert_ne!(shown(&state, "new"), assigned);
     }

@@ -20,24 +20,21 @@ use crate::{
 /// Maximum address count in a pool's status, whose fields are signed 64-bit integers.
 const MAX_COUNT: u128 = i64::MAX as u128;
 
-/// Returns the status updates for pools and policies whose status has changed.
+/// Returns the status updates for pools whose status has changed.
 pub(super) fn steps(
-    state: &ClusterState,
     pools: &Pools<'_>,
     assignments: &Assignments<'_, '_>,
     reserved: &ReservedAddresses<'_>,
-    now: Moment,
 ) -> Vec<WriteSequence> {
     let counts = count(pools, assignments, reserved);
-    let pools = pools.list.iter().zip(counts).filter_map(|(view, counts)| pool_step(view, counts));
+    pools.list.iter().zip(counts).filter_map(|(view, counts)| pool_step(view, counts)).collect()
+}
+
+/// Returns the status updates for policies whose status has changed.
+pub(super) fn policy_steps(state: &ClusterState, now: Moment) -> Vec<WriteSequence> {
     let mut labels = HashMap::new();
-    let policies: Vec<WriteSequence> = state
-        .objects
-        .policies
-        .iter()
-        .filter_map(|(name, policy)| policy_step(state, name, policy, now, &mut labels))
-        .collect();
-    pools.chain(policies).collect()
+    let policies = state.objects.policies.iter();
+    policies.filter_map(|(name, policy)| policy_step(state, name, policy, now, &mut labels)).collect()
 }
 
 fn count(pools: &Pools<'_>, assignments: &Assignments<'_, '_>, reserved: &ReservedAddresses<'_>) -> Vec<PoolCounts> {

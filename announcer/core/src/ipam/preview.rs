@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
 };
 
-use super::{EventSubject, IpamPlan, IpamSettings, PoolStatus, Write, ownership::condition, plan, pools::Pools};
+use super::{EventSubject, IpamPlan, IpamSettings, PoolStatus, Write, ownership::ipam_condition, plan, pools::Pools};
 use crate::{
     health::addresses::unserved_class,
     names,
@@ -111,7 +111,7 @@ impl Preview {
 /// Returns each Service's `IPAMRequestSatisfied` condition as it will be after the plan is applied.
 fn planned_conditions<'a>(state: &'a ClusterState, plan: &'a IpamPlan) -> BTreeMap<&'a ObjectName, &'a Condition> {
     let mut conditions: BTreeMap<_, _> =
-        state.objects.services.iter().filter_map(|(name, service)| Some((name, condition(service)?))).collect();
+        state.objects.services.iter().filter_map(|(name, service)| Some((name, ipam_condition(service)?))).collect();
     for write in [&plan.releases, &plan.grants].into_iter().flatten().flat_map(|step| &step.writes) {
         match write {
             Write::SetService { service, status, .. } => {

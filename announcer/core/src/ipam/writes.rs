@@ -11,7 +11,7 @@ use super::{
     assignments::{Assignments, ReleaseReason, ServiceClaim, status_addresses},
     leases::LeaseWrites,
     migration::Migrations,
-    ownership::{ServiceOwnership, condition, foreign_marks},
+    ownership::{ServiceOwnership, foreign_marks, ipam_condition},
     pools::Pools,
     refusal::{Refusal, cut, list},
     warning_condition::{ADDRESS_CONFLICT, SETTINGS_IGNORED},
@@ -99,7 +99,7 @@ impl Steps {
         lease_writes: &mut LeaseWrites<'_>,
     ) {
         let NamedService { name, service } = named;
-        let marked = condition(service).is_some();
+        let marked = ipam_condition(service).is_some();
         let released = ownership.assigned_addresses(named, pools);
         let mut step = WriteSequence::default();
         if marked || !released.is_empty() {
@@ -153,14 +153,15 @@ impl Steps {
         let deletes = lease_writes.take_deletes(name);
         let freed = deletes.iter().filter_map(Write::address);
         let is_wanted = released.iter().copied().chain(freed).any(|ip| lease_writes.is_wanted(ip));
-        let needs_status = !service.deleting && condition(service).is_none() && lease_writes.needs_status_first(name);
+        let needs_status =
+            !service.deleting && ipam_condition(service).is_none() && lease_writes.needs_status_first(name);
         let is_complete_next = !later.is_empty() && later.iter().all(|ip| lease_writes.is_complete_next(*ip));
         if is_complete_next && !is_wanted && !needs_status {
             return;
         }
         let creates = lease_writes.take_creates(&without(&claim.addresses, &later));
         // Only on adoption: an allocator that still manages the Service would keep restoring its marks.
-        let becomes_ours = !creates.is_empty() || condition(service).is_none();
+        let becomes_ours = !creates.is_empty() || ipam_condition(service).is_none();
         let unmark = unmark(named).filter(|_| !service.deleting && becomes_ours);
         if !awaited.is_empty() && !is_wanted && !needs_status {
             // Write the status once, after conflict detection completes.
@@ -175,7 +176,7 @@ impl Steps {
         let status = final_status(claim, &taken, conditions);
         // The status of a Service that is being deleted matters only if it loses an address.
         let is_changed = !is_shown(named, &status) && (!service.deleting || !released.is_empty());
-        let warnings: Vec<ObjectEvent> = refused_event(claim, &status.condition)
+        let warnings: Vec<ObjectEvent> = refused_event(named, &status.condition)
             .into_iter()
             .chain(
                 not_announced_event(named, status.announced.as_ref()).filter(|_| !conditions.awaits_local_pod(named)),
@@ -330,7 +331,7 @@ fn interim_status(claim: &ServiceClaim<'_>, new: &[IpAddr]) -> ServiceStatus {
 
 pub(super) fn condition_of(claim: &ServiceClaim<'_>, status: bool, reason: StatusReason, message: String) -> Condition {
     let service = claim.named.service;
-    let old = condition(service).filter(|old| old.status == status);
+    let old = ipam_condition(service).filter(|old| old.status == status);
     Condition {
         kind: names::CONDITION_IPAM.to_owned(),
         status,
@@ -361,7 +362,7 @@ pub(super) fn is_shown(NamedService { service, .. }: NamedService<'_>, status: &
         && is_same(announced_condition(service), &status.announced)
         && is_same(unreachable_condition(service), &status.unreachable)
         && is_same(SETTINGS_IGNORED.current(service), &status.ignored)
-        && condition(service).is_some_and(|old| is_same_condition(old, &status.condition))
+        && ipam_condition(service).is_some_and(|old| is_same_condition(old, &status.condition))
 }
 
 /// Compares two conditions, ignoring their type and `lastTransitionTime`.
@@ -385,9 +386,9 @@ fn assigned_events(claim: &ServiceClaim<'_>, new: &[IpAddr], assignments: &Assig
 
 /// Returns the warning Event for a failed allocation, or `None` if the request is satisfied or the Service's condition
 /// already reports this failure.
-fn refused_event(claim: &ServiceClaim<'_>, new: &Condition) -> Option<ObjectEvent> {
-    let service = claim.named.service;
-    let is_new = condition(service).is_none_or(|old| (&old.reason, &old.message) != (&new.reason, &new.message));
+fn refused_event(named: NamedService<'_>, new: &Condition) -> Option<ObjectEvent> {
+    let service = named.service;
+    let is_new = ipam_condition(service).is_none_or(|old| (&old.reason, &old.message) != (&new.reason, &new.message));
     // A Service that exceeds a limit keeps its addresses.
     let reason = if new.reason == StatusReason::LimitExceeded.name() {
         StatusReason::LimitExceeded
@@ -395,7 +396,7 @@ fn refused_event(claim: &ServiceClaim<'_>, new: &Condition) -> Option<ObjectEven
         StatusReason::Problem(ProblemKind::AddressRefused)
     };
     (!new.status && is_new && !service.deleting && new.reason != StatusReason::WaitingForDHCP.name())
-        .then(|| service_event(claim.named, EventSeverity::Warning, reason, new.message.clone()))
+        .then(|| service_event(named, EventSeverity::Warning, reason, new.message.clone()))
 }
 
 /// Returns the warning Event for a Service whose addresses no node announces. Returns `None` if they are announced or

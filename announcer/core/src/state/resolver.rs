@@ -17,8 +17,8 @@ use std::{
 };
 
 use super::{
-    CiliumXdp, ClusterState, Family, ObjectName, Passthrough, Protocol, Readiness, Service, ServicePort, VipLease,
-    admission::OverLimit, service_endpoints::Member,
+    CiliumXdp, ClusterState, Family, NamedService, ObjectName, Passthrough, Protocol, Readiness, Service, ServicePort,
+    VipLease, admission::OverLimit, service_endpoints::Member,
 };
 
 /// The address of the placeholder endpoint that Cilium creates for a Gateway or Ingress.
@@ -176,6 +176,12 @@ impl<'s> Resolver<'s> {
             lease.services.iter().filter_map(|name| self.state.objects.services.get_key_value(name)).collect();
         services.sort_by_key(|(name, service)| (service.created, *name));
         services.into_iter().map(move |(name, service)| self.resolve(name, service, Some(vip)))
+    }
+
+    /// Whether kube-proxy or Cilium, rather than the datapath, forwards the Service's traffic.
+    pub(crate) fn is_passed_through(self, named: NamedService<'s>) -> bool {
+        let resolved = self.resolve(named.name, named.service, None);
+        resolved.passthrough.is_some() || resolved.needs_service_proxy()
     }
 
     /// Whether any Service on `vip` [needs a service proxy](ResolvedService::needs_service_proxy).
