@@ -3,9 +3,11 @@
 use std::{collections::BTreeSet, fs, path::Path};
 
 /// The crate's top-level modules, in dependency order. A module may import only modules that are listed after it.
-const ORDER: [&str; 15] = [
+const ORDER: [&str; 17] = [
     "explain",
     "ipam",
+    "status",
+    "api_writes",
     "health",
     "bgp",
     "forwarding",

@@ -4,7 +4,7 @@
 //! ([`ipam`]), each VIP's leader ([`election`]), the contents of the datapath's maps ([`forwarding`]), and the routes
 //! to advertise ([`bgp`]). The crate `announcer-node` decides when and in which order they run.
 //!
-//! Imports go one way: `ipam`, `health`, `bgp`, `forwarding`, `election`, `state`. A test enforces the
+//! Imports go one way: `ipam`, `status`, `health`, `bgp`, `forwarding`, `election`, `state`. A test enforces the
 //! order.
 //!
 //! The crate has no clock, I/O or randomness; time is an argument. The same state gives the same plan on every node, so
@@ -13,6 +13,7 @@
 #![forbid(unsafe_code)]
 
 pub mod address_conflict;
+mod api_writes;
 pub mod bgp;
 pub mod dhcp;
 pub mod election;
@@ -26,6 +27,7 @@ pub mod names;
 pub mod problem;
 pub mod stable_hash;
 pub mod state;
+mod status;
 pub mod status_reason;
 
 #[cfg(test)]

@@ -8,18 +8,20 @@ use std::{
 };
 
 use super::{
+    IpMode, Users,
     freed::FreedAddresses,
     ownership::ServiceOwnership,
-    plan::{IpMode, Users},
     pools::Pools,
     refusal::Refusal,
     request::{self, Request},
-    reserved::ReservedAddresses,
     sharing::{MAX_SERVICES, SharingConflict, sharing_conflict},
 };
 use crate::{
     dhcp::DhcpLeaseRequest,
-    state::{ClusterState, Family, Mac, NamedService, ObjectName, Protocol, Sharing, overwrites::is_foreign},
+    state::{
+        ClusterState, Family, Mac, NamedService, ObjectName, Protocol, Sharing, overwrites::is_foreign,
+        reserved::ReservedAddresses,
+    },
 };
 
 /// Maximum number of addresses that are quarantined because another host uses them.

@@ -13,7 +13,7 @@ use crate::{
 pub(crate) const SETTINGS: IpamSettings =
     IpamSettings { classless: Classless::Auto, classes: Vec::new(), conflict_detection: false, unix_time: 0 };
 
-pub(super) fn ip(text: &str) -> IpAddr {
+pub(crate) fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn service() -> Service {
     Service { uid: "uid".into(), load_balancer: true, class: Some(names::CLASS.into()), ..Service::default() }
 }
 
-pub(super) fn asking(ips: &str) -> Service {
+pub(crate) fn asking(ips: &str) -> Service {
     let mut service = service();
     service.annotations.insert(names::IPS_ANNOTATION.into(), ips.into());
     service

@@ -1,6 +1,6 @@
 //! `ipMode` in a Service's status: how nodes and pods reach its address (KEP-1860).
 
-use super::{assignments::Assignments, plan::IpMode, refusal::Refusal};
+use super::{IpMode, assignments::Assignments, refusal::Refusal};
 use crate::{
     names,
     state::{

@@ -8,13 +8,12 @@ use std::{
 };
 
 use super::{
-    Users, Write, WriteSequence,
-    assignments::Assignments,
-    freed,
-    migration::Migrations,
-    ownership::{ServiceOwnership, ipam_condition},
+    Users, Write, WriteSequence, assignments::Assignments, freed, migration::Migrations, ownership::ServiceOwnership,
 };
-use crate::state::{ClusterState, ObjectName, VipLease};
+use crate::{
+    state::{ClusterState, ObjectName, VipLease},
+    status::service::ipam_condition,
+};
 
 /// Maximum number of Services that a VIP Lease records as previous users of a shared address.
 const MAX_FORMER: usize = 16;

@@ -10,13 +10,15 @@ use std::{
 };
 
 use super::{
-    address_conditions::AddressConditions,
+    ServiceStatus,
     assignments::{Assignments, ReleaseReason, ServiceClaim, status_addresses},
-    plan::ServiceStatus,
-    refusal::cut,
-    writes::{condition_of, is_shown, join_addresses},
+    writes::{condition_of, join_addresses},
 };
-use crate::{state::ObjectName, status_reason::StatusReason};
+use crate::{
+    state::ObjectName,
+    status::{address_conditions::AddressConditions, cut, service::is_shown},
+    status_reason::StatusReason,
+};
 
 /// Pending migrations: Services that must move to other addresses in a later allocator run.
 #[derive(Debug, Default)]

@@ -9,35 +9,28 @@
 //! pool change moves many Services, some writes must wait until earlier ones have been observed. These are deferred to
 //! the next plan.
 
-mod address_conditions;
 mod advertised;
 mod allocate;
 mod assignments;
-mod bgp_status;
-mod conflict;
 mod dhcp;
 mod external_ips;
 #[cfg(test)]
 pub(crate) mod fixtures;
 mod forwarding_mode;
 mod freed;
-mod ignored_settings;
 mod ip_mode;
 mod leases;
 mod migration;
 mod ownership;
-mod plan;
 mod pool_status;
 mod pools;
 pub mod preview;
 pub mod ranges;
 mod refusal;
 mod request;
-mod reserved;
 mod sharing;
 #[cfg(test)]
 mod tests;
-mod warning_condition;
 mod writes;
 
 use std::{
@@ -45,17 +38,16 @@ use std::{
     net::IpAddr,
 };
 
-pub use self::plan::{
+use self::{assignments::Assignments, ownership::ServiceOwnership, pools::Pools, writes::Steps};
+pub use crate::api_writes::{
     BgpStatus, EventSeverity, EventSubject, IpMode, ObjectEvent, PolicyStatus, PoolStatus, ServiceStatus, Users, Write,
     WriteSequence,
-};
-use self::{
-    assignments::Assignments, ownership::ServiceOwnership, pools::Pools, reserved::ReservedAddresses, writes::Steps,
 };
 use crate::dhcp::DhcpLeaseRequest;
 use crate::election::announceable::AnnounceableCheck;
 use crate::health::conditions::HealthConditions;
-use crate::state::{Classless, ClusterState, ObjectName};
+use crate::state::{Classless, ClusterState, ObjectName, reserved::ReservedAddresses};
+use crate::status;
 
 /// Settings of the allocator. Apart from `unix_time`, they must be the same on every node of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -143,7 +135,7 @@ pub fn plan_and_check<'s>(
     let dhcp = assignments.dhcp_requests.values().cloned().collect();
     let now = announceable.map(AnnounceableCheck::now).unwrap_or_default();
     let mut statuses = pool_status::steps(&pools, &assignments, &reserved);
-    statuses.extend(pool_status::policy_steps(state, now));
-    statuses.extend(bgp_status::steps(state, now));
+    statuses.extend(status::policy::steps(state, now));
+    statuses.extend(status::bgp::steps(state, now));
     IpamPlan { releases, grants, statuses, allocations: writes::allocations(&assignments), dhcp, recheck_at }
 }

@@ -8,7 +8,8 @@ use std::{
 use super::{IpamSettings, assignments::status_addresses, external_ips::is_only_external, pools::Pools};
 use crate::{
     names,
-    state::{Classless, ClusterState, Condition, NamedService, ObjectName, Service},
+    state::{Classless, ClusterState, NamedService, ObjectName, Service},
+    status::service::ipam_condition,
 };
 
 /// Conditions and annotations that other allocators leave on the Services that they serve.
@@ -177,11 +178,6 @@ pub(super) fn foreign_marks(service: &Service) -> [Vec<&'static str>; 2] {
         FOREIGN_ANNOTATIONS.into_iter().filter(|key| service.annotations.contains_key(*key)).collect(),
         FOREIGN_CONDITIONS.into_iter().filter(is_there).collect(),
     ]
-}
-
-/// Returns the Service's `IPAMRequestSatisfied` condition, if announcer has set it.
-pub(super) fn ipam_condition(service: &Service) -> Option<&Condition> {
-    service.conditions.iter().find(|condition| condition.kind == names::CONDITION_IPAM)
 }
 
 #[cfg(test)]

@@ -5,11 +5,12 @@ use std::{
     net::IpAddr,
 };
 
-use super::{EventSubject, IpamPlan, IpamSettings, PoolStatus, Write, ownership::ipam_condition, plan, pools::Pools};
+use super::{EventSubject, IpamPlan, IpamSettings, PoolStatus, Write, plan, pools::Pools};
 use crate::{
     health::addresses::unserved_class,
     names,
     state::{ClusterState, Condition, ObjectName, Service},
+    status::service::ipam_condition,
     status_reason::StatusReason,
 };
 

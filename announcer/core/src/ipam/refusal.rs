@@ -8,6 +8,7 @@ use super::{
 };
 use crate::{
     state::{Family, ForwardingMode, Mac, ObjectName, admission::OverLimit},
+    status::cut,
     status_reason::StatusReason,
 };
 
@@ -418,24 +419,6 @@ fn pools_with_verb(pools: &[&str], singular: &str, plural: &str) -> String {
         [pool] => format!("pool {pool} {singular}"),
         _ => format!("pools {} {plural}", list(pools)),
     }
-}
-
-/// Sanitizes a message for Events and terminals: truncates it to 1024 bytes (the Event limit) and replaces control
-/// characters, which may come from annotations.
-pub(super) fn cut(mut message: String) -> String {
-    const MAX_BYTES: usize = 1024;
-    if message.contains(char::is_control) {
-        message = message.replace(char::is_control, "\u{fffd}");
-    }
-    if message.len() > MAX_BYTES {
-        let mut end = MAX_BYTES - '…'.len_utf8();
-        while !message.is_char_boundary(end) {
-            end -= 1;
-        }
-        message.truncate(end);
-        message.push('…');
-    }
-    message
 }
 
 #[cfg(test)]

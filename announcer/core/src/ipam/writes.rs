@@ -6,22 +6,28 @@ use std::{
 };
 
 use super::{
-    EventSeverity, EventSubject, IpamSettings, ObjectEvent, ServiceStatus, Write, WriteSequence,
-    address_conditions::{AddressConditions, ProbeVerdict, announced_condition, unreachable_condition},
+    EventSeverity, IpamSettings, ObjectEvent, ServiceStatus, Write, WriteSequence,
     assignments::{Assignments, ReleaseReason, ServiceClaim, status_addresses},
     leases::LeaseWrites,
     migration::Migrations,
-    ownership::{ServiceOwnership, foreign_marks, ipam_condition},
+    ownership::{ServiceOwnership, foreign_marks},
     pools::Pools,
-    refusal::{Refusal, cut, list},
-    warning_condition::{ADDRESS_CONFLICT, SETTINGS_IGNORED},
+    refusal::{Refusal, list},
 };
 use crate::{
     election::announceable::AnnounceableCheck,
     health::conditions::HealthConditions,
     names,
-    problem::ProblemKind,
     state::{ClusterState, Condition, NamedService, ObjectName, overwrites::message_with_addresses},
+    status::{
+        address_conditions::{AddressConditions, ProbeVerdict},
+        cut,
+        service::{
+            ignored_event, ipam_condition, is_shown, not_announced_event, refused_event, service_event,
+            unreachable_event,
+        },
+        warning_condition::SETTINGS_IGNORED,
+    },
     status_reason::StatusReason,
 };
 
@@ -343,33 +349,6 @@ pub(super) fn condition_of(claim: &ServiceClaim<'_>, status: bool, reason: Statu
     }
 }
 
-/// Whether the Service's current status already matches `status`.
-pub(super) fn is_shown(NamedService { service, .. }: NamedService<'_>, status: &ServiceStatus) -> bool {
-    let addresses = service.ingress.len() == status.addresses.len()
-        && service.ingress.iter().zip(&status.addresses).all(|(ingress, ip)| {
-            // An old API server does not know ipMode and drops it.
-            ingress.ip == *ip && ingress.ip_mode.as_deref().is_none_or(|mode| mode == status.ip_mode.name())
-        });
-    let is_same = |old: Option<&Condition>, new: &Option<Condition>| match (old, new) {
-        (Some(old), Some(new)) => is_same_condition(old, new),
-        (old, new) => old.is_none() && new.is_none(),
-    };
-    // Correct a stale annotation, which may come from an export. Don't restore a missing one: it is harmless, and the
-    // controller that removed it might do so repeatedly.
-    addresses
-        && service.status_annotation.as_ref().is_none_or(|text| status.matches_annotation(text))
-        && is_same(ADDRESS_CONFLICT.current(service), &status.conflict)
-        && is_same(announced_condition(service), &status.announced)
-        && is_same(unreachable_condition(service), &status.unreachable)
-        && is_same(SETTINGS_IGNORED.current(service), &status.ignored)
-        && ipam_condition(service).is_some_and(|old| is_same_condition(old, &status.condition))
-}
-
-/// Compares two conditions, ignoring their type and `lastTransitionTime`.
-pub(super) fn is_same_condition(a: &Condition, b: &Condition) -> bool {
-    (a.status, &a.reason, &a.message, a.observed_generation) == (b.status, &b.reason, &b.message, b.observed_generation)
-}
-
 fn assigned_events(claim: &ServiceClaim<'_>, new: &[IpAddr], assignments: &Assignments<'_, '_>) -> Vec<ObjectEvent> {
     let note = |ip: &IpAddr| {
         let pool = assignments.pool_of(*ip).map(|pool| format!(" from pool {pool}")).unwrap_or_default();
@@ -384,62 +363,6 @@ fn assigned_events(claim: &ServiceClaim<'_>, new: &[IpAddr], assignments: &Assig
         .collect()
 }
 
-/// Returns the warning Event for a failed allocation, or `None` if the request is satisfied or the Service's condition
-/// already reports this failure.
-fn refused_event(named: NamedService<'_>, new: &Condition) -> Option<ObjectEvent> {
-    let service = named.service;
-    let is_new = ipam_condition(service).is_none_or(|old| (&old.reason, &old.message) != (&new.reason, &new.message));
-    // A Service that exceeds a limit keeps its addresses.
-    let reason = if new.reason == StatusReason::LimitExceeded.name() {
-        StatusReason::LimitExceeded
-    } else {
-        StatusReason::Problem(ProblemKind::AddressRefused)
-    };
-    (!new.status && is_new && !service.deleting && new.reason != StatusReason::WaitingForDHCP.name())
-        .then(|| service_event(named, EventSeverity::Warning, reason, new.message.clone()))
-}
-
-/// Returns the warning Event for a Service whose addresses no node announces. Returns `None` if they are announced or
-/// the Service's `Announced` condition already reports the same cause.
-fn not_announced_event(
-    named @ NamedService { service, .. }: NamedService<'_>,
-    new: Option<&Condition>,
-) -> Option<ObjectEvent> {
-    let new = new.filter(|new| !new.status && !service.deleting)?;
-    let is_new = announced_condition(service).is_none_or(|old| old.status || old.message != new.message);
-    is_new.then(|| {
-        service_event(
-            named,
-            EventSeverity::Warning,
-            StatusReason::Problem(ProblemKind::NotAnnounced),
-            new.message.clone(),
-        )
-    })
-}
-
-/// Returns the warning Event for a Service that has become unreachable, or is now unreachable for another reason.
-fn unreachable_event(
-    named @ NamedService { service, .. }: NamedService<'_>,
-    new: Option<&Condition>,
-) -> Option<ObjectEvent> {
-    let Condition { reason, message, .. } = new.filter(|_| !service.deleting)?;
-    let is_new = unreachable_condition(service).is_none_or(|old| old.reason != *reason);
-    is_new.then(|| {
-        service_event(named, EventSeverity::Warning, StatusReason::Unreachable, format!("{reason}: {message}"))
-    })
-}
-
-/// Returns the warning Event for settings that have no effect. Returns `None` if there are none or the Service's
-/// `SettingsIgnored` condition already lists them.
-fn ignored_event(
-    named @ NamedService { service, .. }: NamedService<'_>,
-    new: Option<&Condition>,
-) -> Option<ObjectEvent> {
-    let new = new.filter(|_| !service.deleting)?;
-    let is_new = SETTINGS_IGNORED.current(service).is_none_or(|old| old.message != new.message);
-    is_new.then(|| service_event(named, EventSeverity::Warning, StatusReason::SettingsIgnored, new.message.clone()))
-}
-
 fn released_event(named: NamedService<'_>, ip: IpAddr, reason: &ReleaseReason) -> ObjectEvent {
     // A warning, unless a change of the Service itself is the cause.
     let severity = match reason {
@@ -447,16 +370,6 @@ fn released_event(named: NamedService<'_>, ip: IpAddr, reason: &ReleaseReason) -
         _ => EventSeverity::Warning,
     };
     service_event(named, severity, StatusReason::AddressReleased, format!("{ip} released: {reason}"))
-}
-
-fn service_event(
-    NamedService { name, service }: NamedService<'_>,
-    severity: EventSeverity,
-    reason: StatusReason,
-    note: String,
-) -> ObjectEvent {
-    let subject = EventSubject::Service { name: name.clone(), uid: service.uid.clone() };
-    ObjectEvent { subject, severity, reason, note: cut(note) }
 }
 
 pub(super) fn join_addresses(ips: &[IpAddr]) -> String {

@@ -46,6 +46,7 @@ mod port_ranges;
 pub mod prefixes;
 mod readiness;
 mod report_keys;
+pub(crate) mod reserved;
 mod resolver;
 mod revisions;
 pub mod routers;

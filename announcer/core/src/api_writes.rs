@@ -1,4 +1,4 @@
-//! The allocator's writes and Events, as plain data.
+//! The allocator's writes and Events, as plain data. Other crates import them from [`crate::ipam`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -195,7 +195,7 @@ impl ServiceStatus {
 
     /// Whether `text` equals the annotation that [`Self::annotation`] returns for this status, ignoring the transition
     /// time.
-    pub(super) fn matches_annotation(&self, text: &str) -> bool {
+    pub(crate) fn matches_annotation(&self, text: &str) -> bool {
         let (before, after) = self.annotation_around_time();
         text.strip_prefix(&before).is_some_and(|rest| rest.ends_with(after))
     }

@@ -9,7 +9,7 @@ use crate::state::{BgpPeerAddress, ClusterState, segments::anycast};
 
 /// Addresses of nodes, gateways, BGP peers and the API server.
 #[derive(Debug)]
-pub(super) struct ReservedAddresses<'s> {
+pub(crate) struct ReservedAddresses<'s> {
     holders: HashMap<IpAddr, Holder>,
     /// Addresses that were recently configured on a node. Such an address may be a floating IP that moves between
     /// nodes, such as a control plane VIP.
@@ -30,7 +30,7 @@ struct Holder {
 }
 
 impl<'s> ReservedAddresses<'s> {
-    pub(super) fn new(state: &'s ClusterState) -> Self {
+    pub(crate) fn new(state: &'s ClusterState) -> Self {
         let mut holders = HashMap::new();
         let mut add = |ip: IpAddr, description: &dyn Fn() -> String, revokes: bool| {
             let entry = holders.entry(ip.to_canonical());
@@ -87,19 +87,19 @@ impl<'s> ReservedAddresses<'s> {
     }
 
     /// Returns a description of `ip`, such as "a default gateway", if it is reserved and must not be newly assigned.
-    pub(super) fn holder(&self, ip: IpAddr) -> Option<&str> {
+    pub(crate) fn holder(&self, ip: IpAddr) -> Option<&str> {
         self.holders.get(&ip).map(|holder| holder.description.as_str())
     }
 
     /// Describes the node interface on which `ip` is configured with a subnet prefix. Returns `None` if there is none,
     /// or if `ip` is only configured as a /32 or /128.
-    pub(super) fn on_link(&self, ip: IpAddr) -> Option<&str> {
+    pub(crate) fn on_link(&self, ip: IpAddr) -> Option<&str> {
         self.holders.get(&ip).filter(|holder| holder.is_on_link).map(|holder| holder.description.as_str())
     }
 
     /// Whether `ip` was recently configured on a node. Such an address is assigned only to a Service that explicitly
     /// requests it.
-    pub(super) fn is_recent(&self, ip: IpAddr) -> bool {
+    pub(crate) fn is_recent(&self, ip: IpAddr) -> bool {
         self.recent.contains(&ip)
     }
 
@@ -108,11 +108,11 @@ impl<'s> ReservedAddresses<'s> {
     ///
     /// This does not apply if the address is reserved only because it is configured on a node interface. kube-proxy in
     /// IPVS mode, kube-vip, keepalived and operators all add VIPs to interfaces. Nor does it apply to a BGP peer.
-    pub(super) fn revoked_by(&self, ip: IpAddr) -> Option<&str> {
+    pub(crate) fn revoked_by(&self, ip: IpAddr) -> Option<&str> {
         self.holders.get(&ip).filter(|holder| holder.revokes).map(|holder| holder.description.as_str())
     }
 
-    pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.holders.keys().copied()
     }
 }

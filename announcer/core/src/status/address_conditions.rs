@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::{conflict::AddressConflicts, refusal::cut, reserved::ReservedAddresses};
+use super::{conflict::AddressConflicts, cut};
 use crate::{
     election::announceable::{Announceable, AnnounceableCheck},
     health::{
@@ -12,13 +12,13 @@ use crate::{
     },
     names,
     problem::ProblemKind,
-    state::{ClusterState, Condition, NamedService, Service, TrafficPolicy},
+    state::{ClusterState, Condition, NamedService, Service, TrafficPolicy, reserved::ReservedAddresses},
     status_reason::StatusReason,
 };
 
 /// The result of conflict detection for an address that is not yet in a Service's status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ProbeVerdict {
+pub(crate) enum ProbeVerdict {
     /// The address may be written to the Service's status now. Either a node already announces the address, or no node
     /// is expected to probe or announce it soon.
     Free,
@@ -30,7 +30,7 @@ pub(super) enum ProbeVerdict {
 }
 
 /// The inputs for computing a Service's `Announced`, `Unreachable`, `AddressConflict` and `SettingsIgnored` conditions.
-pub(super) struct AddressConditions<'a, 's> {
+pub(crate) struct AddressConditions<'a, 's> {
     state: &'a ClusterState,
     conflicts: AddressConflicts,
     reserved: &'a ReservedAddresses<'a>,
@@ -44,7 +44,7 @@ pub(super) struct AddressConditions<'a, 's> {
 }
 
 impl<'a, 's> AddressConditions<'a, 's> {
-    pub(super) fn new(
+    pub(crate) fn new(
         state: &'s ClusterState,
         reserved: &'a ReservedAddresses<'a>,
         announceable: Option<&'a AnnounceableCheck<'s>>,
@@ -68,7 +68,7 @@ impl<'a, 's> AddressConditions<'a, 's> {
     /// As soon as an address is published, kube-proxy and Cilium redirect in-cluster traffic for that address to the
     /// Service. Even if conflict detection is disabled, the allocator waits until a node is elected to announce the
     /// address. A single status update can then contain both the address and the name of that node.
-    pub(super) fn probe_verdict(&self, named: NamedService<'_>, ip: IpAddr) -> ProbeVerdict {
+    pub(crate) fn probe_verdict(&self, named: NamedService<'_>, ip: IpAddr) -> ProbeVerdict {
         let Some(check) = self.announceable.filter(|_| self.state.leader(ip).node.is_none()) else {
             return ProbeVerdict::Free;
         };
@@ -83,17 +83,17 @@ impl<'a, 's> AddressConditions<'a, 's> {
     }
 
     /// Returns the `AddressConflict` condition for the Service's addresses, or `None` if there is no conflict.
-    pub(super) fn conflict(&self, named: NamedService<'_>, addresses: &[IpAddr]) -> Option<Condition> {
+    pub(crate) fn conflict(&self, named: NamedService<'_>, addresses: &[IpAddr]) -> Option<Condition> {
         self.conflicts.condition(named, addresses, self.reserved)
     }
 
     /// Returns the `SettingsIgnored` condition, or `None` if all of the Service's settings have their effect.
-    pub(super) fn ignored(&self, named: NamedService<'_>) -> Option<Condition> {
+    pub(crate) fn ignored(&self, named: NamedService<'_>) -> Option<Condition> {
         super::ignored_settings::condition(self.state, named)
     }
 
     /// Returns the `Unreachable` condition, or `None` if the Service has not been unreachable for long enough.
-    pub(super) fn unreachable(&self, NamedService { name, service }: NamedService<'_>) -> Option<Condition> {
+    pub(crate) fn unreachable(&self, NamedService { name, service }: NamedService<'_>) -> Option<Condition> {
         let current = unreachable_condition(service);
         let (reason, message) = match self.health.change(name) {
             Some(ConditionChange::Set((reason, message))) => (reason.name().to_owned(), message.clone()),
@@ -112,14 +112,14 @@ impl<'a, 's> AddressConditions<'a, 's> {
 
     /// Whether the Service is idle and has `externalTrafficPolicy: Local`. In passthrough mode, it is then normal that
     /// no node announces its addresses.
-    pub(super) fn awaits_local_pod(&self, NamedService { name, service }: NamedService<'_>) -> bool {
+    pub(crate) fn awaits_local_pod(&self, NamedService { name, service }: NamedService<'_>) -> bool {
         service.traffic_policy == TrafficPolicy::Local
             && self.announceable.is_some_and(|check| is_idle(self.state, name, check.now()))
     }
 
     /// Returns the `Announced` condition, which reports the nodes that announce the addresses, or why no node does.
     /// Returns `None` if the Service has no addresses or the result is not known yet.
-    pub(super) fn announced(
+    pub(crate) fn announced(
         &self,
         NamedService { name, service }: NamedService<'_>,
         addresses: &[IpAddr],
@@ -196,12 +196,12 @@ impl<'a, 's> AddressConditions<'a, 's> {
 }
 
 /// The Service's current `Unreachable` condition.
-pub(super) fn unreachable_condition(service: &Service) -> Option<&Condition> {
+pub(crate) fn unreachable_condition(service: &Service) -> Option<&Condition> {
     service.conditions.iter().find(|condition| condition.kind == names::CONDITION_UNREACHABLE)
 }
 
 /// The Service's current `Announced` condition.
-pub(super) fn announced_condition(service: &Service) -> Option<&Condition> {
+pub(crate) fn announced_condition(service: &Service) -> Option<&Condition> {
     service.conditions.iter().find(|condition| condition.kind == names::CONDITION_ANNOUNCED)
 }
 

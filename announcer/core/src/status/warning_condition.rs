@@ -1,6 +1,6 @@
 //! Service conditions that exist only while they have something to report, and are then `True`.
 
-use super::refusal::cut;
+use super::cut;
 use crate::{
     names,
     state::{Condition, Service},
@@ -9,24 +9,24 @@ use crate::{
 
 /// The type and reason of such a condition.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct WarningCondition {
+pub(crate) struct WarningCondition {
     kind: &'static str,
     reason: StatusReason,
 }
 
-pub(super) const ADDRESS_CONFLICT: WarningCondition =
+pub(crate) const ADDRESS_CONFLICT: WarningCondition =
     WarningCondition { kind: names::CONDITION_ADDRESS_CONFLICT, reason: StatusReason::AddressInUse };
-pub(super) const SETTINGS_IGNORED: WarningCondition =
+pub(crate) const SETTINGS_IGNORED: WarningCondition =
     WarningCondition { kind: names::CONDITION_SETTINGS_IGNORED, reason: StatusReason::SettingsIgnored };
 
 impl WarningCondition {
     /// Returns the condition of this type in the Service's status.
-    pub(super) fn current(self, service: &Service) -> Option<&Condition> {
+    pub(crate) fn current(self, service: &Service) -> Option<&Condition> {
         service.conditions.iter().find(|condition| condition.kind == self.kind)
     }
 
     /// Builds the condition for `service`. Returns `None` if `message` is empty.
-    pub(super) fn with_message(self, service: &Service, message: String) -> Option<Condition> {
+    pub(crate) fn with_message(self, service: &Service, message: String) -> Option<Condition> {
         (!message.is_empty()).then(|| Condition {
             kind: self.kind.to_owned(),
             status: true,

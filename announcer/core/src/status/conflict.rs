@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use super::{reserved::ReservedAddresses, warning_condition::ADDRESS_CONFLICT};
+use super::warning_condition::ADDRESS_CONFLICT;
 use crate::{
     address_conflict::describe_conflict,
-    state::{ClusterState, Condition, NamedService},
+    state::{ClusterState, Condition, NamedService, reserved::ReservedAddresses},
 };
 
 /// The address conflicts that are recorded in the VIP Leases. Maps each affected VIP to a description of the conflict,

@@ -1,11 +1,8 @@
 //! Status of the BGP resources: whether sessions are established, and which resource is misconfigured.
 
-use super::{
-    BgpStatus, EventSeverity, EventSubject, ObjectEvent, Write, WriteSequence,
-    pool_status::{are_shown, condition, is_new, stalled},
-    refusal::cut,
-};
+use super::{are_shown, condition, cut, is_new, stalled};
 use crate::{
+    api_writes::{BgpStatus, EventSeverity, EventSubject, ObjectEvent, Write, WriteSequence},
     bgp, names,
     problem::ProblemKind,
     state::{
@@ -19,7 +16,7 @@ use crate::{
 type ReadyCondition = (bool, StatusReason, String);
 
 /// Returns the status updates for BGP resources whose status has changed. Cilium's resources are not updated.
-pub(super) fn steps(state: &ClusterState, now: Moment) -> impl Iterator<Item = WriteSequence> {
+pub(crate) fn steps(state: &ClusterState, now: Moment) -> impl Iterator<Item = WriteSequence> {
     let is_own = |name: &String| names::cilium_name(name).is_none();
     let clusters =
         state.objects.bgp.clusters.iter().filter(move |(name, _)| is_own(name)).filter_map(move |(name, cluster)| {
