@@ -369,8 +369,9 @@ impl<'p, 'w> Assignments<'p, 'w> {
         self.pools.holding(ip).iter().map(|i| self.pools.list[*i].pool.max_addresses).max().unwrap_or_default()
     }
 
-    /// Records the assigned `spec.externalIPs` addresses. Must be called only once.
+    /// Records the assigned `spec.externalIPs` addresses.
     pub(super) fn set_external_ips(&mut self, assigned: BTreeMap<IpAddr, &'w ObjectName>) {
+        debug_assert!(self.external_ips.is_empty(), "externalIPs are assigned once");
         for (ip, name) in &assigned {
             self.external_ips_of.entry(name).or_default().push(*ip);
         }

@@ -174,8 +174,8 @@ impl<'w> LeaseWrites<'w> {
         by_key.into_values().collect()
     }
 
-    /// Removes and returns the pending Lease creations for `addresses`. The caller must apply them before it publishes
-    /// the addresses in a Service's status.
+    /// Removes and returns the pending Lease creations for `addresses`. They precede the status write that publishes
+    /// the addresses.
     pub(super) fn take_creates(&mut self, addresses: &[IpAddr]) -> Vec<Write> {
         addresses.iter().filter_map(|ip| self.creates.remove(ip)).collect()
     }
@@ -185,8 +185,10 @@ impl<'w> LeaseWrites<'w> {
         self.deletes_after_status.remove(name).unwrap_or_default()
     }
 
-    /// Returns the Lease writes that do not have to wait for a Service status update.
+    /// Returns the remaining Lease writes: those that do not have to wait for a Service status update.
     pub(super) fn into_ready_steps(self) -> impl Iterator<Item = WriteSequence> {
+        debug_assert!(self.creates.is_empty(), "no step creates the Lease of an assigned address");
+        debug_assert!(self.deletes_after_status.is_empty(), "no step deletes a Lease that waits for a status write");
         self.ready.into_iter().map(|write| WriteSequence { writes: vec![write], events: vec![] })
     }
 

@@ -22,10 +22,7 @@ use crate::{
     status::{
         address_conditions::{AddressConditions, ProbeVerdict},
         cut,
-        service::{
-            ignored_event, ipam_condition, is_shown, not_announced_event, refused_event, service_event,
-            unreachable_event,
-        },
+        service::{ipam_condition, is_shown, new_warnings, service_event},
         warning_condition::SETTINGS_IGNORED,
     },
     status_reason::StatusReason,
@@ -66,11 +63,14 @@ impl Steps {
             if migrations.is_pending(claim.named.name) {
                 steps.announce_migration(claim, migrations.warning(claim.named.name), &mut lease_writes);
             } else {
-                steps.write_service(i, claim, assignments, &mut lease_writes, &conditions);
+                steps.write_service(i, assignments, &mut lease_writes, &conditions);
             }
         }
         steps.lease_external_ips(state, assignments, &mut lease_writes);
         steps.releases.extend(lease_writes.into_ready_steps());
+        // An Event reports a write, so a step without writes has nothing to report.
+        steps.releases.retain(|step| !step.writes.is_empty());
+        steps.grants.retain(|step| !step.writes.is_empty());
         steps
     }
 
@@ -82,12 +82,11 @@ impl Steps {
         lease_writes: &mut LeaseWrites<'_>,
     ) {
         for (ip, name) in &assignments.external_ips {
-            let (writes, Some(named)) = (lease_writes.take_creates(&[*ip]), state.objects.named_service(name)) else {
-                continue;
-            };
+            let writes = lease_writes.take_creates(&[*ip]);
             if writes.is_empty() {
                 continue;
             }
+            let Some(named) = state.objects.named_service(name) else { continue };
             let pool = assignments.pool_of(*ip).unwrap_or_default();
             let note = format!("reserved external IP {ip} in pool {pool} for this Service");
             let events = vec![service_event(named, EventSeverity::Normal, StatusReason::AddressAssigned, note)];
@@ -105,10 +104,9 @@ impl Steps {
         lease_writes: &mut LeaseWrites<'_>,
     ) {
         let NamedService { name, service } = named;
-        let marked = ipam_condition(service).is_some();
         let released = ownership.assigned_addresses(named, pools);
         let mut step = WriteSequence::default();
-        if marked || !released.is_empty() {
+        if ipam_condition(service).is_some() || !released.is_empty() {
             step.writes.push(Write::ClearService {
                 service: name.clone(),
                 uid: service.uid.clone(),
@@ -121,7 +119,7 @@ impl Steps {
             let note = format!("{} released: announcer no longer manages this Service", join_addresses(&released));
             step.events.push(service_event(named, EventSeverity::Normal, StatusReason::AddressReleased, note));
         }
-        self.releases.extend((!step.writes.is_empty()).then_some(step));
+        self.releases.push(step);
     }
 
     /// Adds the writes that publish a warning that the Service will lose its current addresses.
@@ -141,114 +139,198 @@ impl Steps {
             step.writes.push(set_service(named, status.clone()));
             step.events.push(service_event(named, EventSeverity::Warning, StatusReason::AddressReleasePending, note));
         }
-        self.grants.extend((!step.writes.is_empty()).then_some(step));
+        self.grants.push(step);
     }
 
     /// Adds the steps that update a managed Service's status and the Leases for its addresses.
     fn write_service(
         &mut self,
         index: usize,
-        claim: &ServiceClaim<'_>,
         assignments: &Assignments<'_, '_>,
         lease_writes: &mut LeaseWrites<'_>,
         conditions: &AddressConditions<'_, '_>,
     ) {
-        let named @ NamedService { name, service } = claim.named;
-        let AddressChange { released, now, later, awaited, taken } =
-            AddressChange::new(claim, lease_writes, conditions);
-        let deletes = lease_writes.take_deletes(name);
-        let freed = deletes.iter().filter_map(Write::address);
-        let is_wanted = released.iter().copied().chain(freed).any(|ip| lease_writes.is_wanted(ip));
-        let needs_status =
-            !service.deleting && ipam_condition(service).is_none() && lease_writes.needs_status_first(name);
-        let is_complete_next = !later.is_empty() && later.iter().all(|ip| lease_writes.is_complete_next(*ip));
-        if is_complete_next && !is_wanted && !needs_status {
-            return;
+        let claim = &assignments.claims[index];
+        let change = ServiceChange::take(claim, lease_writes, conditions);
+        // The step that removes the old addresses from the status, and then deletes their Leases.
+        let mut step = WriteSequence::default();
+        for ip in &change.released {
+            let reason = assignments.release_reason(index, *ip).unwrap_or(ReleaseReason::Taken);
+            step.events.push(released_event(claim.named, *ip, &reason));
         }
-        let creates = lease_writes.take_creates(&without(&claim.addresses, &later));
-        // Only on adoption: an allocator that still manages the Service would keep restoring its marks.
-        let becomes_ours = !creates.is_empty() || ipam_condition(service).is_none();
-        let unmark = unmark(named).filter(|_| !service.deleting && becomes_ours);
-        if !awaited.is_empty() && !is_wanted && !needs_status {
-            // Write the status once, after conflict detection completes.
-            let writes: Vec<Write> = unmark.into_iter().chain(creates).collect();
-            self.grants.extend((!writes.is_empty()).then_some(WriteSequence { writes, events: vec![] }));
-            return;
-        }
-        let later = [later, awaited].concat();
-        let release_events = released.iter().map(|ip| {
-            released_event(named, *ip, &assignments.release_reason(index, *ip).unwrap_or(ReleaseReason::Taken))
-        });
-        let status = final_status(claim, &taken, conditions);
-        // The status of a Service that is being deleted matters only if it loses an address.
-        let is_changed = !is_shown(named, &status) && (!service.deleting || !released.is_empty());
-        let warnings: Vec<ObjectEvent> = refused_event(named, &status.condition)
-            .into_iter()
-            .chain(
-                not_announced_event(named, status.announced.as_ref()).filter(|_| !conditions.awaits_local_pod(named)),
-            )
-            .chain(unreachable_event(claim.named, status.unreachable.as_ref()))
-            .chain(ignored_event(claim.named, status.ignored.as_ref()))
-            .collect();
-        let set_final = is_changed.then(|| set_service(named, status));
-
-        // Replace the old addresses with the new ones in a single write, unless another Service is waiting for the old
-        // ones.
-        let at_once = !now.is_empty() && later.is_empty() && !is_wanted;
-        let is_release_first = !at_once && (!released.is_empty() || needs_status);
-        let (mut release, mut grant) = (WriteSequence::default(), WriteSequence::default());
-        (if is_release_first { &mut release } else { &mut grant }).events.extend(release_events);
-        if is_release_first && creates.is_empty() && now.is_empty() && later.is_empty() {
-            release.writes.extend(set_final);
-            release.events.extend(warnings);
-        } else {
-            let new: Vec<IpAddr> = now.iter().chain(&later).copied().collect();
-            release.writes.extend(is_release_first.then(|| set_service(named, interim_status(claim, &new))));
-            grant.writes.extend(unmark);
-            grant.writes.extend(creates);
-            if later.is_empty() {
-                grant.writes.extend(set_final);
-                grant.events.extend(warnings);
-            } else if !now.is_empty() && !is_complete_next {
-                grant.writes.push(set_service(named, interim_status(claim, &later)));
+        match change.transition() {
+            Transition::AwaitLeases => {}
+            Transition::AwaitProbes => {
+                self.grants.push(WriteSequence { writes: change.writes_before_status(), events: vec![] });
             }
-            grant.events.extend(assigned_events(claim, &now, assignments));
+            Transition::Grant => {
+                change.add_grant(&mut step, assignments, conditions);
+                step.writes.extend(change.deletes);
+                self.grants.push(step);
+            }
+            Transition::Release => {
+                change.add_final_status(&mut step, conditions);
+                step.writes.extend(change.deletes);
+                self.releases.push(step);
+            }
+            Transition::ReleaseThenGrant => {
+                let mut grant = WriteSequence::default();
+                change.add_grant(&mut grant, assignments, conditions);
+                self.grants.push(grant);
+                step.writes.push(set_interim_status(claim, &[change.ready, change.deferred].concat()));
+                step.writes.extend(change.deletes);
+                self.releases.push(step);
+            }
         }
-        (if at_once { &mut grant } else { &mut release }).writes.extend(deletes);
-        self.releases.extend((!release.writes.is_empty()).then_some(release));
-        self.grants.extend((!grant.writes.is_empty()).then_some(grant));
     }
 }
 
-/// The difference between the addresses in a Service's status and its assigned addresses.
-struct AddressChange {
-    released: Vec<IpAddr>,
-    /// New addresses that can be published in the Service's status in this allocator run.
-    now: Vec<IpAddr>,
-    /// New addresses that are deferred to a later allocator run, because their Leases do not list the Service yet.
-    later: Vec<IpAddr>,
-    /// New addresses that are waiting for conflict detection.
-    awaited: Vec<IpAddr>,
-    /// Addresses left out of the status because another host uses them.
-    taken: Vec<IpAddr>,
+/// What one plan does to bring a Service's status to its assigned addresses.
+///
+/// Each status write makes every node's service proxy reprogram the Service, so the allocator prefers to wait until a
+/// single write is enough. It cannot wait if another Service needs an old address. For example, two Services that swap
+/// their addresses would wait for each other forever. Each of them first releases its address instead.
+enum Transition {
+    /// Writes nothing, because the Leases of the new addresses will list the Service by the next plan.
+    AwaitLeases,
+    /// Only creates the Leases, because conflict detection has yet to clear a new address.
+    AwaitProbes,
+    /// Publishes the new addresses, if there are any. The same write removes the old ones.
+    Grant,
+    /// Removes the old addresses. There are no new ones.
+    Release,
+    /// Removes the old addresses before any Service is granted an address, and publishes the new ones afterwards.
+    ReleaseThenGrant,
 }
 
-impl AddressChange {
-    fn new(claim: &ServiceClaim<'_>, lease_writes: &LeaseWrites<'_>, conditions: &AddressConditions<'_, '_>) -> Self {
+/// The difference between a Service's status and its assigned addresses, with the Lease writes that it needs.
+struct ServiceChange<'c> {
+    claim: &'c ServiceClaim<'c>,
+    /// Addresses in the status that the Service loses.
+    released: Vec<IpAddr>,
+    /// New addresses that this plan can publish.
+    ready: Vec<IpAddr>,
+    /// New addresses that a later plan publishes: first those whose Leases do not list the Service yet, and then those
+    /// that wait for conflict detection.
+    deferred: Vec<IpAddr>,
+    /// New addresses that are left out of the status because another host uses them.
+    taken: Vec<IpAddr>,
+    /// Lease writes that precede the status write.
+    creates: Vec<Write>,
+    /// Lease writes that follow the status write.
+    deletes: Vec<Write>,
+    /// Whether some addresses are deferred because of their Leases, and this plan updates all of those Leases.
+    awaits_leases: bool,
+    /// Whether some addresses are deferred because of conflict detection.
+    awaits_probes: bool,
+    /// Whether another Service waits for an address that this one loses.
+    blocks_other_service: bool,
+    /// Whether the Service cannot be removed from a Lease until it has announcer's condition.
+    needs_condition: bool,
+}
+
+impl<'c> ServiceChange<'c> {
+    /// Computes the change, and takes its writes out of `leases`.
+    fn take(claim: &'c ServiceClaim<'c>, leases: &mut LeaseWrites<'_>, conditions: &AddressConditions<'_, '_>) -> Self {
+        let NamedService { name, service } = claim.named;
         let current: Vec<IpAddr> = status_addresses(claim.named).collect();
-        let new = without(&claim.addresses, &current);
-        let (reserved, later): (Vec<_>, _) =
-            new.into_iter().partition(|ip| lease_writes.may_show(claim.named.name, *ip));
-        let with = |answer: ProbeVerdict| {
-            let of_this = |ip: &IpAddr| conditions.probe_verdict(claim.named, *ip) == answer;
-            reserved.iter().copied().filter(of_this).collect()
-        };
+        let (mut ready, mut unlisted, mut awaited, mut taken) = (vec![], vec![], vec![], vec![]);
+        for ip in without(&claim.addresses, &current) {
+            if !leases.may_show(name, ip) {
+                unlisted.push(ip);
+                continue;
+            }
+            match conditions.probe_verdict(claim.named, ip) {
+                ProbeVerdict::Free => ready.push(ip),
+                ProbeVerdict::Awaited => awaited.push(ip),
+                ProbeVerdict::Taken => taken.push(ip),
+            }
+        }
+        let released = without(&current, &claim.addresses);
+        let deletes = leases.take_deletes(name);
+        let mut lost = released.iter().copied().chain(deletes.iter().filter_map(Write::address));
+        let blocks_other_service = lost.any(|ip| leases.is_wanted(ip));
         Self {
-            released: without(&current, &claim.addresses),
-            now: with(ProbeVerdict::Free),
-            later,
-            awaited: with(ProbeVerdict::Awaited),
-            taken: with(ProbeVerdict::Taken),
+            claim,
+            awaits_leases: !unlisted.is_empty() && unlisted.iter().all(|ip| leases.is_complete_next(*ip)),
+            awaits_probes: !awaited.is_empty(),
+            blocks_other_service,
+            needs_condition: !service.deleting && ipam_condition(service).is_none() && leases.needs_status_first(name),
+            released,
+            ready,
+            deferred: [unlisted, awaited].concat(),
+            taken,
+            creates: leases.take_creates(&claim.addresses),
+            deletes,
+        }
+    }
+
+    fn transition(&self) -> Transition {
+        let may_wait = !self.blocks_other_service && !self.needs_condition;
+        if may_wait && self.awaits_leases {
+            return Transition::AwaitLeases;
+        }
+        if may_wait && self.awaits_probes {
+            return Transition::AwaitProbes;
+        }
+        if self.released.is_empty() && !self.needs_condition {
+            debug_assert!(self.deletes.is_empty(), "a Lease deletion waits for a status write that is not due");
+            return Transition::Grant;
+        }
+        if !self.deferred.is_empty() {
+            return Transition::ReleaseThenGrant;
+        }
+        if self.ready.is_empty() && self.creates.is_empty() {
+            return Transition::Release;
+        }
+        if self.ready.is_empty() || self.blocks_other_service {
+            return Transition::ReleaseThenGrant;
+        }
+        Transition::Grant
+    }
+
+    /// Returns the writes that remove another allocator's marks from the Service, and create its Leases.
+    fn writes_before_status(&self) -> Vec<Write> {
+        let service = self.claim.named.service;
+        let mut writes = Vec::new();
+        // Only on adoption: an allocator that still manages the Service would keep restoring its marks.
+        let is_adopted = !self.creates.is_empty() || ipam_condition(service).is_none();
+        if is_adopted && !service.deleting {
+            writes.extend(unmark(self.claim.named));
+        }
+        writes.extend_from_slice(&self.creates);
+        writes
+    }
+
+    /// Adds the writes and Events that publish the `ready` addresses.
+    fn add_grant(
+        &self,
+        step: &mut WriteSequence,
+        assignments: &Assignments<'_, '_>,
+        conditions: &AddressConditions<'_, '_>,
+    ) {
+        step.writes.extend(self.writes_before_status());
+        if self.deferred.is_empty() {
+            self.add_final_status(step, conditions);
+        } else if !self.ready.is_empty() && !self.awaits_leases {
+            step.writes.push(set_interim_status(self.claim, &self.deferred));
+        }
+        for ip in &self.ready {
+            step.events.push(assigned_event(self.claim.named, *ip, assignments));
+        }
+    }
+
+    /// Adds the write of the status that the Service has once allocation has converged, unless it has that status.
+    fn add_final_status(&self, step: &mut WriteSequence, conditions: &AddressConditions<'_, '_>) {
+        let named = self.claim.named;
+        // The status of a Service that is being deleted matters only if it loses an address.
+        if named.service.deleting && self.released.is_empty() {
+            return;
+        }
+        let status = final_status(self.claim, &self.taken, conditions);
+        step.events.extend(new_warnings(named, &status, conditions));
+        if !is_shown(named, &status) {
+            step.writes.push(set_service(named, status));
         }
     }
 }
@@ -285,13 +367,10 @@ fn set_service(NamedService { name, service }: NamedService<'_>, status: Service
 /// The write that removes another allocator's annotations and conditions, if there are any.
 fn unmark(NamedService { name, service }: NamedService<'_>) -> Option<Write> {
     let [annotations, conditions] = foreign_marks(service);
-    let (service, uid) = (name.clone(), service.uid.clone());
-    (!annotations.is_empty() || !conditions.is_empty()).then_some(Write::Unmark {
-        service,
-        uid,
-        annotations,
-        conditions,
-    })
+    if annotations.is_empty() && conditions.is_empty() {
+        return None;
+    }
+    Some(Write::Unmark { service: name.clone(), uid: service.uid.clone(), annotations, conditions })
 }
 
 /// The condition that reports whether the Service's request is satisfied, and if not, why.
@@ -311,28 +390,22 @@ fn satisfied_condition(claim: &ServiceClaim<'_>, addresses: &[IpAddr], taken: &[
     }
 }
 
-/// Builds the intermediate status of a Service that is changing addresses.
+/// Returns the write that sets the intermediate status of a Service that is changing addresses.
 ///
 /// At this stage, the old addresses are released. The addresses in `new` are not published yet, because another Service
 /// may still have them.
-fn interim_status(claim: &ServiceClaim<'_>, new: &[IpAddr]) -> ServiceStatus {
-    let condition = condition_of(
-        claim,
-        false,
-        StatusReason::Moving,
-        cut(format!("the Service is changing addresses and is about to be assigned {}", join_addresses(new))),
-    );
-    let addresses = without(&claim.addresses, new);
-    let ignored = SETTINGS_IGNORED.current(claim.named.service).cloned();
-    ServiceStatus {
-        addresses,
+fn set_interim_status(claim: &ServiceClaim<'_>, new: &[IpAddr]) -> Write {
+    let message = format!("the Service is changing addresses and is about to be assigned {}", join_addresses(new));
+    let status = ServiceStatus {
+        addresses: without(&claim.addresses, new),
         ip_mode: claim.ip_mode,
-        condition,
+        condition: condition_of(claim, false, StatusReason::Moving, cut(message)),
         conflict: None,
         announced: None,
-        ignored,
+        ignored: SETTINGS_IGNORED.current(claim.named.service).cloned(),
         unreachable: None,
-    }
+    };
+    set_service(claim.named, status)
 }
 
 pub(super) fn condition_of(claim: &ServiceClaim<'_>, status: bool, reason: StatusReason, message: String) -> Condition {
@@ -349,18 +422,13 @@ pub(super) fn condition_of(claim: &ServiceClaim<'_>, status: bool, reason: Statu
     }
 }
 
-fn assigned_events(claim: &ServiceClaim<'_>, new: &[IpAddr], assignments: &Assignments<'_, '_>) -> Vec<ObjectEvent> {
-    let note = |ip: &IpAddr| {
-        let pool = assignments.pool_of(*ip).map(|pool| format!(" from pool {pool}")).unwrap_or_default();
-        let others = assignments.users_of(*ip).map(|(name, _)| name).filter(|name| *name != claim.named.name);
-        let others: Vec<String> = others.map(ToString::to_string).collect();
-        let others: Vec<&str> = others.iter().map(String::as_str).collect();
-        let with = if others.is_empty() { String::new() } else { format!(", shared with {}", list(&others)) };
-        format!("{ip} assigned{pool}{with}")
-    };
-    new.iter()
-        .map(|ip| service_event(claim.named, EventSeverity::Normal, StatusReason::AddressAssigned, note(ip)))
-        .collect()
+fn assigned_event(named: NamedService<'_>, ip: IpAddr, assignments: &Assignments<'_, '_>) -> ObjectEvent {
+    let pool = assignments.pool_of(ip).map(|pool| format!(" from pool {pool}")).unwrap_or_default();
+    let others = assignments.users_of(ip).map(|(name, _)| name).filter(|name| *name != named.name);
+    let others: Vec<String> = others.map(ToString::to_string).collect();
+    let others: Vec<&str> = others.iter().map(String::as_str).collect();
+    let with = if others.is_empty() { String::new() } else { format!(", shared with {}", list(&others)) };
+    service_event(named, EventSeverity::Normal, StatusReason::AddressAssigned, format!("{ip} assigned{pool}{with}"))
 }
 
 fn released_event(named: NamedService<'_>, ip: IpAddr, reason: &ReleaseReason) -> ObjectEvent {
