@@ -32,7 +32,8 @@ impl Assignments<'_, '_> {
             } else if !claim.request.addresses.is_empty() {
                 let missing: Vec<IpAddr> = claim.missing().collect();
                 for ip in missing {
-                    match self.check(i, ip).or_else(|refusal| self.request_by_dhcp(i, ip, refusal)) {
+                    let verdict = self.check(i, ip).or_else(|refusal| self.request_by_dhcp(i, ip, refusal));
+                    match verdict {
                         Ok(()) => self.assign(i, ip),
                         Err(refusal) => self.claims[i].refusals.push(refusal),
                     }
@@ -75,14 +76,13 @@ impl Assignments<'_, '_> {
         let service = self.claims[index].named.service;
         let mut refusals = Vec::new();
         for family in request::families(service) {
-            if !self.claims[index].has(family) {
-                match self.find(index, family) {
-                    Ok(ip) => self.assign(index, ip),
-                    Err(refusal) => match self.conflicting_address(index, family) {
-                        Some(ip) => self.assign(index, ip),
-                        None => refusals.push(refusal),
-                    },
-                }
+            if self.claims[index].has(family) {
+                continue;
+            }
+            let found = self.find(index, family);
+            match found.or_else(|refusal| self.conflicting_address(index, family).ok_or(refusal)) {
+                Ok(ip) => self.assign(index, ip),
+                Err(refusal) => refusals.push(refusal),
             }
         }
         let claim = &mut self.claims[index];
@@ -103,16 +103,16 @@ impl Assignments<'_, '_> {
 
     /// Checks whether the requested `ip` can be assigned to the Service.
     fn check(&self, index: usize, ip: IpAddr) -> Result<(), Refusal> {
-        let ServiceClaim { named: NamedService { service, .. }, request, .. } = &self.claims[index];
+        let ServiceClaim { named: NamedService { name, service }, request, .. } = &self.claims[index];
         if !request::families(service).contains(&Family::of(ip)) {
             return Err(Refusal::other_family(ip));
         }
         if let Some((by, conflict @ SharingConflict::NotServed)) = self.conflicting_service(index, ip) {
-            return Err(Refusal::taken(ip, by, self.claims[index].named.name, &conflict));
+            return Err(Refusal::taken(ip, by, name, &conflict));
         }
         // kube-proxy in IPVS mode adds Service addresses to a local interface.
-        let is_used = self.users.contains_key(&ip);
-        if let Some(holder) = if is_used { self.reserved.revoked_by(ip) } else { self.reserved.holder(ip) } {
+        let holder = if self.users.contains_key(&ip) { self.reserved.revoked_by(ip) } else { self.reserved.holder(ip) };
+        if let Some(holder) = holder {
             return Err(Refusal::forbidden(ip, holder));
         }
         if self.pools.list.is_empty() {
@@ -132,12 +132,12 @@ impl Assignments<'_, '_> {
             } else if !pool.can_assign(ip) {
                 (4, Refusal::excluded_by_pool(ip, pool.name))
             } else if let Some((by, conflict)) = self.conflicting_service(index, ip) {
-                (5, Refusal::taken(ip, by, self.claims[index].named.name, &conflict))
-            } else if self.count_like(self.claims[index].named.name, ip) >= pool.pool.max_addresses {
+                (5, Refusal::taken(ip, by, name, &conflict))
+            } else if self.count_like(name, ip) >= pool.pool.max_addresses {
                 (5, Refusal::too_many(ip, pool.name, pool.pool.max_addresses))
             } else if self.is_leased_to_another(index, ip) {
                 (5, Refusal::leased_to_another(ip))
-            } else if let Some(until) = self.freed.kept_until(ip, self.claims[index].named.name, self.pools) {
+            } else if let Some(until) = self.freed.kept_until(ip, name, self.pools) {
                 (5, Refusal::kept(ip, until))
             } else {
                 return Ok(());
@@ -172,7 +172,8 @@ impl Assignments<'_, '_> {
         if let Some(ip) = self.find_shared(&open, index, family) {
             return Ok(ip);
         }
-        if self.claims[index].request.by_dhcp && family == Family::V4 {
+        let needs_dhcp = self.claims[index].request.by_dhcp && family == Family::V4;
+        if needs_dhcp {
             open.retain(|i| dhcp::gives(pools.list[*i].pool, family));
         }
         if !is_named && family == Family::V4 {
@@ -181,11 +182,13 @@ impl Assignments<'_, '_> {
         let mut silent_server = None;
         for i in &open {
             if !dhcp::gives(pools.list[*i].pool, family) {
-                if let Some(ip) = self.find_free(*i, family) {
+                let free = self.find_free(*i, family);
+                if let Some(ip) = free {
                     return Ok(ip);
                 }
             } else if silent_server.is_none() {
-                match self.lease_by_dhcp(*i, index, None) {
+                let leased = self.lease_by_dhcp(*i, index, None);
+                match leased {
                     // Another pool may have an address.
                     Err(refusal) if refusal.reason == StatusReason::NoDHCPLease => silent_server = Some(refusal),
                     result => return result,
@@ -195,7 +198,7 @@ impl Assignments<'_, '_> {
         if let Some(refusal) = silent_server {
             return Err(refusal);
         }
-        if self.claims[index].request.by_dhcp && family == Family::V4 {
+        if needs_dhcp {
             return Err(Refusal::no_dhcp_pool());
         }
         let kept_until = match self.find_freed(&open, index, family) {
@@ -253,9 +256,7 @@ impl Assignments<'_, '_> {
     fn find_freed(&self, pools: &[usize], index: usize, family: Family) -> Option<(IpAddr, Option<i64>)> {
         let is_free = |ip: &IpAddr| {
             let is_open = pools.iter().any(|i| self.pools.list[*i].can_assign(*ip));
-            let is_reserved = self.reserved.holder(*ip).is_some() || self.reserved.is_recent(*ip);
-            let is_free = !self.is_taken(*ip) && !is_reserved && self.pools.dhcp.of(*ip).is_none();
-            Family::of(*ip) == family && is_open && is_free
+            Family::of(*ip) == family && is_open && self.is_unclaimed(*ip) && self.pools.dhcp.of(*ip).is_none()
         };
         let until = |ip| self.freed.kept_until(ip, self.claims[index].named.name, self.pools);
         let all = self.freed.oldest_first().into_iter().filter(is_free);
@@ -265,21 +266,18 @@ impl Assignments<'_, '_> {
     /// Finds the lowest free address in the pool. Skips released addresses, which are kept for their previous Service
     /// in case it is re-created.
     fn find_free(&mut self, pool: usize, family: Family) -> Option<IpAddr> {
-        let (users, external, reserved) = (&self.users, &self.external_ips, self.reserved);
-        let (freed, conflicting, foreign) = (&self.freed, &self.conflicting, &self.foreign_ips);
-        let is_free = |ip: IpAddr| {
-            !users.contains_key(&ip)
-                && !external.contains_key(&ip)
-                && !foreign.contains_key(&ip)
-                && reserved.holder(ip).is_none()
-                && !reserved.is_recent(ip)
-                && !freed.contains(ip)
-                && !conflicting.contains_key(&ip)
-        };
         // No address is freed during assignment, so the search resumes at the cursor.
-        let cursor = self.cursors[pool].entry(family).or_insert(Some(0));
-        *cursor = cursor.and_then(|from| self.pools.list[pool].first_free(family, from, is_free));
-        cursor.map(|found| address(family, found))
+        let cursor = self.cursors[pool].get(&family).copied().unwrap_or(Some(0))?;
+        let found = self.pools.list[pool].first_free(family, cursor, |ip| {
+            self.is_unclaimed(ip) && !self.freed.contains(ip) && !self.conflicting.contains_key(&ip)
+        });
+        self.cursors[pool].insert(family, found);
+        Some(address(family, found?))
+    }
+
+    /// Whether no Service has `ip`, it is not reserved, and no node had it recently.
+    fn is_unclaimed(&self, ip: IpAddr) -> bool {
+        !self.is_taken(ip) && self.reserved.holder(ip).is_none() && !self.reserved.is_recent(ip)
     }
 }
 

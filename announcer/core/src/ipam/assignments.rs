@@ -249,10 +249,13 @@ impl<'p, 'w> Assignments<'p, 'w> {
         // With proxy ARP, every address appears to be in conflict; don't cycle through the whole pool.
         let may_skip = self.freed.conflicting() < MAX_SKIPPED_CONFLICTS;
         for (i, ip) in lease_only.into_iter().chain(status_only) {
+            if !self.claims[i].needs(ip) {
+                continue;
+            }
             let is_requested = self.claims[i].request.addresses.contains(&ip);
-            if self.claims[i].needs(ip) && has_address_conflict(state, ip) && !is_requested && may_skip {
+            if may_skip && !is_requested && has_address_conflict(state, ip) {
                 self.conflicting.insert(ip, i);
-            } else if self.claims[i].needs(ip) {
+            } else {
                 self.retain(i, ip);
             }
         }
@@ -288,12 +291,13 @@ impl<'p, 'w> Assignments<'p, 'w> {
     /// Returns why the Service must release `ip`, or `None` if it may keep the address. Conflicts with other Services
     /// are not considered.
     pub(super) fn release_reason(&self, index: usize, ip: IpAddr) -> Option<ReleaseReason> {
-        let ServiceClaim { named: NamedService { service, .. }, request, .. } = &self.claims[index];
+        let claim = &self.claims[index];
+        let service = claim.named.service;
         // A Service that is being deleted keeps the addresses in its status until it is gone, and gets no others.
         if service.deleting {
-            return (!has_in_status(self.claims[index].named, ip)).then_some(ReleaseReason::NotRequested);
+            return if has_in_status(claim.named, ip) { None } else { Some(ReleaseReason::NotRequested) };
         }
-        if self.claims[index].overwriting.contains(&ip) {
+        if claim.overwriting.contains(&ip) {
             return Some(ReleaseReason::Overwritten);
         }
         if !request::families(service).contains(&Family::of(ip)) {
@@ -302,43 +306,53 @@ impl<'p, 'w> Assignments<'p, 'w> {
         if let Some(holder) = self.reserved.revoked_by(ip) {
             return Some(ReleaseReason::Reserved(holder.to_owned()));
         }
-        if self.claims[index].without_room.contains(&ip) {
+        if claim.without_room.contains(&ip) {
             return Some(ReleaseReason::NoRoom);
         }
         // An invalid request releases nothing.
-        let none = Request::default();
-        let request = if request.errors.is_empty() { request } else { &none };
+        let request = if claim.request.errors.is_empty() { &claim.request } else { &Request::default() };
         if !request.addresses.is_empty() && !request.addresses.contains(&ip) {
             return Some(ReleaseReason::NotRequested);
         }
-        let (is_any, named_pools) = (request.pools.is_empty(), self.pools.named(&request.pools));
         let holding = self.pools.holding(ip);
-        // An invalid part of a pool might contain the address, so nothing is released.
-        let is_unreadable = |i: &usize| self.pools.list[*i].may_hold(ip);
-        let may_hold = if self.pools.has_unreadable {
-            true
-        } else if is_any {
-            // A pool that waits for a prefix must not preserve every former prefix of another pool.
-            let is_usable = |other: IpAddr| self.pools.holding(other).iter().any(|i| self.selects(*i, index));
-            let is_replaced = || self.pools.with_same_suffix(ip).into_iter().any(is_usable);
-            self.pools.list.iter().any(|view| view.may_hold(ip) && (!view.pool.errors.is_empty() || !is_replaced()))
-        } else {
-            named_pools.iter().any(is_unreadable)
-        };
-        if holding.is_empty() && self.pools.dhcp.is_over(ip) {
-            return Some(ReleaseReason::DhcpLeaseExpired);
-        }
         let Some(first) = holding.first() else {
+            if self.pools.dhcp.is_over(ip) {
+                return Some(ReleaseReason::DhcpLeaseExpired);
+            }
             // If there are no pools at all, assume that they are about to be created or restored.
-            let reason = if self.pools.has_lost_prefix(ip) { ReleaseReason::NoPrefix } else { ReleaseReason::NoPool };
-            return (!may_hold && !self.pools.list.is_empty()).then_some(reason);
+            if self.pools.list.is_empty() || self.may_be_in_unreadable_pool(index, ip, request) {
+                return None;
+            }
+            return Some(if self.pools.has_lost_prefix(ip) { ReleaseReason::NoPrefix } else { ReleaseReason::NoPool });
         };
-        if !holding.iter().any(|i| is_unreadable(i) || self.selects(*i, index)) {
+        if !holding.iter().any(|i| self.pools.list[*i].may_hold(ip) || self.selects(*i, index)) {
             return Some(ReleaseReason::NotSelected(self.pools.list[*first].name.to_owned()));
         }
-        let is_in_named_pool = is_any || may_hold || named_pools.iter().any(|i| holding.contains(i));
-        let reason = if named_pools.is_empty() { ReleaseReason::NoNamedPool } else { ReleaseReason::NotRequested };
-        (!is_in_named_pool).then_some(reason)
+        let named_pools = self.pools.named(&request.pools);
+        let is_in_requested_pool = request.pools.is_empty() || named_pools.iter().any(|i| holding.contains(i));
+        if is_in_requested_pool || self.may_be_in_unreadable_pool(index, ip, request) {
+            return None;
+        }
+        Some(if named_pools.is_empty() { ReleaseReason::NoNamedPool } else { ReleaseReason::NotRequested })
+    }
+
+    /// Whether a pool that `request` allows might contain `ip` in a part that is invalid, or still waits for its IPv6
+    /// prefix. The Service then keeps the address, so that a typo in a pool releases nothing.
+    fn may_be_in_unreadable_pool(&self, index: usize, ip: IpAddr, request: &Request) -> bool {
+        let pools = self.pools;
+        if pools.has_unreadable {
+            return true;
+        }
+        if !request.pools.is_empty() {
+            return pools.named(&request.pools).iter().any(|i| pools.list[*i].may_hold(ip));
+        }
+        if pools.list.iter().any(|view| !view.pool.errors.is_empty()) {
+            return true;
+        }
+        // A pool that waits for a prefix must not preserve every former prefix of another pool.
+        let mut replacing = pools.with_same_suffix(ip).into_iter().flat_map(|other| pools.holding(other));
+        let is_replaced = replacing.any(|i| self.selects(*i, index));
+        !is_replaced && pools.list.iter().any(|view| view.may_hold(ip))
     }
 
     /// Returns a Service that already uses `ip` and cannot share it with the Service at `index`, along with the reason.
@@ -356,17 +370,17 @@ impl<'p, 'w> Assignments<'p, 'w> {
                 sharing_conflict((own.named.name, own.sharing.as_ref()), (other.named.name, other.sharing.as_ref()))?;
             Some((other.named.name, conflict))
         };
-        let is_full = users.len() >= MAX_SERVICES;
-        users.iter().find_map(conflict_with).or_else(|| {
-            let first = users.first().filter(|_| is_full)?;
-            Some((self.claims[*first].named.name, SharingConflict::TooMany))
-        })
+        let conflict = users.iter().find_map(conflict_with);
+        if conflict.is_none() && users.len() >= MAX_SERVICES {
+            return Some((self.claims[users[0]].named.name, SharingConflict::TooMany));
+        }
+        conflict
     }
 
     /// Returns the per-Service address limit (per IP family) of the pool that contains `ip`. If several pools contain
     /// `ip`, the highest limit applies.
     pub(super) fn max_addresses(&self, ip: IpAddr) -> usize {
-        self.pools.holding(ip).iter().map(|i| self.pools.list[*i].pool.max_addresses).max().unwrap_or_default()
+        self.pools.containing(ip).map(|view| view.pool.max_addresses).max().unwrap_or_default()
     }
 
     /// Records the assigned `spec.externalIPs` addresses.
@@ -416,30 +430,27 @@ impl<'p, 'w> Assignments<'p, 'w> {
         }
     }
 
-    /// Whether a Service with `labels` may use `ip` as an externalIP.
-    ///
-    /// `has` is true if the Service already uses the address. In that case, the Service may keep the address even if
-    /// the pool no longer allocates new addresses.
-    pub(super) fn allows_external(&self, ip: IpAddr, labels: &BTreeMap<String, String>, has: bool) -> bool {
-        let holder = if has { self.reserved.revoked_by(ip) } else { self.reserved.holder(ip) };
-        let allows = |i: &usize| {
-            let view = &self.pools.list[*i];
-            view.pool.selector.matches(labels) && (has || view.closed().is_none() && view.can_assign(ip))
-        };
-        let is_allowed = self.pools.holding(ip).iter().any(allows) || has && self.pools.list.is_empty();
-        holder.is_none() && !self.users.contains_key(&ip) && (has || !self.foreign_ips.contains_key(&ip)) && is_allowed
+    /// Whether a Service with `labels` may keep `ip` as an externalIP. It may do so even if the pool no longer
+    /// allocates new addresses.
+    pub(super) fn may_keep_external(&self, ip: IpAddr, labels: &BTreeMap<String, String>) -> bool {
+        if self.reserved.revoked_by(ip).is_some() || self.users.contains_key(&ip) {
+            return false;
+        }
+        self.pools.list.is_empty() || self.pools.containing(ip).any(|view| view.pool.selector.matches(labels))
+    }
+
+    /// Whether a Service with `labels` may get `ip` as a new externalIP.
+    pub(super) fn may_get_external(&self, ip: IpAddr, labels: &BTreeMap<String, String>) -> bool {
+        if self.reserved.holder(ip).is_some() || self.is_taken(ip) {
+            return false;
+        }
+        let mut selecting = self.pools.containing(ip).filter(|view| view.pool.selector.matches(labels));
+        selecting.any(|view| view.closed().is_none() && view.can_assign(ip))
     }
 
     /// Returns the Service's allocation state, or `None` if announcer does not manage the Service.
     pub(super) fn claim_of(&self, service: &ObjectName) -> Option<&ServiceClaim<'w>> {
         self.claim_index.get(service).map(|i| &self.claims[*i])
-    }
-
-    /// Returns the name of a pool that contains `ip`, preferring one that still allocates addresses.
-    pub(super) fn pool_of(&self, ip: IpAddr) -> Option<&str> {
-        let holding = self.pools.holding(ip);
-        let open = holding.iter().find(|i| self.pools.list[**i].closed().is_none());
-        open.or(holding.first()).map(|i| self.pools.list[*i].name)
     }
 
     pub(super) fn selects(&self, pool: usize, index: usize) -> bool {

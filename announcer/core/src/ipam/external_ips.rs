@@ -5,11 +5,11 @@
 //! elect a leader for it. The Service object is not modified.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, HashMap},
     net::IpAddr,
 };
 
-use super::{assignments::Assignments, ownership::ServiceOwnership, pools::Pools};
+use super::{assignments::Assignments, ownership::ServiceOwnership};
 use crate::state::{ClusterState, NamedService, ObjectName};
 
 /// Whether the Service has `ip` only as an externalIP, and not in its status.
@@ -24,18 +24,14 @@ pub(super) fn is_only_external(NamedService { service, .. }: NamedService<'_>, i
 pub(super) fn assign<'w>(
     state: &'w ClusterState,
     ownership: &ServiceOwnership<'w>,
-    pools: &Pools<'_>,
     assignments: &Assignments<'_, 'w>,
 ) -> BTreeMap<IpAddr, &'w ObjectName> {
-    let mut policies =
-        state.objects.policies.values().filter(|policy| policy.external_ips && policy.errors.is_empty()).peekable();
-    if policies.peek().is_none() {
+    let policies: Vec<_> =
+        state.objects.policies.values().filter(|policy| policy.external_ips && policy.errors.is_empty()).collect();
+    if policies.is_empty() {
         return BTreeMap::new();
     }
-    let policies: Vec<_> = policies.collect();
-    // This plan removes the addresses from the status of these Services.
-    let cleared = ownership.disowned.iter().filter(|named| !ownership.assigned_addresses(**named, pools).is_empty());
-    let cleared: HashSet<&ObjectName> = cleared.map(|named| named.name).collect();
+    let cleared = ownership.cleared(assignments.pools);
     let mut requests = Vec::new();
     for named in
         state.objects.named_services().filter(|named| !named.service.external_ips.is_empty() && !named.service.deleting)
@@ -49,10 +45,16 @@ pub(super) fn assign<'w>(
         let is_status_ours = claim.is_some() || cleared.contains(name);
         let is_external = |ip: &IpAddr| is_status_ours || is_only_external(named, *ip);
         for ip in service.external_ips.iter().copied().filter(is_selected).filter(is_external) {
+            if claim.is_some_and(|claim| claim.request.addresses.contains(&ip)) {
+                continue;
+            }
             let has = state.objects.vip_leases.get(&ip).is_some_and(|lease| lease.services.contains(name));
-            if assignments.allows_external(ip, &labels, has)
-                && !claim.is_some_and(|claim| claim.request.addresses.contains(&ip))
-            {
+            let is_allowed = if has {
+                assignments.may_keep_external(ip, &labels)
+            } else {
+                assignments.may_get_external(ip, &labels)
+            };
+            if is_allowed {
                 requests.push((!has, service.created, name, ip));
             }
         }

@@ -74,7 +74,7 @@ impl<'w> FreedAddresses<'w> {
     /// Returns the end of the cooldown during which `ip` is reserved for its previous Services, in Unix seconds, or
     /// `None` if it is not reserved.
     pub(super) fn kept_for_former(&self, ip: IpAddr, pools: &Pools<'_>) -> Option<i64> {
-        let cooldown = pools.holding(ip).iter().map(|i| pools.list[*i].pool.cooldown).max().unwrap_or_default();
+        let cooldown = pools.containing(ip).map(|view| view.pool.cooldown).max().unwrap_or_default();
         let freed = self.all.get(&ip).filter(|freed| !freed.has_address_conflict)?;
         Some(freed.released_at.min(self.now) + cooldown).filter(|until| *until > self.now)
     }
@@ -92,7 +92,7 @@ impl<'w> FreedAddresses<'w> {
     /// Returns the Unix time at which `ip` becomes available to `service`, or `None` if it is available now.
     pub(super) fn kept_until(&self, ip: IpAddr, service: &ObjectName, pools: &Pools<'_>) -> Option<i64> {
         let freed = self.all.get(&ip).filter(|freed| freed.has_address_conflict || !freed.was_of(service))?;
-        let cooldown = pools.holding(ip).iter().map(|i| pools.list[*i].pool.cooldown).max().unwrap_or_default();
+        let cooldown = pools.containing(ip).map(|view| view.pool.cooldown).max().unwrap_or_default();
         let cooldown = if freed.has_address_conflict { CONFLICT_QUARANTINE_SECS } else { cooldown };
         // A backward clock step must not extend the reservation.
         Some(freed.released_at.min(self.now) + cooldown).filter(|until| *until > self.now)
@@ -114,24 +114,23 @@ impl<'w> FreedAddresses<'w> {
 /// - Its address is not among the [`MAX_RETAINED`] most recently released addresses.
 /// - Its address was returned to a DHCP server.
 pub(super) fn outdated(state: &ClusterState, now: i64, is_kept: impl Fn(IpAddr) -> bool) -> BTreeMap<IpAddr, &str> {
-    let mut all: Vec<_> = state
-        .objects
-        .freed_addresses
-        .iter()
-        .map(|(ip, lease)| (lease.released_at.unwrap_or(now), *ip, lease))
-        .collect();
-    all.sort_unstable_by_key(|(released_at, ip, _)| (std::cmp::Reverse(*released_at), *ip));
-    let is_outdated = |(rank, (released_at, ip, lease)): &(usize, (i64, IpAddr, &VipLease))| {
-        // Remember a conflicting address until the DHCP client has declined it.
-        let is_returned = lease.dhcp.as_ref().is_some_and(|dhcp| {
-            let leased = state.host.dhcp.get(&dhcp.client.mac).and_then(|answer| answer.lease.as_ref());
-            let is_declined = leased.is_none_or(|(held, _)| IpAddr::from(*held) != *ip);
-            !is_kept(*ip) && (is_declined || lease.conflict.is_none())
-        });
-        *rank >= MAX_RETAINED || now.saturating_sub(*released_at) > RETENTION_SECS || is_returned
-    };
-    let outdated = all.into_iter().enumerate().filter(is_outdated);
-    outdated.map(|(_, (_, ip, lease))| (ip, lease.resource_version.as_str())).collect()
+    let mut all: Vec<_> = state.objects.freed_addresses.iter().collect();
+    all.sort_unstable_by_key(|(ip, lease)| (std::cmp::Reverse(lease.released_at.unwrap_or(now)), **ip));
+    let mut outdated = BTreeMap::new();
+    for (rank, (ip, lease)) in all.into_iter().enumerate() {
+        let is_expired = now.saturating_sub(lease.released_at.unwrap_or(now)) > RETENTION_SECS;
+        let is_returned = lease.dhcp.is_some() && !is_kept(*ip) && !awaits_decline(state, *ip, lease);
+        if rank >= MAX_RETAINED || is_expired || is_returned {
+            outdated.insert(*ip, lease.resource_version.as_str());
+        }
+    }
+    outdated
+}
+
+/// Whether `ip` is in conflict and the DHCP client has yet to decline it. Until then, its Lease records the conflict.
+fn awaits_decline(state: &ClusterState, ip: IpAddr, lease: &VipLease) -> bool {
+    let leased = lease.dhcp.as_ref().and_then(|dhcp| state.host.dhcp.get(&dhcp.client.mac)?.lease.as_ref());
+    lease.conflict.is_some() && leased.is_some_and(|(held, _)| IpAddr::from(*held) == ip)
 }
 
 /// Formats a Unix time as a UTC time of day.

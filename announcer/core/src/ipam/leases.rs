@@ -133,10 +133,12 @@ impl<'w> LeaseWrites<'w> {
         assignments: &Assignments<'_, '_>,
     ) -> bool {
         let Some(service) = self.state.objects.services.get(name) else { return false };
-        let shows = ownership.leased_addresses(name).contains(&ip) && service.ingress.iter().any(|one| one.ip == ip);
+        if ownership.leased_addresses(name).contains(&ip) && service.ingress.iter().any(|one| one.ip == ip) {
+            return true;
+        }
         // Without our condition, only the Lease proves that the Service is ours. If a crash followed the Lease's
         // deletion, the next allocator would not know.
-        shows || (assignments.claim_of(name).is_some() && !service.deleting && ipam_condition(service).is_none())
+        assignments.claim_of(name).is_some() && !service.deleting && ipam_condition(service).is_none()
     }
 
     fn create_if_used(&mut self, ip: IpAddr, assignments: &Assignments<'_, 'w>) {

@@ -46,15 +46,20 @@ impl<'w> Migrations<'w> {
                 status_addresses(claim.named).filter(|ip| !claim.addresses.contains(ip)).collect();
             let Some(why) = pool_change_reason(i, &leaving, assignments) else { continue };
             let status = leaving_status(claim, &leaving, &why, conditions);
-            let is_announced = is_shown(claim.named, &status);
-            let due =
-                status.condition.last_transition.filter(|_| is_announced).map(|notified| notified + GRACE_PERIOD_SECS);
-            let waits = due.filter(|due| *due > now);
-            migrations.recheck_at = migrations.recheck_at.into_iter().chain(waits).min();
-            if is_announced && waits.is_none() && busy_namespaces.insert(&claim.named.name.namespace) {
+            let grace_end = status.condition.last_transition.map(|notified| notified + GRACE_PERIOD_SECS);
+            let name = claim.named.name;
+            if !is_shown(claim.named, &status) {
+                migrations.waiting.insert(name, Some(status));
+            } else if grace_end.is_some_and(|end| end > now) {
+                migrations.recheck_at = migrations.recheck_at.into_iter().chain(grace_end).min();
+                migrations.waiting.insert(name, None);
+            } else if busy_namespaces.contains(&name.namespace) {
+                migrations.waiting.insert(name, None);
+            } else {
+                // The Service moves in this plan, so the others in its namespace wait for the next.
+                busy_namespaces.insert(name.namespace.clone());
                 continue;
             }
-            migrations.waiting.insert(claim.named.name, (!is_announced).then_some(status));
             migrations.kept.extend(leaving);
         }
         migrations

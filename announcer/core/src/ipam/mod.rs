@@ -114,7 +114,7 @@ pub fn plan_and_check<'s>(
     let ownership = ServiceOwnership::new(state, settings, &pools);
     let mut assignments = Assignments::new(state, &ownership, &pools, &reserved);
     assignments.retain_current(state, &ownership, settings.unix_time);
-    assignments.set_external_ips(external_ips::assign(state, &ownership, &pools, &assignments));
+    assignments.set_external_ips(external_ips::assign(state, &ownership, &assignments));
     // Runs before allocation, so that new Services do not take existing suffixes.
     assignments.follow_prefixes();
     assignments.assign_all();

@@ -48,35 +48,15 @@ impl<'w> ServiceOwnership<'w> {
         let mut ownership = Self { ours: Vec::new(), disowned: Vec::new(), leased };
         // Rely on status addresses, which only an allocator can write. A user who can edit one Service must not be able
         // to block allocation for others.
-        let has_foreign_service = || {
-            let mut classless =
-                state.objects.services.iter().filter(|(_, service)| service.load_balancer && service.class.is_none());
-            classless.any(|(name, service)| ownership.has_foreign_address(name, service, pools))
-        };
-        let has_other_allocator = settings.classless == Classless::Auto && has_foreign_service();
-        let ours: HashSet<&ObjectName> = state
-            .objects
-            .services
-            .iter()
-            .filter(|(name, service)| {
-                service.load_balancer
-                    && match (&service.class, settings.classless) {
-                        (Some(class), _) => class == names::CLASS || settings.classes.contains(class),
-                        (None, Classless::Yes) => true,
-                        (None, Classless::No) => false,
-                        (None, Classless::Auto) => match ownership.owner_mark(name, service, pools) {
-                            OwnerMark::Ours => true,
-                            OwnerMark::None => !has_other_allocator,
-                            OwnerMark::Other => false,
-                        },
-                    }
-            })
-            .map(|(name, _)| name)
-            .collect();
+        let has_other_allocator = settings.classless == Classless::Auto
+            && state.objects.named_services().any(|named| {
+                let is_classless = named.service.load_balancer && named.service.class.is_none();
+                is_classless && ownership.has_foreign_address(named, pools)
+            });
         for named in state.objects.named_services() {
-            if ours.contains(named.name) {
+            if ownership.is_ours(named, settings, pools, has_other_allocator) {
                 ownership.ours.push(named);
-            } else if ipam_condition(named.service).is_some() || ownership.leased.contains_key(named.name) {
+            } else if ownership.is_marked(named) {
                 ownership.disowned.push(named);
             }
         }
@@ -96,15 +76,21 @@ impl<'w> ServiceOwnership<'w> {
     /// changed then, as in the rollback of a migration, and the next allocator adopts the addresses from the status.
     pub(super) fn assigned_addresses(&self, named: NamedService<'_>, pools: &Pools<'_>) -> Vec<IpAddr> {
         let NamedService { name, service } = named;
-        let (leased, marked) = (self.leased_addresses(name), ipam_condition(service).is_some());
+        let leased = self.leased_addresses(name);
         // While the type is LoadBalancer, another allocator may serve the Service, and only a Lease proves that an
         // address is ours.
-        let is_ours =
-            |ip: &IpAddr| leased.contains(ip) || (marked && !service.load_balancer && !pools.holding(*ip).is_empty());
+        let owns_pool_addresses = !service.load_balancer && ipam_condition(service).is_some();
+        let is_ours = |ip: &IpAddr| leased.contains(ip) || (owns_pool_addresses && !pools.holding(*ip).is_empty());
         if service.load_balancer && status_addresses(named).all(|ip| is_ours(&ip)) {
             return Vec::new();
         }
         status_addresses(named).filter(is_ours).collect()
+    }
+
+    /// Returns the disowned Services from whose status this plan removes addresses.
+    pub(super) fn cleared(&self, pools: &Pools<'_>) -> HashSet<&'w ObjectName> {
+        let cleared = self.disowned.iter().filter(|named| !self.assigned_addresses(**named, pools).is_empty());
+        cleared.map(|named| named.name).collect()
     }
 
     /// Returns the IPs in the status of Services that announcer does not manage, each with the first Service that lists
@@ -113,8 +99,8 @@ impl<'w> ServiceOwnership<'w> {
     /// Skips Services that announcer used to manage, because the allocator clears their status before it assigns any
     /// IP.
     pub(super) fn foreign_ips(&self, state: &'w ClusterState, pools: &Pools<'_>) -> HashMap<IpAddr, &'w ObjectName> {
-        let cleared = self.disowned.iter().filter(|named| !self.assigned_addresses(**named, pools).is_empty());
-        let managed: HashSet<&ObjectName> = self.ours.iter().chain(cleared).map(|named| named.name).collect();
+        let mut managed = self.cleared(pools);
+        managed.extend(self.ours.iter().map(|named| named.name));
         let mut ips = HashMap::new();
         for named in state.objects.named_services().filter(|named| !managed.contains(named.name)) {
             for ip in status_addresses(named) {
@@ -130,7 +116,7 @@ impl<'w> ServiceOwnership<'w> {
     }
 
     /// Whether another allocator has given the Service an address.
-    fn has_foreign_address(&self, name: &ObjectName, service: &Service, pools: &Pools<'_>) -> bool {
+    fn has_foreign_address(&self, NamedService { name, service }: NamedService<'_>, pools: &Pools<'_>) -> bool {
         let leased = self.leased_addresses(name);
         // An address is ours if its Lease lists the Service. If the Lease is lost, our condition and a pool that
         // contains the address are enough, unless another allocator's annotations or conditions are also present.
@@ -146,29 +132,37 @@ impl<'w> ServiceOwnership<'w> {
         !service.ingress.iter().all(|ingress| is_ours(&ingress.ip))
     }
 
-    /// Determines which allocator owns a Service that has no `loadBalancerClass`.
-    fn owner_mark(&self, name: &ObjectName, service: &Service, pools: &Pools<'_>) -> OwnerMark {
+    /// Whether announcer serves the Service. `has_other_allocator` is whether another allocator serves any Service that
+    /// has no `loadBalancerClass`.
+    fn is_ours(
+        &self,
+        named: NamedService<'_>,
+        settings: &IpamSettings,
+        pools: &Pools<'_>,
+        has_other_allocator: bool,
+    ) -> bool {
+        if !named.service.load_balancer {
+            return false;
+        }
+        if let Some(class) = &named.service.class {
+            return class == names::CLASS || settings.classes.contains(class);
+        }
+        if settings.classless != Classless::Auto {
+            return settings.classless == Classless::Yes;
+        }
         // Only an address proves that another allocator is active. Its annotations alone may come from a backup, an
         // export or a user.
-        if self.has_foreign_address(name, service, pools) {
-            OwnerMark::Other
-        } else if ipam_condition(service).is_some()
-            || !service.ingress.is_empty()
-            || !self.leased_addresses(name).is_empty()
-        {
-            OwnerMark::Ours
-        } else {
-            OwnerMark::None
+        if self.has_foreign_address(named, pools) {
+            return false;
         }
+        let is_new = !self.is_marked(named) && named.service.ingress.is_empty();
+        !is_new || !has_other_allocator
     }
-}
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum OwnerMark {
-    Ours,
-    /// The Service belongs to another allocator.
-    Other,
-    None,
+    /// Whether the Service has announcer's condition, or is listed in a VIP Lease.
+    fn is_marked(&self, named: NamedService<'_>) -> bool {
+        ipam_condition(named.service).is_some() || self.leased.contains_key(named.name)
+    }
 }
 
 /// Annotation keys and condition types that another allocator has left on the Service.

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     names,
     state::{Condition, Family, PoolCounts, reserved::ReservedAddresses},
-    status::{are_shown, condition, cut, is_new, stalled},
+    status::{are_shown, condition, is_new, stalled},
     status_reason::StatusReason,
 };
 
@@ -80,51 +80,35 @@ fn pool_step(view: &PoolView<'_>, counts: PoolCounts) -> Option<WriteSequence> {
         None => (true, StatusReason::PoolReady, "the pool is ready to allocate addresses".to_owned()),
     };
     let ready = condition(&pool.conditions, pool.generation, names::CONDITION_READY, ready, reason, message);
-    let conflict = match conflict {
-        Some(other) => {
-            let message = format!(
+    let (overlap, message) = match conflict {
+        Some(other) => (
+            StatusReason::CIDROverlap,
+            format!(
                 "the pool overlaps {other} and cannot allocate new addresses; change the blocks to remove the \
                  overlap"
-            );
-            condition(
-                &pool.conditions,
-                pool.generation,
-                names::CONDITION_POOL_CONFLICT,
-                true,
-                StatusReason::CIDROverlap,
-                message,
-            )
-        }
-        None => {
-            let message = "the pool does not overlap an older pool".to_owned();
-            condition(
-                &pool.conditions,
-                pool.generation,
-                names::CONDITION_POOL_CONFLICT,
-                false,
-                StatusReason::NoOverlap,
-                message,
-            )
-        }
+            ),
+        ),
+        None => (StatusReason::NoOverlap, "the pool does not overlap an older pool".to_owned()),
     };
-    let subject = || EventSubject::Pool { name: (*name).to_owned(), uid: pool.uid.clone() };
+    let conflict = condition(
+        &pool.conditions,
+        pool.generation,
+        names::CONDITION_POOL_CONFLICT,
+        conflict.is_some(),
+        overlap,
+        message,
+    );
+    let warning = |reason, condition: &Condition| ObjectEvent {
+        subject: EventSubject::Pool { name: (*name).to_owned(), uid: pool.uid.clone() },
+        severity: EventSeverity::Warning,
+        reason,
+        note: condition.message.clone(),
+    };
     let mut events = Vec::new();
     if conflict.status && is_new(&pool.conditions, &conflict) {
-        let note = cut(conflict.message.clone());
-        events.push(ObjectEvent {
-            subject: subject(),
-            severity: EventSeverity::Warning,
-            reason: StatusReason::PoolConflict,
-            note,
-        });
+        events.push(warning(StatusReason::PoolConflict, &conflict));
     } else if !pool.errors.is_empty() && is_new(&pool.conditions, &ready) {
-        let note = cut(ready.message.clone());
-        events.push(ObjectEvent {
-            subject: subject(),
-            severity: EventSeverity::Warning,
-            reason: StatusReason::PoolInvalid,
-            note,
-        });
+        events.push(warning(StatusReason::PoolInvalid, &ready));
     }
     let stalled = stalled(&pool.conditions, &ready, reason);
     let conditions: Vec<Condition> = [ready, conflict].into_iter().chain(stalled).collect();

@@ -87,8 +87,17 @@ impl<'w> Pools<'w> {
 
     /// The static (non-DHCP) pool that contains `ip`.
     pub(super) fn with_block(&self, ip: IpAddr) -> Option<&'w str> {
-        let mut holding = self.holding(ip).iter().map(|i| &self.list[*i]);
-        holding.find(|view| view.pool.dhcp.is_none()).map(|view| view.name)
+        self.containing(ip).find(|view| view.pool.dhcp.is_none()).map(|view| view.name)
+    }
+
+    /// Returns the name of a pool that contains `ip`, preferring one that still allocates addresses.
+    pub(super) fn name_of(&self, ip: IpAddr) -> Option<&'w str> {
+        self.containing(ip).min_by_key(|view| view.closed().is_some()).map(|view| view.name)
+    }
+
+    /// Returns the pools that contain `ip`, in allocation order.
+    pub(super) fn containing(&self, ip: IpAddr) -> impl Iterator<Item = &PoolView<'w>> {
+        self.holding(ip).iter().map(|i| &self.list[*i])
     }
 
     /// The DHCP lease for `ip`. Returns `None` if there is none or the address is in a static pool.
@@ -202,9 +211,11 @@ impl<'w> PoolView<'w> {
     /// Whether `ip` might be among the pool's unknown addresses: either the pool's spec is invalid, or `ip` matches a
     /// suffix block for which no router has advertised a prefix yet.
     pub(super) fn may_hold(&self, ip: IpAddr) -> bool {
-        let awaits = |block: &Suffixes| block.is_waiting() && block.of(ip).is_some();
+        if !self.pool.errors.is_empty() {
+            return true;
+        }
         let is_in_range = matches!(ip, IpAddr::V6(ip) if self.pool.allowed_prefixes.is_in_range(ip));
-        !self.pool.errors.is_empty() || is_in_range && self.suffixes.iter().any(awaits)
+        is_in_range && self.suffixes.iter().any(|block| block.is_waiting() && block.of(ip).is_some())
     }
 
     /// Returns why the pool cannot allocate new addresses, or `None` if it can.

@@ -68,13 +68,8 @@ impl Preview {
     pub fn new(state: &ClusterState, settings: &IpamSettings) -> Self {
         let plan = plan(state, settings);
         let pools = Pools::new(state, settings.unix_time);
-        let pool_of = |ip: &IpAddr| {
-            let holding = pools.holding(*ip);
-            let open = holding.iter().find(|i| pools.list[**i].closed().is_none());
-            open.or(holding.first()).map(|i| pools.list[*i].name.to_owned())
-        };
         let address = |(ip, services): (&IpAddr, &BTreeSet<ObjectName>)| {
-            (*ip, AddressPreview { services: services.clone(), pool: pool_of(ip) })
+            (*ip, AddressPreview { services: services.clone(), pool: pools.name_of(*ip).map(str::to_owned) })
         };
         let mut preview = Self {
             services: BTreeMap::new(),

@@ -87,7 +87,7 @@ impl Steps {
                 continue;
             }
             let Some(named) = state.objects.named_service(name) else { continue };
-            let pool = assignments.pool_of(*ip).unwrap_or_default();
+            let pool = assignments.pools.name_of(*ip).unwrap_or_default();
             let note = format!("reserved external IP {ip} in pool {pool} for this Service");
             let events = vec![service_event(named, EventSeverity::Normal, StatusReason::AddressAssigned, note)];
             self.grants.push(WriteSequence { writes, events });
@@ -423,7 +423,7 @@ pub(super) fn condition_of(claim: &ServiceClaim<'_>, status: bool, reason: Statu
 }
 
 fn assigned_event(named: NamedService<'_>, ip: IpAddr, assignments: &Assignments<'_, '_>) -> ObjectEvent {
-    let pool = assignments.pool_of(ip).map(|pool| format!(" from pool {pool}")).unwrap_or_default();
+    let pool = assignments.pools.name_of(ip).map(|pool| format!(" from pool {pool}")).unwrap_or_default();
     let others = assignments.users_of(ip).map(|(name, _)| name).filter(|name| *name != named.name);
     let others: Vec<String> = others.map(ToString::to_string).collect();
     let others: Vec<&str> = others.iter().map(String::as_str).collect();

@@ -193,7 +193,7 @@ impl Assignments<'_, '_> {
         let has_one = self.claims[index].addresses.iter().any(|ip| leases.of(*ip).is_some());
         let is_requested = self.dhcp_requests.contains_key(&client.mac);
         let wants_several = self.claims[index].request.addresses.iter().filter(|ip| ip.is_ipv4()).count() > 1;
-        if has_one || is_requested && wants_several {
+        if has_one || (is_requested && wants_several) {
             return Err(Refusal::one_by_dhcp());
         }
         if is_requested {
@@ -234,22 +234,19 @@ impl Assignments<'_, '_> {
     /// Returns `refusal` if no DHCP pool applies to the Service, or another error if the server has not leased the
     /// address.
     pub(super) fn request_by_dhcp(&mut self, index: usize, ip: IpAddr, refusal: Refusal) -> Result<(), Refusal> {
+        let IpAddr::V4(wanted) = ip else { return Err(refusal) };
+        if !self.pools.holding(ip).is_empty() || self.foreign_ips.contains_key(&ip) {
+            return Err(refusal);
+        }
         let named = self.pools.named(&self.claims[index].request.pools);
         let is_usable = |i: &usize| {
             let view = &self.pools.list[*i];
-            let is_chosen = named.contains(i) || named.is_empty() && view.pool.auto_assign;
+            let is_chosen = if named.is_empty() { view.pool.auto_assign } else { named.contains(i) };
             view.pool.dhcp.is_some() && is_chosen && view.closed().is_none() && self.selects(*i, index)
         };
         let rank = |i: &usize| self.pools.dhcp.rank(self.claims[index].named.service, self.pools.list[*i].name);
-        let pool = (0..self.pools.list.len()).filter(is_usable).min_by_key(rank);
-        match (ip, pool) {
-            (IpAddr::V4(ip), Some(pool))
-                if self.pools.holding(ip.into()).is_empty() && !self.foreign_ips.contains_key(&ip.into()) =>
-            {
-                self.lease_by_dhcp(pool, index, Some(ip)).map(drop)
-            }
-            _ => Err(refusal),
-        }
+        let pool = (0..self.pools.list.len()).filter(is_usable).min_by_key(rank).ok_or(refusal)?;
+        self.lease_by_dhcp(pool, index, Some(wanted)).map(drop)
     }
 
     /// Whether the DHCP server leased `ip` to a different Service.
