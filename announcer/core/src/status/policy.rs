@@ -1,6 +1,6 @@
 //! Status of policies: counts and conditions.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use super::{are_shown, condition, stalled};
 use crate::{
@@ -10,6 +10,9 @@ use crate::{
     state::{ClusterState, Condition, Moment, ObjectName, Policy},
     status_reason::StatusReason,
 };
+
+/// The labels by which policies select each Service. They are computed once for all policies.
+type LabelCache<'w> = HashMap<&'w ObjectName, BTreeMap<String, String>>;
 
 /// Returns the status updates for policies whose status has changed.
 pub(crate) fn steps(state: &ClusterState, now: Moment) -> Vec<WriteSequence> {
@@ -23,7 +26,7 @@ fn policy_step<'w>(
     name: &str,
     policy: &Policy,
     now: Moment,
-    labels: &mut HashMap<&'w ObjectName, std::collections::BTreeMap<String, String>>,
+    labels: &mut LabelCache<'w>,
 ) -> Option<WriteSequence> {
     let nodes = if policy.errors.is_empty() { count_nodes(state, policy, now) as u64 } else { 0 };
     let (ready, reason, message) = if let Some(error) = policy.errors.first() {
@@ -38,13 +41,7 @@ fn policy_step<'w>(
     } else {
         (true, StatusReason::PolicyReady, "the policy announces the selected Services".to_owned())
     };
-    let services = state.objects.services.iter().filter(|(_, service)| service.load_balancer);
-    let services = services.filter(|(_, service)| policy.pools.contains_ip_of(state, service));
-    let services = services.filter(|(name, service)| {
-        policy.service_selector.is_empty()
-            || policy.service_selector.matches(labels.entry(name).or_insert_with(|| service.selectable_labels(name)))
-    });
-    let services = if policy.errors.is_empty() { services.count() as u64 } else { 0 };
+    let services = if policy.errors.is_empty() { count_services(state, policy, labels) } else { 0 };
     let ready = condition(&policy.conditions, policy.generation, names::CONDITION_READY, ready, reason, message);
     let stalled = stalled(&policy.conditions, &ready, reason);
     let conditions: Vec<Condition> = std::iter::once(ready).chain(stalled).collect();
@@ -56,6 +53,23 @@ fn policy_step<'w>(
     let status = PolicyStatus { services, nodes, conditions };
     let write = Write::SetPolicy { name: name.to_owned(), uid: policy.uid.clone(), status };
     Some(WriteSequence { writes: vec![write], events: vec![] })
+}
+
+/// Counts the LoadBalancer Services that `policy` selects.
+fn count_services<'w>(state: &'w ClusterState, policy: &Policy, cache: &mut LabelCache<'w>) -> u64 {
+    let mut count = 0;
+    for (name, service) in &state.objects.services {
+        if !service.load_balancer || !policy.pools.contains_ip_of(state, service) {
+            continue;
+        }
+        if policy.service_selector.is_empty() {
+            count += 1;
+            continue;
+        }
+        let labels = cache.entry(name).or_insert_with(|| service.selectable_labels(name));
+        count += u64::from(policy.service_selector.matches(labels));
+    }
+    count
 }
 
 #[cfg(test)]
