@@ -10,7 +10,7 @@ use std::{
 
 use announcer_core::{
     election::Reason,
-    forwarding::bypassed_rules::FilteredDestinations,
+    health::bypassed_rules::FilteredDestinations,
     hook_selection::{AttachReason, Constraints},
     problem::{ObjectKind, Problem, ProblemKind},
     state::{ClusterState, Link, Moment, NodeState, ProxyProbes},

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use announcer_core::forwarding::bypassed_rules::FilteredDestinations;
+use announcer_core::health::bypassed_rules::FilteredDestinations;
 use netlink_packet_netfilter::{
     NetfilterMessageInner, NetfilterProtoFamily,
     nftables::{

@@ -35,7 +35,7 @@ use std::{
 };
 
 use self::{foreign_rules::RuleScanner, reconcile::Reconciler, rules::Installed};
-use announcer_core::forwarding::bypassed_rules::FilteredDestinations;
+use announcer_core::health::bypassed_rules::FilteredDestinations;
 use announcer_node::driver::NatPlan;
 
 pub use self::error::Error;

@@ -3,7 +3,6 @@
 
 mod addresses;
 mod backends;
-pub mod bypassed_rules;
 mod candidate_paths;
 pub mod connectivity;
 mod incremental;
@@ -12,7 +11,6 @@ pub mod maglev;
 pub mod next_tables;
 pub mod node_services;
 mod nodes;
-pub mod path_problems;
 pub mod reply_links;
 pub(crate) mod single_vip;
 pub mod table_history;
@@ -31,6 +29,7 @@ use announcer_ebpf::abi::{ANY_PORT, MAX_SOURCES, SourceKind, Ticks, ticks_of_ms}
 use ipnet::IpNet;
 
 pub use self::incremental::mark_unsynced;
+pub(crate) use self::nodes::may_receive;
 pub use self::nodes::{ForwardingNode, entry_links};
 use self::{
     addresses::{may_serve_at, reserved_addresses},
@@ -465,4 +464,4 @@ fn cached_backends<'k>(
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

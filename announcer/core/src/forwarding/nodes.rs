@@ -212,7 +212,7 @@ pub fn entry_links(state: &ClusterState) -> Vec<&Link> {
 }
 
 /// Whether packets to `vip` can arrive on `own`: the VIP is on-link there, or on no interface.
-pub(super) fn may_receive(state: &ClusterState, own: &Link, vip: IpAddr) -> bool {
+pub(crate) fn may_receive(state: &ClusterState, own: &Link, vip: IpAddr) -> bool {
     own.up && (state.is_on_link(own, vip) || state.on_link_interface(vip).is_none())
 }
 

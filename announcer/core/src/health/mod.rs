@@ -7,6 +7,7 @@
 
 pub(crate) mod addresses;
 mod bgp_sessions;
+pub mod bypassed_rules;
 mod classless;
 mod cluster;
 pub mod conditions;
@@ -21,6 +22,7 @@ mod idle;
 mod lease_ages;
 pub(crate) mod mtu;
 mod nodes;
+pub mod path_problems;
 mod result;
 mod services;
 mod settings;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use announcer_core::{
     explain::connections::strict_filter,
-    forwarding::{bypassed_rules, entry_links, path_problems::path_problems, tunnels},
-    health::{drops::DropMonitor, egress::egress_problems},
+    forwarding::{entry_links, tunnels},
+    health::{bypassed_rules, drops::DropMonitor, egress::egress_problems, path_problems::path_problems},
     problem::{Object, ObjectKind, Problem, ProblemKind},
     state::{ClusterState, Connectivity, Family, HypervisorFirewall, Link, Liveness, Moment, limits::CLUSTER_PORTS},
 };

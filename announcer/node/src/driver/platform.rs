@@ -7,7 +7,7 @@ use std::{
 };
 
 use announcer_core::{
-    forwarding::bypassed_rules::FilteredDestinations,
+    health::bypassed_rules::FilteredDestinations,
     hook_selection::Constraints,
     problem::Problem,
     state::{AttachMode, ClusterState, Link, Mac, Moment, ProxyProbes},

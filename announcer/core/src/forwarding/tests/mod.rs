@@ -25,7 +25,7 @@ fn ip(text: &str) -> IpAddr {
 }
 
 /// Returns the forwarding plan that a new planner computes.
-pub(super) fn plan(state: &ClusterState, election: &Election) -> Forwarding {
+pub(crate) fn plan(state: &ClusterState, election: &Election) -> Forwarding {
     Planner::default().plan(state, election, DatapathOptions::default())
 }
 
@@ -37,13 +37,13 @@ fn net(text: &str) -> IpNet {
     text.parse().unwrap()
 }
 
-pub(super) fn web() -> ObjectName {
+pub(crate) fn web() -> ObjectName {
     ObjectName { namespace: "shop".into(), name: "web".into() }
 }
 
 /// Builds a cluster as seen by n1. Nodes n1 to n3 run announcer on 10.25.0.0/16, and Service shop/web uses port 80 on
 /// the VIP.
-pub(super) fn cluster() -> (ClusterState, Election) {
+pub(crate) fn cluster() -> (ClusterState, Election) {
     let mut state = ClusterState::new("n1");
     let link = Link {
         name: "eth0".into(),
@@ -93,7 +93,7 @@ pub(super) fn claim(state: &mut ClusterState, vip: IpAddr, services: impl IntoIt
     state.objects.vip_leases.insert(vip, claim);
 }
 
-pub(super) fn endpoint(node: &str, ip: &str) -> Endpoint {
+pub(crate) fn endpoint(node: &str, ip: &str) -> Endpoint {
     Endpoint {
         port_name: "http".into(),
         protocol: Protocol::Tcp,

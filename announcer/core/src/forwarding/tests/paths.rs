@@ -6,8 +6,8 @@ use crate::{
     forwarding::{
         connectivity,
         nodes::{may_receive, nodes},
-        path_problems::path_problems,
     },
+    health::path_problems::path_problems,
     problem::ProblemKind,
     state::{
         AdvertisedPrefix, AttachMode, ClusterState, Connectivity, Family, Link, LinkReport, Mac, NodeReport, NodeState,

@@ -3,8 +3,8 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use super::Forwarding;
 use crate::{
+    forwarding::Forwarding,
     problem::{Object, ObjectKind},
     state::{ClusterState, ObjectName, Service},
 };

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{Forwarding, ForwardingNode, nodes::may_receive};
 use crate::{
+    forwarding::{Forwarding, ForwardingNode, may_receive},
     names,
     problem::{ObjectKind, Problem, ProblemKind},
     state::{ClusterState, NodeState},
