@@ -262,15 +262,6 @@ fn on(nodes: &BTreeSet<&str>) -> String {
     if nodes.is_empty() { String::new() } else { format!(" on {}", join(nodes)) }
 }
 
-/// Returns the warning message for an interface with strict reverse path filtering (`rp_filter`).
-#[must_use]
-pub fn strict_filter(link: &str) -> String {
-    format!(
-        "interface {link} has strict rp_filter, which drops packets from clients that this node routes through \
-         another interface; run `sysctl -w net.ipv4.conf.{link}.rp_filter=2` on the node"
-    )
-}
-
 /// Reports the test connections that were opened, so that an operator can recognize them in logs and packet captures.
 #[must_use]
 pub fn opened(local_node: &str, path: &Path, client: IpAddr, trials: &[TestConnection]) -> Check {

@@ -40,7 +40,6 @@ use self::{
 };
 use crate::{
     election::{Election, VipDecision},
-    problem::{ObjectKind, Problem, ProblemKind},
     state::{
         ClusterState, Mac, NamedService, NodeName, ObjectName, Passthrough, Protocol, Resolver, Sharing, SourceFilter,
         VipLease, admission::Fallback,
@@ -222,17 +221,6 @@ pub enum ServiceRefusal {
     PortTaken { vip: IpAddr, port: u16, protocol: Protocol, service: ObjectName, first: ObjectName },
     #[error("{service}: {error}")]
     SourceRanges { service: ObjectName, error: crate::state::source_ranges::SourceRangeError },
-}
-
-impl ServiceRefusal {
-    /// Returns the problem that this node reports. Its object is the Service, whose health it therefore affects.
-    #[must_use]
-    pub fn problem(&self) -> Problem {
-        let (Self::NotForServices { service, .. }
-        | Self::PortTaken { service, .. }
-        | Self::SourceRanges { service, .. }) = self;
-        Problem::new(ProblemKind::ForwardingRefused, ObjectKind::Service.named(service), self.to_string())
-    }
 }
 
 impl Forwarding {

@@ -4,7 +4,6 @@
 //! Each node probes for such a firewall with synthetic client packets (see the agent's `peers/probe/firewall_trial/`)
 //! and reports the result.
 
-use crate::problem::{ObjectKind, Problem, ProblemKind};
 use crate::state::{ClusterState, HypervisorFirewall, Moment};
 
 /// Whether nodes must tunnel the packets that they forward to each other, because at least one node has detected a
@@ -73,25 +72,6 @@ pub fn are_used(state: &ClusterState, now: Moment) -> bool {
         .iter()
         .filter(|(node, _)| **node == state.node_name || state.membership.is_alive(node, now));
     living.all(|(_, heartbeat)| heartbeat.report.tunnels)
-}
-
-/// Returns the problem message for a hypervisor firewall that drops traffic while tunnels are disabled.
-#[must_use]
-pub fn missing(refused: HypervisorFirewall) -> String {
-    format!(
-        "a hypervisor firewall is dropping {}, so clients cannot reach pods on other nodes; set \
-         ANNOUNCER_TUNNEL=auto on all agents, or disable the firewall (Proxmox, OpenStack)",
-        refused.refused()
-    )
-}
-
-/// Returns the warning to show if a hypervisor firewall has been detected.
-#[must_use]
-pub fn firewall_warning(state: &ClusterState, now: Moment) -> Option<Problem> {
-    let message = "a hypervisor firewall was detected; set net.netfilter.nf_conntrack_tcp_be_liberal=1 on every \
-         hypervisor, or connections will break during a rolling reboot of the nodes (see docs/guides/proxmox.md). \
-         Ignore this warning if the sysctl is already set";
-    are_needed(state, now).then(|| Problem::new(ProblemKind::HypervisorFirewall, ObjectKind::Cluster, message))
 }
 
 #[cfg(test)]

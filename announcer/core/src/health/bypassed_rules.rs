@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use crate::{
     forwarding::Forwarding,
-    problem::{Object, ObjectKind},
+    problem::{ObjectKind, Problem, ProblemKind},
     state::{ClusterState, ObjectName, Service},
 };
 
@@ -15,11 +15,7 @@ pub type FilteredDestinations = BTreeMap<IpAddr, String>;
 
 /// Returns a warning for each Service whose traffic bypasses one of the rules in `filtered`.
 #[must_use]
-pub fn warnings(
-    state: &ClusterState,
-    forwarding: &Forwarding,
-    filtered: &FilteredDestinations,
-) -> Vec<(Object, String)> {
+pub fn warnings(state: &ClusterState, forwarding: &Forwarding, filtered: &FilteredDestinations) -> Vec<Problem> {
     let matched = forwarding.services.iter().filter(|(_, backend)| backend.passthrough.is_none());
     let matched =
         matched.filter_map(|(frontend, backend)| Some((&backend.service, filtered.get_key_value(&frontend.vip)?)));
@@ -32,7 +28,7 @@ pub fn warnings(
              {name} is in dsr mode; to apply the rule, {}",
             state.forwarding_settings().passthrough_remedy(Some(name))
         );
-        (ObjectKind::Service.named(name), message)
+        Problem::new(ProblemKind::FirewallRuleBypassed, ObjectKind::Service.named(name), message)
     };
     by_service.into_iter().map(warning).collect()
 }
@@ -53,7 +49,7 @@ mod tests {
         let reported = |state: &ClusterState, ip: IpAddr| {
             warnings(state, &plan(state, &election), &[(ip, "ip guard early".to_owned())].into())
         };
-        let [(object, message)] = reported(&state, vip).try_into().unwrap();
+        let [Problem { object, message, .. }] = reported(&state, vip).try_into().unwrap();
         assert_eq!(object, ObjectKind::Service.named(web()));
         assert!(message.contains("ip guard early") && message.contains(FORWARDING_ANNOTATION), "{message}");
         assert_eq!(reported(&state, [203, 0, 113, 1].into()), []);

@@ -93,9 +93,17 @@ pub(super) fn staleness(state: &ClusterState, nodes: &Nodes<'_>, now: Moment) ->
     problems
 }
 
+/// Returns the warning to show if a hypervisor firewall has been detected.
+pub(super) fn firewall_warning(state: &ClusterState, now: Moment) -> Option<Problem> {
+    let message = "a hypervisor firewall was detected; set net.netfilter.nf_conntrack_tcp_be_liberal=1 on every \
+         hypervisor, or connections will break during a rolling reboot of the nodes (see docs/guides/proxmox.md). \
+         Ignore this warning if the sysctl is already set";
+    tunnels::are_needed(state, now).then(|| Problem::new(ProblemKind::HypervisorFirewall, ObjectKind::Cluster, message))
+}
+
 /// Adds the findings that affect no Service directly.
 pub(super) fn add_findings(state: &ClusterState, now: Moment, findings: &mut Findings) {
-    let mut problems = Vec::from_iter(tunnels::firewall_warning(state, now));
+    let mut problems = Vec::from_iter(firewall_warning(state, now));
     let peering = state.membership.peering().error.iter();
     problems.extend(peering.map(|error| Problem::new(ProblemKind::PeeringFailed, ObjectKind::Cluster, error)));
     problems.extend(IgnoredServices::of(state).as_ref().map(IgnoredServices::problem));

@@ -20,6 +20,7 @@ mod gateways;
 pub mod handshakes;
 mod idle;
 mod lease_ages;
+pub mod local;
 pub(crate) mod mtu;
 mod nodes;
 pub mod path_problems;

@@ -4,10 +4,7 @@
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use super::{Moment, ObjectName, Service};
-use crate::{
-    names,
-    problem::{ObjectKind, Problem, ProblemKind},
-};
+use crate::names;
 
 /// How long a status overwrite by another controller is remembered.
 const RETENTION: Duration = Duration::from_secs(300);
@@ -32,18 +29,11 @@ impl Overwrites {
         }
     }
 
-    /// Returns a warning for the first Service whose status has been overwritten repeatedly by another controller. A
-    /// single overwrite is ignored, because it may be a manual edit.
-    #[must_use]
-    pub fn problem(&self, now: Moment) -> Option<Problem> {
+    /// Returns the first Service whose status has been overwritten repeatedly by another controller. A single overwrite
+    /// is ignored, because it may be a manual edit.
+    pub(crate) fn contested(&self, now: Moment) -> Option<&ObjectName> {
         let mut contested = self.0.iter().filter(|(_, (times, last))| *times > 1 && now.since(*last) < RETENTION);
-        contested.next().map(|(name, _)| {
-            Problem::new(
-                ProblemKind::CompetingAllocator,
-                ObjectKind::Service.named(name),
-                overwritten_status_message(name),
-            )
-        })
+        contested.next().map(|(name, _)| name)
     }
 }
 
@@ -78,15 +68,6 @@ fn recorded_addresses(message: &str) -> impl Iterator<Item = IpAddr> {
         is_complete = !word.ends_with(',');
         word.trim_end_matches(',').parse().ok()
     })
-}
-
-/// Returns the warning message for a Service whose status another controller keeps overwriting.
-#[must_use]
-pub fn overwritten_status_message(name: &ObjectName) -> String {
-    format!(
-        "another load balancer controller keeps overwriting the IP address of {name}; disable it (k3s ServiceLB, \
-         MetalLB, kube-vip, Cilium LB IPAM) or restrict it to its own loadBalancerClass"
-    )
 }
 
 #[cfg(test)]
@@ -125,7 +106,7 @@ mod tests {
         let warns = |versions: &[&Service], seconds| {
             let mut overwrites = Overwrites::default();
             versions.windows(2).for_each(|two| overwrites.see(&name, (two[0], two[1]), Moment::default()));
-            overwrites.problem(Moment(Duration::from_secs(seconds))).is_some()
+            overwrites.contested(Moment(Duration::from_secs(seconds))).is_some()
         };
         assert!(!warns(&[&ours, &moved, &ours, &moved], 0));
         assert!(!warns(&[&ours, &theirs, &ours], 0));

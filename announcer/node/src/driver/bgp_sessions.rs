@@ -7,8 +7,8 @@ use std::{
 };
 
 use announcer_core::{
-    bgp,
-    problem::{ObjectKind, Problem, ProblemKind},
+    health::local::session_problems,
+    problem::Problem,
     state::{ClusterState, Family, Moment, ReportedSession},
 };
 
@@ -92,14 +92,7 @@ impl BgpSessions {
     pub(super) fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         for (name, session) in &self.running {
-            let object = ObjectKind::BgpSession.named(name);
-            if let Some(error) = &session.error {
-                let message = format!("BGP session {name} is down: {error}");
-                problems.push(Problem::new(ProblemKind::BGPSessionDown, object.clone(), message));
-            }
-            if let Some(family) = self.missing_family(session) {
-                problems.push(Problem::new(ProblemKind::BGPFamilyMissing, object, bgp::missing_family(name, family)));
-            }
+            problems.extend(session_problems(name, session.error.as_deref(), self.missing_family(session)));
         }
         problems
     }

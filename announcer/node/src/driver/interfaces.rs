@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use announcer_core::{
+    health::local::cilium_xdp,
     hook_selection::Constraints,
     problem::{ObjectKind, Problem, ProblemKind},
     state::{BgpPeerAddress, ClusterState, Link, Moment, prefixes::PrefixFilter},
@@ -110,13 +111,16 @@ impl Interfaces {
     pub(super) fn problems(&self, state: &ClusterState) -> Vec<Problem> {
         let mut problems = Vec::new();
         for (name, interface) in &self.0 {
-            let object = ObjectKind::Interface.named(name);
             if let Some(error) = &interface.error {
-                problems.push(Problem::new(ProblemKind::AttachFailed, object, error.clone()));
+                problems.push(Problem::new(
+                    ProblemKind::AttachFailed,
+                    ObjectKind::Interface.named(name),
+                    error.clone(),
+                ));
             } else if let Some(Attachment { cilium_program: Some(program), .. }) = &interface.attachment
                 && !state.objects.cilium.uses_dsr
             {
-                problems.push(Problem::new(ProblemKind::ForeignXdpProgram, object, cilium_warning(name, program)));
+                problems.push(cilium_xdp(name, program));
             }
         }
         problems
@@ -130,14 +134,6 @@ fn constraints(state: &ClusterState, link: &Link, platform: &impl Platform) -> C
         is_additional: state.host.additional_links.contains(&link.name),
         may_reset_link: attach_schedule::is_own_slot(state, cilium_needs_xdp == Some(true), platform.unix_time()),
     }
-}
-
-fn cilium_warning(link: &str, program: &str) -> String {
-    format!(
-        "Cilium's XDP program ({program}) on interface {link} forwards Service traffic before announcer receives it, so \
-         pods see the client's source IP only if Cilium preserves it, as in its DSR mode. To let announcer forward the \
-         traffic, disable Cilium's loadBalancer.acceleration"
-    )
 }
 
 /// Requests Router Solicitations if an IP pool uses an advertised IPv6 prefix, or if a BGP peer's address must be

@@ -35,7 +35,7 @@ use std::{
 use announcer_core::{
     bgp::{self, BgpPlan, RouteEpoch, Standing},
     election::Election,
-    forwarding::{Forwarding, ServiceRefusal},
+    forwarding::Forwarding,
     health, health_check_node_port,
     problem::{ObjectKind, Problem, ProblemKind},
     state::{CiliumXdp, ClusterState, ConflictingHost, Moment, NodeReport, ProxyProbes, StateEvent},
@@ -592,16 +592,14 @@ impl<P: Platform> Driver<P> {
         problems.extend(self.maps.problems(&node));
         problems.extend(self.interfaces.problems(self.state()));
         problems.extend(self.reply_rules.problems(&node));
-        problems.extend(self.forwarding().refused.iter().map(ServiceRefusal::problem));
+        problems.extend(self.forwarding().refused.iter().map(health::local::refused_service));
         problems.extend(Problem::each(ProblemKind::BGPConfigInvalid, &node, &self.bgp_problems));
         problems.extend(Problem::each(ProblemKind::AllocatorFailed, &node, self.platform.allocation_error()));
         problems.extend(Problem::each(ProblemKind::WatchStalled, &node, self.controller.watch_problem()));
         problems.extend(health::missing_allocator(self.election()));
         problems.extend(health::missing_pool(self.state()));
         if self.state().host.has_packet_loss {
-            let message = "node loses more than 10 % of its frames, so VIPs and new connections avoid it while another \
-                           node can serve them; check its cable, NIC and switch port";
-            problems.insert(Problem::new(ProblemKind::NodePacketLoss, node.clone(), message));
+            problems.insert(health::local::packet_loss(&node));
         }
         if self.bfd.is_unused() {
             problems.insert(Problem::new(ProblemKind::BFDUnused, node, bgp::BFD_UNUSED));

@@ -14,7 +14,8 @@ use announcer_core::{
         reply_links::reply_links,
         whole_ip::egress_sources,
     },
-    problem::{Object, Problem, ProblemKind},
+    health::local::egress_attach_failed,
+    problem::{Object, Problem},
     state::PortRanges,
 };
 use ipnet::IpNet;
@@ -120,13 +121,7 @@ impl ReplyRules {
     }
 
     pub(super) fn problems(&self, node: &Object) -> Vec<Problem> {
-        let messages = self.errors.iter().map(|error| {
-            format!(
-                "cannot attach the egress program: {error}; replies that leave through that interface will not \
-                 reach clients"
-            )
-        });
-        Problem::each(ProblemKind::EgressAttachFailed, node, messages)
+        self.errors.iter().map(|error| egress_attach_failed(node, error)).collect()
     }
 }
 
