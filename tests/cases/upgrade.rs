@@ -219,7 +219,7 @@ fn killed(scope: &mut Scope, steps: &[&'static str]) -> anyhow::Result<()> {
     load.ensure_nothing_lost()
 }
 
-/// Earlier versions used native XDP on veth and virtio by default.
+/// An upgrade may change the attach mode, through a flag or a new default.
 fn changed_hook(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::with_flags(scope, NATIVE_XDP)?;
     served.cluster.flags = &[];

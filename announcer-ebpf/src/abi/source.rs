@@ -5,9 +5,7 @@ pub const MAX_SOURCES: u32 = 16_384;
 /// Maximum number of `loadBalancerSourceRanges` prefixes (the capacity of the `RANGES` map).
 pub const MAX_RANGES: u32 = 131_072;
 /// Flag in [`super::ServiceEntry::source_ranges`]: the group lists the denied clients instead of the allowed ones.
-///
-/// No [`RangeKey`] has this bit. After a rollback, a datapath that does not know the flag therefore finds an empty
-/// allow list, and admits no client until its agent has rewritten the entry.
+/// No [`RangeKey`] has this bit.
 pub const RANGES_DENY: u32 = 1 << 31;
 
 /// Value of the `SOURCES` map: identifies the node, pod or router that an IP address belongs to.

@@ -263,7 +263,7 @@ pub(super) fn own_rules() -> NfTablesMessage {
 pub(super) enum Installed {
     /// Those that [`install`] creates.
     Base,
-    /// Those of [`whole_ip`] as well. Version 0.3.0 replaces such a table, so it exempts no new flow after a rollback.
+    /// Those of [`whole_ip`] as well.
     WithWholeIp,
 }
 

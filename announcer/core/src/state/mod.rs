@@ -45,7 +45,6 @@ mod pools;
 mod port_ranges;
 pub mod prefixes;
 mod readiness;
-mod report_keys;
 pub(crate) mod reserved;
 mod resolver;
 mod revisions;

@@ -164,7 +164,7 @@ impl HypervisorFirewall {
 /// Stored as JSON in the annotation `announcer.dev/node` of its heartbeat Lease, and sent in updates to peers.
 /// Fields must not be skipped, because the snapshot's binary format is not self-describing.
 #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
-#[serde(rename_all = "camelCase", default, remote = "Self")]
+#[serde(rename_all = "camelCase", default)]
 pub struct NodeReport {
     /// Version of the agent.
     pub version: String,

@@ -247,8 +247,8 @@ mod tests {
     fn snapshot_is_rejected_if_truncated_or_from_another_version() {
         let bytes = Snapshot::of(&state()).unwrap().to_bytes();
         assert_eq!(Snapshot::from_bytes(&bytes[..bytes.len() / 2]), None);
-        let released = postcard::to_allocvec(&("0.3.0", Snapshot::of(&state()).unwrap())).unwrap();
-        assert_eq!(Snapshot::from_bytes(&released), None);
+        let other = postcard::to_allocvec(&("another format", Snapshot::of(&state()).unwrap())).unwrap();
+        assert_eq!(Snapshot::from_bytes(&other), None);
         assert_eq!(Snapshot::of(&ClusterState::new("n1")), None);
     }
 }

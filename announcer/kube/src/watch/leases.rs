@@ -85,7 +85,6 @@ fn node_report(text: Option<&str>, lease: &str) -> NodeReport {
 
 #[cfg(test)]
 mod tests {
-    use announcer_core::state::HypervisorFirewall;
     use announcer_core::state::{ConflictingHost, Mac};
 
     use super::*;
@@ -167,21 +166,6 @@ mod tests {
             panic!()
         };
         assert_eq!((lease.term, lease.holder), (0, None));
-    }
-
-    #[test]
-    fn report_has_former_and_current_keys_and_either_is_read() {
-        let report = NodeReport {
-            hypervisor_firewall: HypervisorFirewall::Sources,
-            supports_ipv6_decap: true,
-            ..NodeReport::default()
-        };
-        let written = serde_json::to_value(&report).unwrap();
-        for (firewall, decap) in [("portFirewall", "takesV6ByUdp"), ("hypervisorFirewall", "supportsIpv6Decap")] {
-            let only_these = serde_json::json!({firewall: written[firewall], decap: written[decap]});
-            assert_eq!(serde_json::from_value::<NodeReport>(only_these).unwrap(), report);
-        }
-        assert_eq!(serde_json::from_value::<NodeReport>(written).unwrap(), report);
     }
 
     #[test]
