@@ -51,7 +51,6 @@ mod revisions;
 pub mod routers;
 pub(crate) mod segments;
 mod service_endpoints;
-mod service_forwarding;
 mod service_proxy;
 pub mod service_versions;
 mod services;
@@ -82,7 +81,7 @@ pub use self::{
     dhcp::{AllowedLeases, DhcpAnswer, DhcpClientId, DhcpLease, UnacceptableReply},
     endpoint_slices::SliceEndpoints,
     event::{ChangeSet, Kind, Lease, StateEvent, WatchUpdate},
-    forwarding_mode::{ForwardingMode, ForwardingSettings, Passthrough},
+    forwarding_mode::{ForwardingMode, ForwardingSettings, Passthrough, ServiceForwarding},
     handshakes::{ClientResult, FailingHandshakes, LoneClient, Progress},
     host::Host,
     links::{AttachMode, DefaultHop, Link, Mac},
@@ -106,7 +105,6 @@ pub use self::{
     resolver::{Forwarder, PortGroup, ResolvedEndpoint, ResolvedPort, ResolvedService, Resolver},
     revisions::Revisions,
     service_endpoints::ServiceEndpoints,
-    service_forwarding::ServiceForwarding,
     service_proxy::{ProxyHealth, ProxyProbes, ProxyState},
     services::{
         Classless, Condition, Endpoint, Family, FamilyPolicy, Ingress, NamedService, Protocol, Service, ServicePort,
