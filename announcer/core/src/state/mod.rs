@@ -13,56 +13,21 @@
 //! All times are [`Moment`]s of this agent's own monotonic clock. Timestamps of other machines are never compared with
 //! it. Only health reads [`ClusterState::unix_time`].
 
-pub mod admission;
-mod bgp;
-pub(crate) mod bgp_peers;
-pub(crate) mod bgp_selection;
-mod cilium;
+mod api;
 mod claims;
 mod cluster;
-mod dhcp;
-pub mod endpoint_slices;
 pub mod event;
 #[cfg(test)]
 mod fixtures;
-pub mod foreign;
-pub mod former_addresses;
-mod forwarding_mode;
-mod handshakes;
-mod host;
-pub mod limits;
-pub mod link_pattern;
-mod links;
-pub mod lost_endpoints;
 pub mod membership;
+mod node;
 pub mod node_state;
-mod nodes;
-mod objects;
-pub mod overwrites;
-mod paths;
-mod pool_selection;
-mod pools;
-mod port_ranges;
-pub mod prefixes;
-mod readiness;
 pub(crate) mod reserved;
-mod resolver;
 mod revisions;
-pub mod routers;
-pub(crate) mod segments;
-mod service_endpoints;
-mod service_proxy;
-pub mod service_versions;
-mod services;
+mod service;
 mod shared_map;
-mod sharing;
 pub mod snapshot;
-mod source_filter;
-pub mod source_ranges;
 pub mod timers;
-mod unreadable;
-mod update;
-pub mod whole_ip;
 
 use std::{
     ops::{Add, Sub},
@@ -116,6 +81,27 @@ pub use self::{
     unreadable::{UnreadableObject, UnreadableObjects},
 };
 pub use crate::names::ObjectName;
+
+// The groups only arrange the files. Other code names their modules directly, as in `state::limits`.
+use self::{
+    api::{bgp, cilium, dhcp, objects, pool_selection, pools, unreadable, update},
+    node::{host, links, nodes, paths, service_proxy},
+    service::{
+        forwarding_mode, handshakes, port_ranges, readiness, resolver, service_endpoints, services, sharing,
+        source_filter,
+    },
+};
+pub(crate) use self::{
+    api::{bgp_peers, bgp_selection},
+    node::segments,
+};
+pub use self::{
+    node::{former_addresses, link_pattern, prefixes, routers},
+    service::{
+        admission, endpoint_slices, foreign, limits, lost_endpoints, overwrites, service_versions, source_ranges,
+        whole_ip,
+    },
+};
 
 /// A node's name, cheap to clone.
 pub type NodeName = Arc<str>;
