@@ -3,7 +3,7 @@
 pub mod agent;
 pub mod api_writers;
 mod bgp;
-pub mod cli;
+pub mod commands;
 pub mod config;
 pub mod datapath;
 pub mod dhcp;

@@ -1,5 +1,5 @@
-//! The `announcer` binary. Its commands are in [`announcer::cli`].
+//! The `announcer` binary. Its commands are in [`announcer::commands`].
 
 fn main() -> std::process::ExitCode {
-    announcer::cli::run()
+    announcer::commands::run()
 }

@@ -3,7 +3,7 @@
 use clap::CommandFactory;
 
 use super::pages::{arguments, section};
-use crate::cli::Cli;
+use crate::commands::Cli;
 
 pub(super) fn flags_page() -> String {
     let cli = Cli::command();

@@ -39,7 +39,7 @@ fn cli_reference_page_is_up_to_date() {
 
 #[test]
 fn commands_in_documentation_are_accepted_by_cli_parser() {
-    let tried = pages::assert_documented_commands_parse::<crate::cli::Cli>("announcer");
+    let tried = pages::assert_documented_commands_parse::<crate::commands::Cli>("announcer");
     assert!(tried > 0, "no commands were found");
 }
 

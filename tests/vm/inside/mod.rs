@@ -60,7 +60,7 @@ pub fn main() -> ExitCode {
         return ExitCode::FAILURE;
     }
     if env::args().next().is_some_and(|name| name.ends_with(ANNOUNCER)) {
-        return announcer::cli::run();
+        return announcer::commands::run();
     }
     let done = match Role::parse() {
         Role::Pod { name, port } => server::serve(&name, port),

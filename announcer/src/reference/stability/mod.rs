@@ -59,7 +59,7 @@ fn annotations_and_other_api_names_are_compatible() {
 #[test]
 fn flags_are_compatible() {
     let mut contract = Contract::default();
-    contract.add_command("announcer", &crate::cli::Cli::command());
+    contract.add_command("announcer", &crate::commands::Cli::command());
     contract.assert_compatible("flags.txt");
 }
 
