@@ -8,12 +8,7 @@
 //! An agent can adopt the maps without a journal, but not with an outdated one. A failed write therefore deletes the
 //! journal, and never holds up the maps.
 
-use std::{
-    collections::BTreeMap,
-    fmt::Debug,
-    io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, fmt::Debug, io};
 
 use announcer_core::forwarding::maglev::Weights;
 use serde::{Deserialize, Serialize};
@@ -35,35 +30,6 @@ pub trait JournalStorage: Debug + Send + Sync {
     /// # Errors
     /// Fails if there is no journal, or if it cannot be written. No journal is left in either case.
     fn append(&mut self, lines: &[u8]) -> io::Result<()>;
-}
-
-/// An index journal in memory, for simulations. Clones share their contents, so a clone survives an agent restart.
-#[derive(Debug, Clone, Default)]
-pub struct MemoryJournal(Arc<Mutex<Vec<u8>>>);
-
-impl MemoryJournal {
-    fn bytes(&self) -> MutexGuard<'_, Vec<u8>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl JournalStorage for MemoryJournal {
-    fn boot_id(&self) -> String {
-        String::new()
-    }
-
-    fn read(&self) -> Vec<u8> {
-        self.bytes().clone()
-    }
-
-    fn replace(&mut self, lines: &[u8]) {
-        *self.bytes() = lines.to_vec();
-    }
-
-    fn append(&mut self, lines: &[u8]) -> io::Result<()> {
-        self.bytes().extend(lines);
-        Ok(())
-    }
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -214,6 +180,7 @@ impl IndexJournal {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::map_sync::MemoryJournal;
 
     fn names() -> Names {
         let weights: Weights = [("n1", 1), ("n2", 3)].into_iter().collect();

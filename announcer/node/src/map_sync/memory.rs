@@ -1,10 +1,13 @@
-//! BPF maps in memory, for unit tests, the simulator and the fuzz targets.
+//! Test doubles: the BPF maps and the index journal in memory. The simulator and the fuzz targets get them through the
+//! Cargo feature `test-doubles`.
 
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
+    io,
     net::IpAddr,
     rc::Rc,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use announcer_ebpf::abi::{
@@ -15,7 +18,7 @@ use announcer_ebpf::abi::{
 use announcer_ebpf::conntrack::Table;
 use ipnet::IpNet;
 
-use crate::map_sync::{Contents, EgressMaps, Error, Store};
+use crate::map_sync::{Contents, EgressMaps, Error, JournalStorage, Store};
 
 /// The contents of the maps, which persist across agent restarts.
 #[derive(Debug, Default)]
@@ -346,5 +349,34 @@ impl Store for MemoryStore {
 
     fn set_udp_limit(&mut self, map: usize, limit: u64) {
         self.0.borrow_mut().udp_quotas[map].limit = limit;
+    }
+}
+
+/// An index journal in memory, for simulations. Clones share their contents, so a clone survives an agent restart.
+#[derive(Debug, Clone, Default)]
+pub struct MemoryJournal(Arc<Mutex<Vec<u8>>>);
+
+impl MemoryJournal {
+    fn bytes(&self) -> MutexGuard<'_, Vec<u8>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl JournalStorage for MemoryJournal {
+    fn boot_id(&self) -> String {
+        String::new()
+    }
+
+    fn read(&self) -> Vec<u8> {
+        self.bytes().clone()
+    }
+
+    fn replace(&mut self, lines: &[u8]) {
+        *self.bytes() = lines.to_vec();
+    }
+
+    fn append(&mut self, lines: &[u8]) -> io::Result<()> {
+        self.bytes().extend(lines);
+        Ok(())
     }
 }

@@ -12,6 +12,7 @@ mod index_pool;
 mod journal;
 mod leader_change;
 mod links;
+#[cfg(any(test, feature = "test-doubles"))]
 mod memory;
 mod nodes;
 mod queries;
@@ -27,6 +28,8 @@ mod tests;
 mod types;
 mod vips;
 
+#[cfg(any(test, feature = "test-doubles"))]
+pub use self::memory::{MemoryJournal, MemoryMaps, MemoryStore};
 pub use self::{
     egress::EgressMaps,
     error::Error,
@@ -34,8 +37,7 @@ pub use self::{
     flow_key::flow_key,
     flow_scan::connection,
     index_pool::IndexPool,
-    journal::{JournalStorage, MemoryJournal, inherit_journal},
-    memory::{MemoryMaps, MemoryStore},
+    journal::{JournalStorage, inherit_journal},
     store::{Contents, Store},
     types::{Applied, CapacityError, DroppedTable, FlowScan},
 };
