@@ -3,7 +3,6 @@
 mod adopt;
 mod egress;
 mod endpoints;
-mod error;
 mod executor;
 mod flow_key;
 mod flow_scan;
@@ -32,13 +31,12 @@ mod vips;
 pub use self::memory::{MemoryJournal, MemoryMaps, MemoryStore};
 pub use self::{
     egress::EgressMaps,
-    error::Error,
     executor::MapSync,
     flow_key::flow_key,
     flow_scan::connection,
     index_pool::IndexPool,
     journal::{JournalStorage, inherit_journal},
-    store::{Contents, Store},
+    store::{Contents, Error, Store},
     types::{Applied, CapacityError, DroppedTable, FlowScan},
 };
 use self::{executor::SyncPass, free_ranges::FreeRanges};
