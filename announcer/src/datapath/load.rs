@@ -16,7 +16,10 @@ use aya::{
 };
 use tracing::warn;
 
-use super::{Error, OBJECT, Pins, Sizes};
+use super::{Error, Pins, Sizes};
+
+/// The ELF file with all programs and maps; empty if the build had no BPF toolchain.
+pub static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/announcer-ebpf"));
 
 /// Name, key size and value size of each map. An LPM trie's key starts with the prefix length (4 bytes).
 const LAYOUT: [(&str, usize, usize); 20] = [
