@@ -25,7 +25,7 @@ pub(super) fn candidates(state: &ClusterState, own: &Link, peer: &NodeReport) ->
     let is_probed = state.membership.peering().error.is_none() && peer.links.iter().all(|link| !link.up);
     let links = || peer.links.iter().filter(move |link| link.up || is_probed);
     if let Some(direct) = on_link(own, links()) {
-        let is_requested = peer.paths.as_ref().is_some_and(|paths| paths.tunnelled.contains(&state.node_name));
+        let is_requested = peer.paths.tunnelled.contains(&state.node_name);
         let tunnel = by_route(state, own, direct.address).filter(|tunnel| tunnel.mac != direct.mac || is_requested);
         return [direct].into_iter().chain(tunnel).collect();
     }

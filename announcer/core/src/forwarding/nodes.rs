@@ -97,8 +97,8 @@ impl ForwardingNode {
 
     /// Lists the paths to a peer, and chooses among them. `entry_links` are the interfaces that receive client packets.
     fn choose_paths(&mut self, state: &ClusterState, name: &str, peer: &NodeReport, entry_links: &[&Link]) {
-        let reported = state.membership.report_of(&state.node_name).and_then(|own| own.paths.as_ref());
-        let was_tunnelled = reported.is_some_and(|paths| paths.tunnelled.contains(name));
+        let reported = state.membership.report_of(&state.node_name);
+        let was_tunnelled = reported.is_some_and(|own| own.paths.tunnelled.contains(name));
         for own in state.host.links.values() {
             let with_result = |reach| {
                 let path = Path { link: own.name.clone(), reach, is_udp_detour: false };
@@ -172,13 +172,11 @@ pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeN
             me,
             state: if me { Some(NodeState::Up) } else { election.node_states.get(name).copied() },
             supports_ipv6_decap: report.supports_ipv6_decap,
-            relays_replies: report.paths.as_ref().is_some_and(|paths| paths.detoured.contains(&state.node_name)),
+            relays_replies: report.paths.detoured.contains(&state.node_name),
             ..ForwardingNode::default()
         };
-        if report.ready
-            && let Some(own) = &report.routed_families
-        {
-            node.unrouted_families = &routed - own;
+        if report.ready {
+            node.unrouted_families = &routed - &report.routed_families;
         }
         // A node is always Up in its own plan. Without this, it would accept the new UDP flows that search it.
         if state.membership.lacks_return_path(name) {
@@ -200,7 +198,7 @@ pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeN
 /// Returns the IP families in which a node's default route has a gateway. A route without one usually leads into a VPN,
 /// which does not show that the LAN has routed clients.
 fn families_with_router(report: &NodeReport) -> impl Iterator<Item = Family> {
-    let routed = report.routed_families.iter().flatten().copied();
+    let routed = report.routed_families.iter().copied();
     routed.filter(|family| report.gateways.iter().any(|gateway| Family::of(*gateway) == *family))
 }
 

@@ -161,5 +161,5 @@ fn report_lists_ip_families_with_default_route() {
     let table = LinkTable { routed_families: [Family::V4].into(), ..LinkTable::default() };
     driver.handle(Input::State(StateEvent::Links(table)), driver.platform.now);
     poll(&mut driver);
-    assert_eq!(driver.state().membership.own_report().unwrap().routed_families, Some([Family::V4].into()));
+    assert_eq!(driver.state().membership.own_report().unwrap().routed_families, [Family::V4].into());
 }

@@ -95,7 +95,7 @@ fn mac_from_neighbour_table_is_used_only_if_it_alone_delivers_probes() {
 fn restarted_agent_keeps_tunnel_until_direct_path_is_verified() {
     let (mut state, election) = cluster();
     let tunnel = route(&mut state, "10.25.0.2", "eth0", mac(8));
-    report(&mut state, "n1").paths = Some(ReportedPaths { tunnelled: ["n2".to_owned()].into(), ..Default::default() });
+    report(&mut state, "n1").paths = ReportedPaths { tunnelled: ["n2".to_owned()].into(), ..Default::default() };
     assert_eq!(nodes(&state, &election)["n2"].links["eth0"], tunnel);
     probed(&mut state, direct(2), PathState::Verified);
     assert_eq!(nodes(&state, &election)["n2"].links["eth0"], direct(2));
@@ -104,7 +104,7 @@ fn restarted_agent_keeps_tunnel_until_direct_path_is_verified() {
 #[test]
 fn detour_of_leader_leaves_replies_in_shared_subnet_direct() {
     let (mut state, election) = cluster();
-    report(&mut state, "n2").paths = Some(ReportedPaths { detoured: ["n1".to_owned()].into(), ..Default::default() });
+    report(&mut state, "n2").paths = ReportedPaths { detoured: ["n1".to_owned()].into(), ..Default::default() };
     let leader = &nodes(&state, &election)["n2"];
     assert!(leader.relays_replies_of(ip("10.50.0.9")) && !leader.relays_replies_of(super::VIP));
 }
@@ -121,7 +121,7 @@ pub(super) fn advertise_prefix(state: &mut ClusterState) -> std::net::IpAddr {
 fn detour_of_leader_leaves_replies_in_advertised_prefix_direct() {
     let (mut state, election) = cluster();
     let vip = advertise_prefix(&mut state);
-    report(&mut state, "n2").paths = Some(ReportedPaths { detoured: ["n1".to_owned()].into(), ..Default::default() });
+    report(&mut state, "n2").paths = ReportedPaths { detoured: ["n1".to_owned()].into(), ..Default::default() };
     let leader = &nodes(&state, &election)["n2"];
     assert!(leader.relays_replies_of(ip("2001:db8:1::7")) && !leader.relays_replies_of(vip));
 }
@@ -139,7 +139,7 @@ fn tunnel_to_reported_mac_is_tried_only_if_peer_needs_one() {
     let (mut state, election) = cluster();
     route(&mut state, "10.25.0.2", "eth0", mac(2));
     assert!(!nodes(&state, &election)["n2"].needs_path_probes(false));
-    report(&mut state, "n2").paths = Some(ReportedPaths { tunnelled: ["n1".to_owned()].into(), ..Default::default() });
+    report(&mut state, "n2").paths = ReportedPaths { tunnelled: ["n1".to_owned()].into(), ..Default::default() };
     assert_eq!(nodes(&state, &election)["n2"].candidates.len(), 2);
 }
 
@@ -250,8 +250,8 @@ fn plain_switch_needs_no_gateway_probes_and_reports_no_connectivity() {
 fn node_without_gateway_is_avoided_only_if_another_has_one() {
     let (mut state, election) = cluster();
     assert!(nodes(&state, &election)["n2"].unrouted_families.is_empty());
-    report(&mut state, "n2").routed_families = Some([Family::V4].into());
-    report(&mut state, "n3").routed_families = Some([Family::V4, Family::V6].into());
+    report(&mut state, "n2").routed_families = [Family::V4].into();
+    report(&mut state, "n3").routed_families = [Family::V4, Family::V6].into();
     assert!(nodes(&state, &election)["n2"].unrouted_families.is_empty(), "n3 only has a VPN");
     report(&mut state, "n3").gateways.push(ip("fe80::1"));
     let nodes = nodes(&state, &election);

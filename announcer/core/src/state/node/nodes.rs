@@ -177,8 +177,8 @@ pub struct NodeReport {
     pub links: Vec<LinkReport>,
     /// Next hops of the node's default routes.
     pub gateways: Vec<IpAddr>,
-    /// The IP families in which the node has a default route. `None` if the agent is too old to report them.
-    pub routed_families: Option<BTreeSet<Family>>,
+    /// The IP families in which the node has a default route.
+    pub routed_families: BTreeSet<Family>,
     /// Up to 16 routable addresses of the interfaces that are not in `links`, such as a pod bridge or a VPN.
     pub other_addresses: BTreeSet<IpAddr>,
     /// Addresses that were recently removed from `links`, and may be floating IPs on their way to another node. Each
@@ -222,8 +222,8 @@ pub struct NodeReport {
     /// Whether the kernel can decapsulate IPv6 packets from the IPv4 UDP tunnels that are used behind hypervisor
     /// firewalls. Requires Linux 6.4 or later.
     pub supports_ipv6_decap: bool,
-    /// What the peers must know about this node's paths to them. `None` if the datapath answers no probes in tunnels.
-    pub paths: Option<ReportedPaths>,
+    /// What the peers must know about this node's paths to them.
+    pub paths: ReportedPaths,
     /// The connectivity of each interface in `links`, by name, unless it is unknown.
     pub connectivity: BTreeMap<String, Connectivity>,
     /// The state of each configured BGP session, by name.

@@ -137,7 +137,7 @@ pub(super) fn node_by_mac(state: &ClusterState, mac: Mac) -> Option<&str> {
     let bridged = || {
         let resolves_to_mac =
             |ip| state.host.route_to(ip).is_some_and(|route| route.next_hop == ip && route.mac == Some(mac));
-        let mut tunnelled = state.membership.own_report()?.paths.as_ref()?.tunnelled.iter();
+        let mut tunnelled = state.membership.own_report()?.paths.tunnelled.iter();
         tunnelled.find(|node| state.addresses_of_node(node).any(resolves_to_mac))
     };
     own.or_else(|| reported().or_else(bridged).map(String::as_str))

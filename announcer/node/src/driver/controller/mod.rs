@@ -509,7 +509,7 @@ impl Controller {
             hypervisor_firewall: tunnels::own(&self.state),
             has_seen_translation: self.state.host.has_seen_translation || had_seen_translation,
             tunnels: self.forwarding.uses_tunnels,
-            paths: Some(self.forwarding.reported_paths()),
+            paths: self.forwarding.reported_paths(),
             connectivity: connectivity::for_report(&self.state, &self.forwarding),
             has_packet_loss: self.state.host.has_packet_loss,
             has_lost_gateway: self.state.host.has_lost_gateway() && from_driver.has_lost_sessions(),

@@ -49,7 +49,7 @@ pub(super) fn report(state: &ClusterState, programmed: bool, leaving: bool, unix
         ready: programmed && links.iter().any(|link| link.up),
         leaving,
         links,
-        routed_families: Some(state.host.link_table.routed_families.clone()),
+        routed_families: state.host.link_table.routed_families.clone(),
         gateways: state.host.gateways.iter().copied().collect(),
         ..NodeReport::default()
     }

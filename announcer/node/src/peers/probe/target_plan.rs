@@ -35,7 +35,7 @@ impl ProbeTargets {
         let services = if state.host.cilium_first { Vec::new() } else { services_to_try(forwarding.services.keys()) };
         let tunnel_protocol = |vip: &IpAddr| if vip.is_ipv4() { ip::IPV4_IN_IP } else { ip::IPV6_IN_IP };
         let mut wildcards = forwarding.services.iter().filter(|(frontend, _)| frontend.is_wildcard());
-        let paths = paths_to_verify(state, forwarding, &links);
+        let paths = paths_to_verify(forwarding, &links);
         Self {
             services,
             has_egress: wildcards
@@ -73,25 +73,18 @@ fn services_to_try<'f>(frontends: impl Iterator<Item = &'f Frontend>) -> Vec<Soc
     by_port.into_values().take(MAX_FIREWALL_TEST_SERVICES).collect()
 }
 
-/// Whether the datapath of `node` answers probes in a tunnel and over IPv6. That of version 0.2 does not.
-fn answers_path_probes(state: &ClusterState, node: &str) -> bool {
-    state.membership.report_of(node).is_some_and(|report| report.paths.is_some())
-}
-
-/// Returns [`ProbeTargets::paths`]. A tunnel can be probed only if the peer's datapath supports that.
+/// Returns [`ProbeTargets::paths`].
 fn paths_to_verify(
-    state: &ClusterState,
     forwarding: &Forwarding,
     links: &BTreeMap<InterfaceId, OwnPort>,
 ) -> BTreeMap<NodeName, BTreeMap<Path, u16>> {
     let mut nodes = BTreeMap::new();
     for (name, node) in forwarding.nodes.iter().filter(|(_, node)| node.needs_path_probes(forwarding.uses_tunnels)) {
-        let answers_in_tunnel = answers_path_probes(state, name);
         let mut paths = BTreeMap::new();
         for path in node.candidates.keys() {
             let Some(port) = links.get(&InterfaceId::direct(&path.link)) else { continue };
             let Some(link) = forwarding.links.get(&path.link) else { continue };
-            let can_probe_tunnel = answers_in_tunnel && port.source_for(path.reach.address).is_some();
+            let can_probe_tunnel = port.source_for(path.reach.address).is_some();
             if !path.reach.remote || can_probe_tunnel {
                 paths.insert(path.clone(), u16::try_from(link.mtu).unwrap_or(u16::MAX));
             }
@@ -166,8 +159,7 @@ fn peer_addresses(
                 continue;
             }
             if reach.remote {
-                let may_answer = reach.address.is_ipv4() || answers_path_probes(state, name);
-                if may_answer && port.source_for(reach.address).is_some() {
+                if port.source_for(reach.address).is_some() {
                     addresses.insert(InterfaceId::routed(link), reach.into());
                     links.insert(InterfaceId::routed(link), port);
                 }
