@@ -5,7 +5,7 @@ use anyhow::{Context as _, Result, ensure};
 use super::text_files;
 use crate::workspace::Workspace;
 
-const PAGES: [&str; 2] = ["ARCHITECTURE.md", "CONTRIBUTING.md"];
+const PAGES: [&str; 4] = ["ARCHITECTURE.md", "CONTRIBUTING.md", "tests/README.md", "xtask/README.md"];
 /// The endings that mark a code span as a path.
 const ENDINGS: [&str; 8] = ["/", ".rs", ".md", ".toml", ".json", ".txt", ".yaml", ".yml"];
 
