@@ -1,3 +1,5 @@
+//! An *outcome* is what the datapath did with a packet.
+
 /// Declares [`Outcome`] together with each variant's name, so that no variant can lack a name.
 macro_rules! outcomes {
     ($($(#[$doc:meta])* $variant:ident = $name:literal),+ $(,)?) => {

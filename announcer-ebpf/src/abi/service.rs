@@ -1,3 +1,10 @@
+//! The entries of Service ports, and their Maglev tables.
+//!
+//! A *wildcard entry* is the Service entry with port 0. It stands for a VIP's undeclared ports: its port ranges and its
+//! outgoing flows.
+//!
+//! A *displaced flow* is a UDP flow or a session affinity on a node that is only its fallback.
+
 use super::{Addr, NO_NODE, Ticks, plain};
 use crate::hash::row;
 

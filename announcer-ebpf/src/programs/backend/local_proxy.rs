@@ -1,5 +1,7 @@
 //! Delivery to a node-local proxy, such as Cilium's Envoy. Its endpoint is the VIP itself, so packets reach the node's
 //! network stack untranslated.
+//!
+//! The proxy's open sockets count as this node's flows.
 
 use announcer_ebpf::{
     abi::Outcome,

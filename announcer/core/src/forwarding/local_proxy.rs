@@ -1,7 +1,7 @@
 //! Selects the nodes that receive new connections to Cilium's Gateways and Ingresses.
 //!
-//! Cilium runs their proxy, Envoy, on every node. Each node therefore counts as having one endpoint, whose address is
-//! the VIP itself, and Maglev tables, flows and handovers apply as they do for pods.
+//! Cilium runs their proxy, Envoy, on every node, as a *node-local proxy*. Each node therefore counts as having one
+//! endpoint, whose address is the VIP itself, and Maglev tables, flows and handovers apply as they do for pods.
 
 use std::{collections::BTreeMap, net::IpAddr};
 

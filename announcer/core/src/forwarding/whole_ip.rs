@@ -1,4 +1,7 @@
 //! Plans a Service's port ranges and egress: one wildcard frontend for each protocol, and the source IP of each pod.
+//!
+//! A pod with *egress* opens its connections from the VIP. Each is an *outgoing flow*, in which the remote host takes
+//! the role of the client. In the datapath, egress is also the name of the tc hook.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

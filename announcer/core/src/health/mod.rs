@@ -3,7 +3,8 @@
 //! This module makes every judgement that needs only the cluster state. Conditions, `status`, metrics and `explain`
 //! render its result. No election and no forwarding plan reads it; the crate's import order enforces that.
 //!
-//! A finding names the root cause. If a node is down and has a Service's only pod, the one finding is the node's.
+//! A Service's *verdict* is whether clients can reach it. A *finding* is one fault, with the Services that it
+//! affects. It names the root cause: if a node is down and has a Service's only pod, the one finding is the node's.
 
 pub(crate) mod addresses;
 mod bgp_sessions;

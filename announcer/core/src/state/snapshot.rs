@@ -1,4 +1,5 @@
-//! A saved copy of the [`ClusterState`], which lets the agent restart while the API server is unreachable.
+//! A *snapshot* is the last known [`ClusterState`], saved in the run directory. It lets the agent restart while the API
+//! server is unreachable.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,7 @@
 //! The paths from this node to its peers: what the kernel knows about them, and what probes have shown.
+//!
+//! A *path* is a local interface, a next hop and an encapsulation that may reach a peer. A *detour* is a path through
+//! another interface than the one on which the packet arrived.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,5 @@
-//! Determines on which interfaces a VIP is on-link, and which interfaces of different nodes are on the same L2 segment.
+//! Determines on which interfaces a VIP is on-link, and which interfaces of different nodes are on the same *segment*,
+//! that is, the same layer 2 network.
 //!
 //! A VIP is *on-link* on an interface if it is in one of the interface's [subnets](is_subnet), so that clients there
 //! resolve it with ARP or NDP. The subnets come from the interface's addresses, and from Router Advertisements: a node

@@ -4,6 +4,8 @@
 //! stall or a long absence; it reaches no peer at all; or it cannot get or compute Maglev tables that its peers may
 //! use. For a few seconds afterwards, its datapath resets no connection after a flow miss, and also searches the
 //! fallback nodes for UDP flows.
+//!
+//! The datapath also counts as disturbed just after a boot, and after a peer has reported that this node is not Up.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

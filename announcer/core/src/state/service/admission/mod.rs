@@ -1,4 +1,5 @@
-//! Decides which Services the datapath has room for. A Service is admitted with all of its ports or none.
+//! Decides which Services the datapath has room for. A Service is *admitted* if it fits within the limits, and
+//! therefore has entries in the maps. It is admitted with all of its ports or none.
 //!
 //! Services are considered in this order, each against the [limits](crate::state::limits) less what the earlier ones
 //! use:
