@@ -102,11 +102,11 @@ impl FailureDetector {
     /// If `now` is much later than [`Self::wakes_at`], the thread was stalled and could not receive replies, so the
     /// delay is excluded from all timeouts.
     pub fn advance(&mut self, now: Moment) {
-        let adjusted = Moment(now.0.saturating_sub(self.stalled));
+        let adjusted = now - self.stalled;
         let delay = self.next.map_or(Duration::ZERO, |next| adjusted.since(next));
         let delay = if delay > STALL_THRESHOLD { delay } else { Duration::ZERO };
         self.stalled += delay;
-        self.now = self.now.max(Moment(adjusted.0.saturating_sub(delay)));
+        self.now = self.now.max(adjusted - delay);
     }
 
     /// Replaces the set of peers and interfaces to probe. A peer keeps its liveness state if its address changes, and a
@@ -330,7 +330,7 @@ impl FailureDetector {
         let trials_due = self.firewall_trials.tick(&self.targets, self.now, &mut self.outbox);
         self.events.extend(self.firewall_trials.take_changed_result().map(StateEvent::HypervisorFirewall));
         self.next = earliest([
-            self.changed.map(|changed| Moment(changed.0 + DEBOUNCE)),
+            self.changed.map(|changed| changed + DEBOUNCE),
             peers_due,
             self.yield_requests.wakes_at(),
             self.gateway_check.due,
@@ -433,7 +433,7 @@ impl FailureDetector {
 
     /// Returns the next deadline for [`Self::tick`]. Frames or new targets may require an earlier call.
     pub fn wakes_at(&self) -> Option<Moment> {
-        self.next.map(|next| Moment(next.0 + self.stalled))
+        self.next.map(|next| next + self.stalled)
     }
 
     /// Removes and returns the frames that are queued for sending.

@@ -43,7 +43,7 @@ impl GatewayCheck {
             interface.check_gateways(now, outbox);
         }
         self.sent = self.sent.saturating_add(1);
-        self.due = Some(Moment(now.0 + PROBE_INTERVAL));
+        self.due = Some(now + PROBE_INTERVAL);
     }
 }
 

@@ -164,7 +164,7 @@ impl PathCheck {
         let has_answered = self.round == Round::Answered;
         let may_be_answered = self.pending.back().is_some_and(|probe| now.since(probe.sent_at) < MAX_RTT);
         if !has_answered && may_be_answered {
-            self.due = Moment(now.0 + ROUND_TIMEOUT);
+            self.due = now + ROUND_TIMEOUT;
             return false;
         }
         self.round = Round::Closed;
@@ -185,7 +185,7 @@ impl PathCheck {
             self.start_round(now, uses_tunnels, protocols, send);
         } else {
             // A round without any reply has already lasted `MAX_RTT`.
-            self.due = Moment(now.0 + if has_answered { interval } else { interval.saturating_sub(MAX_RTT) });
+            self.due = now + if has_answered { interval } else { interval.saturating_sub(MAX_RTT) };
         }
         has_changed
     }
@@ -215,7 +215,7 @@ impl PathCheck {
             }
         }
         self.round = Round::Unanswered;
-        self.due = Moment(now.0 + ROUND_TIMEOUT);
+        self.due = now + ROUND_TIMEOUT;
     }
 }
 

@@ -108,10 +108,8 @@ impl ProbedPeer {
             self.recovered_at = Some(now);
         }
         self.streams.values_mut().for_each(ProbeStream::reset_kernel_probes);
-        let absence = self
-            .health
-            .agent_absence
-            .unwrap_or(AgentAbsence { noticed_at: Moment(now.0 + stalled), lasted: agent_silence });
+        let absence =
+            self.health.agent_absence.unwrap_or(AgentAbsence { noticed_at: now + stalled, lasted: agent_silence });
         self.health = DatapathHealth {
             liveness: Liveness::Alive,
             agent_absence: (agent_silence >= AGENT_ABSENT_AFTER).then_some(absence),
@@ -142,7 +140,7 @@ impl ProbedPeer {
         if was_kernel_silent && may_be_filtered {
             // The kernel of a dead peer answers again. The peer may have rebooted, so what its agent reported earlier
             // proves nothing.
-            self.health.silent_since.get_or_insert(Moment(now.0 + stalled));
+            self.health.silent_since.get_or_insert(now + stalled);
         }
     }
 
@@ -202,7 +200,7 @@ impl ProbedPeer {
             let is_flapping = self.recovered_at.is_some_and(|recovered_at| now.since(recovered_at) < FLAP_WINDOW);
             self.recovery_answers =
                 if is_flapping { (2 * self.recovery_answers).min(MAX_RECOVERY_ANSWERS) } else { RECOVERY_ANSWERS };
-            let silent_since = self.agent_silence.map(|_| Moment((now.0 + stalled).saturating_sub(silence)));
+            let silent_since = self.agent_silence.map(|_| now + stalled - silence);
             self.health = DatapathHealth { liveness: Liveness::Dead, silent_since, ..DatapathHealth::default() };
             return ProbePhase::Settled;
         }
@@ -291,7 +289,7 @@ impl ProbedPeer {
                 LivenessMessage { kind: STATE, silence, nonce: 0, vip: (*ip).into(), term: stream.address.term() };
             stream.send(message, interface, outbox);
         }
-        self.states_due_at = Moment(now.0 + STATES_INTERVAL);
+        self.states_due_at = now + STATES_INTERVAL;
         Some(self.states_due_at)
     }
 

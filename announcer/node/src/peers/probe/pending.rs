@@ -114,7 +114,7 @@ impl PendingProbes {
     pub(super) fn deadline(&self) -> Option<Moment> {
         let mut send_times = self.pending.iter().map(|probe| probe.sent_at);
         let sent_at = send_times.find(|sent_at| sent_at.since(self.unanswered_since) >= self.timing.detection_time)?;
-        Some(Moment(sent_at.0 + self.timing.last_probe_timeout()))
+        Some(sent_at + self.timing.last_probe_timeout())
     }
 
     /// Whether enough probes were missed, for long enough, to declare the peer dead.

@@ -141,12 +141,12 @@ impl ProbeStream {
             let nonce = self.send(message, interface, outbox);
             self.probes.add(nonce, now);
             self.is_urgent = false;
-            due_at = Moment(now.0 + self.timing.probe_timeout);
+            due_at = now + self.timing.probe_timeout;
         }
         let mut kernel_due_at = self.next_kernel_probe(peer, interface, now);
         if kernel_due_at.is_some_and(|at| at <= now) {
             self.probe_kernel(interface, now, outbox);
-            kernel_due_at = Some(Moment(now.0 + self.timing.kernel_interval()));
+            kernel_due_at = Some(now + self.timing.kernel_interval());
         }
         let verdict_at = self.probes.deadline().filter(|at| *at > now && !peer.is_dead);
         kernel_due_at.into_iter().chain(verdict_at).fold(due_at, Moment::min)
@@ -161,7 +161,7 @@ impl ProbeStream {
         } else {
             self.interval_without_answer(peer, now)
         };
-        Moment(last_sent_at.0 + if self.is_urgent { interval.min(self.timing.probe_timeout) } else { interval })
+        last_sent_at + if self.is_urgent { interval.min(self.timing.probe_timeout) } else { interval }
     }
 
     fn interval_after_answer(&self, peer: PeerState, needs_witness: bool, last_sent_at: Moment) -> Duration {
@@ -205,7 +205,7 @@ impl ProbeStream {
             && (self.kernel_probes.missed(now).count() <= 2 * KERNEL_MISSED || interface.is_working(now));
         let is_urgent = peer.phase == ProbePhase::Overdue || may_have_stopped;
         let interval = if is_urgent { self.timing.kernel_interval() } else { SLOW_KERNEL_INTERVAL };
-        Some(self.kernel_probed_at.map_or(now, |last_sent_at| Moment(last_sent_at.0 + interval)))
+        Some(self.kernel_probed_at.map_or(now, |last_sent_at| last_sent_at + interval))
     }
 
     fn probe_kernel(&mut self, interface: &mut Interface, now: Moment, outbox: &mut Outbox) {

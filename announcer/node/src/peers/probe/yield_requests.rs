@@ -110,7 +110,7 @@ impl YieldRequests {
             request.nonce = nonce;
             request.sent_count += 1;
             self.burst_frames += 1;
-            self.schedule(vip, Some(Moment(now.0 + pause.min(MAX_YIELD_REQUEST_PAUSE))));
+            self.schedule(vip, Some(now + pause.min(MAX_YIELD_REQUEST_PAUSE)));
         }
     }
 
@@ -118,7 +118,7 @@ impl YieldRequests {
     pub(super) fn wakes_at(&self) -> Option<Moment> {
         let (due_at, _) = self.due.first()?;
         let is_full = self.burst_frames >= BURST_FRAMES;
-        Some(if is_full { (*due_at).max(Moment(self.burst_began_at.0 + BURST)) } else { *due_at })
+        Some(if is_full { (*due_at).max(self.burst_began_at + BURST) } else { *due_at })
     }
 
     /// Whether a reply from `node` with this nonce matches the latest yield request for `vip`.

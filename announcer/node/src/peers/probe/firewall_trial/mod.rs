@@ -195,7 +195,7 @@ impl LinkTrials {
             TrialStage::InFrame => Some(TrialStage::Syn),
             TrialStage::Syn => Some(if trial.other.is_some() { TrialStage::SpoofedSyn } else { TrialStage::Ack }),
             TrialStage::SpoofedSyn => {
-                self.sources_at = Moment(now.0 + SLOW_TRIAL_INTERVAL);
+                self.sources_at = now + SLOW_TRIAL_INTERVAL;
                 Some(TrialStage::Ack)
             }
             TrialStage::Ack if trial.has_egress => Some(TrialStage::Response),
@@ -238,7 +238,7 @@ impl LinkTrials {
             return Some(self.next_at);
         } else if trial.nonces.len() >= MAX_CONTROLLED_ATTEMPTS {
             self.trial = None;
-            self.next_at = Moment(now.0 + RETRY_INTERVAL);
+            self.next_at = now + RETRY_INTERVAL;
             return Some(self.next_at);
         }
         let transport = trial.transport()?;
@@ -291,7 +291,7 @@ impl LinkTrials {
     /// Ends the current firewall test and schedules the next. `silent` is the step that got no reply, if any.
     fn finish(&mut self, silent: Option<TrialStage>, now: Moment) {
         self.trial = None;
-        self.next_at = Moment(now.0 + self.judge(silent, now));
+        self.next_at = now + self.judge(silent, now);
     }
 
     /// Records the result of a firewall test, and returns the delay before the next test. `silent` is the step that got
@@ -355,7 +355,7 @@ impl Trial {
     /// Returns when the latest transmission times out.
     fn deadline(&self) -> Moment {
         let is_repeating = self.step.needs_controls() && self.nonces.len() > 1;
-        Moment(self.sent_at.0 + if is_repeating { CONTROL_INTERVAL } else { REPLY_TIMEOUT })
+        self.sent_at + if is_repeating { CONTROL_INTERVAL } else { REPLY_TIMEOUT }
     }
 
     /// Returns how this step's packet is sent, or `None` if the step cannot run.
