@@ -199,6 +199,12 @@ fn without_peers_on_eth0() -> (ClusterState, Election) {
     (state, election)
 }
 
+fn let_failures_last(state: &mut ClusterState) {
+    for result in state.host.paths.values_mut() {
+        result.is_lasting_failure = !result.state.is_usable();
+    }
+}
+
 fn connectivity_of_eth0(state: &ClusterState, election: &Election) -> Option<Connectivity> {
     connectivity::for_report(state, &plan(state, election)).remove("eth0")
 }
@@ -206,10 +212,14 @@ fn connectivity_of_eth0(state: &ClusterState, election: &Election) -> Option<Con
 #[test]
 fn interface_is_isolated_unless_path_to_live_peer_answers() {
     let (mut state, mut election) = without_peers_on_eth0();
+    assert_eq!(connectivity_of_eth0(&state, &election), None, "n2 may not have noticed that its own port has failed");
+    let_failures_last(&mut state);
     assert_eq!(connectivity_of_eth0(&state, &election), Some(Connectivity::Isolated));
     election.node_states.insert("n3".to_owned(), NodeState::Up);
     assert_eq!(connectivity_of_eth0(&state, &election), Some(Connectivity::Connected));
     probed(&mut state, direct(3), PathState::Interrupted);
+    assert_eq!(connectivity_of_eth0(&state, &election), None, "n3 may not have noticed either");
+    let_failures_last(&mut state);
     assert_eq!(connectivity_of_eth0(&state, &election), Some(Connectivity::Isolated));
     state.host.paths.values_mut().for_each(|result| result.is_recovering = true);
     assert_eq!(connectivity_of_eth0(&state, &election), Some(Connectivity::Connected));

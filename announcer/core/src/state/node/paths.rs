@@ -100,6 +100,8 @@ pub struct PathResult {
     pub is_bridged: bool,
     /// Whether the path is interrupted, but delivers probes again and is about to be verified.
     pub is_recovering: bool,
+    /// Whether the path has been lost for so long that the peer's own probes must have noticed it too.
+    pub is_lasting_failure: bool,
 }
 
 /// Whether an interface with carrier reaches other hosts. The variants are in order of preference.

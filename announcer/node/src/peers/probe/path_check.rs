@@ -33,6 +33,9 @@ const ROUND_TIMEOUT: Duration = Duration::from_millis(200);
 const MAX_RTT: Duration = Duration::from_secs(1);
 /// Number of consecutive misses after which a path, or a packet size, counts as failed.
 const MAX_MISSES: u32 = 10;
+/// Number of consecutive misses after which a failure is lasting. The last two rounds are at the regular interval, so the
+/// peer has had at least one.
+const LASTING_MISSES: u32 = MAX_MISSES + 2;
 /// Number of consecutive rounds that an interrupted path must pass, so that an intermittent link does not flap.
 const RECOVERY_ROUNDS: u32 = 3;
 /// Number of consecutive rounds that a path must pass while its loss score is high.
@@ -247,6 +250,7 @@ impl CheckedPath {
     fn on_delivered(&mut self, is_bridged: bool) -> bool {
         let before = self.result;
         self.misses = 0;
+        self.result.is_lasting_failure = false;
         self.result.is_bridged = is_bridged;
         if !self.has_delivered {
             self.hits = self.hits.saturating_add(1);
@@ -281,6 +285,7 @@ impl CheckedPath {
             self.hits = 0;
             self.mtu_misses = 0;
             self.result.is_recovering = false;
+            self.result.is_lasting_failure = self.misses >= LASTING_MISSES;
             if self.misses == MAX_MISSES {
                 self.result.state =
                     if before.state.has_delivered() { PathState::Interrupted } else { PathState::Failed };
@@ -371,6 +376,19 @@ mod tests {
         network.check.is_peer_running = true;
         assert_eq!(network.run(3, |_| true), [(Verified, None); 2]);
         assert_eq!(network.run(13, |transport| matches!(transport, Transport::Frame)), [(Interrupted, None); 2]);
+    }
+
+    #[test]
+    fn failure_is_lasting_after_two_further_intervals() {
+        let mut network = Network::default();
+        let only_udp = |transport| matches!(transport, Transport::Udp);
+        let is_lasting = |network: &Network| network.check.results().all(|(_, result)| result.is_lasting_failure);
+        assert_eq!(network.run(5, only_udp), [(Failed, None); 2]);
+        assert!(!is_lasting(&network));
+        network.run(3, only_udp);
+        assert!(is_lasting(&network));
+        network.run(3, |_| true);
+        assert!(!is_lasting(&network));
     }
 
     #[test]
