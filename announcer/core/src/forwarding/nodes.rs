@@ -161,6 +161,7 @@ fn best_path(paths: &[(Path, PathResult)], was_tunnelled: bool) -> Option<&(Path
 /// This node is included even if its heartbeat Lease is missing. The datapath searches for a flow by visiting nodes in
 /// rank order, and the search is only guaranteed to end if this node knows its own rank.
 pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeName, ForwardingNode> {
+    let unreported = NodeReport::default();
     let reports = state.membership.reports();
     let is_alive = |name: &str| election.node_states.get(name).is_none_or(|state| state.is_responding());
     let living = reports.clone().filter(|(name, _)| is_alive(name));
@@ -179,7 +180,7 @@ pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeN
             node.unrouted_families = &routed - &report.routed_families;
         }
         // A node is always Up in its own plan. Without this, it would accept the new UDP flows that search it.
-        if state.membership.lacks_return_path(name) {
+        if state.membership.lacks_return_path(name) || (me && has_lost_vip_interface(state, election)) {
             node.unrouted_families = [Family::V4, Family::V6].into();
         }
         if me {
@@ -190,9 +191,21 @@ pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeN
         }
         node
     };
-    let unreported = NodeReport::default();
     let own = (state.node_name.as_str(), state.membership.own_report().unwrap_or(&unreported));
     iter::once(own).chain(reports).map(|(name, report)| (NodeName::from(name), node(name, report))).collect()
+}
+
+/// Whether this node has left the VIPs in a subnet to other nodes, because its own interface there has failed.
+///
+/// The peers then reach it by a detour, but its replies would be lost. If it still announces one of those VIPs, no other
+/// node is known to be better.
+fn has_lost_vip_interface(state: &ClusterState, election: &Election) -> bool {
+    let Some(report) = state.membership.own_report() else { return false };
+    report.links.iter().filter(|link| !report.is_working(link)).any(|link| {
+        let on_link = election.vips.iter().filter(|(vip, _)| link.is_on_link(**vip));
+        let announced = on_link.clone().filter(|(_, decision)| !decision.leader_links.is_empty());
+        on_link.count() > 0 && announced.count() == 0
+    })
 }
 
 /// Returns the IP families in which a node's default route has a gateway. A route without one usually leads into a VPN,
