@@ -315,7 +315,7 @@ impl ServiceCheck<'_, '_> {
         }
         // Connections avoid a node whose Envoy is down, so the receiving nodes alone would not show that fault.
         let all = self.state.membership.heartbeats().keys().map(String::as_str);
-        let running: Vec<&str> = all.filter(|node| !self.nodes.is_off(node)).collect();
+        let mut running: Vec<&str> = all.filter(|node| !self.nodes.is_off(node)).collect();
         let mut receiving = match (resolved.passthrough, entry) {
             (None, _) => local_proxy::serving_nodes(self.state, vip),
             (Some(_), Some(entry)) => vec![entry],
@@ -323,6 +323,10 @@ impl ServiceCheck<'_, '_> {
         };
         receiving.retain(|node| !self.nodes.is_off(node));
         let is_served = receiving.is_empty() || receiving.iter().any(|node| gateways::may_serve(self.state, node, vip));
+        // Envoy is expected to be absent while a node boots or is drained.
+        let is_in_service =
+            |node: &str| self.state.objects.nodes.get(node).is_some_and(|node| node.ready && !node.unschedulable);
+        running.retain(|node| receiving.contains(node) || is_in_service(node));
         for problem in gateways::faults(self.state, vip, &running) {
             subject.add_shared(problem, if is_served { Verdict::Degraded } else { Verdict::Unreachable });
         }

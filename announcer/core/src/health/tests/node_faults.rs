@@ -120,6 +120,9 @@ fn gateway_is_unreachable_only_if_no_receiving_node_serves_it() {
         fault(report(&mut state, "n2"));
         let health = expect(&state, NOW, Verdict::Degraded, &[(kind, 1)]);
         assert!(health.findings[0].problem.message.contains("n2") && !health.has_errors());
+        let mut drained = state.clone();
+        drained.objects.nodes.get_mut("n2").unwrap().unschedulable = true;
+        expect(&drained, NOW, Verdict::Healthy, &[]);
         fault(report(&mut state, "n1"));
         expect(&state, NOW, Verdict::Unreachable, &[(kind, 1)]);
     }
@@ -127,12 +130,12 @@ fn gateway_is_unreachable_only_if_no_receiving_node_serves_it() {
 
 #[test]
 fn vip_on_interface_of_node_degrades_only_its_service() {
-    use crate::forwarding::{DatapathOptions, Planner, ServiceRefusal};
+    use crate::forwarding::{DatapathOptions, Planner};
     let mut state = cluster(3, 2, LAN);
     report(&mut state, "n2").links[0].addresses.push(vip(LAN, 0).into());
     let plan = Planner::default().plan(&state, &Default::default(), DatapathOptions::default());
     for node in ["n1", "n2", "n3"] {
-        report(&mut state, node).problems = plan.refused.iter().map(ServiceRefusal::problem).collect();
+        report(&mut state, node).problems = plan.refused.iter().map(local::refused_service).collect();
     }
     let health = expect(&state, NOW, Verdict::Degraded, &[(ForwardingRefused, 1)]);
     assert!(health.findings[0].problem.message.contains("n2"));
