@@ -98,7 +98,8 @@ fn first_value(text: &str) -> Option<&str> {
 
 /// Whether `text` has the form of an RFC 3339 time, but jiff rejects it. No name, label or IP address has that form.
 fn is_unparsable_time(text: &str) -> bool {
-    text.bytes().all(|byte| b"0123456789+-:.,TtZz".contains(&byte))
+    text.len() >= "1970-01-01T00:00:00Z".len()
+        && text.bytes().all(|byte| b"0123456789+-:.,TtZz".contains(&byte))
         && text.contains(':')
         && text.contains(['T', 't'])
         && text.parse::<Timestamp>().is_err()
@@ -195,6 +196,7 @@ mod tests {
     #[case(r#"{"note":"\"managedFields\":[1] \\","ips":["::1","1:2::3"],"time":"2026-01-01T00:00:00.000001Z"}"#)]
     #[case(r#"{"message":"9999-12-31T23:59:59Z: née {[","ready":true,"ports":[1,-2.5e3]}"#)]
     #[case(r#"{"managedFields":[{"truncated"#)]
+    #[case(r#"{"annotations":{"sharing-key":"t:1"}}"#)]
     #[case("}] not JSON\n")]
     fn other_text_is_unchanged(#[case] text: &str) {
         assert_eq!(line(text.as_bytes()), text);
