@@ -18,7 +18,9 @@ use tracing::{info, warn};
 /// name in the mounted volume.
 pub const FIELD: &str = "key";
 
-const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Delay before the second request. Each further delay is twice as long.
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(30);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// Creates the Secret `name` with a random key that authenticates traffic between agents, unless it exists. Returns
 /// when the key file `file` has content.
@@ -28,6 +30,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 pub async fn ensure(client: Client, namespace: String, name: String, file: PathBuf) {
     let secrets: Api<Secret> = Api::namespaced(client, &namespace);
     let params = PostParams { field_manager: Some(names::MANAGER_NODE.to_owned()), ..PostParams::default() };
+    let mut delay = FIRST_RETRY_DELAY;
     while !has_content(&file) {
         let Some(secret) = secret(&name) else {
             warn!(
@@ -44,7 +47,8 @@ pub async fn ensure(client: Client, namespace: String, name: String, file: PathB
                 "cannot create the Secret with the key that authenticates traffic between agents: {error}; retrying"
             ),
         }
-        sleep(RETRY_DELAY).await;
+        sleep(delay).await;
+        delay = MAX_RETRY_DELAY.min(2 * delay);
     }
 }
 
