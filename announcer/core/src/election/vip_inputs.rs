@@ -168,14 +168,13 @@ impl<'a> VipInputsBuilder<'a> {
         node == self.state.node_name
     }
 
-    /// Whether `node` reports that all of its interfaces are down, or that an interface in the subnet of `vip` is down
-    /// or isolated.
+    /// Whether `node` reports that all of its interfaces, or one in the subnet of `vip`, are down or isolated.
     ///
     /// Such a report can still reach this node, either through another interface or after a brief loss of carrier has
     /// ended.
     fn has_lost_carrier(&self, node: &str, vip: IpAddr) -> bool {
         let Some(report) = self.state.membership.report_of(node) else { return true };
-        report.links.iter().all(|link| !link.up)
+        report.links.iter().all(|link| !report.is_working(link))
             || report.links.iter().any(|link| !report.is_working(link) && link.is_on_link(vip))
     }
 
