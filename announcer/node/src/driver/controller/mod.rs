@@ -575,9 +575,15 @@ impl Controller {
 
     /// Replaces the peers' Maglev tables, and schedules a reconcile.
     pub(super) fn on_peer_tables(&mut self, tables: BTreeMap<NodeName, Arc<NodeTables>>, now: Moment) {
-        self.peer_tables.receive(tables, &self.settings.node_name, now);
         // New tables are merged only after a delay: by then, this node has probably computed them itself.
-        self.debounce.no_later_than(now + table_sync::MERGE_AFTER);
+        let due = now + table_sync::MERGE_AFTER;
+        if self.peer_tables.has_same(&tables, &self.settings.node_name) {
+            // The tables accompany every update from a peer, and a busy cluster has one each second.
+            self.debounce.after_cooldown(due);
+        } else {
+            self.debounce.no_later_than(due);
+        }
+        self.peer_tables.receive(tables, &self.settings.node_name, now);
     }
 
     /// Handles an ARP or NDP message in which another host claims `vip`. `mac` is that host's MAC address, and `link`

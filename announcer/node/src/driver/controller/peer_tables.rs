@@ -50,6 +50,12 @@ impl PeerTables {
             .collect();
     }
 
+    /// Whether `tables` are those that the nodes other than `me` have sent before.
+    pub(super) fn has_same(&self, tables: &BTreeMap<NodeName, Arc<NodeTables>>, me: &str) -> bool {
+        let known = self.by_node.iter().filter(|(node, _)| &***node != me);
+        known.map(|(node, old)| (node, old.digest)).eq(tables.iter().map(|(node, new)| (node, new.digest)))
+    }
+
     /// Replaces the tables of all nodes other than `me`.
     pub(super) fn receive(&mut self, tables: BTreeMap<NodeName, Arc<NodeTables>>, me: &str, now: Moment) {
         let own = std::mem::replace(&mut self.by_node, tables).remove_entry(me);
