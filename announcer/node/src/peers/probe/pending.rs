@@ -81,6 +81,11 @@ impl PendingProbes {
         self.last_sent_at
     }
 
+    /// Returns the number of unanswered probes, up to [`MAX_PENDING`].
+    pub(super) fn len(&self) -> usize {
+        self.pending.len()
+    }
+
     /// Whether all probes were answered.
     pub(super) fn is_empty(&self) -> bool {
         self.pending.is_empty()

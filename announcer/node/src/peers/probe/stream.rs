@@ -99,8 +99,15 @@ impl ProbeStream {
     /// Handles an ARP or NDP reply from the peer's kernel. Returns the probe's send time, or `None` if no probe is
     /// pending.
     pub(super) fn on_kernel_answer(&mut self) -> Option<Moment> {
+        // A peer that loses nearly all frames answers now and then. That must not look like a firewall that drops only
+        // the datapath's probes, so the first reply after a silence only causes an immediate second probe.
+        let was_silent = self.kernel_probes.len() > KERNEL_MISSED;
         let sent_at = self.kernel_probes.on_any_answer()?;
-        self.kernel_answers = true;
+        if was_silent {
+            self.kernel_probed_at = None;
+        } else {
+            self.kernel_answers = true;
+        }
         Some(sent_at)
     }
 
