@@ -103,7 +103,8 @@ pub fn header_of(ip: impl Frame, big_tcp_len: u32) -> Option<Header> {
     };
     for _ in 0..MAX_EXTENSIONS {
         let is_fragment = header.protocol == FRAGMENT;
-        if !is_extension(header.protocol) {
+        // With `is_extension` here, Linux 6.1 verifies twice as many instructions in the egress program.
+        if !is_fragment && !matches!(header.protocol, HOP_BY_HOP | ROUTING | DESTINATION_OPTIONS) {
             break;
         }
         let extension = ip.part_at(header.header_len as usize);
