@@ -24,7 +24,7 @@ use anyhow::{Context, bail, ensure};
 
 use super::{
     Combination,
-    dimensions::{node::TFTP_HELPER, topology::FLAPPING_ROUTE},
+    dimensions::{nics::DEAD_PORT, node::TFTP_HELPER, topology::FLAPPING_ROUTE},
     traffic::{IdleConnections, TCP_TIMEOUT, Traffic},
     twins::{Pair, Twins},
     whole_ip,
@@ -33,6 +33,7 @@ use crate::{
     lab::{Namespace, traffic::fetch},
     runner::Scope,
     steady_state,
+    wait::wait_for,
 };
 
 /// Maximum time for which traffic may fail without a finding, and for which a finding may outlast its cause.
@@ -87,7 +88,13 @@ pub(super) fn check(scope: &mut Scope, combination: Combination, expectation: Ex
         failed_twins: BTreeSet::new(),
     };
     let kinds = Traffic::USUAL.into_iter().chain(combination.has(TFTP_HELPER).then_some(Traffic::Tftp));
-    let result = if combination.has(FLAPPING_ROUTE) { test.wait_for_remedy("remote") } else { Ok(()) };
+    let result = if combination.has(FLAPPING_ROUTE) {
+        test.wait_for_remedy("remote")
+    } else if combination.has(DEAD_PORT) && expectation == Expectation::Works {
+        test.wait_for_failover()
+    } else {
+        Ok(())
+    };
     let result = result.and_then(|()| test.run(kinds));
     let result = result.and_then(|()| whole_ip::check(twins, combination, &test.working_in_dsr_mode()));
     if result.is_err() {
@@ -204,6 +211,18 @@ impl TwinTest<'_> {
         while !self.remedies.contains_key(service) {
             self.remedy(service, Traffic::ShortTcp, &mut deadline)?;
             sleep(TRIAL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    /// Waits until n1 has noticed its dead switch port, and has lost its VIPs. A trial during the failover would fail,
+    /// and the finding about n1's own pod would then count as a remedy.
+    fn wait_for_failover(&self) -> anyhow::Result<()> {
+        wait_for("n1 reports its interface", REPORT_TIMEOUT, || {
+            Ok(self.twins.findings("n1")?.iter().any(|finding| finding.problem.kind == ProblemKind::ProbesUnanswered))
+        })?;
+        for vip in self.twins.pairs.iter().flat_map(|pair| [pair.service, pair.twin]) {
+            wait_for(&format!("{vip} has left n1"), START_TIMEOUT, || Ok(self.twins.cluster.leader(vip)? != "n1"))?;
         }
         Ok(())
     }
