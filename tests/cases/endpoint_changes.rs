@@ -78,15 +78,16 @@ fn handovers(cluster: &Cluster) -> anyhow::Result<u64> {
 }
 
 /// Scales a Service from one node to three, so that the new nodes hand the datagrams of existing flows over to n1. A
-/// program in the place of Cilium's drops them there if they have a `tc_index`.
+/// program at the other end of their veth pairs drops every frame that has a `tc_index`.
 ///
 /// The lab's bridge leaves a kernel pointer in `skb->cb`, so an uninitialized `tc_classid` is never 0.
 fn tc_index(scope: &mut Scope) -> anyhow::Result<()> {
     const FLOWS: usize = 30;
     const TIMEOUT: Duration = Duration::from_secs(20);
     let cluster = &Served::of(scope)?.cluster;
-    let receiver = &cluster.lab.node(1).namespace;
-    let _reader = Foreign::attach_program(receiver, "eth0", Place::TcxIngress, "tc_index", &tc_index_program())?;
+    let reader =
+        |port| Foreign::attach_program(&cluster.lab.lan, port, Place::TcxIngress, "tc_index", &tc_index_program());
+    let _readers = [reader("n2")?, reader("n3")?];
     let vip = cluster.serve("scaled", &[0])?;
     cluster.wait_served(vip)?;
     let mut sockets = Vec::new();
@@ -102,8 +103,13 @@ fn tc_index(scope: &mut Scope) -> anyhow::Result<()> {
     wait_for("handed-over datagrams are answered", TIMEOUT, || {
         let before = handovers(cluster)?;
         ensure_answered(&sockets)?;
-        Ok(handovers(cluster)? > before)
+        // About two thirds of the flows are handed over. A single handover may be another packet's.
+        Ok(handovers(cluster)? >= before + FLOWS as u64 / 4)
     })?;
+    // If the frames were dropped, the nodes would fall back to tunnels, which work.
+    for agent in cluster.agents.values() {
+        ensure!(agent.node_status()?["tunnels"] != true, "frames between nodes have a tc_index");
+    }
     cluster.remove("scaled")
 }
 
