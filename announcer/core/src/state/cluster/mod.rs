@@ -526,7 +526,7 @@ impl ClusterState {
                 for lease in std::mem::take(&mut self.objects.previous_leases) {
                     let is_deleted = match &lease {
                         Lease::Vip { ip, .. } => !vips.contains(ip),
-                        Lease::Node { node, .. } => !nodes.contains(node) && *node != self.node_name,
+                        Lease::Node { node, .. } => !nodes.contains(node),
                         Lease::Allocator(_) => false,
                     };
                     if is_deleted {
