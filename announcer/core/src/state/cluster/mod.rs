@@ -477,11 +477,15 @@ impl ClusterState {
         if changed {
             names.iter().for_each(|service| self.bump_revision(service));
         }
+        let mut change = ChangeSet::default();
+        for name in &names {
+            change |= self.objects.restore_deleted_vip_leases(name);
+        }
         let cluster = changed && self.objects.derive_api_endpoints();
         if is_list {
             names = self.objects.slices.by_service.keys().cloned().collect();
         }
-        let mut change = endpoint_slices::follow_service_types(self, names);
+        change |= endpoint_slices::follow_service_types(self, names);
         change |= ChangeSet { services: changed, specs: changed && specs, loss, cluster, ..change };
         change
     }
@@ -630,6 +634,7 @@ impl ClusterState {
         let is_changed = old != Some(&lease);
         self.claims.on_lease_changed(vip, old, &lease, now);
         self.objects.deleted_vip_leases.remove(&vip);
+        self.objects.recently_deleted_vip_leases.remove(&vip);
         if self.objects.vip_leases.insert(vip, lease).is_none() {
             return true;
         }

@@ -57,6 +57,9 @@ pub struct Objects {
     pub vip_leases: SharedMap<IpAddr, VipLease>,
     /// The VIP Leases that were deleted while a Service still uses the address.
     pub deleted_vip_leases: BTreeMap<IpAddr, DeletedVipLease>,
+    /// The VIP Leases that were deleted recently, with all of their Services. A Service's status can arrive after the
+    /// deletion, because it comes from another watch.
+    pub recently_deleted_vip_leases: BTreeMap<IpAddr, DeletedVipLease>,
     /// The Leases of released IP addresses. These addresses are not announced.
     pub freed_addresses: BTreeMap<IpAddr, VipLease>,
     /// The Lease that elects the IP allocator.
@@ -191,13 +194,31 @@ impl Objects {
     /// [`Self::prune_deleted_vip_leases`] removes it.
     pub(in crate::state) fn delete_vip_lease(&mut self, vip: IpAddr) -> ChangeSet {
         let Some(lease) = self.vip_leases.remove(&vip).map(Arc::unwrap_or_clone) else { return ChangeSet::default() };
-        self.deleted_vip_leases.insert(vip, DeletedVipLease { lease, allocator_seen_at: None });
+        let deleted = DeletedVipLease { lease, allocator_seen_at: None };
+        self.recently_deleted_vip_leases.insert(vip, deleted.clone());
+        self.deleted_vip_leases.insert(vip, deleted);
         ChangeSet { vip_leases: true, vip_users: true, ..ChangeSet::default() }
+    }
+
+    /// Serves a VIP again if the status of the Service `name` shows it only after its Lease was deleted.
+    pub(in crate::state) fn restore_deleted_vip_leases(&mut self, name: &ObjectName) -> ChangeSet {
+        let Some(service) = self.services.get(name) else { return ChangeSet::default() };
+        let mut is_restored = false;
+        for vip in service.ingress.iter().map(|ingress| ingress.ip) {
+            let Some(recent) = self.recently_deleted_vip_leases.get(&vip) else { continue };
+            if recent.lease.services.contains(name) && self.still_uses(name, vip, true) {
+                let lease = VipLease { services: BTreeSet::new(), ..recent.lease.clone() };
+                let unused = DeletedVipLease { lease, allocator_seen_at: recent.allocator_seen_at };
+                is_restored |= self.deleted_vip_leases.entry(vip).or_insert(unused).lease.services.insert(name.clone());
+            }
+        }
+        ChangeSet { vip_leases: is_restored, vip_users: is_restored, ..ChangeSet::default() }
     }
 
     /// Stops serving `vip`, because the allocator has marked its Lease as released.
     pub(in crate::state) fn release_vip(&mut self, vip: IpAddr, lease: VipLease) -> ChangeSet {
         let mut change = self.delete_vip_lease(vip);
+        self.recently_deleted_vip_leases.remove(&vip);
         change.loss = self.deleted_vip_leases.remove(&vip).is_some();
         change.vip_leases |= change.loss;
         change.vip_users |= self.freed_addresses.get(&vip) != Some(&lease);
@@ -211,6 +232,8 @@ impl Objects {
         for deleted in self.deleted_vip_leases.values_mut() {
             deleted.allocator_seen_at.get_or_insert(now);
         }
+        self.recently_deleted_vip_leases
+            .retain(|_, deleted| now.since(*deleted.allocator_seen_at.get_or_insert(now)) < RECREATED_WITHIN);
     }
 
     /// Updates the retained copies of deleted VIP Leases: removes the Services that no longer use the VIP, and discards

@@ -72,6 +72,15 @@ fn vip_with_deleted_lease_is_withdrawn_when_service_stops_using_it() {
 }
 
 #[test]
+fn vip_is_served_if_status_arrives_after_deletion_of_its_lease() {
+    let mut n1 = Observer::start();
+    n1.write_vip_lease(lease());
+    n1.delete_lease(names::vip_lease(VIP));
+    assert!(n1.apply(StateEvent::Services(WatchUpdate::Apply(web(), load_balancer()))).vip_leases);
+    assert_eq!(n1.state.objects.served_vip_lease(VIP), Some(&lease()));
+}
+
+#[test]
 fn released_address_is_not_served_despite_outdated_service_status() {
     let mut n1 = after_deletion(load_balancer());
     assert!(n1.write_vip_lease(VipLease { released_at: Some(1), ..lease() }).loss);
