@@ -311,13 +311,23 @@ impl<'a> CandidateIndex<'a> {
     /// Returns the local interfaces on which policies allow announcing `vip`. Ignores this node's eligibility, because
     /// a leader must keep answering until another node takes over.
     pub(super) fn own_links(&self, vip: IpAddr, lease: &VipLease) -> BTreeSet<String> {
+        self.allowed_links(vip, lease, true)
+    }
+
+    /// Returns the interfaces that would be among [`Self::own_links`] if they had carrier.
+    pub(super) fn unplugged_links(&self, vip: IpAddr, lease: &VipLease) -> BTreeSet<String> {
+        self.allowed_links(vip, lease, false)
+    }
+
+    fn allowed_links(&self, vip: IpAddr, lease: &VipLease, is_up: bool) -> BTreeSet<String> {
         let Ok(policies) = self.policies_of(vip, lease) else { return BTreeSet::new() };
         let is_off_link = self.is_off_link(vip);
         self.state
             .host
             .links
             .values()
-            .filter(|link| link.up && link.attached.is_some() && (is_off_link || self.state.is_on_link(link, vip)))
+            .filter(|link| link.up == is_up && link.attached.is_some())
+            .filter(|link| is_off_link || self.state.is_on_link(link, vip))
             .filter(|link| policies.iter().any(|index| self.policies[*index].allows_link(&link.name)))
             .map(|link| link.name.clone())
             .collect()

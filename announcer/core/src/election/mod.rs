@@ -156,6 +156,9 @@ pub struct Election {
     /// For each IPv6 VIP that this node may have to announce, the local interfaces that must receive its Neighbor
     /// Solicitations.
     pub solicitation_links: BTreeMap<IpAddr, BTreeSet<String>>,
+    /// For each `dsr` VIP that this node leads without carrier, the interfaces on which the datapath stays the leader.
+    /// The peers may not know of the outage, and the agent may be absent when it ends.
+    pub unplugged_links: BTreeMap<IpAddr, BTreeSet<String>>,
     /// The peers that this node cannot reach. The caller must publish them in the node's heartbeat report.
     pub reachability: UnreachablePeers,
     /// When to rerun the election even if its inputs do not change.
@@ -354,6 +357,7 @@ pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, time
         .map(|(vip, lease)| (*vip, index.own_links(*vip, lease)))
         .filter(|(_, links)| !links.is_empty())
         .collect();
+    let unplugged_links = unplugged_links(state, &index, &vips);
     let reachability = timers.reachability.update(state, settings.detection_time, now);
     timers.backoff.update(&vips, &timers.delays, state, now);
     let next_check = next_check(state, settings, timers, now);
@@ -364,9 +368,31 @@ pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, time
         allocator_turns,
         vips,
         solicitation_links,
+        unplugged_links,
         reachability,
         next_check,
     }
+}
+
+/// Returns [`Election::unplugged_links`].
+fn unplugged_links(
+    state: &ClusterState,
+    index: &CandidateIndex<'_>,
+    decisions: &BTreeMap<IpAddr, VipDecision>,
+) -> BTreeMap<IpAddr, BTreeSet<String>> {
+    let own_name = Some(state.node_name.as_str());
+    let mut links = BTreeMap::new();
+    for (&vip, decision) in decisions.iter().filter(|(_, decision)| decision.leader_links.is_empty()) {
+        // A node that is only assigned the VIP has not claimed it.
+        if decision.leader.as_deref() != own_name || state.leader(vip).node != own_name {
+            continue;
+        }
+        let Some(lease) = state.objects.served_vip_lease(vip) else { continue };
+        if lease.conflict.is_none() && !Resolver::on_node(state).is_passthrough_vip(vip, lease) {
+            links.insert(vip, index.unplugged_links(vip, lease));
+        }
+    }
+    links
 }
 
 /// Returns the first time after `now` at which a timeout can change the result of an election that ran at `now`.

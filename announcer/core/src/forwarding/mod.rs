@@ -99,7 +99,7 @@ pub struct Forwarding {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Vip {
-    /// The local interfaces on which this node announces the VIP.
+    /// The local interfaces on which the datapath answers for the VIP, if they have carrier.
     pub leader_links: BTreeSet<String>,
     /// The leader's election term.
     pub term: u64,
@@ -344,8 +344,9 @@ impl Planner {
         };
         services.sort_by_cached_key(|named| (has_changed(*named), named.service.created, named.name));
         let decision = election.vips.get(&vip);
+        let leader_links = election.unplugged_links.get(&vip).or(decision.map(|decision| &decision.leader_links));
         let mut entry = Vip {
-            leader_links: decision.map(|decision| decision.leader_links.clone()).unwrap_or_default(),
+            leader_links: leader_links.cloned().unwrap_or_default(),
             term: decision.map_or(lease.term, |decision| decision.term),
             leader: decision.and_then(|decision| decision.leader.as_deref()).map(NodeName::from),
             passthrough: false,

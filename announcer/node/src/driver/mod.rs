@@ -639,7 +639,8 @@ impl<P: Platform> Driver<P> {
 
     /// Returns the VIPs for which this node's datapath currently answers ARP or NDP requests.
     pub fn announced_vips(&self) -> impl Iterator<Item = IpAddr> {
-        self.election().vips.keys().copied().filter(|vip| self.maps.sync.is_answered(*vip))
+        let plugged_in = self.election().vips.keys().filter(|vip| !self.election().unplugged_links.contains_key(vip));
+        plugged_in.copied().filter(|vip| self.maps.sync.is_answered(*vip))
     }
 
     /// Whether this node is elected to announce `vip`, but does not because another host may be using the address.
