@@ -144,7 +144,9 @@ impl<'s> Advertisers<'s> {
     }
 
     fn fitness(&self, node: &str, address: &ServedAddress<'_>) -> Fitness {
-        Fitness::of(self.state, node, address.needs, self.last_resorts.contains(node)).as_next_hop(address.needs)
+        let is_connecting = self.state.membership.report_of(node).is_some_and(|report| report.is_bgp_connecting);
+        Fitness::of(self.state, node, address.needs, self.last_resorts.contains(node))
+            .as_next_hop(address.needs, is_connecting)
     }
 }
 

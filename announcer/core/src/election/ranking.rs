@@ -66,8 +66,12 @@ impl Fitness {
 
     /// Returns the fitness as a BGP next hop. Unlike a leader, that needs no running agent, because the router retains
     /// its routes. A passthrough VIP gets no additional next hops meanwhile, because they would reset connections.
-    pub(crate) fn as_next_hop(self, needs: Needs) -> Self {
-        Self { is_available: true, is_dependable: self.is_dependable || needs.is_passthrough, ..self }
+    ///
+    /// The retained routes of a node that `is_connecting` may have expired, so in `dsr` mode it replaces no last resort
+    /// yet.
+    pub(crate) fn as_next_hop(self, needs: Needs, is_connecting: bool) -> Self {
+        let is_dependable = needs.is_passthrough || (self.is_dependable && !is_connecting);
+        Self { is_available: true, is_dependable, ..self }
     }
 
     /// Whether the node passes the ranking whatever the other nodes are.

@@ -48,6 +48,11 @@ impl BgpSessions {
         self.running.values().any(|session| session.routes.is_some_and(|routes| routes > 0))
     }
 
+    /// Whether any session's first connection attempt has not finished.
+    pub(super) fn is_connecting(&self) -> bool {
+        self.running.values().any(|session| session.routes.is_none() && session.error.is_none())
+    }
+
     /// Returns the state of each configured session.
     ///
     /// Until a session's first connection attempt finishes, its state is taken from this node's heartbeat Lease. That
@@ -85,6 +90,7 @@ impl BgpSessions {
     pub(super) fn is_report_outdated(&self, state: &ClusterState, bfd: &BfdMonitor) -> bool {
         let Some(report) = state.membership.own_report() else { return false };
         report.bgp_sessions != self.for_report(state)
+            || report.is_bgp_connecting != self.is_connecting()
             || report.bgp_missing_families != self.missing_families()
             || report.is_bfd_unused != bfd.is_unused()
     }

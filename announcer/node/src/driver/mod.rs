@@ -401,6 +401,7 @@ impl<P: Platform> Driver<P> {
             cilium_objects: self.controller.settings().reads_cilium_objects,
             supports_ipv6_decap: self.controller.settings().supports_ipv6_decap,
             bgp_sessions: sessions.for_report(self.state()),
+            is_bgp_connecting: sessions.is_connecting(),
             bgp_missing_families: sessions.missing_families(),
             is_envoy_ready: self.platform.is_envoy_ready().filter(|_| !self.state().objects.cilium.embeds_envoy),
             links_without_cilium: self.cilium.links_without_program().clone(),

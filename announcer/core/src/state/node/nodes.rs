@@ -228,6 +228,9 @@ pub struct NodeReport {
     pub connectivity: BTreeMap<String, Connectivity>,
     /// The state of each configured BGP session, by name.
     pub bgp_sessions: BTreeMap<String, ReportedSession>,
+    /// Whether a session's first connection attempt has not finished. Its state in `bgp_sessions` is then that of the
+    /// previous agent, whose routes the router may have removed.
+    pub is_bgp_connecting: bool,
     /// The statistics of each Established session. They are added when the Lease is written, so that a route change
     /// causes neither a write nor an update to peers.
     pub bgp_statistics: BTreeMap<String, SessionStatistics>,
