@@ -96,7 +96,7 @@ impl<'a> VipInputsBuilder<'a> {
         timers.delays.observe(vip, term, fault, self.now);
         if has_failed {
             // While this node was isolated, the leader may have recovered, or another node may have taken over.
-            timers.delays.postpone(vip, self.state.membership.rejoined_at());
+            timers.delays.postpone(vip, self.last_cut_off_at());
         }
         let is_delayed = timers.delays.is_running(vip, self.now);
         if has_failed && self.has_all_endpoints(leader, placement) {
@@ -109,6 +109,17 @@ impl<'a> VipInputsBuilder<'a> {
             inputs.wait = Some(Refusal::ReachesTooFewEndpoints);
         }
         inputs
+    }
+
+    /// Returns the last time at which this node reached no other host.
+    ///
+    /// Only a reply ends a Dead verdict. A node that loses the network just after its peers have fallen silent therefore
+    /// keeps its verdicts, and notices the loss only because its gateways stop answering too.
+    fn last_cut_off_at(&self) -> Moment {
+        if self.state.membership.may_be_isolated(self.now) && self.state.host.has_lost_gateway() {
+            return self.now;
+        }
+        self.state.membership.rejoined_at()
     }
 
     /// Whether the VIP should move from `leader`, a candidate, to one of the `pod_nodes`.

@@ -397,6 +397,9 @@ impl ClusterState {
                 ChangeSet { peers, loss: peers, ..ChangeSet::default() }
             }
             StateEvent::Gateways(new) => {
+                if self.host.has_lost_gateway() {
+                    self.membership.on_end_of_isolation(now);
+                }
                 let peers = assign(&mut self.host.gateway_results, new);
                 ChangeSet { peers, loss: peers, ..ChangeSet::default() }
             }

@@ -102,7 +102,7 @@ pub struct Membership {
     silent_since: Option<Moment>,
     /// The time since which this node has been probing peers without any reply, even if none has ever answered.
     alone_since: Option<Moment>,
-    /// When a datapath last answered after none had.
+    /// See [`Self::rejoined_at`].
     rejoined_at: Moment,
     /// Nodes that do not answer this node's probes but are known to be alive, because they took over a VIP or the
     /// allocator role.
@@ -217,7 +217,14 @@ impl Membership {
         })
     }
 
-    /// Returns when this node last reached a peer again after it had lost all of them.
+    /// Records that a peer or a gateway may answer again. This matters only if all peers were lost.
+    pub(super) fn on_end_of_isolation(&mut self, now: Moment) {
+        if self.has_lost_all_peers() {
+            self.rejoined_at = now;
+        }
+    }
+
+    /// Returns when this node last reached a peer or a gateway again after it had lost all of them.
     pub(crate) fn rejoined_at(&self) -> Moment {
         self.rejoined_at
     }
@@ -412,6 +419,17 @@ impl Membership {
         })
     }
 
+    /// Whether no datapath answers this node's probes, although at least one used to.
+    #[must_use]
+    pub fn has_lost_all_peers(&self) -> bool {
+        self.silent_since.is_some()
+    }
+
+    /// Whether this node lost all peers so recently that the fault may be its own.
+    pub(crate) fn may_be_isolated(&self, now: Moment) -> bool {
+        self.silent_since.is_some_and(|since| now.since(since) < MAX_ISOLATION)
+    }
+
     /// Whether this node is isolated from the network, and therefore must not take over VIPs.
     ///
     /// This node considers itself isolated if all other nodes have stopped answering its probes, but at least one of
@@ -419,7 +437,7 @@ impl Membership {
     /// stops considering itself isolated after `MAX_ISOLATION`.
     #[must_use]
     pub fn is_isolated(&self, now: Moment) -> bool {
-        if self.silent_since.is_none_or(|since| now.since(since) >= MAX_ISOLATION) {
+        if !self.may_be_isolated(now) {
             return false;
         }
         self.silent_datapaths
@@ -715,8 +733,8 @@ impl Membership {
         self.datapaths = datapaths;
         let is_alone =
             !self.datapaths.is_empty() && self.datapaths.values().all(|datapath| datapath.liveness != Liveness::Alive);
-        if !is_alone && self.silent_since.is_some() {
-            self.rejoined_at = now;
+        if !is_alone {
+            self.on_end_of_isolation(now);
         }
         self.alone_since = if is_alone { self.alone_since.or(Some(now)) } else { None };
         let has_lost_all = is_alone && !self.silent_datapaths.is_empty();

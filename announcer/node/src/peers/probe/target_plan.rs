@@ -53,6 +53,7 @@ impl ProbeTargets {
             states: Self::states_of(state, forwarding),
             gateways: gateways.collect(),
             checks_gateways: state.membership.own_report().is_some_and(NodeReport::has_lost_sessions)
+                || state.membership.has_lost_all_peers()
                 || connectivity::needs_gateway_probes(state, forwarding),
             failovers,
             links,

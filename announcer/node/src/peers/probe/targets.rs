@@ -45,7 +45,8 @@ pub struct ProbeTargets {
     pub tunnel_protocols: BTreeSet<u8>,
     /// The gateways on each local interface. A reply from one shows that the interface works.
     pub gateways: BTreeMap<InterfaceId, BTreeSet<IpAddr>>,
-    /// Whether to check that a gateway answers, because all BGP sessions are down or an interface reaches no peer.
+    /// Whether to check that a gateway answers, because all BGP sessions are down, or the node or one of its
+    /// interfaces reaches no peer.
     pub checks_gateways: bool,
     /// The VIPs that this node has taken over. The failure detector sends requests to each VIP's previous leader until
     /// that node stops announcing the VIP.
