@@ -52,6 +52,48 @@ pub(super) fn serve_with_egress(cluster: &Cluster, outside: &Outside) -> anyhow:
     Ok(vips)
 }
 
+/// Waits until no pod has an outgoing connection with an unacknowledged FIN.
+///
+/// conntrack creates no entry for a FIN, so one that is retransmitted after egress has ended is not masqueraded. This
+/// limit is described in `docs/internals/whole-ip.md`.
+fn wait_fins_acknowledged(cluster: &Cluster) -> anyhow::Result<()> {
+    let list_closing = format!("ss -Htn state fin-wait-1 state closing state last-ack dport = :{POD_PORT}");
+    cluster.pods.iter().try_for_each(|pod| {
+        wait_for(&format!("the FINs of {} are acknowledged", pod.name), WAIT_TIMEOUT, || {
+            let closing = pod.namespace.text(&list_closing)?;
+            ensure!(closing.is_empty(), "{closing}");
+            Ok(true)
+        })
+    })
+}
+
+/// Removes the egress annotation once no connection is closing.
+fn end_egress(cluster: &Cluster, service: &str) -> anyhow::Result<()> {
+    wait_fins_acknowledged(cluster)?;
+    annotate(cluster, service, EGRESS_ANNOTATION, None)
+}
+
+/// Deletes a Service with egress once no connection is closing. Otherwise, the next case would count the FINs.
+fn remove_service(cluster: &Cluster, service: &str) -> anyhow::Result<()> {
+    wait_fins_acknowledged(cluster)?;
+    cluster.remove(service)
+}
+
+/// Waits until new UDP flows and TCP connections from `pod` have these source addresses, while its egress is ending.
+///
+/// UDP comes first, because polling over TCP could close a connection just as egress ends; see
+/// [`wait_fins_acknowledged`].
+fn wait_changed_sources(pod: &Namespace, outside: &Outside, sources: [IpAddr; 2]) -> anyhow::Result<()> {
+    for (server, source) in outside.servers.into_iter().zip(sources) {
+        wait_for(&format!("{} sends datagrams from {source}", pod.name()), WAIT_TIMEOUT, || {
+            let (seen, _) = udp_request(pod, server, b"?", FETCH_TIMEOUT)?;
+            ensure!(seen.client.ip() == source, "the server saw {}", seen.client);
+            Ok(true)
+        })?;
+    }
+    outside.wait_sources(pod, sources)
+}
+
 /// Long-lived TCP connections and UDP flows from all pods, in both IP families.
 struct Outgoing {
     connections: Vec<Held>,
@@ -137,7 +179,7 @@ pub(super) fn upgrade(Masqueraded { cluster, outside }: &mut Masqueraded) -> any
     }
     outgoing.finish()?;
     outside.ensure_no_pod_ip_leaked()?;
-    cluster.remove("mail")
+    remove_service(cluster, "mail")
 }
 
 pub(super) fn annotation_changes(Masqueraded { cluster, outside }: &mut Masqueraded) -> anyhow::Result<()> {
@@ -173,7 +215,7 @@ pub(super) fn annotation_changes(Masqueraded { cluster, outside }: &mut Masquera
     let idle = Held::open_idle(pod, outside.servers[0], 3)?;
     // This stream would hit even a short gap between the datapath and the masquerade exemption.
     let stream = UdpStream::start(pod, outside.servers[0], Duration::from_micros(500));
-    annotate(cluster, "mail", EGRESS_ANNOTATION, None)?;
+    end_egress(cluster, "mail")?;
     flow.wait_sources(node_ips)?;
     outside.wait_sources(pod, node_ips)?;
     wait_for("the datapath has forgotten the outgoing flows", WAIT_TIMEOUT, || {
@@ -189,7 +231,7 @@ pub(super) fn annotation_changes(Masqueraded { cluster, outside }: &mut Masquera
     let earlier = earlier.finish()?;
     ensure!(earlier.broken.is_empty(), "connections from before the annotation broke: {earlier:?}");
     outside.ensure_no_pod_ip_leaked()?;
-    cluster.remove("mail")
+    remove_service(cluster, "mail")
 }
 
 /// The source ports are in a range, whose replies are exempt from masquerading too. The pods first get another VIP, and
@@ -208,8 +250,8 @@ pub(super) fn ends_within_range(Masqueraded { cluster, outside }: &mut Masquerad
         }
         let flow = OpenFlow::new(&cluster.pods[0], outside)?;
         flow.wait_sources(vips)?;
-        annotate(cluster, service, EGRESS_ANNOTATION, None)?;
-        outside.wait_sources(pod, next)?;
+        end_egress(cluster, service)?;
+        wait_changed_sources(pod, outside, next)?;
         wait_udp_flows_removed(cluster, vips[0])?;
         flow.wait_sources(next)?;
         connections.into_iter().try_for_each(|held| held.finish().map(drop))?;
@@ -264,7 +306,7 @@ pub(super) fn ends_after_idle_flow(scope: &mut Scope) -> anyhow::Result<()> {
             flows.push((socket.try_clone()?, remote, family));
         }
     }
-    annotate(cluster, "sip", EGRESS_ANNOTATION, None)?;
+    end_egress(cluster, "sip")?;
     vips.into_iter().try_for_each(|vip| wait_udp_flows_removed(cluster, vip))?;
     for (socket, remote, family) in flows {
         let what = format!("the flow from {} is masqueraded", socket.local_addr()?);
@@ -295,14 +337,14 @@ pub(super) fn restored_ruleset(Masqueraded { cluster, outside }: &mut Masquerade
     outgoing.finish()?;
 
     let node_ips = ips_of(cluster.lab.node(2));
-    annotate(cluster, "mail", EGRESS_ANNOTATION, None)?;
-    outside.wait_sources(pod, node_ips)?;
+    end_egress(cluster, "mail")?;
+    wait_changed_sources(pod, outside, node_ips)?;
     wait_udp_flows_removed(cluster, vips[0])?;
     restore()?;
     wait_for("the agent removes the stale exemption", WAIT_TIMEOUT, || Ok(!list("egress4")?.contains("elements")))?;
     outside.wait_sources(pod, node_ips)?;
     outside.ensure_no_pod_ip_leaked()?;
-    cluster.remove("mail")
+    remove_service(cluster, "mail")
 }
 
 /// Some sites use 240.0.0.0/4 as private address space.
@@ -314,7 +356,7 @@ pub(super) fn reserved_destination(Masqueraded { cluster, outside }: &mut Masque
     let seen = fetch(&cluster.pods[0].namespace, server, FETCH_TIMEOUT)?.client;
     ensure!(seen.ip() == node.address, "the server saw {seen}");
     outside.ensure_no_pod_ip_leaked()?;
-    cluster.remove("mail")
+    remove_service(cluster, "mail")
 }
 
 /// As with SIP, a pod sends from one port before it appears in the EndpointSlice, and keeps that flow alive.
@@ -346,7 +388,7 @@ pub(super) fn early_udp_flow(Masqueraded { cluster, outside }: &mut Masqueraded)
     let report = connections.finish()?;
     ensure!(report.broken.is_empty(), "TCP connections from before the endpoint broke: {report:?}");
     outside.ensure_no_pod_ip_leaked()?;
-    cluster.remove("early")
+    remove_service(cluster, "early")
 }
 
 /// n2 and the outside host share a second subnet, which contains no VIP.
@@ -375,7 +417,7 @@ pub(super) fn other_subnet(Masqueraded { cluster, outside }: &mut Masqueraded) -
     outside.wait_sources(pod, vips)?;
     ensure_ruleset_can_be_restored(cluster, node)?;
     outside.ensure_no_pod_ip_leaked()?;
-    cluster.remove("mail")?;
+    remove_service(cluster, "mail")?;
     node.text(&format!("ip route del {BEHIND_HOST}"))?;
     change_addresses("del").map(drop)
 }
@@ -412,7 +454,7 @@ pub(super) fn overlapping_faults(Masqueraded { cluster, outside }: &mut Masquera
     }
     outgoing.finish()?;
     outside.ensure_no_pod_ip_leaked()?;
-    cluster.remove("mail")
+    remove_service(cluster, "mail")
 }
 
 /// One UDP socket in a pod, which has a flow to each of the outside host's IPs.
@@ -452,6 +494,7 @@ pub(super) fn hold_time(scope: &mut Scope) -> anyhow::Result<()> {
     let flow = OpenFlow::new(&cluster.pods[0], outside)?;
     flow.wait_sources(vips)?;
     let connections = Held::open(&cluster.pods[0].namespace, outside.servers[0], 5, MESSAGE_INTERVAL / 10)?;
+    wait_fins_acknowledged(cluster)?;
     cluster.agent("n2")?.kill();
     let node_ips = ips_of(cluster.lab.node(2));
     flow.wait_sources(node_ips)?;
@@ -463,6 +506,7 @@ pub(super) fn hold_time(scope: &mut Scope) -> anyhow::Result<()> {
 
     let flow = OpenFlow::new(&cluster.pods[0], outside)?;
     flow.wait_sources(vips)?;
+    wait_fins_acknowledged(cluster)?;
     let agent = cluster.agent("n2")?;
     agent.kill();
     let cleaned = agent.cli(&["cleanup"])?;
