@@ -13,6 +13,26 @@ use crate::{
     state::{ClusterState, Link, ObjectName, Protocol},
 };
 
+/// How a forwarding plan differs from the previous one.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum PlanChanges {
+    /// Anything may have changed.
+    #[default]
+    Any,
+    /// The endpoints behind these VIPs may have changed. Both plans have the same VIPs, leaders, frontends, forwarding
+    /// modes and source ranges.
+    Endpoints(Vec<IpAddr>),
+}
+
+impl PlanChanges {
+    /// Whether the work that depends only on VIPs, leaders and forwarding modes can be skipped. In a large cluster,
+    /// that work takes most of a reconcile's time.
+    #[must_use]
+    pub fn is_only_endpoints(&self) -> bool {
+        matches!(self, Self::Endpoints(_))
+    }
+}
+
 /// The inputs of the previous forwarding plan.
 #[derive(Debug)]
 pub(super) struct PlanInputs {
@@ -60,9 +80,9 @@ pub(super) fn frontends_of(vip: IpAddr) -> std::ops::RangeInclusive<Frontend> {
 
 /// Updates [`Forwarding::unsynced_frontends`] for the Suspect `nodes`.
 ///
-/// If only endpoints have changed since the last call for this plan, `since` may be the highest Service revision of
-/// that call. Other Services are then skipped.
-pub fn mark_unsynced(plan: &mut Forwarding, state: &ClusterState, nodes: &BTreeSet<String>, since: Option<u64>) {
+/// Call this after each [`Planner::update`], with its result. `nodes` may differ from the last call only if that result
+/// is [`PlanChanges::Any`].
+pub fn mark_unsynced(plan: &mut Forwarding, state: &ClusterState, nodes: &BTreeSet<String>, changes: &PlanChanges) {
     if nodes.is_empty() {
         return plan.unsynced_frontends.clear();
     }
@@ -76,16 +96,14 @@ pub fn mark_unsynced(plan: &mut Forwarding, state: &ClusterState, nodes: &BTreeS
             plan.unsynced_frontends.remove(frontend);
         }
     };
-    let Some(since) = since else { return plan.services.iter().for_each(mark) };
-    let changed = state.revisions.services_changed_since(since).collect();
-    for (vip, _) in state.served_vip_leases_of(&changed) {
-        plan.services.range(frontends_of(vip)).for_each(&mut mark);
+    let PlanChanges::Endpoints(vips) = changes else { return plan.services.iter().for_each(mark) };
+    for vip in vips {
+        plan.services.range(frontends_of(*vip)).for_each(&mut mark);
     }
 }
 
 impl Planner {
-    /// Updates `plan`, which must be the last result of this planner, to equal [`Self::plan`]. Returns true if only
-    /// endpoints have changed, and no port has changed its forwarding mode.
+    /// Updates `plan`, which must be the last result of this planner, to equal [`Self::plan`]. Returns what has changed.
     ///
     /// `is_election_new` may be false only if `election` is the same as in the last call.
     pub fn update(
@@ -95,11 +113,11 @@ impl Planner {
         election: &Election,
         is_election_new: bool,
         options: DatapathOptions,
-    ) -> bool {
+    ) -> PlanChanges {
         let (previous, new) = (self.previous.as_mut(), is_election_new.then_some(election));
         let Some(previous) = previous.filter(|previous| previous.differs_only_by_endpoints(state, new, options)) else {
             *plan = self.plan(state, election, options);
-            return false;
+            return PlanChanges::Any;
         };
         let revisions = &state.revisions;
         let since = std::mem::replace(&mut previous.revision, revisions.last());
@@ -109,7 +127,8 @@ impl Planner {
             .any(|name| self.backends.get(*name).is_some_and(|cached| !cached.pods_outside_ranges.is_empty()));
         let reserved = reserved_addresses(state);
         let mut has_same_modes = true;
-        for (vip, lease) in state.served_vip_leases_of(&changed) {
+        let leases = state.served_vip_leases_of(&changed);
+        for (&vip, &lease) in &leases {
             let modes = |plan: &Forwarding| -> Vec<_> {
                 plan.services.range(frontends_of(vip)).map(|(frontend, one)| (*frontend, one.passthrough)).collect()
             };
@@ -125,6 +144,6 @@ impl Planner {
         if had_pods_outside || changed.iter().any(has_pods_outside) {
             plan.sources = self.sources(state, plan);
         }
-        has_same_modes
+        if has_same_modes { PlanChanges::Endpoints(leases.into_keys().collect()) } else { PlanChanges::Any }
     }
 }

@@ -28,7 +28,7 @@ use std::{
 use announcer_ebpf::abi::{ANY_PORT, MAX_SOURCES, SourceKind, Ticks, ticks_of_ms};
 use ipnet::IpNet;
 
-pub use self::incremental::mark_unsynced;
+pub use self::incremental::{PlanChanges, mark_unsynced};
 pub(crate) use self::nodes::may_receive;
 pub use self::nodes::{ForwardingNode, entry_links};
 use self::{

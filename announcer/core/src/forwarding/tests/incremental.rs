@@ -132,13 +132,12 @@ proptest! {
             batch.into_iter().for_each(|change| change.apply(&mut state, &mut election));
             state.admit();
             let before = plan.clone();
-            let is_only_endpoints =
-                planner.update(&mut plan, &state, &election, election != last, DatapathOptions::default());
+            let changes = planner.update(&mut plan, &state, &election, election != last, DatapathOptions::default());
             prop_assert_eq!(&plan, &Planner::default().plan(&state, &election, DatapathOptions::default()));
             let modes = |plan: &Forwarding| -> Vec<_> {
                 plan.services.iter().map(|(at, backend)| (*at, backend.passthrough, backend.ranges.clone())).collect()
             };
-            prop_assert!(!is_only_endpoints || plan.vips == before.vips && modes(&plan) == modes(&before));
+            prop_assert!(!changes.is_only_endpoints() || plan.vips == before.vips && modes(&plan) == modes(&before));
         }
     }
 
@@ -149,11 +148,10 @@ proptest! {
         let (mut state, mut election) = cluster_with_bfd();
         let (mut planner, mut plan) = (Planner::default(), Forwarding::default());
         for batch in batches {
-            let revision = state.revisions.last();
             batch.into_iter().for_each(|change| change.apply(&mut state, &mut election));
             state.admit();
-            let is_only_endpoints = planner.update(&mut plan, &state, &election, true, DatapathOptions::default());
-            mark_unsynced(&mut plan, &state, &["n2".to_owned()].into(), is_only_endpoints.then_some(revision));
+            let changes = planner.update(&mut plan, &state, &election, true, DatapathOptions::default());
+            mark_unsynced(&mut plan, &state, &["n2".to_owned()].into(), &changes);
             for (frontend, backend) in &plan.services {
                 let is_on_n2 = state.objects.endpoint_addresses(&backend.service).any(|(_, node)| node.is_some_and(|node| node == "n2"));
                 prop_assert_eq!(plan.unsynced_frontends.contains(frontend), is_on_n2);
@@ -193,6 +191,7 @@ fn unreachable_is_only_condition_that_is_applied_incrementally() {
             last_transition: None,
         });
         assert!(state.apply(StateEvent::Services(WatchUpdate::Apply(web(), service)), Moment::default()).services);
-        assert_eq!(planner.update(&mut plan, &state, &election, false, DatapathOptions::default()), is_incremental);
+        let changes = planner.update(&mut plan, &state, &election, false, DatapathOptions::default());
+        assert_eq!(changes.is_only_endpoints(), is_incremental);
     }
 }

@@ -29,7 +29,7 @@ use std::{
 use announcer_core::{
     election::{Election, ElectionCache, ElectionSettings, additional_links::additional_links},
     forwarding::{
-        DatapathOptions, Forwarding, Planner, connectivity,
+        DatapathOptions, Forwarding, Planner, connectivity, mark_unsynced,
         table_sync::{self, NodeTables},
         tunnels,
     },
@@ -307,8 +307,8 @@ impl Controller {
         // The plan depends on the claims. They hold even if the Leases cannot be written.
         self.failovers.claim(&mut self.state, &self.election, self.settings.hold_time, &mut self.effects, now);
         let options = self.datapath_options(now);
-        let is_only_endpoints =
-            self.planner.update(&mut self.forwarding, &self.state, &self.election, is_election_new, options);
+        let changes = self.planner.update(&mut self.forwarding, &self.state, &self.election, is_election_new, options);
+        mark_unsynced(&mut self.forwarding, &self.state, self.node_states.unsynced(), &changes);
         if self.programmed_at.is_none() {
             // After a reboot, the Leases may not record yet that other nodes have taken over.
             for (vip, _) in self.election.vips.iter().filter(|(_, decision)| decision.take_over.is_err()) {
@@ -316,13 +316,12 @@ impl Controller {
             }
         }
         let is_forced = std::mem::take(&mut self.is_reconcile_forced);
-        self.is_endpoint_update = is_only_endpoints && !is_election_new && !is_forced && self.is_programmed;
+        self.is_endpoint_update = changes.is_only_endpoints() && !is_election_new && !is_forced && self.is_programmed;
         self.generation += u64::from(!self.is_endpoint_update);
         self.forwarding.is_outdated = self.watches.health.is_outdated;
         self.forwarding.generation = Some(self.generation);
         self.forwarding.peer_tables = self.peer_tables.by_frontend(&self.state, self.settings.hold_time, now);
         set_conflict_check(&mut self.forwarding, self.conflicts.withheld(), true);
-        self.node_states.mark_unsynced(&mut self.forwarding, &self.state, is_only_endpoints);
         // The cache can postpone this time without a new election, and `election` then still has the old one.
         if let Some(at) = self.elected.next_check {
             self.debounce.after_cooldown(at);

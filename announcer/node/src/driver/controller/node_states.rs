@@ -12,10 +12,7 @@ use std::{
     time::Duration,
 };
 
-use announcer_core::{
-    forwarding::{self, Forwarding},
-    state::{ClusterState, Moment, NodeState},
-};
+use announcer_core::state::{ClusterState, Moment, NodeState};
 use announcer_ebpf::abi::TABLES_SETTLE_MS;
 
 use super::{Effects, PeerTables};
@@ -32,8 +29,6 @@ pub(super) struct NodeStates {
     /// The Suspect nodes whose agents had no connection to this agent at the time that the node stopped responding.
     /// Those nodes may use Maglev tables that this node has not received.
     unsynced: BTreeSet<String>,
-    /// The highest Service revision for which the plan reflects `unsynced`, or `None` if that set has changed since.
-    marked_revision: Option<u64>,
 }
 
 impl NodeStates {
@@ -63,11 +58,10 @@ impl NodeStates {
             || self.known.iter().any(may_be_ahead) && !self.known.values().any(|known| known.is_responding())
     }
 
-    /// Updates [`Forwarding::unsynced_frontends`]. `is_only_endpoints` is whether `plan` has had no other changes since the
-    /// last call.
-    pub(super) fn mark_unsynced(&mut self, plan: &mut Forwarding, state: &ClusterState, is_only_endpoints: bool) {
-        let since = self.marked_revision.replace(state.revisions.last()).filter(|_| is_only_endpoints);
-        forwarding::mark_unsynced(plan, state, &self.unsynced, since);
+    /// Returns the Suspect nodes whose Maglev tables may be missing. They change only when a node's state does, which
+    /// also causes a full forwarding plan.
+    pub(super) fn unsynced(&self) -> &BTreeSet<String> {
+        &self.unsynced
     }
 
     /// Records the state of each node, and reports those that have changed. Returns whether any node has stopped or
@@ -79,6 +73,9 @@ impl NodeStates {
         effects: &mut Effects,
     ) -> bool {
         states.remove(&state.node_name);
+        if states == self.known {
+            return false;
+        }
         let before = std::mem::replace(&mut self.known, states);
         let mut has_reach_changed = false;
         for (node, to) in &self.known {
@@ -93,10 +90,7 @@ impl NodeStates {
                 || before.get(*node) != Some(&NodeState::Suspect) && !state.membership.is_connected(node)
         };
         let suspects = self.known.iter().filter(|(_, state)| **state == NodeState::Suspect);
-        let unsynced = suspects.map(|(node, _)| node).filter(stays_unsynced).cloned().collect();
-        if self.unsynced != unsynced {
-            (self.unsynced, self.marked_revision) = (unsynced, None);
-        }
+        self.unsynced = suspects.map(|(node, _)| node).filter(stays_unsynced).cloned().collect();
         has_reach_changed
     }
 }
