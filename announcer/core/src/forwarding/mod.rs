@@ -92,9 +92,9 @@ pub struct Forwarding {
     pub is_outdated: bool,
     /// Service settings that were rejected and are not programmed into the datapath.
     pub refused: BTreeSet<ServiceRefusal>,
-    /// Plans with the same generation differ only in endpoints and their Maglev tables. They have the same VIPs, leaders,
-    /// frontends, forwarding modes and source ranges. `None` means that anything may have changed.
-    pub generation: Option<u64>,
+    /// What has changed since the plan of the previous reconcile. Code that skips work because of this value must see
+    /// the plan of every reconcile.
+    pub changes: PlanChanges,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

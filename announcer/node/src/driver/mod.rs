@@ -292,15 +292,16 @@ impl<P: Platform> Driver<P> {
         self.run_effects();
 
         // Health checks and peer probes must continue even if the map update failed.
-        let (is_programmed, is_endpoint_update) = (self.is_programmed(), self.controller.is_endpoint_update());
+        let is_programmed = self.is_programmed();
+        let is_only_endpoints = self.forwarding().changes.is_only_endpoints();
         self.perform(Action::ServeHealthChecks {
             ports: health_check_node_port::plan(self.state()),
             is_healthy: is_programmed,
         });
-        if !is_endpoint_update || !is_programmed {
+        if !is_only_endpoints || !is_programmed {
             self.update_probe_targets();
         }
-        if is_programmed && !is_endpoint_update {
+        if is_programmed && !is_only_endpoints {
             for leadership in self.leader_events.take_new(&self.controller, &self.maps.sync, now) {
                 self.perform(Action::ReportLeadership(leadership));
             }
@@ -317,7 +318,7 @@ impl<P: Platform> Driver<P> {
         }
         self.publish_report(now);
         self.allocate();
-        if !is_endpoint_update {
+        if !is_only_endpoints {
             self.publish_mode_changes();
         }
 

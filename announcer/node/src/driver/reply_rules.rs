@@ -103,7 +103,7 @@ impl ReplyRules {
     /// they enforce source ranges too.
     pub(super) fn update<P: Platform>(&mut self, controller: &Controller, maps: &MapSync<P::Store>, platform: &mut P) {
         let (state, forwarding) = (controller.state(), controller.forwarding());
-        if !controller.is_endpoint_update() || !controller.is_programmed() {
+        if !forwarding.changes.is_only_endpoints() || !controller.is_programmed() {
             self.may_need_node_services = may_need_node_services(state);
         }
         let local = forwarding.local_services();

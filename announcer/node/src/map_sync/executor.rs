@@ -101,8 +101,8 @@ pub struct MapSync<S> {
     pub(super) last_scan: LastScan,
     pub(super) leader_change: LeaderChange,
     warned_of_key: bool,
-    /// The generation of the last plan, if all of that plan was written.
-    written_generation: Option<u64>,
+    /// Whether all of the last plan is in the maps: no write has failed, and no entry was refused.
+    is_fully_written: bool,
 }
 
 impl<S: Store> MapSync<S> {
@@ -149,20 +149,21 @@ impl<S: Store> MapSync<S> {
             last_scan: LastScan::default(),
             leader_change: LeaderChange::default(),
             warned_of_key: false,
-            written_generation: None,
+            is_fully_written: false,
             store,
         })
     }
 
-    /// Updates the BPF maps to match the forwarding plan.
+    /// Updates the BPF maps to match the forwarding plan. [`Forwarding::changes`] must be relative to the plan of the
+    /// previous call.
     ///
     /// # Errors
     /// Fails if a map cannot be written. The next call resumes where this one stopped.
     pub fn apply(&mut self, plan: &Forwarding, now: Moment, ticks: Ticks) -> Result<Applied, Error> {
         let mut pass = SyncPass { now, ticks, applied: Applied::default() };
-        let has_same_vips = self.written_generation.is_some() && self.written_generation == plan.generation;
+        let has_same_vips = self.is_fully_written && plan.changes.is_only_endpoints();
         let written = self.write(plan, has_same_vips, &mut pass);
-        self.written_generation = plan.generation.filter(|_| written.is_ok() && pass.refused.is_empty());
+        self.is_fully_written = written.is_ok() && pass.refused.is_empty();
         if !has_same_vips {
             services::fail_closed(&mut self.services, plan, &self.ranges, &mut self.store, &mut pass);
         }

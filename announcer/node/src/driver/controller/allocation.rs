@@ -58,8 +58,8 @@ pub(super) struct AllocationSchedule {
     leaderless: BTreeSet<(IpAddr, bool, bool)>,
     /// Hash of the current VIP leaders and node eligibility; see [`leaders_hash`].
     leaders: u64,
-    /// The generation of the forwarding plan for which `leaderless` and `leaders` were computed.
-    leaders_generation: Option<u64>,
+    /// Whether `leaderless` and `leaders` reflect the last reconcile.
+    are_leaders_current: bool,
     /// When the status of Services and policies must be updated to show the current VIP leaders. `None` if it is up to
     /// date.
     leaders_due: Option<Moment>,
@@ -75,6 +75,11 @@ impl AllocationSchedule {
         self.is_up_to_date &= !other.any();
     }
 
+    /// Makes the next [`Self::take_due`] check whether any VIP's leader has changed.
+    pub(super) fn recheck_leaders(&mut self) {
+        self.are_leaders_current = false;
+    }
+
     /// Returns when [`Self::take_due`] must run next, even if the cluster state does not change.
     pub(super) fn next_check(&self) -> Option<Moment> {
         self.next_check
@@ -82,17 +87,16 @@ impl AllocationSchedule {
 
     /// Returns whether an IP allocation run is due. If so, the caller must start it.
     ///
-    /// `generation` is that of the forwarding plan. `is_writing` is true while the results of the previous run are
-    /// being written to the API server.
+    /// `is_writing` is true while the results of the previous run are being written to the API server.
     pub(super) fn take_due(
         &mut self,
         state: &ClusterState,
         election: &Election,
-        generation: u64,
         is_writing: bool,
         now: Moment,
     ) -> bool {
-        if self.leaders_generation.replace(generation) != Some(generation) {
+        if !self.are_leaders_current {
+            self.are_leaders_current = true;
             let vips = election.vips.iter().map(|(vip, decision)| {
                 // Between being elected and claiming the VIP, a node runs duplicate address detection.
                 (*vip, decision.leader.is_none(), state.leader(*vip).node.is_none())
@@ -212,7 +216,7 @@ mod tests {
         state.objects.services.extend(
             (0..1_000).map(|n| (ObjectName { namespace: "shop".to_owned(), name: format!("s{n}") }, foreign.clone())),
         );
-        let runs = (0..20).filter(|_| schedule.take_due(&state, &Election::default(), 0, false, now));
+        let runs = (0..20).filter(|_| schedule.take_due(&state, &Election::default(), false, now));
         assert_eq!(runs.count(), 1);
     }
 

@@ -29,7 +29,7 @@ use std::{
 use announcer_core::{
     election::{Election, ElectionCache, ElectionSettings, additional_links::additional_links},
     forwarding::{
-        DatapathOptions, Forwarding, Planner, connectivity, mark_unsynced,
+        DatapathOptions, Forwarding, PlanChanges, Planner, connectivity, mark_unsynced,
         table_sync::{self, NodeTables},
         tunnels,
     },
@@ -92,10 +92,6 @@ pub(super) struct Controller {
     election: Election,
     planner: Planner,
     forwarding: Forwarding,
-    /// See [`Forwarding::generation`].
-    generation: u64,
-    /// See [`Self::is_endpoint_update`].
-    is_endpoint_update: bool,
     /// Whether something outside the cluster state has changed, so that the next reconcile must skip no work.
     is_reconcile_forced: bool,
     conflicts: AddressConflicts,
@@ -136,8 +132,6 @@ impl Controller {
             election: Election::default(),
             planner: Planner::default(),
             forwarding: Forwarding::default(),
-            generation: 0,
-            is_endpoint_update: false,
             is_reconcile_forced: false,
             conflicts: AddressConflicts::new(settings.conflict_detection),
             refusals: RefusalLog::default(),
@@ -316,10 +310,12 @@ impl Controller {
             }
         }
         let is_forced = std::mem::take(&mut self.is_reconcile_forced);
-        self.is_endpoint_update = changes.is_only_endpoints() && !is_election_new && !is_forced && self.is_programmed;
-        self.generation += u64::from(!self.is_endpoint_update);
+        let needs_full_pass = is_election_new || is_forced || !self.is_programmed;
+        self.forwarding.changes = if needs_full_pass { PlanChanges::Any } else { changes };
+        if !self.forwarding.changes.is_only_endpoints() {
+            self.allocation.recheck_leaders();
+        }
         self.forwarding.is_outdated = self.watches.health.is_outdated;
-        self.forwarding.generation = Some(self.generation);
         self.forwarding.peer_tables = self.peer_tables.by_frontend(&self.state, self.settings.hold_time, now);
         set_conflict_check(&mut self.forwarding, self.conflicts.withheld(), true);
         // The cache can postpone this time without a new election, and `election` then still has the old one.
@@ -410,7 +406,7 @@ impl Controller {
         if let Some(at) = self.conflicts.next_check(now) {
             self.debounce.after_cooldown(at);
         }
-        if !self.is_endpoint_update {
+        if !self.forwarding.changes.is_only_endpoints() {
             self.update_announcements(maps.sync);
         }
     }
@@ -542,7 +538,7 @@ impl Controller {
             self.release_guard = ReleaseGuard::default();
             return Some(Action::StopAllocating);
         }
-        if !self.allocation.take_due(&self.state, &self.election, self.generation, is_writing, now) {
+        if !self.allocation.take_due(&self.state, &self.election, is_writing, now) {
             return None;
         }
         let Settings { classless, ref classes, conflict_detection, .. } = self.settings;
@@ -686,12 +682,6 @@ impl Controller {
     /// Returns when this agent first programmed the BPF maps.
     pub(super) fn programmed_at(&self) -> Option<Moment> {
         self.programmed_at
-    }
-
-    /// Whether the last reconcile changed nothing but endpoints. The caller can then skip the work that depends only on
-    /// VIPs, leaders and forwarding modes, which takes most of the time in a large cluster.
-    pub(super) fn is_endpoint_update(&self) -> bool {
-        self.is_endpoint_update
     }
 
     /// Returns the VIPs that this node took over, with their previous leaders.
