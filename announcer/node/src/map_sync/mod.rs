@@ -12,6 +12,7 @@ mod journal;
 mod leader_change;
 mod links;
 #[cfg(any(test, feature = "test-doubles"))]
+#[path = "tests/memory.rs"]
 mod memory;
 mod nodes;
 mod queries;
