@@ -12,9 +12,7 @@ use aya_ebpf::{
     helpers::{bpf_l3_csum_replace, bpf_l4_csum_replace, bpf_skb_pull_data, bpf_skb_store_bytes},
 };
 
-use super::{
-    BY_LEADER, Headers, MALFORMED, NOT_OURS, REDIRECTED, Translation, headers, reply_by_leader, return_by_link,
-};
+use super::{Flag, Headers, MALFORMED, NOT_OURS, headers, reply_by_leader, return_by_link};
 use crate::programs::{
     backend::{flow_table::find_reply, rewrite::rewrite_addr_with_helpers},
     lookup::tables,
@@ -33,10 +31,10 @@ struct Quoted {
 }
 
 /// Restores the VIP in an outgoing ICMP error about a load-balanced flow, and returns the outcome. This is a BPF global
-/// function; see [`crate::programs::hook`].
+/// function; see [`crate::programs::hook`]. Returns the field of a [`super::Translation`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(crate) extern "C" fn announcer_translate_icmp_error(skb: *mut __sk_buff) -> Translation {
+pub(crate) extern "C" fn announcer_translate_icmp_error(skb: *mut __sk_buff) -> u32 {
     let Some(Headers { ip: header, v6 }) = headers(skb) else { return NOT_OURS };
     if header.fragment != ip::UNFRAGMENTED || header.protocol != if v6 { ip::ICMPV6 } else { ip::ICMP } {
         return NOT_OURS;
@@ -92,9 +90,9 @@ pub(crate) extern "C" fn announcer_translate_icmp_error(skb: *mut __sk_buff) -> 
     }
     let leader = reply_by_leader::leader_of(tables, &entry, v6);
     if leader != NO_NODE && header.total_len <= reply_by_leader::max_len(tables, leader) {
-        BY_LEADER | u32::from(leader)
+        Flag::ByLeader.with(leader.into()).0
     } else if entry.leader == NO_NODE && quoted.pod != entry.vip {
-        Outcome::ErrorTranslated as u32 | return_by_link(skb, entry.link.into(), v6.into()) & REDIRECTED
+        Outcome::ErrorTranslated as u32 | return_by_link(skb, entry.link.into(), v6.into()) & Flag::Redirected as u32
     } else {
         Outcome::ErrorTranslated as u32
     }

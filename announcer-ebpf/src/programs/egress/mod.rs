@@ -42,41 +42,72 @@ use crate::maps::{FRAGMENTS, TAIL_CALLS};
 const NOT_OURS: u32 = Outcome::ReplyNotOurs as u32;
 const MALFORMED: u32 = Outcome::DropReplyMalformed as u32;
 
-/// The result of translating an outgoing packet, as the integer that a BPF global function can return. It is an
-/// [`Outcome`], unless one of the flags below gives the lower bits another meaning.
-pub(crate) type Translation = u32;
-/// A flag that is OR-ed with an outcome in a return value if the packet is redirected to another interface.
-pub(crate) const REDIRECTED: Translation = 1 << 16;
-/// A flag in a return value which indicates that an ICMP "packet too big" error must be sent to the pod. The lower bits
-/// hold the tunnel MTU.
-const TOO_BIG: Translation = 1 << 17;
-/// A flag in a return value which indicates that the translated reply must be tunnelled to the leader. The lower bits
-/// hold the leader's node index.
-const BY_LEADER: Translation = 1 << 18;
-/// A return value indicating that the fast path found the reply's flow entry and no capture is running.
-const KNOWN: Translation = 1 << 19;
+/// The result of translating an outgoing packet: an [`Outcome`], unless a [`Flag`] redefines the lower bits.
+///
+/// The verifier does not let a BPF global function return a struct, even with `repr(transparent)`. Such a function
+/// returns the field instead, and its caller wraps it again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(transparent)]
+struct Translation(u32);
+
+impl Translation {
+    /// The fast path found the reply's flow entry, and no capture is running.
+    const KNOWN: Self = Self(1 << 19);
+
+    #[inline(always)]
+    const fn has(self, flag: Flag) -> bool {
+        self.0 & flag as u32 != 0
+    }
+
+    /// Returns the value that accompanies `flag`.
+    #[inline(always)]
+    const fn without(self, flag: Flag) -> u32 {
+        self.0 & !(flag as u32)
+    }
+}
+
+/// What remains to be done with a packet after its translation. A [`Translation`] has at most one flag.
+#[derive(Clone, Copy)]
+#[repr(u32)]
+enum Flag {
+    /// Redirect the packet to another interface. The value is the outcome.
+    Redirected = 1 << 16,
+    /// Send an ICMP "packet too big" error to the pod. The value is the tunnel MTU.
+    TooBig = 1 << 17,
+    /// Tunnel the translated reply to the leader. The value is the leader's node index.
+    ByLeader = 1 << 18,
+}
+
+impl Flag {
+    /// Combines the flag with its value, which must fit in 16 bits.
+    #[inline(always)]
+    const fn with(self, value: u32) -> Translation {
+        Translation(self as u32 | value)
+    }
+}
 
 /// Handles an outgoing packet. A packet that is not dropped continues to the next tc program.
 #[inline(always)]
 pub(crate) fn reply(context: &TcContext) -> i32 {
     let skb = context.skb.skb;
     let mut translated = translate(skb);
-    if translated == KNOWN {
+    if translated == Translation::KNOWN {
         // SAFETY: no live value needs to be dropped. The call returns only if the agent has not loaded the target
         // program yet.
         unsafe { TAIL_CALLS.tail_call(context, TAIL_CALL_KNOWN_REPLY) };
-        translated = announcer_translate_reply(skb);
+        translated = Translation(announcer_translate_reply(skb));
     }
-    if translated & BY_LEADER != 0 {
-        translated = reply_by_leader::announcer_reply_by_leader(skb, translated as u16);
+    if translated.has(Flag::ByLeader) {
+        translated = Translation(reply_by_leader::announcer_reply_by_leader(skb, translated.0 as u16));
     }
-    if translated & TOO_BIG != 0 {
+    if translated.has(Flag::TooBig) {
         if capture::is_on() {
             capture::announcer_submit_reply(skb, Outcome::RejectedTooBig as u32);
         }
-        return reply_by_leader::send_too_big_to_pod(skb, translated & !TOO_BIG);
+        return reply_by_leader::send_too_big_to_pod(skb, translated.without(Flag::TooBig));
     }
-    let (outcome, is_redirected) = (translated & !REDIRECTED, translated & REDIRECTED != 0);
+    let outcome = translated.without(Flag::Redirected);
+    let is_redirected = translated.has(Flag::Redirected);
     count(outcome);
     if outcome != NOT_OURS && capture::is_on() {
         capture::announcer_submit_reply(skb, outcome);
@@ -117,7 +148,7 @@ fn translate(skb: *mut __sk_buff) -> Translation {
     // SAFETY: the kernel passes a valid context.
     let protocol = unsafe { (*skb).protocol };
     if protocol == u32::from(ethernet::IPV4) {
-        let Some(frame) = linear(skb, ethernet::LEN + ipv4::MIN_LEN) else { return NOT_OURS };
+        let Some(frame) = linear(skb, ethernet::LEN + ipv4::MIN_LEN) else { return Translation(NOT_OURS) };
         // SAFETY: the frame length was checked to cover the headers.
         let (source, protocol) = unsafe {
             let ip = frame.part(ethernet::LEN);
@@ -126,7 +157,7 @@ fn translate(skb: *mut __sk_buff) -> Translation {
         return dispatch::<false>(skb, source, protocol == ip::ICMP);
     }
     if protocol == u32::from(ethernet::IPV6) {
-        let Some(frame) = linear(skb, ethernet::LEN + ipv6::LEN) else { return NOT_OURS };
+        let Some(frame) = linear(skb, ethernet::LEN + ipv6::LEN) else { return Translation(NOT_OURS) };
         // SAFETY: the frame length was checked to cover the headers.
         let (source, protocol) = unsafe {
             let ip = frame.part(ethernet::LEN);
@@ -134,7 +165,7 @@ fn translate(skb: *mut __sk_buff) -> Translation {
         };
         return dispatch::<true>(skb, source, protocol == ip::ICMPV6);
     }
-    NOT_OURS
+    Translation(NOT_OURS)
 }
 
 /// Dispatches an outgoing packet to the handler for pod replies or for ICMP errors. An ICMP error about a pod's flow
@@ -142,17 +173,17 @@ fn translate(skb: *mut __sk_buff) -> Translation {
 #[inline(always)]
 fn dispatch<const V6: bool>(skb: *mut __sk_buff, source: Addr, icmp: bool) -> Translation {
     if icmp {
-        return icmp::announcer_translate_icmp_error(skb);
+        return Translation(icmp::announcer_translate_icmp_error(skb));
     }
-    let Some(tables) = tables() else { return NOT_OURS };
+    let Some(tables) = tables() else { return Translation(NOT_OURS) };
     if !maybe_endpoint(tables.cast(), hash_addr(source)) {
-        return NOT_OURS;
+        return Translation(NOT_OURS);
     }
     if known_reply::find::<V6>(skb, tables) != 0 {
-        return KNOWN;
+        return Translation::KNOWN;
     }
     let opened = if has_egress_pods(tables.cast()) { outgoing::announcer_open_flow(skb) } else { outgoing::CONTINUE };
-    if opened == outgoing::CONTINUE { announcer_translate_reply(skb) } else { opened }
+    Translation(if opened == outgoing::CONTINUE { announcer_translate_reply(skb) } else { opened })
 }
 
 /// The IP header of an outgoing packet, and its family.
@@ -172,10 +203,10 @@ pub(crate) fn headers(skb: *mut __sk_buff) -> Option<Headers> {
 }
 
 /// Translates the source of a pod's reply back to the VIP, on the egress slow path. Called for packets whose source may
-/// be a local endpoint. This is a BPF global function; see [`super::hook`].
+/// be a local endpoint. Returns the field of a [`Translation`]. This is a BPF global function; see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> Translation {
+extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
     let Some(Headers { ip: header, v6 }) = headers(skb) else { return NOT_OURS };
     let fragment_key = fragment_key(&header, v6);
     if header.fragment == ip::LATER_FRAGMENT {
@@ -246,7 +277,7 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> Translation {
             if tcp || !reply_by_leader::may_bypass(tables, &entry) {
                 count_vip(u32::from(entry.vip_index), |counters| counters.dropped += 1);
                 hide_later_fragments(&header, &fragment_key, entry.vip, now);
-                return TOO_BIG | max_len;
+                return Flag::TooBig.with(max_len).0;
             }
             leader = NO_NODE;
         }
@@ -278,7 +309,7 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> Translation {
         counters.replied_bytes += u64::from(bytes);
     });
     if leader != NO_NODE {
-        BY_LEADER | u32::from(leader)
+        Flag::ByLeader.with(leader.into()).0
     } else if entry.leader == NO_NODE && header.source != entry.vip {
         // An untranslated reply is never redirected: on a lower device of the other interface, it would loop.
         return_by_link(skb, u32::from(entry.link), u32::from(v6))
@@ -340,10 +371,10 @@ pub(crate) unsafe fn reply_key(header: &ip::Header, l4: PacketPointer) -> ReplyK
 /// Sends a translated reply to the gateway of the interface on which the flow's requests arrive, because a router may
 /// drop asymmetric traffic.
 ///
-/// `link` identifies that interface; see [`FlowEntry::link`]. Returns the outcome. The result includes [`REDIRECTED`]
-/// if the reply was redirected, instead of following the node's routing table.
+/// `link` identifies that interface; see [`FlowEntry::link`]. Returns the outcome, with [`Flag::Redirected`] if the
+/// reply was redirected instead of following the node's routing table.
 #[inline(never)]
-fn return_by_link(skb: *mut __sk_buff, link: u32, v6: u32) -> Translation {
+fn return_by_link(skb: *mut __sk_buff, link: u32, v6: u32) -> u32 {
     const BY_ROUTE: u32 = Outcome::ReplyTranslated as u32;
     let Some(tables_header) = tables_header() else { return BY_ROUTE };
     if link == 0 {
@@ -362,12 +393,13 @@ fn return_by_link(skb: *mut __sk_buff, link: u32, v6: u32) -> Translation {
     let mut mtu = 0_u32;
     // SAFETY: the helper writes only what is passed.
     let fits = unsafe { bpf_check_mtu(skb.cast(), index, &raw mut mtu, 0, 0) } == 0;
-    if fits && next_hop::via(index, gateway) == TC_ACT_REDIRECT { BY_ROUTE | REDIRECTED } else { BY_ROUTE }
+    if fits && next_hop::via(index, gateway) == TC_ACT_REDIRECT { Flag::Redirected.with(BY_ROUTE).0 } else { BY_ROUTE }
 }
 
-/// Changes the source address of a non-initial fragment of a pod's reply to the VIP.
+/// Changes the source address of a non-initial fragment of a pod's reply to the VIP. Returns the field of a
+/// [`Translation`].
 #[inline(always)]
-fn later_fragment(skb: *mut __sk_buff, fragment_key: &FragmentKey, v6: bool) -> Translation {
+fn later_fragment(skb: *mut __sk_buff, fragment_key: &FragmentKey, v6: bool) -> u32 {
     let Some(first) = FRAGMENTS.get_ptr(fragment_key) else { return NOT_OURS };
     let Some(now) = now() else { return Outcome::Expired as u32 };
     // SAFETY: the pointer refers to a valid map value.
@@ -381,7 +413,7 @@ fn later_fragment(skb: *mut __sk_buff, fragment_key: &FragmentKey, v6: bool) -> 
     if !rewrite_addr_with_helpers(skb, ethernet::LEN as u32, v6, at, (fragment_key.source, vip)) {
         MALFORMED
     } else if leader != NO_NODE {
-        BY_LEADER | u32::from(leader)
+        Flag::ByLeader.with(leader.into()).0
     } else {
         return_by_link(skb, link, u32::from(v6))
     }

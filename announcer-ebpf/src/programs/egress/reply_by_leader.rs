@@ -13,7 +13,7 @@ use aya_ebpf::{
     helpers::bpf_redirect,
 };
 
-use super::{Headers, MALFORMED, REDIRECTED, Translation, headers};
+use super::{Flag, Headers, MALFORMED, headers};
 use crate::{
     maps::PACKET_CONTEXT,
     programs::{
@@ -77,11 +77,11 @@ pub(crate) fn max_len(tables: *const Tables, leader: u16) -> u32 {
     forward::tunnel_mtu(link_to(tables.cast(), node), node)
 }
 
-/// Sends a translated reply through the leader's tunnel. Returns the outcome, with [`REDIRECTED`] if it leaves through
-/// another interface. This is a BPF global function; see [`crate::programs::hook`].
+/// Sends a translated reply through the leader's tunnel. Returns the outcome, with [`Flag::Redirected`] if it leaves
+/// through another interface. This is a BPF global function; see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(crate) extern "C" fn announcer_reply_by_leader(skb: *mut __sk_buff, leader: u16) -> Translation {
+pub(crate) extern "C" fn announcer_reply_by_leader(skb: *mut __sk_buff, leader: u16) -> u32 {
     let Some(tables) = tables() else { return Outcome::ReplyTranslated as u32 };
     let node = node(tables, leader);
     let link = link_to(tables.cast(), node);
@@ -97,7 +97,7 @@ pub(crate) extern "C" fn announcer_reply_by_leader(skb: *mut __sk_buff, leader: 
         // The route to the client uses another interface, but the leader is on this interface's segment.
         // SAFETY: the helper only records the redirect target.
         unsafe { bpf_redirect(index, 0) };
-        return Outcome::ReplyToLeader as u32 | REDIRECTED;
+        return Flag::Redirected.with(Outcome::ReplyToLeader as u32).0;
     }
     Outcome::ReplyToLeader as u32
 }
