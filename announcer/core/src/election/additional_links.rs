@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use super::{ElectionSettings, candidates::CandidateIndex};
 use crate::state::{
-    BgpPeerAddress, ClusterState, Link, Liveness, Moment, Resolver, bgp_peers,
+    BgpPeerAddress, ClusterState, Link, LinkReport, Liveness, Moment, Resolver, bgp_peers,
     bgp_selection::active_clusters,
     link_pattern::LinkPattern,
     segments::{anycast, is_in_subnet, is_link_local},
@@ -32,10 +32,7 @@ pub fn additional_links(state: &ClusterState, now: Moment, settings: &ElectionSe
         return BTreeSet::new();
     }
     let index = CandidateIndex::new(Resolver::on_node(state), now, settings);
-    let matches_default = |pattern: &LinkPattern| table.links.keys().any(|name| pattern.matches(name));
-    let reported = state.membership.links_of(&state.node_name).iter();
-    // A pattern may also match unplugged NICs. An interface that is in use stays selected without carrier.
-    let is_connected = |link: &Link| link.up || reported.clone().any(|report| report.name == link.name);
+    let reported = state.membership.links_of(&state.node_name);
     let mut selected = BTreeSet::new();
     for (vip, lease) in state.objects.served_vip_leases() {
         // The allocator revokes a reported interface's Subnet-Router anycast address. That would release the interface,
@@ -47,28 +44,26 @@ pub fn additional_links(state: &ClusterState, now: Moment, settings: &ElectionSe
         }
         let policies = index.link_patterns(*vip, lease);
         let has_subnet = table.selectable.values().any(|link| state.is_on_link(link, *vip));
-        let is_needed = |link: &&Link| {
-            let matches = |pattern: &LinkPattern| pattern.matches(&link.name);
-            if has_subnet {
-                let allows =
-                    |patterns: &&[LinkPattern]| patterns.iter().any(matches) || !patterns.iter().any(matches_default);
-                state.is_on_link(link, *vip) && (policies.is_empty() || policies.iter().any(allows))
+        for link in table.selectable.values() {
+            let is_needed = if has_subnet {
+                state.is_on_link(link, *vip) && policies_allow(state, &policies, link)
             } else {
-                let mut patterns = policies.iter().copied().flatten();
-                is_connected(link) && patterns.any(|pattern| matches(pattern) && !matches_default(pattern))
+                is_connected(link, reported) && policies_name(state, &policies, link)
+            };
+            if is_needed {
+                selected.insert(&link.name);
             }
-        };
-        selected.extend(table.selectable.values().filter(is_needed).map(|link| &link.name));
+        }
     }
     for peer in active_clusters(state).flat_map(|(_, cluster)| &cluster.peers) {
-        let is_needed = |link: &&Link| connects_to(state, link, &peer.address);
-        if !table.links.values().any(|link| is_needed(&link)) {
-            selected.extend(table.selectable.values().filter(is_needed).map(|link| &link.name));
+        if !table.links.values().any(|link| connects_to(state, link, &peer.address)) {
+            let links = table.selectable.values().filter(|link| connects_to(state, link, &peer.address));
+            selected.extend(links.map(|link| &link.name));
         }
     }
     // The BGP objects may be listed last, and routers keep their routes while an agent restarts.
     if !state.objects.knows_bgp() {
-        selected.extend(reported.map(|link| &link.name).filter(|name| table.selectable.contains_key(*name)));
+        selected.extend(reported.iter().map(|link| &link.name).filter(|name| table.selectable.contains_key(*name)));
     }
     for peer in state.membership.heartbeats().keys().filter(|node| **node != state.node_name) {
         let links: Vec<_> =
@@ -78,6 +73,30 @@ pub fn additional_links(state: &ClusterState, now: Moment, settings: &ElectionSe
         }
     }
     selected.into_iter().cloned().collect()
+}
+
+/// Whether a VIP that is on-link on `link` needs that interface. It does not if each of its policies allows the default
+/// interface instead.
+fn policies_allow(state: &ClusterState, policies: &[&[LinkPattern]], link: &Link) -> bool {
+    policies.is_empty()
+        || policies.iter().any(|patterns| {
+            patterns.iter().any(|pattern| pattern.matches(&link.name))
+                || !patterns.iter().any(|pattern| matches_default(state, pattern))
+        })
+}
+
+/// Whether a policy names `link` with a pattern that does not match the default interface.
+fn policies_name(state: &ClusterState, policies: &[&[LinkPattern]], link: &Link) -> bool {
+    policies.iter().copied().flatten().any(|pattern| pattern.matches(&link.name) && !matches_default(state, pattern))
+}
+
+fn matches_default(state: &ClusterState, pattern: &LinkPattern) -> bool {
+    state.host.link_table.links.keys().any(|name| pattern.matches(name))
+}
+
+/// A pattern may also match unplugged NICs. An interface that is in use stays selected without carrier.
+fn is_connected(link: &Link, reported: &[LinkReport]) -> bool {
+    link.up || reported.iter().any(|report| report.name == link.name)
 }
 
 /// Whether the BGP peer at `address` is on the segment of `link`.
