@@ -22,7 +22,8 @@ pub(crate) fn serving_nodes<'a>(resolver: Resolver<'a>, vip: IpAddr, lease: &Vip
     if services.all(|service| service.traffic_policy != TrafficPolicy::Local) {
         return exposed;
     }
-    let (mut nodes, mut is_one_served_anywhere) = (BTreeSet::new(), false);
+    let mut nodes = BTreeSet::new();
+    let mut is_one_served_anywhere = false;
     for service in resolver.services_on(vip, lease) {
         // Endpoints outside the cluster are equally reachable from all nodes.
         let is_outside = service.endpoints().next().is_some() && service.endpoints().all(|one| one.node.is_none());

@@ -234,7 +234,10 @@ impl<'c> ServiceChange<'c> {
     fn take(claim: &'c ServiceClaim<'c>, leases: &mut LeaseWrites<'_>, conditions: &AddressConditions<'_, '_>) -> Self {
         let NamedService { name, service } = claim.named;
         let current: Vec<IpAddr> = status_addresses(claim.named).collect();
-        let (mut ready, mut unlisted, mut awaited, mut taken) = (vec![], vec![], vec![], vec![]);
+        let mut ready = vec![];
+        let mut unlisted = vec![];
+        let mut awaited = vec![];
+        let mut taken = vec![];
         for ip in without(&claim.addresses, &current) {
             if !leases.may_show(name, ip) {
                 unlisted.push(ip);
