@@ -99,16 +99,32 @@ pub(super) struct CandidateIndex<'a> {
 /// Service, except those that are [routed](CandidateIndex::is_routed).
 static ANNOUNCE_ALL: LazyLock<Policy> = LazyLock::new(|| Policy { load_balancer_ips: true, ..Policy::default() });
 
-struct CompiledPolicy<'a> {
+pub(super) struct CompiledPolicy<'a> {
     policy: &'a Policy,
     /// Interface name patterns. Invalid patterns are omitted and match nothing; the policy's status reports them.
     interfaces: Vec<LinkPattern>,
 }
 
-impl CompiledPolicy<'_> {
-    fn allows_link(&self, link: &str) -> bool {
+impl<'a> CompiledPolicy<'a> {
+    pub(super) fn new(policy: &'a Policy) -> Self {
+        Self { policy, interfaces: policy.interfaces.iter().filter_map(|text| LinkPattern::parse(text).ok()).collect() }
+    }
+
+    pub(super) fn allows_link(&self, link: &str) -> bool {
         self.policy.interfaces.is_empty() || self.interfaces.iter().any(|pattern| pattern.matches(link))
     }
+}
+
+/// Returns the interfaces in `report` on which one of `policies` allows announcing `vip`.
+fn allowed_links<'r>(
+    report: &'r NodeReport,
+    policies: &[&CompiledPolicy<'_>],
+    vip: IpAddr,
+    is_off_link: bool,
+) -> impl Iterator<Item = &'r LinkReport> {
+    report.links.iter().filter(move |link| {
+        (is_off_link || link.is_on_link(vip)) && policies.iter().any(|policy| policy.allows_link(&link.name))
+    })
 }
 
 /// The reason that a node is not a candidate for a VIP.
@@ -168,10 +184,7 @@ impl<'a> CandidateIndex<'a> {
             .values()
             .chain(any_policy)
             .filter(|policy| policy.load_balancer_ips || policy.external_ips)
-            .map(|policy| CompiledPolicy {
-                policy,
-                interfaces: policy.interfaces.iter().filter_map(|text| LinkPattern::parse(text).ok()).collect(),
-            })
+            .map(CompiledPolicy::new)
             .collect();
         // No report lists an interface that has just been selected, but its VIPs must not be probed on another one.
         let additional = state.host.additional_links.iter().filter_map(|name| state.host.links.get(name));
@@ -234,11 +247,7 @@ impl<'a> CandidateIndex<'a> {
                 .map(|index| &self.policies[*index])
                 .filter(|compiled| compiled.policy.node_selector.matches(&object.labels))
                 .collect();
-            let is_allowed = |link: &&LinkReport| {
-                (key.networks.is_empty() || link.is_on_link(vip))
-                    && selecting.iter().any(|compiled| compiled.allows_link(&link.name))
-            };
-            let mut allowed = heartbeat.report.links.iter().filter(is_allowed).peekable();
+            let mut allowed = allowed_links(&heartbeat.report, &selecting, vip, key.networks.is_empty()).peekable();
             if allowed.peek().is_none() {
                 continue;
             }
@@ -279,22 +288,20 @@ impl<'a> CandidateIndex<'a> {
         let is_off_link = self.is_off_link(vip);
         let serving = serving_nodes(self.resolver, vip, lease);
         let exposed = exposed_nodes(self.resolver, lease);
-        let obstacle = |node: &str, report: &NodeReport| {
+        let mut obstacles = Vec::new();
+        for (node, heartbeat) in self.state.membership.heartbeats() {
+            let node = node.as_str();
             let labels = self.state.objects.nodes.get(node).map(|object| &object.labels);
             let selecting: Vec<&CompiledPolicy<'_>> = policies
                 .iter()
                 .map(|index| &self.policies[*index])
                 .filter(|compiled| labels.is_none_or(|labels| compiled.policy.node_selector.matches(labels)))
                 .collect();
-            let is_allowed = |link: &&LinkReport| {
-                (is_off_link || link.is_on_link(vip))
-                    && selecting.iter().any(|compiled| compiled.allows_link(&link.name))
-            };
-            if let Err(reason) = may_lead(self.state, node, now) {
+            let obstacle = if let Err(reason) = may_lead(self.state, node, now) {
                 Obstacle::Ineligible(reason)
             } else if selecting.is_empty() {
                 Obstacle::NotSelected
-            } else if !report.links.iter().any(|link| is_allowed(&link)) {
+            } else if allowed_links(&heartbeat.report, &selecting, vip, is_off_link).next().is_none() {
                 Obstacle::NoLink
             } else if exposed.as_ref().is_some_and(|exposed| !exposed.contains(node)) {
                 Obstacle::NotExposed
@@ -302,10 +309,10 @@ impl<'a> CandidateIndex<'a> {
                 Obstacle::NoEndpoint
             } else {
                 Obstacle::LinkDown
-            }
-        };
-        let nodes = self.state.membership.heartbeats().iter();
-        nodes.map(|(node, heartbeat)| (node.as_str(), obstacle(node, &heartbeat.report))).collect()
+            };
+            obstacles.push((node, obstacle));
+        }
+        obstacles
     }
 
     /// Returns the local interfaces on which policies allow announcing `vip`. Ignores this node's eligibility, because
@@ -350,16 +357,14 @@ impl<'a> CandidateIndex<'a> {
     /// Whether `node` reports that it can announce `vip`. If the node has no heartbeat Lease, and therefore no report,
     /// returns true: its claim to be the leader is accepted as evidence.
     pub(super) fn reports_it_can_lead(&self, node: &str, vip: IpAddr) -> bool {
+        let membership = &self.state.membership;
+        let Some(heartbeat) = membership.heartbeats().get(node) else { return true };
+        let report = &heartbeat.report;
+        if !report.ready || report.leaving || membership.is_impaired(node) || membership.agent_state(node).is_absent() {
+            return false;
+        }
         let is_off_link = self.is_off_link(vip);
-        self.state.membership.heartbeats().get(node).is_none_or(|heartbeat| {
-            let is_usable =
-                |link: &LinkReport| heartbeat.report.is_working(link) && (is_off_link || link.is_on_link(vip));
-            heartbeat.report.ready
-                && !heartbeat.report.leaving
-                && !self.state.membership.is_impaired(node)
-                && !self.state.membership.agent_state(node).is_absent()
-                && heartbeat.report.links.iter().any(is_usable)
-        })
+        report.links.iter().any(|link| report.is_working(link) && (is_off_link || link.is_on_link(vip)))
     }
 
     fn own_link_up(&self, name: &str) -> bool {
@@ -398,13 +403,16 @@ impl<'a> CandidateIndex<'a> {
     /// Whether `vip` is outside every node's subnets and selected for BGP, so that no client resolves it by ARP or NDP.
     fn is_routed(&self, vip: IpAddr, lease: &VipLease) -> bool {
         let state = self.state;
+        if !self.is_off_link(vip) {
+            return false;
+        }
+        if bgp_selection::is_selected(state, vip, &lease.services) {
+            return true;
+        }
         // An agent can hold its first election before it has listed the BGP objects.
-        let may_be_selected = || {
-            !state.objects.knows_bgp()
-                && state.leader(vip).node.is_none()
-                && state.membership.heartbeats().values().any(|heartbeat| !heartbeat.report.bgp_sessions.is_empty())
-        };
-        self.is_off_link(vip) && (bgp_selection::is_selected(state, vip, &lease.services) || may_be_selected())
+        !state.objects.knows_bgp()
+            && state.leader(vip).node.is_none()
+            && state.membership.heartbeats().values().any(|heartbeat| !heartbeat.report.bgp_sessions.is_empty())
     }
 
     /// Returns the indices of the subnets that contain `vip`.

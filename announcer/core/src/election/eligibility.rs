@@ -2,10 +2,8 @@
 
 use std::fmt;
 
-use crate::state::{
-    ClusterState, LinkReport, Moment, Node, NodeReport, Policy, Selector, link_pattern::LinkPattern,
-    node_state::OUT_OF_SERVICE_TAINT,
-};
+use super::candidates::CompiledPolicy;
+use crate::state::{ClusterState, Moment, Node, NodeReport, Policy, Selector, node_state::OUT_OF_SERVICE_TAINT};
 
 /// The label that excludes a node from load balancing (KEP-1143).
 ///
@@ -87,15 +85,10 @@ pub fn may_lead<'a>(state: &'a ClusterState, node: &str, now: Moment) -> Result<
 /// up.
 #[must_use]
 pub fn count_nodes(state: &ClusterState, policy: &Policy, now: Moment) -> usize {
-    let patterns: Vec<LinkPattern> =
-        policy.interfaces.iter().filter_map(|text| LinkPattern::parse(text).ok()).collect();
-    let is_usable = |link: &LinkReport| {
-        link.up && (policy.interfaces.is_empty() || patterns.iter().any(|pattern| pattern.matches(&link.name)))
-    };
+    let compiled = CompiledPolicy::new(policy);
     let selected = state.objects.nodes.iter().filter(|(_, node)| policy.node_selector.matches(&node.labels));
-    selected
-        .filter(|(name, _)| may_lead(state, name, now).is_ok_and(|report| report.links.iter().any(is_usable)))
-        .count()
+    let reports = selected.filter_map(|(name, _)| may_lead(state, name, now).ok());
+    reports.filter(|report| report.links.iter().any(|link| link.up && compiled.allows_link(&link.name))).count()
 }
 
 /// Returns the condition or taint that marks the node as unable to carry traffic, if any.
