@@ -22,15 +22,23 @@ const MAX_AGE_PER_VIP: Duration = Duration::from_millis(30);
 /// Caches the election result until its inputs change, and keeps the election's timers.
 #[derive(Debug, Default)]
 pub struct ElectionCache {
-    /// Inputs of the last election: the cluster revision, the local interfaces, and the settings. Interfaces are
-    /// compared separately, because attaching the datapath does not change the revision.
-    inputs: Option<(u64, BTreeMap<String, Link>, ElectionSettings)>,
+    /// Inputs of the last election.
+    inputs: Option<Inputs>,
     /// The Service revision up to which endpoint changes have already been checked against `placements`.
     service_revision: u64,
     /// The [`placement_digest`] of each VIP at the last election.
     placements: BTreeMap<IpAddr, u64>,
     elected_at: Moment,
     pub(super) timers: ElectionTimers,
+}
+
+#[derive(Debug)]
+struct Inputs {
+    /// The cluster revision.
+    revision: u64,
+    /// The local interfaces. Attaching the datapath changes them, but not the revision.
+    links: BTreeMap<String, Link>,
+    settings: ElectionSettings,
 }
 
 impl ElectionCache {
@@ -46,13 +54,13 @@ impl ElectionCache {
         let revisions = &state.revisions;
         let revision = revisions.cluster_revision();
         let checked_revision = std::mem::replace(&mut self.service_revision, revisions.last());
-        let is_unchanged = |(last_revision, links, last_settings): &(u64, _, _)| {
-            *last_revision == revision
+        let is_unchanged = self.inputs.as_ref().is_some_and(|last| {
+            last.revision == revision
                 && revision != 0
-                && *links == state.host.links
-                && last_settings == settings
+                && last.links == state.host.links
+                && last.settings == *settings
                 && election.allocator_turns == state.allocator_turns(now)
-        };
+        });
         let max_age = MAX_AGE_PER_VIP * u32::try_from(election.vips.len()).unwrap_or(u32::MAX);
         if election.next_check.is_some_and(|at| at <= now) && now.since(self.elected_at) < max_age {
             election.next_check = next_check(state, settings, &self.timers, self.elected_at);
@@ -64,15 +72,12 @@ impl ElectionCache {
             let affected = state.served_vip_leases_of(&changed);
             affected.iter().any(|(vip, lease)| self.placements.get(vip) != Some(&digest(vip, lease)))
         };
-        if self.inputs.as_ref().is_some_and(is_unchanged)
-            && election.next_check.is_some_and(|at| now < at)
-            && !has_placement_changed()
-        {
+        if is_unchanged && election.next_check.is_some_and(|at| now < at) && !has_placement_changed() {
             return false;
         }
         *election = plan(state, now, settings, &mut self.timers);
         self.elected_at = now;
-        self.inputs = Some((revision, state.host.links.clone(), settings.clone()));
+        self.inputs = Some(Inputs { revision, links: state.host.links.clone(), settings: settings.clone() });
         self.placements = state.objects.served_vip_leases().map(|(vip, lease)| (*vip, digest(vip, lease))).collect();
         true
     }
