@@ -25,10 +25,38 @@ const MAX_NAMED: usize = 10;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Announceable {
     Yes,
-    /// No node can announce the address. The message gives the cause and the remedy.
-    No(String),
+    /// No node can announce the address.
+    No(Unannounceable),
     /// The result is not known yet, because nodes are starting or have just failed.
     Unknown,
+}
+
+/// The reason that no node can announce a VIP.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Unannounceable {
+    /// No policy selects the Service and its pool.
+    NoPolicy,
+    /// The policy of this name selects the Service, but enables neither `loadBalancerIPs` nor `externalIPs`.
+    SilentPolicy(String),
+    /// A policy selects the Service, but no node is a candidate. Contains a description of each node's obstacle.
+    NoCandidate(String),
+}
+
+impl Unannounceable {
+    /// Describes the cause and the remedy.
+    pub(crate) fn describe(&self, vip: IpAddr) -> String {
+        match self {
+            Self::NoPolicy => format!(
+                "{vip} is not announced: no L2AnnouncementPolicy selects this Service and its pool; check the \
+                 policies' serviceSelector, pools and poolSelector"
+            ),
+            Self::SilentPolicy(policy) => format!(
+                "{vip} is not announced: L2AnnouncementPolicy {policy} selects this Service but announces nothing; \
+                 set loadBalancerIPs to true"
+            ),
+            Self::NoCandidate(obstacles) => format!("no node can announce {vip}: {obstacles}"),
+        }
+    }
 }
 
 /// Checks whether VIPs can be announced. Candidate nodes are cached across checks.
@@ -97,14 +125,8 @@ impl<'a> AnnounceableCheck<'a> {
         match index.candidates(vip, &lease) {
             Ok(candidates) if !candidates.nodes.is_empty() => Announceable::Yes,
             Err(Reason::NoPolicy) => Announceable::No(match self.silent_policy(services) {
-                Some(policy) => format!(
-                    "{vip} is not announced: L2AnnouncementPolicy {policy} selects this Service but announces \
-                     nothing; set loadBalancerIPs to true"
-                ),
-                None => format!(
-                    "{vip} is not announced: no L2AnnouncementPolicy selects this Service and its pool; check the \
-                     policies' serviceSelector, pools and poolSelector"
-                ),
+                Some(policy) => Unannounceable::SilentPolicy(policy.clone()),
+                None => Unannounceable::NoPolicy,
             }),
             // The Service has just been deleted.
             Err(_) => Announceable::Unknown,
@@ -114,7 +136,7 @@ impl<'a> AnnounceableCheck<'a> {
                     self.has_unknown.set(true);
                     return Announceable::Unknown;
                 }
-                Announceable::No(format!("no node can announce {vip}: {}", describe(self.state, &obstacles)))
+                Announceable::No(Unannounceable::NoCandidate(describe(self.state, &obstacles)))
             }
         }
     }
@@ -128,7 +150,7 @@ impl<'a> AnnounceableCheck<'a> {
         let has_none = index.candidates(vip, &lease).is_ok_and(|candidates| candidates.nodes.is_empty());
         has_none.then(|| {
             let obstacles = index.obstacles(vip, &lease, self.now);
-            format!("no node can announce {vip}: {}", describe(self.state, &obstacles))
+            Unannounceable::NoCandidate(describe(self.state, &obstacles)).describe(vip)
         })
     }
 
@@ -204,7 +226,7 @@ mod tests {
 
     fn text(state: &ClusterState, seconds: u64) -> String {
         match check(state, seconds) {
-            Announceable::No(text) => text,
+            Announceable::No(why) => why.describe(vip(0)),
             other => panic!("{other:?}"),
         }
     }

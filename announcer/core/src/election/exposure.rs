@@ -57,7 +57,7 @@ mod tests {
         state.objects.cilium.replaces_kube_proxy = true;
         let check = AnnounceableCheck::new(Resolver::on_node(&state), at(1_000), &ElectionSettings::default());
         let result = check.check(vip(0), &[service(0)].into());
-        assert!(matches!(&result, Announceable::No(text) if text.contains(KEY)), "{result:?}");
+        assert!(matches!(&result, Announceable::No(why) if why.describe(vip(0)).contains(KEY)), "{result:?}");
         drop(check);
 
         state.objects.vip_leases.get_mut(&vip(0)).unwrap().services.insert(service(1));

@@ -6,7 +6,7 @@ use std::{
     fmt::Display,
 };
 
-use super::{Finding, Health, ServiceHealth, Verdict, diagnosis::Impact};
+use super::{Finding, Health, ServiceHealth, Verdict, diagnosis::Impact, vips::VipFault};
 use crate::{
     problem::{Object, Problem, ProblemKind, Severity},
     state::ObjectName,
@@ -22,35 +22,46 @@ pub(super) struct FindingId(usize);
 /// A finding, and what it means for one Service. `Unreachable` means that an IP address or a port does not work.
 pub(super) type Effect = (FindingId, Verdict);
 
+/// Problems of the same kind and cause are one finding.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Cause {
+    /// A fault of one object, which is never merged with that of another.
+    OneObject(Object, String),
+    /// A message that does not name its object. Nodes report their problems in this form.
+    Message(String),
+    Vip(VipFault),
+    /// The problem's kind has only one cause.
+    Kind,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     /// Each finding, with the names of the other objects that have the same fault.
     all: Vec<(Finding, BTreeSet<String>)>,
-    by_cause: BTreeMap<(ProblemKind, Option<Object>, String), FindingId>,
+    by_cause: BTreeMap<(ProblemKind, Cause), FindingId>,
     services: BTreeMap<ObjectName, (Verdict, Vec<Effect>)>,
 }
 
 impl Findings {
     /// Adds `problem`, unless an equal one has been added.
     pub(super) fn add(&mut self, problem: Problem) -> FindingId {
-        self.insert((problem.kind, Some(problem.object.clone()), problem.message.clone()), problem)
+        self.add_shared(Cause::OneObject(problem.object.clone(), problem.message.clone()), problem)
     }
 
-    /// Adds `problem`, or merges it with one that differs only in the object's name. A missing policy is one fault,
-    /// however many VIPs it leaves unannounced.
-    pub(super) fn add_shared(&mut self, problem: Problem) -> FindingId {
-        let name = problem.object.name.clone();
-        let id = self.insert((problem.kind, None, problem.message.replacen(&name, "", 1)), problem);
-        let (first, others) = &mut self.all[id.0];
-        others.extend((first.problem.object.name != name).then_some(name));
-        id
-    }
-
-    fn insert(&mut self, cause: (ProblemKind, Option<Object>, String), problem: Problem) -> FindingId {
-        *self.by_cause.entry(cause).or_insert_with(|| {
+    /// Adds `problem`, or merges it with one that has the same cause. A missing policy is one fault, however many VIPs
+    /// it leaves unannounced.
+    pub(super) fn add_shared(&mut self, cause: Cause, problem: Problem) -> FindingId {
+        let next = FindingId(self.all.len());
+        let id = *self.by_cause.entry((problem.kind, cause)).or_insert(next);
+        if id == next {
             self.all.push((Finding { problem, services: Vec::new() }, BTreeSet::new()));
-            FindingId(self.all.len() - 1)
-        })
+            return id;
+        }
+        let (first, others) = &mut self.all[id.0];
+        if first.problem.object != problem.object {
+            others.insert(problem.object.name);
+        }
+        id
     }
 
     /// Makes a finding an error, because it has caused an outage.

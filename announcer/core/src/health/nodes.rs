@@ -10,7 +10,7 @@ use std::{
 
 use super::{
     Verdict,
-    findings::{Effect, FindingId, Findings, name_some},
+    findings::{Cause, Effect, FindingId, Findings, name_some},
 };
 use crate::{
     problem::{Object, ObjectKind, Problem, ProblemKind, Severity},
@@ -169,14 +169,15 @@ impl<'s> Nodes<'s> {
             }
             (ProblemKind::HeartbeatMissing, _) => {
                 if self.presence.get(problem.object.name.as_str()) == Some(&Presence::Reporting) {
-                    findings.add_shared(warning);
+                    findings.add_shared(Cause::Kind, warning);
                 }
             }
             (_, ObjectKind::Service | ObjectKind::Vip) => {
                 self.reported.entry(&problem.object).or_default().push(findings.add(warning));
             }
             _ => {
-                let id = findings.add_shared(Problem { object: ObjectKind::Node.named(node), ..warning });
+                let cause = Cause::Message(problem.message.clone());
+                let id = findings.add_shared(cause, Problem { object: ObjectKind::Node.named(node), ..warning });
                 if impairs_forwarding(problem.kind) {
                     self.faults.entry(node).or_default().push((id, Verdict::Degraded));
                 }

@@ -7,12 +7,12 @@ use std::{
 
 use super::{
     Verdict, addresses, endpoints,
-    findings::{Effect, FindingId, Findings},
+    findings::{Cause, Effect, FindingId, Findings},
     gateways, handshakes,
     idle::Absence,
     nodes::Nodes,
     settings,
-    vips::{BgpResult, Layer2, VipCheck, VipHealth, not_announced},
+    vips::{BgpResult, Layer2, VipCheck, VipFault, VipHealth},
     whole_ip,
 };
 use crate::{
@@ -103,9 +103,19 @@ impl Subject<'_> {
         self.effects.push((id, effect));
     }
 
+    /// Adds a problem that other Services may have too. If its object is a VIP, its message must not name the VIP.
     fn add_shared(&mut self, problem: Problem, effect: Verdict) {
+        self.add_with_cause(Cause::Message(problem.message.clone()), problem, effect);
+    }
+
+    fn add_vip_fault(&mut self, vip: IpAddr, fault: VipFault, effect: Verdict) {
+        let problem = fault.problem(vip);
+        self.add_with_cause(Cause::Vip(fault), problem, effect);
+    }
+
+    fn add_with_cause(&mut self, cause: Cause, problem: Problem, effect: Verdict) {
         let id = match problem.object.kind {
-            ObjectKind::Vip if self.vip_findings == VipFindings::Merged => self.findings.add_shared(problem),
+            ObjectKind::Vip if self.vip_findings == VipFindings::Merged => self.findings.add_shared(cause, problem),
             _ => self.findings.add(problem),
         };
         if effect == Verdict::Unreachable {
@@ -167,8 +177,9 @@ impl ServiceCheck<'_, '_> {
     fn check_allocation(&self, subject: &mut Subject<'_>, published: &[IpAddr], unpublished: &[IpAddr]) -> bool {
         let service = subject.service;
         let mut is_refused = false;
-        for conflict in unpublished.iter().filter_map(|vip| self.vips.conflict(*vip)) {
-            subject.add_shared(conflict, Verdict::Unreachable);
+        for &vip in unpublished {
+            let Some(conflict) = self.vips.conflict(vip) else { continue };
+            subject.add_vip_fault(vip, conflict, Verdict::Unreachable);
             is_refused = true;
         }
         let has_conflict = is_refused || published.iter().any(|vip| self.vips.conflict(*vip).is_some());
@@ -221,7 +232,7 @@ impl ServiceCheck<'_, '_> {
         let health = self.vips.check(vip, subject.name);
         subject.effects.extend(self.nodes.reported_about(&ObjectKind::Vip.named(vip)));
         if let Some(conflict) = self.vips.conflict(vip) {
-            subject.add_shared(conflict, Verdict::Degraded);
+            subject.add_vip_fault(vip, conflict, Verdict::Degraded);
         }
         let entry = match health.layer2 {
             Layer2::Leader(leader) if health.route != BgpResult::Advertised => Some(leader),
@@ -285,15 +296,15 @@ impl ServiceCheck<'_, '_> {
         let is_explained = leader.is_some_and(|leader| self.nodes.has_outage(leader));
         subject.effects.extend(faults);
         if !is_explained && (leader.is_none() || matches!(health.layer2, Layer2::Failed(_))) {
-            let problem = match health.layer2 {
-                Layer2::Failed(problem) => problem,
-                _ => not_announced(vip, format!("no node announces {vip} yet; if this persists, check the nodes")),
+            let fault = match health.layer2 {
+                Layer2::Failed(fault) => fault,
+                _ => VipFault::NoLeader,
             };
-            subject.add_shared(problem, Verdict::Unreachable);
+            subject.add_vip_fault(vip, fault, Verdict::Unreachable);
             return false;
         }
         if health.is_outside {
-            subject.add_shared(self.vips.outside_subnets(vip), Verdict::Unknown);
+            subject.add_vip_fault(vip, self.vips.outside_subnets(vip), Verdict::Unknown);
         }
         if resolved.needs_service_proxy() {
             let proxy = leader.and_then(|leader| self.nodes.unready_proxy(leader));

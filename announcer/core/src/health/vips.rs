@@ -10,11 +10,14 @@ use crate::{
     address_conflict::describe_conflict,
     bgp::{RouteCheck, RouteStatus, backend_nodes},
     election::{
-        announceable::{Announceable, AnnounceableCheck},
+        announceable::{Announceable, AnnounceableCheck, Unannounceable},
         local_endpoints::serving_nodes,
     },
     problem::{ObjectKind, Problem, ProblemKind},
-    state::{ClusterState, Family, LinkReport, ObjectName, ResolvedService, Resolver, segments::is_in_subnet},
+    state::{
+        ClusterState, ConflictingHost, Family, LinkReport, ObjectName, ResolvedService, Resolver,
+        segments::is_in_subnet,
+    },
 };
 
 /// The result of announcing a VIP by ARP or NDP.
@@ -24,7 +27,42 @@ pub(crate) enum Layer2<'s> {
     /// A failover is in progress, or the nodes are starting.
     Pending,
     /// No node can announce the VIP.
-    Failed(Problem),
+    Failed(VipFault),
+}
+
+/// A fault of a VIP. It does not contain the VIP, so VIPs that have the same cause have equal faults.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum VipFault {
+    /// Another host uses the address. `is_led` is true if the VIP is announced despite the conflict.
+    Conflict { host: ConflictingHost, is_led: bool },
+    /// No node can announce the VIP.
+    Unannounceable(Unannounceable),
+    /// No node announces the VIP yet.
+    NoLeader,
+    /// The VIP is outside these node subnets, and no BGP advertisement selects it.
+    OutsideSubnets(Vec<IpNet>),
+}
+
+impl VipFault {
+    pub(crate) fn problem(&self, vip: IpAddr) -> Problem {
+        let (kind, message) = match self {
+            Self::Conflict { host, is_led } => (ProblemKind::AddressConflict, describe_conflict(vip, host, *is_led)),
+            Self::Unannounceable(why) => (ProblemKind::NotAnnounced, why.describe(vip)),
+            Self::NoLeader => {
+                (ProblemKind::NotAnnounced, format!("no node announces {vip} yet; if this persists, check the nodes"))
+            }
+            Self::OutsideSubnets(subnets) => (
+                ProblemKind::OutsideNodeSubnets,
+                format!(
+                    "{vip} is outside the node subnets ({}) and is not advertised over BGP, so clients, and the \
+                     responses to any egress from it, need a static route; use a pool within these subnets, or select \
+                     the Service in a BGPServiceAdvertisement",
+                    name_some(subnets.iter())
+                ),
+            ),
+        };
+        Problem::new(kind, ObjectKind::Vip.named(vip), message)
+    }
 }
 
 /// The result of advertising a VIP over BGP.
@@ -88,7 +126,7 @@ impl<'c, 's> VipCheck<'c, 's> {
             None => match self.announceable.check(vip, &services) {
                 Announceable::Yes => self.announceable.leader(vip).map_or(Layer2::Pending, Layer2::Leader),
                 Announceable::Unknown => Layer2::Pending,
-                Announceable::No(why) => Layer2::Failed(not_announced(vip, why)),
+                Announceable::No(why) => Layer2::Failed(VipFault::Unannounceable(why)),
             },
         };
         let is_outside =
@@ -115,22 +153,14 @@ impl<'c, 's> VipCheck<'c, 's> {
     }
 
     /// Returns the address conflict that the VIP's Lease records.
-    pub(super) fn conflict(&self, vip: IpAddr) -> Option<Problem> {
+    pub(super) fn conflict(&self, vip: IpAddr) -> Option<VipFault> {
         let lease = self.state.objects.served_vip_lease(vip)?;
-        let message = describe_conflict(vip, lease.conflict.as_ref()?, lease.holder.is_some());
-        Some(Problem::new(ProblemKind::AddressConflict, ObjectKind::Vip.named(vip), message))
+        Some(VipFault::Conflict { host: lease.conflict.clone()?, is_led: lease.holder.is_some() })
     }
 
-    /// Describes a VIP that is outside the node subnets and that no BGP advertisement selects.
-    pub(super) fn outside_subnets(&self, vip: IpAddr) -> Problem {
-        let subnets: Vec<&IpNet> = self.subnets_like(vip).collect();
-        let message = format!(
-            "{vip} is outside the node subnets ({}) and is not advertised over BGP, so clients, and the responses to \
-             any egress from it, need a static route; use a pool within these subnets, or select the Service in a \
-             BGPServiceAdvertisement",
-            name_some(subnets.iter())
-        );
-        Problem::new(ProblemKind::OutsideNodeSubnets, ObjectKind::Vip.named(vip), message)
+    /// Returns the fault of a VIP that is outside the node subnets and that no BGP advertisement selects.
+    pub(super) fn outside_subnets(&self, vip: IpAddr) -> VipFault {
+        VipFault::OutsideSubnets(self.subnets_like(vip).copied().collect())
     }
 
     fn subnets_like(&self, vip: IpAddr) -> impl Iterator<Item = &IpNet> {
@@ -144,10 +174,10 @@ impl<'c, 's> VipCheck<'c, 's> {
         }
         let mut problems: Vec<Problem> =
             names.iter().flat_map(|name| self.sessions.problems_of(name, family)).cloned().collect();
-        let lost = |why: &str| not_announced(vip, why.to_owned());
         if !names.iter().any(|name| self.sessions.carries(name, family)) {
             if problems.is_empty() {
-                problems.push(lost("no node has an Established BGP session yet; check the BGPClusterConfig's status"));
+                let why = "no node has an Established BGP session yet; check the BGPClusterConfig's status";
+                problems.push(lost_route(vip, why));
             }
             return (BgpResult::Lost, problems);
         }
@@ -170,11 +200,11 @@ impl<'c, 's> VipCheck<'c, 's> {
         if has_session && !problems.is_empty() {
             (BgpResult::Lost, problems)
         } else {
-            (BgpResult::Lost, vec![lost(&why)])
+            (BgpResult::Lost, vec![lost_route(vip, &why)])
         }
     }
 }
 
-pub(super) fn not_announced(vip: IpAddr, message: String) -> Problem {
+fn lost_route(vip: IpAddr, message: &str) -> Problem {
     Problem::new(ProblemKind::NotAnnounced, ObjectKind::Vip.named(vip), message)
 }

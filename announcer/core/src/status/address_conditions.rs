@@ -72,10 +72,14 @@ impl<'a, 's> AddressConditions<'a, 's> {
         let Some(check) = self.announceable.filter(|_| self.state.leader(ip).node.is_none()) else {
             return ProbeVerdict::Free;
         };
-        if self.conflict_detection && self.conflicts.withheld(ip).is_some() {
-            return ProbeVerdict::Taken;
+        // An address that another host uses is not announced.
+        if self.conflicts.is_withheld(ip) {
+            return if self.conflict_detection { ProbeVerdict::Taken } else { ProbeVerdict::Free };
         }
-        match self.check(check, named, ip) {
+        let lease = self.state.objects.vip_leases.get(&ip);
+        let mut services = lease.map(|lease| lease.services.clone()).unwrap_or_default();
+        services.insert(named.name.clone());
+        match check.check(ip, &services) {
             Announceable::No(_) => ProbeVerdict::Free,
             Announceable::Unknown if !self.conflict_detection => ProbeVerdict::Free,
             Announceable::Yes | Announceable::Unknown => ProbeVerdict::Awaited,
@@ -152,7 +156,7 @@ impl<'a, 's> AddressConditions<'a, 's> {
                 Layer2::Pending if vip.route != BgpResult::Advertised || current.is_some_and(|old| old.status) => {
                     is_known = false
                 }
-                Layer2::Failed(problem) if vip.route != BgpResult::Advertised => reasons.push(problem.message),
+                Layer2::Failed(fault) if vip.route != BgpResult::Advertised => reasons.push(fault.problem(*ip).message),
                 Layer2::Pending | Layer2::Failed(_) => is_routed = true,
             }
         }
@@ -176,22 +180,6 @@ impl<'a, 's> AddressConditions<'a, 's> {
             observed_generation: (service.generation > 0).then_some(service.generation),
             last_transition: unchanged.and_then(|old| old.last_transition),
         })
-    }
-
-    fn check(
-        &self,
-        check: &AnnounceableCheck<'_>,
-        NamedService { name, .. }: NamedService<'_>,
-        ip: IpAddr,
-    ) -> Announceable {
-        let lease = self.state.objects.vip_leases.get(&ip);
-        // An address that another host uses is not announced.
-        if let Some(why) = self.conflicts.withheld(ip) {
-            return Announceable::No(why.to_owned());
-        }
-        let mut services = lease.map(|lease| lease.services.clone()).unwrap_or_default();
-        services.insert(name.clone());
-        check.check(ip, &services)
     }
 }
 

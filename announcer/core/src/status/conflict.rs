@@ -23,9 +23,9 @@ impl AddressConflicts {
         Self(conflicts.collect())
     }
 
-    /// Returns a description of the conflict that prevents `ip` from being announced, or `None` if there is none.
-    pub(super) fn withheld(&self, ip: IpAddr) -> Option<&str> {
-        self.0.get(&ip).filter(|(_, is_led)| !is_led).map(|(text, _)| text.as_str())
+    /// Whether a conflict prevents `ip` from being announced.
+    pub(super) fn is_withheld(&self, ip: IpAddr) -> bool {
+        self.0.get(&ip).is_some_and(|(_, is_led)| !is_led)
     }
 
     /// The conflict condition for a Service with these addresses, or `None` if there is no conflict.

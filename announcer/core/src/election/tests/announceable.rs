@@ -14,7 +14,7 @@ use crate::{
 fn cause(state: &ClusterState, seconds: u64) -> Option<String> {
     let check = AnnounceableCheck::new(Resolver::on_node(state), at(seconds), &ElectionSettings::default());
     match (check.check(vip(0), &[service(0)].into()), check.has_unknown()) {
-        (Announceable::No(cause), false) => Some(cause),
+        (Announceable::No(cause), false) => Some(cause.describe(vip(0))),
         (Announceable::Unknown, true) => None,
         other => panic!("{other:?}"),
     }

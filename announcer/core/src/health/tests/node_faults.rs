@@ -66,6 +66,19 @@ fn missing_heartbeat_of_peer_is_reported_once() {
 }
 
 #[test]
+fn equal_problems_of_nodes_are_merged_whatever_their_names() {
+    // The message happens to contain the name of one node.
+    let mut state = cluster(2, 1, LAN);
+    for node in ["n1", "n2"] {
+        let problem = Problem::new(ClockSkew, ObjectKind::Node.named(node), "the clock differs from ntp.n1.example");
+        report(&mut state, node).problems = vec![problem];
+    }
+    let health = expect(&state, NOW, Verdict::Healthy, &[(ClockSkew, 0)]);
+    assert_eq!(health.findings[0].problem.object.name, "n1");
+    assert!(health.findings[0].problem.message.contains("n2"));
+}
+
+#[test]
 fn dead_nodes_exclude_partitioned_and_live_suspects() {
     let mut state = cluster(4, 0, LAN);
     let now = age(&mut state, &[("n2", 60), ("n3", 60)]);

@@ -74,7 +74,7 @@ impl VipLease {
 
 /// A host outside the cluster that uses a VIP's address. Stored as JSON in the VIP Lease's `announcer.dev/conflict`
 /// annotation.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct ConflictingHost {
     pub mac: Mac,
     /// The node that detected the conflict. `link` names the interface on which it was detected.
