@@ -59,7 +59,11 @@ pub(super) struct AddressChange {
 
 impl Diff {
     pub(super) async fn run(&self, access: &ClusterAccess, output: Output) -> anyhow::Result<ExitCode> {
-        let pools = pools(objects::read(&self.file)?)?;
+        let files = objects::read(&self.file)?;
+        for file in &files.skipped {
+            eprintln!("{}: {}", file.display(), objects::SKIPPED);
+        }
+        let pools = pools(files.objects)?;
         ensure!(!pools.is_empty() || self.file.is_empty(), "no LoadBalancerIPPool found in the input files");
         let (state, _) = super::read(access).await?;
         let report = compare(&state, &pools, &self.delete)?;

@@ -14,7 +14,7 @@ use crate::{
     migrate::{
         AddressChange, Commit, Migration, MigrationStep, Note, Provider, Risk, ServiceReport, cluster_state, migrate_to,
     },
-    objects, show,
+    show,
 };
 
 /// The arguments of `migrate`.
@@ -79,11 +79,12 @@ impl Migrate {
         let (objects, unread) = if self.file.is_empty() {
             read::cluster(&access.connect().await?, self.from).await?
         } else {
-            (objects::read(&self.file)?, None)
+            read::files(&self.file)?
         };
         anyhow::ensure!(
             self.from.is_configured_in(&objects),
-            "found no {} configuration; check --from, and the kubeconfig context or the files",
+            "found no {} configuration; check --from, and the kubeconfig context or the files, which must be \
+             plain YAML",
             self.from.name()
         );
         let mut migration = migrate_to(access.announcer_namespace(), self.from, &objects, &cluster_state(&objects));

@@ -1,6 +1,7 @@
-//! Reads a migration's objects from the cluster. This needs only the verb `list`, and none of announcer's CRDs.
+//! Reads a migration's objects from files or from the cluster. Reading the cluster needs only the verb `list`, and
+//! none of announcer's CRDs.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, path::PathBuf};
 
 use announcer_kube::{client::ApiServer, crd::cilium::discover_kind};
 use kube::{
@@ -9,7 +10,10 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-use crate::migrate::{Note, ObjectQuery, Provider, risks};
+use crate::{
+    migrate::{Note, ObjectQuery, Provider, risks},
+    objects, table,
+};
 
 const FORBIDDEN: u16 = 403;
 
@@ -24,6 +28,16 @@ pub(super) enum ReadError {
     Forbidden(Vec<String>),
     #[error("cannot list the objects of kind {kind} at {url}")]
     Request { kind: &'static str, url: String, source: Box<kube::Error> },
+}
+
+/// Returns the objects in `paths`, and a note if some files were skipped.
+pub(super) fn files(paths: &[PathBuf]) -> anyhow::Result<(Vec<Value>, Option<Note>)> {
+    let files = objects::read(paths)?;
+    if files.skipped.is_empty() {
+        return Ok((files.objects, None));
+    }
+    let skipped = table::list(files.skipped.iter().map(|file| file.display()));
+    Ok((files.objects, Some(Note::new(skipped, objects::SKIPPED))))
 }
 
 /// Returns the objects for a migration from `provider`, and a note if the role may not list some optional ones.
