@@ -16,6 +16,7 @@ mod in_use;
 mod input;
 mod kube_vip;
 mod limits;
+mod manifests;
 mod metallb;
 mod node_groups;
 mod peering_policy;
@@ -209,6 +210,7 @@ pub fn migrate_to(namespace: &str, provider: Provider, objects: &[Value], state:
     migration.notes.extend(foreign_settings::notes(&migrated, &settings));
     migration.notes.extend(migrated.objects.policies.is_empty().then(no_policy_note));
     migration.blockers.extend(first_policy_blocker(state, &migrated));
+    manifests::check(&mut migration, provider, objects);
     preflight::check(&mut migration, &migrated, &settings, objects);
     risks::check(&mut migration, &migrated, objects);
     migration.retirement_blockers.extend(retirement::blockers(objects, &migrated));

@@ -20,7 +20,7 @@ use super::{AddressChange, Migration, Note, limits, name_of, of_kind, served};
 pub struct ServiceReport {
     pub service: String,
     pub ips: Vec<IpAddr>,
-    /// Whether `ips` includes every IP that the Service has now.
+    /// Whether `ips` includes every IP that the Service has now or, if it is only a manifest, that it requests.
     pub keeps_ips: bool,
     pub forwarding: ForwardingMode,
     /// What happens to the traffic if the Service exceeds a limit, or `None` if it fits or needs no room.
@@ -48,6 +48,9 @@ pub(super) fn check(migration: &mut Migration, migrated: &ClusterState, settings
         now.dedup();
         let allocation = preview.services.get(name).cloned().unwrap_or_default();
         let ips: Vec<IpAddr> = allocation.addresses.into_iter().collect();
+        // A manifest has no status, so its request is the only record of the IP that the Service has in the cluster.
+        let is_request_lost = service.uid.is_empty() && now.is_empty() && allocation.unmet.is_some();
+        let is_moved = now.iter().any(|ip| !ips.contains(ip));
         let over_limit = exceeded.remove(name);
         let left_to_proxy = over_limit.filter(|over| over.fallback == Fallback::Passthrough);
         let forwarding = ServiceForwarding::of_ports(&Resolver::new(migrated).predicted_modes(service, left_to_proxy));
@@ -57,7 +60,7 @@ pub(super) fn check(migration: &mut Migration, migrated: &ClusterState, settings
         };
         let mut report = ServiceReport {
             service: name.to_string(),
-            keeps_ips: now.iter().all(|ip| ips.contains(ip)),
+            keeps_ips: !is_moved && !is_request_lost,
             forwarding: forwarding.mode.unwrap_or_default(),
             over_limit: over_limit.map(|over| over.fallback),
             // Without a policy, that depends on the nodes' subnets, which only the agents know.
@@ -95,7 +98,12 @@ pub(super) fn check(migration: &mut Migration, migrated: &ClusterState, settings
                  not use this IP as their API server address (k8sServiceHost)";
             report.changes.push(text.to_owned());
         }
-        if !report.keeps_ips {
+        if is_request_lost {
+            let text = "it would not get the IP that its manifest requests; see its changes. Substitute any variable \
+                 first, as with `flux envsubst`, or omit --file to read the cluster";
+            migration.blockers.push(Note::new(format!("Service {name}"), text));
+        }
+        if is_moved {
             let service = name.to_string();
             migration.address_changes.push(AddressChange { service, now, then: ips, reasons: allocation.events });
         }
