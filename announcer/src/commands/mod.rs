@@ -22,7 +22,7 @@ use crate::{
 
 /// An eBPF load balancer for bare-metal Kubernetes: allocates and announces LoadBalancer IPs and forwards their traffic
 #[derive(Debug, Parser)]
-#[command(name = "announcer", version, about)]
+#[command(name = "announcer", version, about, max_term_width = 80)]
 pub struct Cli {
     /// Exit when standard input is closed, which is how a container runtime signals the end of an exec session
     #[arg(long, hide = true)]

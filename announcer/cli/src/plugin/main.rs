@@ -27,7 +27,7 @@ use clap::Parser;
 
 /// Inspect and troubleshoot the announcer load balancer
 #[derive(Debug, Parser)]
-#[command(name = "kubectl-announcer", bin_name = "kubectl announcer", version)]
+#[command(name = "kubectl-announcer", bin_name = "kubectl announcer", version, max_term_width = 80)]
 // Outside announcer's pods, POD_NAMESPACE says nothing about where announcer runs.
 #[command(mut_arg("announcer_namespace", |arg| arg.env("ANNOUNCER_NAMESPACE")))]
 struct Cli {

@@ -41,3 +41,16 @@ fn plugin_flags_are_compatible() {
 fn clap_definition_is_valid() {
     Cli::command().debug_assert();
 }
+
+#[test]
+fn help_of_every_command_fits_80_columns() {
+    let mut root = Cli::command();
+    root.build();
+    let mut commands = vec![root];
+    while let Some(mut command) = commands.pop() {
+        for help in [command.render_help().to_string(), command.render_long_help().to_string()] {
+            assert!(help.lines().all(|line| line.chars().count() <= 80), "{help}");
+        }
+        commands.extend(command.get_subcommands().cloned());
+    }
+}
