@@ -95,6 +95,9 @@ fn operator(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(nodes.len() == 5, "--count does not limit the total of all nodes: {nodes:?}");
     let nodes = monitored_nodes(&stdout(plugin.run(&["monitor", "--node=n2", "--count", "2", "-o", "json"])?)?)?;
     ensure!(nodes == ["n2", "n2"], "{nodes:?}");
+    let narrow = plugin.command(&["monitor", "web", "-n", "default", "--count", "5"])?.env("COLUMNS", "80").output()?;
+    let narrow = String::from_utf8(stdout(narrow)?)?;
+    ensure!(narrow.contains(&vip) && narrow.lines().all(|line| line.len() <= 80), "monitor at 80 columns:\n{narrow}");
     ensure_fails(&plugin, &["monitor", "web", "-n", "other"], "namespace other")?;
     ensure_fails(&plugin, &["monitor", "--outcome", "lost"], "drop_no_backend")?;
 

@@ -84,6 +84,16 @@ pub fn wrap(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
+/// Breaks `line` to fit `width` columns, and indents the continuation lines. Without a width, `line` is unchanged.
+#[must_use]
+pub fn fold(line: &str, width: Option<usize>) -> String {
+    const INDENT: usize = 4;
+    let Some(width) = width.filter(|width| visible_width(line) > *width) else { return line.to_owned() };
+    let lines = wrap(line, width.saturating_sub(INDENT));
+    let trimmed: Vec<&str> = lines.iter().map(|line| line.trim()).collect();
+    trimmed.join(&format!("\n{:INDENT$}", ""))
+}
+
 /// Formats `text` as lines that fit the terminal and begin with `indent` spaces.
 #[must_use]
 pub fn paragraph(indent: usize, text: &str) -> String {
@@ -147,5 +157,16 @@ mod tests {
         let styled = paint(BAD, "error:") + "\n";
         assert_eq!(sanitize(&styled), styled);
         assert!(!sanitize("\x1b]52;c;eA==\x07 \x1b[2J \x1b[8m \u{9b}A \r").contains(char::is_control));
+    }
+
+    #[test]
+    fn packet_line_is_folded_only_for_narrow_terminal() {
+        let line = "00:00:00.000000 n1 eth0  10.0.0.50:40000 > 10.0.0.200:80 TCP SYN (shop/web)  forwarded to n2";
+        assert_eq!(
+            fold(line, Some(80)),
+            "00:00:00.000000 n1 eth0  10.0.0.50:40000 > 10.0.0.200:80 TCP SYN (shop/web)\n    forwarded to n2"
+        );
+        assert_eq!(fold(line, Some(line.len())), line);
+        assert_eq!(fold(line, None), line);
     }
 }

@@ -72,11 +72,14 @@ impl Args {
 
     /// Prints one packet. Returns false if the reader has closed the pipe.
     fn print(&self, packet: &str) -> anyhow::Result<bool> {
-        if self.output == Output::Yaml {
-            let packet: serde_json::Value = serde_json::from_str(packet)?;
-            return show::write_if_open(&format!("---\n{}", serde_saphyr::to_string(&packet)?));
-        }
-        show::write_if_open(packet)
+        show::write_if_open(&match self.output {
+            Output::Table => style::fold(packet, style::width()),
+            Output::Json => packet.to_owned(),
+            Output::Yaml => {
+                let packet: serde_json::Value = serde_json::from_str(packet)?;
+                format!("---\n{}", serde_saphyr::to_string(&packet)?)
+            }
+        })
     }
 }
 

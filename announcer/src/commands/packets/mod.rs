@@ -11,7 +11,7 @@ use std::{
     time::Instant,
 };
 
-use announcer_cli::{Output, show};
+use announcer_cli::{Output, show, style};
 use announcer_ebpf::abi::{Outcome, Verdict};
 use anyhow::{Context, bail};
 
@@ -132,7 +132,7 @@ impl Monitor {
                 );
             }
             match self.output {
-                Output::Table => show::write(&line(packet, frame)),
+                Output::Table => show::write(&style::fold(&line(packet, frame), style::width())),
                 Output::Json => show::write(&serde_json::to_string(packet)?),
                 Output::Yaml => show::write(&format!("---\n{}", serde_saphyr::to_string(packet)?)),
             }
