@@ -77,6 +77,10 @@ fn operator(scope: &mut Scope) -> anyhow::Result<()> {
     let top = |namespace| plugin.json(&["top", "-i", "1", "-n", namespace]);
     wait_for("top shows the VIP", TIMEOUT, || Ok(top("default")?["vips"][0]["address"] == vip))?;
     ensure!(top("def")?["vips"] == Value::Array(Vec::new()), "top ignores -n");
+    let vips_of = |target: &str| anyhow::Ok(plugin.json(&["top", "-i", "1", target, "-n", "def"])?["vips"].clone());
+    ensure!(vips_of("default/web")?[0]["address"] == vip, "top does not show the named Service");
+    ensure!(vips_of("192.0.2.1")? == Value::Array(Vec::new()), "top ignores its argument");
+    ensure_fails(&plugin, &["top", "web", "-n", "other"], "namespace other")?;
     ensure_fails(&plugin, &["top", "-i", "1", "--node", "n9"], "n9")?;
 
     wait_for("monitor shows packets of all nodes", TIMEOUT, || {

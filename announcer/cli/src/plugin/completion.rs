@@ -159,6 +159,7 @@ mod tests {
         assert_eq!(after("status --context", ""), Expected::Context);
         assert_eq!(after("status --check --node", ""), Expected::Node);
         assert_eq!(after("services -n media", "svc/"), Expected::Service);
+        assert_eq!(after("top", ""), Expected::Service);
         assert_eq!(after("pools diff -f", ""), Expected::File);
     }
 

@@ -3,9 +3,8 @@
 use std::net::IpAddr;
 
 use announcer_cli::cluster::ClusterAccess;
-use anyhow::ensure;
 
-use crate::{target::Target, views};
+use crate::target::Target;
 
 /// Selects which packets to show and when to exit. The agents apply the filter.
 #[derive(Debug, clap::Args)]
@@ -35,15 +34,7 @@ impl PacketFilter {
     pub(crate) async fn addresses(&self, access: &ClusterAccess) -> anyhow::Result<Vec<IpAddr>> {
         match &self.target {
             None => Ok(Vec::new()),
-            Some(Target::Address(address)) => Ok(vec![*address]),
-            Some(target) => {
-                let api = access.connect().await?;
-                let view = views::read(&api, access).await?;
-                let service = target.find(&view, Some(&access.namespace(&api)))?;
-                let name = service.object_name();
-                ensure!(!service.addresses.is_empty(), "Service {name} has no IP; `kubectl announcer pools` shows why");
-                Ok(service.addresses.clone())
-            }
+            Some(target) => target.addresses(access).await,
         }
     }
 

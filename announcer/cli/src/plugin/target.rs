@@ -2,9 +2,12 @@
 
 use std::net::IpAddr;
 
+use announcer_cli::cluster::ClusterAccess;
 use announcer_core::state::ObjectName;
 use announcer_kube::view::{ClusterView, ServiceView};
-use anyhow::Context;
+use anyhow::{Context, ensure};
+
+use crate::views;
 
 /// A Service or an IP address on the command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,6 +59,22 @@ impl Target {
                 format!("announcer manages no Service {service}; `kubectl announcer services` lists all of them")
             },
         )
+    }
+
+    /// Returns the IP address, or those of the Service.
+    ///
+    /// # Errors
+    /// Fails if the target is a Service that cannot be found or has no IP.
+    pub(crate) async fn addresses(&self, access: &ClusterAccess) -> anyhow::Result<Vec<IpAddr>> {
+        if let Self::Address(address) = self {
+            return Ok(vec![*address]);
+        }
+        let api = access.connect().await?;
+        let view = views::read(&api, access).await?;
+        let service = self.find(&view, Some(&access.namespace(&api)))?;
+        let name = service.object_name();
+        ensure!(!service.addresses.is_empty(), "Service {name} has no IP; `kubectl announcer pools` shows why");
+        Ok(service.addresses.clone())
     }
 
     fn describe(&self, default_namespace: Option<&str>) -> String {

@@ -6,10 +6,16 @@ use announcer_cli::{cluster::ClusterAccess, style, top::TopOptions};
 use announcer_kube::traffic_rates::Top;
 use anyhow::Context;
 
-use crate::agents::{AgentPod, Agents, Running};
+use crate::{
+    agents::{AgentPod, Agents, Running},
+    target::Target,
+};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
+    /// Show only this IP, or the IPs of this Service (NAME, svc/NAME or NAMESPACE/NAME)
+    #[arg(value_name = "ADDRESS|SERVICE", conflicts_with = "all_namespaces")]
+    target: Option<Target>,
     #[command(flatten)]
     options: TopOptions,
     /// Ignore -n
@@ -20,6 +26,10 @@ pub(crate) struct Args {
 impl Args {
     pub(crate) async fn run(self, access: &ClusterAccess) -> anyhow::Result<ExitCode> {
         let agents = Agents::connect(access).await?;
+        let addresses = match &self.target {
+            Some(target) => Some(target.addresses(access).await?),
+            None => None,
+        };
         // Each agent collects the counters of all nodes.
         let pod = style::progress("Connecting to an agent", agents.any()).await?;
         let (interval, count) = (self.options.interval.to_string(), self.options.updates().to_string());
@@ -27,7 +37,9 @@ impl Args {
             agents.stream(pod, &["top", "--output=json", "--interval", &interval, "--count", &count]).await?;
         let prefix = access.explicit_namespace().filter(|_| !self.all_namespaces).map(|name| format!("{name}/"));
         while let Some(mut top) = style::progress("Measuring traffic", next_sample(&mut running, pod)).await? {
-            if let Some(prefix) = &prefix {
+            if let Some(addresses) = &addresses {
+                top.vips.retain(|row| addresses.contains(&row.vip.address));
+            } else if let Some(prefix) = &prefix {
                 top.vips.retain(|row| row.vip.services.iter().any(|service| service.starts_with(prefix)));
             }
             self.options.show(top)?;
