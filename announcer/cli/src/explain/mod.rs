@@ -45,7 +45,7 @@ impl ExplainArgs {
     /// Returns the printer for the requested output.
     #[must_use]
     pub fn printer(&self) -> Printer {
-        Printer { output: self.output, all: self.all }
+        Printer { output: self.output, all: self.all, client: self.from }
     }
 }
 

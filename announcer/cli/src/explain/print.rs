@@ -1,8 +1,8 @@
 //! Prints the checks of `explain` as they finish.
 
-use std::{io::Write, process::ExitCode};
+use std::{io::Write, net::IpAddr, process::ExitCode};
 
-use announcer_core::explain::{Check, CheckResult, Conclusion, Reason, Step};
+use announcer_core::explain::{Check, CheckResult, Conclusion, Reason, Step, connections::client_hint};
 
 use crate::{Output, show, style};
 
@@ -15,6 +15,8 @@ pub struct Printer {
     pub output: Output,
     /// Whether to include the findings about announcer's internals.
     pub all: bool,
+    /// The value of `--from`.
+    pub client: Option<IpAddr>,
 }
 
 impl Printer {
@@ -32,12 +34,14 @@ impl Printer {
     /// # Errors
     /// Fails if standard output cannot be written.
     pub fn finish(self, report: &Conclusion) -> anyhow::Result<ExitCode> {
-        show::print(self.output, report, |report| format!("\n{}", style::paragraph(0, &last_line(report))))?;
+        show::print(self.output, report, |report| {
+            format!("\n{}", style::paragraph(0, &last_line(report, self.client)))
+        })?;
         Ok(ExitCode::from(report.code()))
     }
 }
 
-fn last_line(Conclusion { findings, .. }: &Conclusion) -> String {
+fn last_line(Conclusion { findings, .. }: &Conclusion, client: Option<IpAddr>) -> String {
     let first = |verdict| findings.iter().find(|finding| finding.verdict == verdict);
     if let Some(failed) = first(CheckResult::Failed) {
         return format!("The {} check failed. Later steps and ports were not tested.", failed.step);
@@ -50,11 +54,13 @@ fn last_line(Conclusion { findings, .. }: &Conclusion) -> String {
         "The cluster state shows no fault. No port was tested."
     } else if !findings.iter().any(|one| matches!(one.reason, Some(Reason::MachineConnected | Reason::ClientConnected)))
     {
-        "The nodes reach the Service, but no client was tested. Connect from one, then run this command with --from \
-         and its IP."
+        return format!(
+            "All checks that ran have passed. The nodes reach the Service, but no client's connections were checked.{}",
+            client_hint(client)
+        );
     } else {
         "All checks that ran have passed. They cover one client's past handshakes, but not other clients or the \
-         application's responses. If that client fails now, repeat this command in 15 s."
+         application's responses."
     };
     line.to_owned()
 }
@@ -77,4 +83,34 @@ fn render(finding: &Check, width: Option<usize>) -> String {
         rendered += &format!("{:indent$}{}\n", "", wrap(text, 8).join("\n        "));
     }
     rendered
+}
+
+#[cfg(test)]
+mod tests {
+    use announcer_core::explain::connections::only_routed;
+
+    use super::*;
+
+    fn passed(reason: Reason) -> Conclusion {
+        let (step, verdict) = (Step::Connection, CheckResult::Passed);
+        Conclusion::new(vec![Check { step, verdict, reason: Some(reason), text: String::new(), diagnosis: None }])
+    }
+
+    #[test]
+    fn from_flag_is_suggested_only_if_it_was_not_passed() {
+        for client in [None, Some(IpAddr::from([192, 0, 2, 7]))] {
+            let routed = only_routed(IpAddr::from([10, 0, 0, 1]), client);
+            for text in [last_line(&passed(Reason::Connected), client), routed.text] {
+                assert_eq!(text.contains("--from"), client.is_none(), "{text}");
+            }
+        }
+    }
+
+    #[test]
+    fn successful_run_does_not_ask_for_another() {
+        for reason in [Reason::MachineConnected, Reason::ClientConnected] {
+            let line = last_line(&passed(reason), None);
+            assert!(!line.contains("repeat") && !line.contains("--from"), "{line}");
+        }
+    }
 }

@@ -298,13 +298,19 @@ pub fn untested(rest: &[Path]) -> Option<Check> {
     (!rest.is_empty()).then(|| unseen(text))
 }
 
+/// Returns a sentence that suggests `--from`, after a space. It is empty if the user has already passed a `client`.
+#[must_use]
+pub fn client_hint(client: Option<IpAddr>) -> &'static str {
+    if client.is_some() { "" } else { " To check a client, connect from it, then pass its IP with `--from`." }
+}
+
 /// Reports that the routers in front of a VIP that clients reach over BGP were not tested.
 #[must_use]
-pub fn only_routed(vip: IpAddr) -> Check {
+pub fn only_routed(vip: IpAddr, client: Option<IpAddr>) -> Check {
     unseen(cause!(
         BgpOnly,
-        "Clients reach {vip} through BGP, and the test connections bypass the routers. To test those, connect from a \
-         client, then repeat this command with `--from CLIENT`."
+        "Clients reach {vip} through BGP, and the test connections bypass the routers.{}",
+        client_hint(client)
     ))
 }
 
@@ -322,11 +328,14 @@ pub fn untestable_port(path: &Path) -> Check {
 
 /// Reports that the Service's source ranges exclude every node that could open a test connection.
 #[must_use]
-pub fn not_admitted(path: &Path) -> Check {
-    path.untestable_from_nodes(Step::Connection, cause!(
-        LocalNodeDenied,
-        "`spec.loadBalancerSourceRanges` of {} excludes the nodes, so no test connection was opened. To check whether \
-         it allows a client, use `--from CLIENT`.",
-        path.service
-    ))
+pub fn not_admitted(path: &Path, client: Option<IpAddr>) -> Check {
+    path.untestable_from_nodes(
+        Step::Connection,
+        cause!(
+            LocalNodeDenied,
+            "`spec.loadBalancerSourceRanges` of {} excludes the nodes, so no test connection was opened.{}",
+            path.service,
+            client_hint(client)
+        ),
+    )
 }

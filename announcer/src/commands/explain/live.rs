@@ -102,7 +102,7 @@ impl LiveChecks<'_> {
             findings.add(client_traffic::frame_size(self.state, path, client, answers));
         }
         let untested = paths.iter().filter(|path| path.is_routed && !reached.contains(&path.vip));
-        findings.add(untested.map(|path| connections::only_routed(path.vip)));
+        findings.add(untested.map(|path| connections::only_routed(path.vip, self.client)));
     }
 
     /// Returns the `--from` client, if it can have TCP connections on `path`.
@@ -297,7 +297,7 @@ impl LiveChecks<'_> {
         findings: &mut Checks<'_>,
     ) -> Option<Check> {
         let request = Request::of(&path.port)?;
-        let Some(client) = from.source else { return Some(connections::not_admitted(path)) };
+        let Some(client) = from.source else { return Some(connections::not_admitted(path, self.client)) };
         let trials = connections::to_open(self.state, path, &from.node, ports);
         let source_ports: BTreeSet<u16> = trials.iter().map(|(port, _)| *port).collect();
         let range = (*source_ports.first()?, *source_ports.last()?);
