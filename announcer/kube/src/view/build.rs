@@ -1,6 +1,9 @@
 //! Builds a [`ClusterView`] from a cluster state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use announcer_core::{
     bgp::RouteCheck,
@@ -11,6 +14,7 @@ use announcer_core::{
     state::{
         BgpPeerAddress, ClusterState, ForwardingMode, Heartbeat, Leadership, Liveness, Moment, NodeState, ObjectName,
         ReportedSession, Resolver, Service, ServiceForwarding,
+        timers::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT},
     },
 };
 use jiff::Timestamp;
@@ -21,6 +25,9 @@ use super::{
     local::{ElectedVip, LocalDetails, LocalPeer, LocalService, LocalVip},
 };
 use crate::watch::list::set_lease_ages;
+
+/// Age of a report at which a running agent has normally written the next.
+const RENEWAL_OVERDUE: Duration = HEARTBEAT_INTERVAL.saturating_add(Duration::from_secs(3));
 
 impl DataAge {
     /// Measures the age of the reports in `state`. `now` is the result of [`set_lease_ages`] for `read_at`.
@@ -42,7 +49,16 @@ impl ClusterView {
     pub fn new(mut state: ClusterState, pods: &[PodView], read_at: Timestamp) -> Self {
         state.unix_time = Some(read_at.as_second());
         let now = set_lease_ages(&mut state, read_at);
-        Source::new(&state, now, health::assess(&state, now), None).view(pods, read_at)
+        let have_exited = pods.is_empty() && have_stopped_reporting(&state, now);
+        // The last reports would stay current for a while, so health is judged as if they had already expired.
+        let judged_at = if have_exited { now + 2 * HEARTBEAT_TIMEOUT } else { now };
+        let source = Source { now, ..Source::new(&state, judged_at, health::assess(&state, judged_at), None) };
+        let mut view = source.view(pods, read_at);
+        if have_exited {
+            view.data.stale = true;
+            view.health = Verdict::Unknown;
+        }
+        view
     }
 
     /// Builds the view of an agent's `state`. `now` and `read_at` are the same time, by the agent's monotonic clock and
@@ -51,6 +67,15 @@ impl ClusterView {
     pub fn on_agent(state: &ClusterState, local: &LocalDetails, now: Moment, read_at: Timestamp) -> Self {
         Source::new(state, now, health::assess_on_agent(state, now), Some(local)).view(&[], read_at)
     }
+}
+
+/// Whether an agent has just reported that it is leaving, or all agents have missed a renewal of their heartbeats.
+///
+/// A lack of pods alone does not show that the agents have exited, because they can also run outside pods.
+fn have_stopped_reporting(state: &ClusterState, now: Moment) -> bool {
+    let heartbeats = state.membership.heartbeats().values();
+    let recent: Vec<_> = heartbeats.filter(|heartbeat| now.since(heartbeat.observed) <= RENEWAL_OVERDUE).collect();
+    recent.is_empty() || recent.iter().any(|heartbeat| heartbeat.report.leaving)
 }
 
 /// Adds a finding for each agent pod that is not ready, unless its node already has an error or is being shut down.

@@ -98,7 +98,7 @@ pub struct DataAge {
     pub newest_report_seconds: Option<u64>,
     /// The age of the oldest report.
     pub oldest_report_seconds: Option<u64>,
-    /// Whether no agent has a current report.
+    /// Whether no agent has a current report, or all agents have exited.
     pub stale: bool,
 }
 

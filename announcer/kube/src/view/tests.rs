@@ -97,3 +97,23 @@ fn node_state_and_sessions_follow_reports_of_other_agents() {
         assert_eq!((view.nodes[1].state, view.bgp_sessions[1].state), (Some(expected), SessionState::Unknown));
     }
 }
+
+#[test]
+fn health_is_unknown_before_reports_of_removed_agents_expire() {
+    // Only the agent that announced a VIP has reported that it is leaving.
+    let mut uninstalled = cluster(&[("n1", 1), ("n2", 4)]);
+    let mut heartbeat = uninstalled.membership.heartbeats()["n1"].clone();
+    heartbeat.report.leaving = true;
+    uninstalled.membership.insert_heartbeat("n1".to_owned(), heartbeat);
+    let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+    let running = [pod(json!({"containers": [], "nodeName": "n2"}), ready)];
+    for state in [uninstalled, cluster(&[("n1", 15), ("n2", 16)])] {
+        let view = ClusterView::new(state.clone(), &running, READ_AT);
+        assert!(view.passes_check() && view.health == Verdict::Healthy, "{view:?}");
+
+        let view = ClusterView::new(state, &[], READ_AT);
+        assert!(!view.passes_check() && view.health == Verdict::Unknown, "{view:?}");
+        assert!(view.nodes.iter().all(|node| !node.ready && node.report_age_seconds < Some(20)), "{view:?}");
+        assert!(view.findings.iter().any(|finding| finding.problem.kind == ProblemKind::ReportsStale), "{view:?}");
+    }
+}
