@@ -3,7 +3,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, net::IpAddr};
 
-use announcer_core::names;
+use announcer_core::{election::Reason, names};
 use jiff::Timestamp;
 use k8s_openapi::api::events::v1::Event;
 use kube::{Api, Client, api::ListParams};
@@ -29,6 +29,15 @@ pub struct Failover {
     pub measured_from: MeasuredFrom,
 }
 
+impl Failover {
+    /// Whether the former leader failed or left. Otherwise, the VIP was only moved to a better node.
+    #[must_use]
+    pub fn has_lost_leader(&self) -> bool {
+        let reasons = [Reason::LeaderDead, Reason::LeaderIneligible, Reason::LeaderPartitioned];
+        reasons.iter().any(|reason| reason.name() == self.reason)
+    }
+}
+
 /// The moment at which the duration of a [`Failover`] begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -48,7 +57,7 @@ pub struct RecordedFailover {
     pub services: Vec<String>,
 }
 
-/// Lists the failovers whose Events have not expired yet, newest first.
+/// Lists the failovers from a leader that failed or left whose Events have not expired yet, newest first.
 ///
 /// # Errors
 /// Fails if Events cannot be listed in all namespaces.
@@ -60,7 +69,7 @@ pub async fn list(client: &Client) -> Result<Vec<RecordedFailover>, kube::Error>
 /// Extracts the failovers, newest first. Services that share a VIP have the same record, which is returned once.
 fn from_events(events: &[Event]) -> Vec<RecordedFailover> {
     let mut failovers = BTreeMap::new();
-    for (failover, service) in events.iter().filter_map(read) {
+    for (failover, service) in events.iter().filter_map(read).filter(|(failover, _)| failover.has_lost_leader()) {
         let key = (Reverse(failover.at), failover.vip, failover.term);
         failovers.entry(key).or_insert(RecordedFailover { failover, services: Vec::new() }).services.push(service);
     }
@@ -98,5 +107,15 @@ mod tests {
         let found = from_events(&[event("web", &old), event("web", &new), event("bad", "{"), event("dns", &old)]);
         let found: Vec<_> = found.iter().map(|found| (found.failover.term, found.services.join(" "))).collect();
         assert_eq!(found, [(3, "shop/web".to_owned()), (2, "shop/web shop/dns".to_owned())]);
+    }
+
+    #[test]
+    fn moves_from_working_leader_are_not_listed_as_failovers() {
+        let is_listed = |reason: Reason| {
+            let record = record(2, "2026-01-01T10:00:00Z").replace("leader_dead", reason.name());
+            !from_events(&[event("web", &record)]).is_empty()
+        };
+        assert!([Reason::LeaderDead, Reason::LeaderIneligible, Reason::LeaderPartitioned].into_iter().all(is_listed));
+        assert!(![Reason::LocalEndpoint, Reason::LeaderOverloaded, Reason::FailBack].into_iter().any(is_listed));
     }
 }

@@ -9,7 +9,6 @@ use std::{
 };
 
 use announcer_core::{
-    election::Reason,
     health::bypassed_rules::FilteredDestinations,
     hook_selection::{AttachReason, Constraints},
     problem::{ObjectKind, Problem, ProblemKind},
@@ -134,7 +133,7 @@ impl Linux {
         }
         // A failback or a relocation often follows within minutes, and must not hide the outage.
         if let Some(failover) = failover
-            && matches!(reason, Reason::LeaderDead | Reason::LeaderIneligible | Reason::LeaderPartitioned)
+            && failover.has_lost_leader()
         {
             self.holder_writer.attach(failover);
         }

@@ -10,9 +10,6 @@ const FAILOVER_REASONS = {
   leader_dead: "Leader stopped responding",
   leader_ineligible: "Leader no longer eligible",
   leader_partitioned: "Leader could not reach the pods",
-  leader_overloaded: "Rebalanced",
-  fail_back: "Failback to a preferred node",
-  local_endpoint: "Moved to a node with a pod",
 };
 
 /** Returns the overall verdict. `outage` is the reason why there is no current data, if any. */
