@@ -63,6 +63,18 @@ fn ensure_fits_phone(browser: &mut Browser) -> anyhow::Result<()> {
     browser.emulate((375, 800), "light")?;
     let overflows = browser.evaluate("document.documentElement.scrollWidth > innerWidth")?;
     ensure!(overflows == false, "the page is wider than a phone");
+    ensure_text_fits(browser)
+}
+
+/// Checks that no name extends beyond its table cell or its box in the picture.
+fn ensure_text_fits(browser: &mut Browser) -> anyhow::Result<()> {
+    let overflowing = browser.evaluate(
+        "[...document.querySelectorAll('[data-service] th button, .box text')].filter(text => {
+            const frame = text.closest('th') ?? text.parentNode.querySelector('rect');
+            return text.getBoundingClientRect().right > frame.getBoundingClientRect().right + 1;
+        }).map(text => text.textContent)",
+    )?;
+    ensure!(overflowing == json!([]), "these names overflow: {overflowing}");
     Ok(())
 }
 
@@ -166,8 +178,10 @@ fn healthy(scope: &mut Scope) -> anyhow::Result<()> {
         browser.screenshot(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file))?;
     }
     ensure_selected_row_stays(&mut browser, "home-automation", "home-assistant")?;
+    ensure_text_fits(&mut browser)?;
     ensure_fits_phone(&mut browser)?;
     ensure_selected_row_stays(&mut browser, "observability", "kube-prometheus-stack-prometheus")?;
+    ensure_text_fits(&mut browser)?;
     clients.into_iter().try_for_each(|client| client.finish().map(drop))?;
 
     // The Node and the endpoints stay Ready in Kubernetes.
@@ -204,6 +218,13 @@ fn degraded(scope: &mut Scope) -> anyhow::Result<()> {
     browser.wait("[data-overall=degraded]", "")?;
     browser.wait("[data-service='default/web'][data-health=degraded]", "")?;
     browser.wait("[data-finding=BGPSessionDown]", "default/web")?;
+    ensure_fits_phone(&mut browser)?;
+
+    let mut service = objects::service("many-ports");
+    let port = |port: u16| json!({"name": format!("p{port}"), "port": port});
+    service["spec"]["ports"] = (10_001..=10_005).map(port).collect();
+    cluster.api().apply(&service)?;
+    browser.wait("[data-service='default/many-ports']", "10001/TCP")?;
     ensure_fits_phone(&mut browser)?;
 
     let mut service = objects::service("markup");

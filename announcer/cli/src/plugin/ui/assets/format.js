@@ -32,7 +32,7 @@ export const ago = (seconds) => `${span(seconds)} ago`;
 
 /** Removes the middle of a text that is longer than `max`. Generated names and IP addresses differ at their end. */
 export function shorten(text, max) {
-  const start = Math.floor(max / 2);
+  const start = Math.floor(max * 0.4);
   return text.length > max ? `${text.slice(0, start)}…${text.slice(start + 1 - max)}` : text;
 }
 

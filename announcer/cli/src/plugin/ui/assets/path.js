@@ -6,7 +6,17 @@ import { count, list, shorten } from "./format.js";
 const BOX_HEIGHT = 46;
 /** Below this width, the path runs from top to bottom. */
 const MIN_HORIZONTAL_WIDTH = 620;
-const CHARACTER_WIDTH = 7.2;
+/** The weight and size of a box's lines, as in style.css. */
+const [TITLE_FONT, DETAIL_FONT] = ["600 13px", "400 11.5px"];
+const canvas = document.createElement("canvas").getContext("2d");
+
+/** Shortens `text` to at most `width` pixels. It is measured, because the font depends on the user's system. */
+function fit(text, font, width) {
+  canvas.font = `${font} ${getComputedStyle(document.body).fontFamily}`;
+  let max = text.length;
+  while (max > 3 && canvas.measureText(shorten(text, max)).width > width) max--;
+  return shorten(text, max);
+}
 
 /** Keeps at most `max` boxes. The last one then represents all omitted boxes, and inherits their edges. */
 function limit(boxes, max, noun) {
@@ -49,13 +59,13 @@ function stages(service, nodes, max) {
 
 function drawBox({ x, y, width, title, detail, verdict }) {
   const left = verdict && verdict !== "missing" ? 26 : 13;
-  const fit = (text, characterWidth) => shorten(text, Math.floor((width - left - 6) / characterWidth));
+  const room = width - left - 6;
   return svg("g", { class: `box ${verdict ?? "plain"}`, transform: `translate(${x - width / 2} ${y - BOX_HEIGHT / 2})` },
     svg("title", {}, `${title} ${detail}`),
     svg("rect", { width, height: BOX_HEIGHT, rx: 10 }),
     left > 13 && svg("circle", { cx: 14, cy: BOX_HEIGHT / 2, r: 4 }),
-    svg("text", { x: left, y: detail ? 20 : 28 }, fit(title, CHARACTER_WIDTH)),
-    svg("text", { x: left, y: 35, class: "detail" }, fit(detail, CHARACTER_WIDTH * 0.85)));
+    svg("text", { x: left, y: detail ? 20 : 28 }, fit(title, TITLE_FONT, room)),
+    svg("text", { x: left, y: 35, class: "detail" }, fit(detail, DETAIL_FONT, room)));
 }
 
 /** Returns the picture for a container of `width` pixels. Edges are animated only if `hasTraffic` is set. */
