@@ -14,7 +14,6 @@ use announcer_kube::{
     watch::{list, request::server_time},
 };
 
-pub use self::print::Printer;
 use super::Output;
 
 /// Maximum number of VIP and port combinations to test.
@@ -39,14 +38,6 @@ pub struct ExplainArgs {
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     output: Output,
-}
-
-impl ExplainArgs {
-    /// Returns the printer for the requested output.
-    #[must_use]
-    pub fn printer(&self) -> Printer {
-        Printer { output: self.output, all: self.all, client: self.from }
-    }
 }
 
 /// The cluster state, and the results of the checks that use nothing else.

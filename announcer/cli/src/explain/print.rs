@@ -4,24 +4,15 @@ use std::{io::Write, net::IpAddr, process::ExitCode};
 
 use announcer_core::explain::{Check, CheckResult, Conclusion, Reason, Step, connections::client_hint};
 
+use super::ExplainArgs;
 use crate::{Output, show, style};
 
 /// Width of the verdict and step columns.
 const INDENT: usize = 31;
 
-/// Prints each finding immediately in table format, or the whole report at the end in the other formats.
-#[derive(Debug, Clone, Copy)]
-pub struct Printer {
-    pub output: Output,
-    /// Whether to include the findings about announcer's internals.
-    pub all: bool,
-    /// The value of `--from`.
-    pub client: Option<IpAddr>,
-}
-
-impl Printer {
-    /// Prints a check that has just finished.
-    pub fn finding(self, finding: &Check) {
+impl ExplainArgs {
+    /// Prints a check that has just finished. Formats other than the table print all checks at the end.
+    pub fn print_check(&self, finding: &Check) {
         if self.output == Output::Table && (self.all || !finding.is_detail()) {
             // `finish` reports a broken output.
             let _reported_later =
@@ -33,10 +24,8 @@ impl Printer {
     ///
     /// # Errors
     /// Fails if standard output cannot be written.
-    pub fn finish(self, report: &Conclusion) -> anyhow::Result<ExitCode> {
-        show::print(self.output, report, |report| {
-            format!("\n{}", style::paragraph(0, &last_line(report, self.client)))
-        })?;
+    pub fn finish(&self, report: &Conclusion) -> anyhow::Result<ExitCode> {
+        show::print(self.output, report, |report| format!("\n{}", style::paragraph(0, &last_line(report, self.from))))?;
         Ok(ExitCode::from(report.code()))
     }
 }

@@ -40,8 +40,7 @@ impl Args {
         let agents = (!args.quiet).then(|| agents.as_ref().map_err(ToString::to_string));
         let checks = checks?;
         let attempts = if args.quiet { Vec::new() } else { connect(&checks, &query).await };
-        let printer = args.printer();
-        printer.finish(&report(checks, &query, &attempts, agents, |finding| printer.finding(finding)).await)
+        args.finish(&report(checks, &query, &attempts, agents, |finding| args.print_check(finding)).await)
     }
 }
 

@@ -62,7 +62,7 @@ impl Explain {
             cluster.with_api(async |api| check_state(&api, cluster.announcer_namespace(), &query).await)?;
         let print = |finding: &Check| {
             if !self.stream {
-                args.printer().finding(finding);
+                args.print_check(finding);
             } else if let Ok(line) = serde_json::to_string(finding) {
                 // Even if the plugin has disconnected, the test connections must be cleaned up.
                 let _disconnected = show::write(&line);
@@ -79,7 +79,7 @@ impl Explain {
         }
         findings.add(explanation.paths.iter().filter_map(|path| path.conflict.as_deref()).map(lan::conflict));
         let report = Conclusion::new(findings.all);
-        if self.stream { Ok(ExitCode::SUCCESS) } else { args.printer().finish(&report) }
+        if self.stream { Ok(ExitCode::SUCCESS) } else { args.finish(&report) }
     }
 }
 
