@@ -182,14 +182,14 @@ impl Provider {
     }
 }
 
-/// Plans the migration from `provider`, whose configuration is in `objects`, for announcer's default namespace. `state`
-/// holds the cluster's Services and Nodes, if they are available.
-#[must_use]
-pub fn migrate(provider: Provider, objects: &[Value], state: &ClusterState) -> Migration {
+/// Plans a migration for announcer's default namespace.
+#[cfg(test)]
+fn migrate(provider: Provider, objects: &[Value], state: &ClusterState) -> Migration {
     migrate_to(names::NAMESPACE, provider, objects, state)
 }
 
-/// Plans the migration as [`migrate`] does, for agents that run in `namespace`.
+/// Plans the migration from `provider`, whose configuration is in `objects`, for agents that run in `namespace`.
+/// `state` holds the cluster's Services and Nodes, if they are available.
 #[must_use]
 pub fn migrate_to(namespace: &str, provider: Provider, objects: &[Value], state: &ClusterState) -> Migration {
     let settings = settings(provider, state);
