@@ -138,6 +138,12 @@ pub fn list<T: Display>(items: impl IntoIterator<Item = T>) -> String {
     if items.is_empty() { "-".to_owned() } else { items.join(", ") }
 }
 
+/// Lists the first `max` of `items`, followed by the number of the others.
+pub fn list_some(items: &[impl Display], max: usize) -> String {
+    let shown = list(items.iter().take(max));
+    if items.len() > max { format!("{shown} and {} more", items.len() - max) } else { shown }
+}
+
 /// Formats a number with the singular or the plural of its unit.
 pub fn count(count: usize, one: &str, many: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { many })

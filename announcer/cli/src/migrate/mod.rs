@@ -359,9 +359,7 @@ fn default_pool() -> LoadBalancerIPPoolSpec {
 /// Formats a truncated list of names, such as `Service a/b, c/d and 7 more`.
 fn abbreviated_list(kind: &str, names: Vec<String>) -> String {
     const SHOWN: usize = 5;
-    let shown = names.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");
-    let more = if names.len() > SHOWN { format!(" and {} more", names.len() - SHOWN) } else { String::new() };
-    format!("{kind} {shown}{more}")
+    format!("{kind} {}", crate::table::list_some(&names, SHOWN))
 }
 
 fn of_kind<'a>(objects: &'a [Value], kind: &'a str) -> impl Iterator<Item = &'a Value> {

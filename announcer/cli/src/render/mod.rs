@@ -20,7 +20,7 @@ use strum::VariantArray;
 pub use self::node::node;
 use super::{
     style::{BAD, BOLD, DIM, GOOD, WARNING, paint, paragraph},
-    table::{TextTable, count, duration, list, table, text, with_notes},
+    table::{TextTable, count, duration, list, list_some, table, text, with_notes},
 };
 
 /// Maximum number of findings that `status` lists without `-o wide`.
@@ -31,8 +31,7 @@ const MAX_AFFECTED: usize = 5;
 const MAX_PORTS: usize = 12;
 
 fn ports(ports: &[impl std::fmt::Display]) -> String {
-    let shown = list(ports.iter().take(MAX_PORTS));
-    if ports.len() > MAX_PORTS { format!("{shown} and {} more", ports.len() - MAX_PORTS) } else { shown }
+    list_some(ports, MAX_PORTS)
 }
 
 /// Counts a dual-stack pod once, even if it is listed once for each IP family because its name is unknown.
@@ -151,9 +150,7 @@ fn findings<'f>(all: impl ExactSizeIterator<Item = &'f Finding>, wide: bool) -> 
     for Finding { problem: one, services } in all.take(max_findings) {
         out += &problem(one);
         if services.iter().any(|service| service.to_string() != one.object.name) {
-            let more = services.len().saturating_sub(max_affected);
-            let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-            out += &paragraph(2, &format!("Affects {}{more}", list(services.iter().take(max_affected))));
+            out += &paragraph(2, &format!("Affects {}", list_some(services, max_affected)));
         }
     }
     if omitted > 0 {
