@@ -1,6 +1,10 @@
 //! Validates the manifests in `deploy/` against the API server.
 
-use std::{path::Path, time::Duration};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use announcer_core::names;
 use anyhow::{Context as _, ensure};
@@ -13,7 +17,7 @@ use crate::{
         objects::{self, NAMESPACE},
     },
     lab::Shape,
-    pages::Terminal,
+    pages::{Terminal, flux},
     runner::{Case, Scope, Suite},
     wait::wait_for,
 };
@@ -21,6 +25,8 @@ use crate::{
 pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "all_kustomizations_apply_without_warnings", accepted).group("control-plane"),
+        Case::new(Suite::Lab, "flux_substitution_leaves_all_kustomizations_unchanged", substituted)
+            .group("control-plane"),
         Case::new(Suite::Lab, "reapplying_manifests_changes_nothing", applied_again).group("control-plane"),
         Case::new(Suite::Lab, "admission_policy_restricts_status_writes_and_survives_reinstallation", stolen_token)
             .group("control-plane"),
@@ -63,6 +69,42 @@ fn accepted(scope: &mut Scope) -> anyhow::Result<()> {
     overlay("<this repository>/deploy/components/prometheus-operator")?;
     ensure!(terminal.run("kubectl kustomize .")?.contains("kind: PodMonitor"), "there is no PodMonitor");
     Ok(())
+}
+
+fn substituted(scope: &mut Scope) -> anyhow::Result<()> {
+    let terminal = Terminal::new(cluster(scope)?)?;
+    let deploy = PathBuf::from(directory(""));
+    let mut rendered = String::new();
+    for path in kustomizations(&deploy)? {
+        let name = path.strip_prefix(&deploy)?.display();
+        let source = format!("<this repository>/deploy/{name}");
+        let is_component = fs::read_to_string(path.join("kustomization.yaml"))?.contains("kind: Component");
+        let overlay = if is_component {
+            format!("resources: [<this repository>/deploy/base]\ncomponents: [{source}]")
+        } else {
+            format!("resources: [{source}]")
+        };
+        terminal.write("kustomization.yaml", &overlay)?;
+        let manifests = terminal.run("kubectl kustomize .")?;
+        flux::ensure_unchanged_by_substitution(&manifests).with_context(|| format!("deploy/{name}"))?;
+        rendered += &manifests;
+    }
+    ensure!(rendered.contains("$datasource"), "no kustomization contains the Grafana dashboard");
+    Ok(())
+}
+
+/// Returns the directories at or below `root` that contain a kustomization.
+fn kustomizations(root: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(root)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            found.extend(kustomizations(&path)?);
+        } else if path.ends_with("kustomization.yaml") {
+            found.push(root.to_owned());
+        }
+    }
+    Ok(found)
 }
 
 fn cleanup_account(scope: &mut Scope) -> anyhow::Result<()> {
@@ -174,7 +216,7 @@ fn secrets(scope: &mut Scope) -> anyhow::Result<()> {
         let annotations = json!({"kubernetes.io/service-account.name": "announcer"});
         let metadata = json!({"name": name, "namespace": SYSTEM, "annotations": annotations});
         let file = cluster.lab.run.directory().join("secret.json");
-        std::fs::write(
+        fs::write(
             &file,
             json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "type": kind}).to_string(),
         )?;

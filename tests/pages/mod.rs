@@ -1,6 +1,7 @@
 //! Extracts code blocks from the user documentation, so that the tests run exactly what users copy.
 
 pub(crate) mod blocks;
+pub(crate) mod flux;
 pub(crate) mod manifests;
 mod terminal;
 #[cfg(test)]

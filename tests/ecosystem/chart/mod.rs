@@ -46,6 +46,7 @@ pub(super) fn cases() -> Vec<Case> {
         rendered("chart_adds_common_labels_and_annotations_to_every_object", rendering::labels),
         rendered("chart_tunes_and_disables_individual_alerts", rendering::alerts),
         rendered("chart_provides_dashboard_to_sidecar_or_grafana_operator", rendering::dashboards),
+        rendered("flux_substitution_leaves_rendered_chart_unchanged", rendering::substituted),
         rendered("chart_renders_as_conditional_subchart", rendering::umbrella),
         Case::new(Suite::Ecosystem, "helm_upgrade_updates_crds_and_uninstall_keeps_unmanaged_pools", release_lifecycle)
             .limit(180),

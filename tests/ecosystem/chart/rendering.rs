@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::chart_directory;
-use crate::{cluster::SYSTEM, kube::Binaries, runner::skip};
+use crate::{cluster::SYSTEM, kube::Binaries, pages::flux, runner::skip};
 
 const NAME_LABEL: &str = "app.kubernetes.io/name";
 
@@ -105,6 +105,15 @@ pub(super) fn other_namespace(_: &Renderer) -> anyhow::Result<()> {
     ensure!(text.contains("'system:serviceaccount:network:announcer'"), "no policy matches the agents: {text}");
     ensure!(!text.contains(SYSTEM), "an object names the default namespace: {text}");
     Ok(())
+}
+
+pub(super) fn substituted(renderer: &Renderer) -> anyhow::Result<()> {
+    let mut values = all_objects();
+    // The template inserts a threshold with a regular expression, whose replacement has the syntax of a variable.
+    values["metrics"]["alerts"] = json!({"AnnouncerPoolNearlyExhausted": {"threshold": 0.25}});
+    let manifests = json!(renderer.render(&values)?).to_string();
+    ensure!(manifests.contains("$datasource"), "the chart did not render the Grafana dashboard");
+    flux::ensure_unchanged_by_substitution(&manifests)
 }
 
 pub(super) fn labels(renderer: &Renderer) -> anyhow::Result<()> {
