@@ -1,11 +1,11 @@
-# Checks the dependencies against the RustSec advisory database, every day and before a release.
+# Checks the dependencies against the RustSec advisory database every day. The result changes without a commit, so it
+# does not gate a release.
 name: advisories
 
 on:
   schedule:
     - cron: "43 5 * * *"
   workflow_dispatch:
-  workflow_call:
 
 permissions:
   contents: read

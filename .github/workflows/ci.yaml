@@ -1,4 +1,4 @@
-# Runs lint and the default test suites on pull requests, on the main branch and before a release.
+# Runs lint and the default test suites on pull requests and on the main branch. A release runs only some of the suites.
 name: ci
 
 on:
@@ -6,6 +6,11 @@ on:
   push:
     branches: [main]
   workflow_call:
+    inputs:
+      suites:
+        description: The suites to run, as a JSON array. No other job runs.
+        type: string
+        required: true
 
 permissions:
   contents: read
@@ -23,7 +28,7 @@ jobs:
       fail-fast: false
       matrix:
         # `lab` includes `packets`.
-        suite: [lint, unit, simulation, lab, chaos, vm]
+        suite: ${{ fromJSON(inputs.suites || '["lint", "unit", "simulation", "lab", "chaos", "vm"]') }}
     container:
       # xtask installs its dependencies from Debian 12. The tests create network namespaces and load BPF programs.
       image: rust:1.95.0-bookworm
@@ -54,6 +59,7 @@ jobs:
 
   # The plugin shares crates with the agent, so a Linux-only dependency in one of them breaks the other builds.
   plugin-for-windows:
+    if: ${{ !inputs.suites }}
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     container: rust:1.95.0-bookworm

@@ -10,14 +10,13 @@ permissions:
   contents: read
 
 jobs:
-  # Any job can replace the run's artifacts. These two run tools from a cache, so they start only after the build.
+  # Any job can replace the run's artifacts. This one runs tools from a cache, so it starts only after the build.
   test:
     needs: build
     uses: ./.github/workflows/ci.yaml
-
-  advisories:
-    needs: build
-    uses: ./.github/workflows/advisories.yaml
+    with:
+      # Only deterministic suites gate a release. The others measure time, which is unreliable on shared runners.
+      suites: '["unit", "simulation", "packets"]'
 
   plugin:
     uses: ./.github/workflows/plugin.yaml
@@ -63,7 +62,7 @@ jobs:
 
   # The only job with write access. It neither checks out the repository nor runs anything that was built.
   publish:
-    needs: [test, advisories, build]
+    needs: [test, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:

@@ -147,8 +147,25 @@ pub(super) fn workflows(_: &mut Scope) -> anyhow::Result<()> {
         ensure!(job["permissions"].is_null(), "the job {name} has its own permissions");
     }
     let publish = &workflow["jobs"]["publish"];
-    ensure!(publish["needs"] == json!(["test", "advisories", "build"]), "publish needs {}", publish["needs"]);
     let steps = publish["steps"].to_string();
     ensure!(!steps.contains("actions/checkout") && !steps.contains("cargo"), "the job with write access builds code");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_builds_and_deterministic_suites_gate_release() -> anyhow::Result<()> {
+        let workflow: Value = serde_saphyr::from_str(RELEASE_WORKFLOW)?;
+        let jobs = &workflow["jobs"];
+        assert_eq!(jobs["publish"]["needs"], json!(["test", "build"]));
+        assert_eq!(jobs["test"]["needs"], "build");
+        assert_eq!(jobs["build"]["needs"], "plugin");
+        assert!(jobs["plugin"]["needs"].is_null());
+        let suites = jobs["test"]["with"]["suites"].as_str().context("the job `test` runs all suites")?;
+        assert_eq!(serde_json::from_str::<Vec<String>>(suites)?, ["unit", "simulation", "packets"]);
+        Ok(())
+    }
 }
