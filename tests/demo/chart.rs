@@ -1,6 +1,10 @@
 //! Draws the client's requests during a failover as an SVG chart, for the README.
 
-use std::{collections::BTreeSet, fmt::Write, time::Instant};
+use std::{
+    collections::BTreeSet,
+    fmt::Write,
+    time::{Duration, Instant},
+};
 
 use crate::lab::traffic::Probe;
 
@@ -17,8 +21,14 @@ const STYLE: &str = "text{font:13px system-ui,sans-serif;fill:#1f2328}.title{fon
                      .note{fill:#59636e}.grid{stroke:#d8dee4}.fault{stroke:#cf222e;stroke-dasharray:4 3}";
 
 /// Draws an SVG chart that marks the start time of each request. The chart has one row for each pod, and one row for
-/// failed requests. `fault` is the time at which `leader` was disconnected.
-pub(super) fn draw(probes: &[Probe], fault: Instant, leader: &str) -> Result<String, std::fmt::Error> {
+/// failed requests. `fault` is the time at which `leader` was disconnected, and `outage` is the period in which new
+/// connections failed.
+pub(super) fn draw(
+    probes: &[Probe],
+    fault: Instant,
+    leader: &str,
+    outage: Duration,
+) -> Result<String, std::fmt::Error> {
     let ms = |at: Instant| {
         (at.saturating_duration_since(fault).as_secs_f64() - fault.saturating_duration_since(at).as_secs_f64()) * 1e3
     };
@@ -28,16 +38,12 @@ pub(super) fn draw(probes: &[Probe], fault: Instant, leader: &str) -> Result<Str
     let rows: Vec<Option<String>> = pods.into_iter().map(Some).chain([None]).collect();
     let bottom = TOP + rows.len() * ROW_HEIGHT;
     let height = bottom + 36;
-    let failed = probes.iter().filter(|probe| probe.result.is_err());
-    let outage_ms = failed.map(|probe| ms(probe.begun)).fold(0.0, f64::max);
+    let outage_secs = outage.as_secs_f64();
 
     let mut svg = String::new();
     writeln!(svg, r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 800 {height}" width="800" role="img">"#)?;
     writeln!(svg, r##"<style>{STYLE}</style><rect width="800" height="{height}" rx="8" fill="#f6f8fa"/>"##)?;
-    writeln!(
-        svg,
-        r#"<text class="title" x="20" y="30">Failover: no new connection fails later than {outage_ms:.0} ms after the fault</text>"#
-    )?;
+    writeln!(svg, r#"<text class="title" x="20" y="30">Failover: new connections fail for {outage_secs:.2} s</text>"#)?;
     writeln!(
         svg,
         r#"<text class="note" x="20" y="52">Each mark is one TCP connection to the VIP in a three-node lab.</text>"#

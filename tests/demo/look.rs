@@ -8,7 +8,7 @@ pub(super) fn keep(cluster: &mut Cluster, facts: &Facts) -> anyhow::Result<()> {
     cluster.keep()?;
     let client = cluster.lab.client().name();
     let kubectl = cluster.control.kubectl_line();
-    let agent = &cluster.agents[&facts.next_leader];
+    let agent = &cluster.agents[&facts.failover.next_leader];
     println!("\nThe lab is still running. Try these commands:\n");
     for (what, line) in [
         ("Send a request from the client", format!("nsenter --net=/run/netns/{client} curl -s http://{}/", facts.vip)),

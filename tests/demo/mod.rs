@@ -20,7 +20,7 @@ use crate::{
     kube::{Kind, objects},
     lab::{
         RunId, Shape, client_address, guard, reaper,
-        traffic::{self, Prober},
+        traffic::{self, Clients, Prober},
         wire,
     },
     wait::wait_until,
@@ -28,13 +28,17 @@ use crate::{
 
 /// Heading of the summary table that the demo prints at the end.
 pub(crate) const SUMMARY_HEADING: &str = "What happened";
-/// Label of the table row that shows the failover time.
-pub(crate) const FAILOVER_ROW: &str = "leader's cable pulled";
-/// Interval between the client's requests during a failure.
+/// Label of the table row that shows the outage of the failover.
+pub(crate) const OUTAGE_ROW: &str = "  new connections";
+/// Label of the table row that shows the connections that survived the failover.
+pub(crate) const SURVIVORS_ROW: &str = "  open connections";
+/// The page to which the demo's last line refers.
+pub(crate) const NEXT_PAGE: &str = "docs/getting-started/install.md";
+/// Number of connections that are open during the failover. They are spread over the pods of all nodes.
+const OPEN_CONNECTIONS: usize = 30;
+/// Interval between the client's requests while the leader has no agent.
 const SEND_INTERVAL: Duration = Duration::from_millis(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
-/// Upper bound for failover. It exceeds the 25 s after which a node's heartbeat expires.
-const FAILOVER_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The demo, and the helper processes that a lab starts from its own executable.
 #[derive(Debug, clap::Parser)]
@@ -100,10 +104,11 @@ fn demo(options: &Options) -> anyhow::Result<()> {
             return Err(error);
         }
     };
-    println!("\n{SUMMARY_HEADING}\n\n{}", table::draw(&facts.rows()));
+    println!("\n{SUMMARY_HEADING}\n\n{}", table::draw(&facts.rows()).trim_end());
     if options.keep {
         look::keep(&mut cluster, &facts)?;
     }
+    println!("\nNext, install announcer in your cluster: {NEXT_PAGE}");
     Ok(())
 }
 
@@ -142,23 +147,32 @@ struct Facts {
     shares: BTreeMap<String, usize>,
     client_seen: String,
     killed: (usize, usize),
-    cut: (usize, usize),
+    failover: Failover,
+}
+
+/// What the client observed while the leader was disconnected.
+struct Failover {
     next_leader: String,
-    answered_after: Duration,
+    /// The period in which new connections failed.
+    outage: Duration,
+    /// Number of open connections to the pods on other nodes. All of them survived.
+    survivors: usize,
 }
 
 impl Facts {
     fn rows(&self) -> Vec<[String; 2]> {
         let shares: Vec<String> = self.shares.iter().map(|(pod, count)| format!("{pod}: {count}")).collect();
-        let (killed, cut) = (self.killed, self.cut);
+        let killed = self.killed;
+        let Failover { next_leader, outage, survivors } = &self.failover;
         [
             ("IP of Service web", format!("{}, assigned in {} ms", self.vip, self.address_after.as_millis())),
             ("leader", format!("{}, the only node that answers ARP ({})", self.first_leader, self.leader_mac)),
             ("requests per pod", shares.join(", ")),
             ("source IP seen by pods", format!("{} (the client's IP)", self.client_seen)),
             ("leader's agent killed", format!("{} of {} requests lost", killed.1, killed.0)),
-            (FAILOVER_ROW, format!("failover to {} in {:.1} s", self.next_leader, self.answered_after.as_secs_f64())),
-            ("requests during failover", format!("{} of {} lost, none afterwards", cut.1, cut.0)),
+            ("leader's cable pulled", format!("failover to {next_leader}")),
+            (OUTAGE_ROW, format!("failed for {:.2} s", outage.as_secs_f64())),
+            (SURVIVORS_ROW, format!("all {survivors} to other nodes' pods survived")),
         ]
         .map(|(what, figure)| [what.to_owned(), figure])
         .to_vec()
@@ -211,20 +225,9 @@ fn run_scenario(progress: &Progress, cluster: &mut Cluster, record: Option<&Path
     ));
 
     let killed = kill_agent(progress, cluster, vip, &first_leader)?;
-    let (next_leader, answered_after, cut) = pull_cable(progress, cluster, vip, &first_leader, record)?;
-    put_cable_back(progress, cluster, vip, &first_leader, &next_leader)?;
-    Ok(Facts {
-        vip,
-        address_after,
-        first_leader,
-        leader_mac,
-        shares,
-        client_seen,
-        killed,
-        cut,
-        next_leader,
-        answered_after,
-    })
+    let failover = pull_cable(progress, cluster, vip, &first_leader, record)?;
+    put_cable_back(progress, cluster, vip, &first_leader, &failover.next_leader)?;
+    Ok(Facts { vip, address_after, first_leader, leader_mac, shares, client_seen, killed, failover })
 }
 
 /// Checks that exactly one MAC address answers ARP for the VIP, and returns it.
@@ -245,10 +248,6 @@ fn fetch(cluster: &Cluster, vip: Ipv4Addr) -> anyhow::Result<(BTreeMap<String, u
     Ok((shares, seen))
 }
 
-fn requests(cluster: &Cluster, vip: Ipv4Addr, timeout: Duration) -> Prober {
-    Prober::start(cluster.lab.client(), (vip, 80).into(), SEND_INTERVAL, timeout)
-}
-
 fn wait_requests(prober: &Prober, count: usize) -> anyhow::Result<()> {
     let begun = prober.so_far().probes.len();
     wait_until("the client makes requests", Duration::from_secs(30), || {
@@ -267,7 +266,7 @@ fn kill_agent(
         "The client now sends a request every {} ms. Killing the agent on {leader} (SIGKILL) ...",
         SEND_INTERVAL.as_millis()
     ));
-    let prober = requests(cluster, vip, REQUEST_TIMEOUT);
+    let prober = Prober::start(cluster.lab.client(), (vip, 80).into(), SEND_INTERVAL, REQUEST_TIMEOUT);
     wait_requests(&prober, 50)?;
     cluster.agent(leader)?.kill();
     wait_requests(&prober, 150)?;
@@ -281,53 +280,49 @@ fn kill_agent(
     Ok((made, lost))
 }
 
-/// Disconnects the leader. Returns the new leader, the failover time, and the numbers of requests sent and lost.
+/// Disconnects the leader. The clients and the definition of the outage are those of `bench failover`, so the result is
+/// comparable with the README's figure.
 fn pull_cable(
     progress: &Progress,
     cluster: &Cluster,
     vip: Ipv4Addr,
     leader: &str,
     record: Option<&Path>,
-) -> anyhow::Result<(String, Duration, (usize, usize))> {
-    let node = cluster.node(leader)?;
-    let prober = requests(cluster, vip, Duration::from_millis(500));
-    wait_requests(&prober, 50)?;
+) -> anyhow::Result<Failover> {
+    let clients = Clients::start(cluster.lab.client(), (vip, 80).into(), OPEN_CONNECTIONS)?;
+    progress.print(&format!("The client keeps {OPEN_CONNECTIONS} connections open, and continues to open new ones."));
     progress.print(&format!(
         "Pulling the network cable of {leader}. The other nodes probe its datapath 20 times per second ..."
     ));
     let cut = Instant::now();
-    cluster.lab.set_cable(node, false)?;
-    let mac = wait_until(&format!("another node answers for {vip}"), FAILOVER_TIMEOUT, || {
-        let answers = wire::arp_answers(cluster.lab.client(), vip, Duration::from_millis(50))?;
-        Ok(answers.first().map(|a| a.sender_mac))
-    })?;
-    let answered_after = cut.elapsed();
-    let next = cluster
-        .lab
-        .nodes
-        .iter()
-        .find(|n| n.mac == mac)
-        .context("the ARP reply came from an unknown MAC address")?
-        .name
-        .clone();
-    ensure!(next != leader, "the disconnected node still answers ARP");
-    wait_until("requests are answered again", Duration::from_secs(20), || {
-        (0..30)
-            .try_for_each(|_| traffic::fetch(cluster.lab.client(), (vip, 80).into(), REQUEST_TIMEOUT).map(drop))
-            .map(Some)
-    })?;
-    wait_requests(&prober, 50)?;
-    let report = prober.finish()?;
+    cluster.lab.set_cable(cluster.node(leader)?, false)?;
+    clients.wait_recovered()?;
+    let unreachable_pods: Vec<String> =
+        cluster.pods.iter().filter(|pod| pod.node == leader).map(|pod| pod.name.clone()).collect();
+    let impact = clients.finish(&unreachable_pods)?;
+    impact.ensure_none_broken()?;
+    let survivors = OPEN_CONNECTIONS - impact.lost_with_pod;
+    ensure!(survivors > 0, "all open connections went to the pod on {leader}");
+    let outage = impact.outage();
     if let Some(file) = record {
-        let chart = chart::draw(&report.probes, cut, leader)?;
+        let chart = chart::draw(&impact.requests.probes, cut, leader, outage)?;
         fs::write(file, chart).with_context(|| format!("cannot write {}", file.display()))?;
     }
+
+    // A reply would update the client's ARP cache and could shorten the outage, so this request comes after it.
+    let mac = one_answer(cluster, vip)?;
+    let next = cluster.lab.nodes.iter().find(|node| node.mac.to_string() == mac);
+    let next_leader = next.context("the ARP reply came from an unknown MAC address")?.name.clone();
+    ensure!(next_leader != leader, "the disconnected node still answers ARP");
     progress.print(&format!(
-        "... {next} took over after {:.1} s. Requests failed for {:.1} s.",
-        answered_after.as_secs_f64(),
-        report.longest_outage().as_secs_f64()
+        "... {next_leader} is the new leader. New connections failed for {:.2} s.",
+        outage.as_secs_f64()
     ));
-    Ok((next, answered_after, (report.probes.len(), report.lost().len())))
+    progress.print(&format!(
+        "The {survivors} connections to other nodes' pods still carry data. The {} to the pod on {leader} are lost.",
+        impact.lost_with_pod
+    ));
+    Ok(Failover { next_leader, outage, survivors })
 }
 
 fn put_cable_back(progress: &Progress, cluster: &Cluster, vip: Ipv4Addr, old: &str, next: &str) -> anyhow::Result<()> {

@@ -13,8 +13,8 @@ use anyhow::{Context, ensure};
 
 use super::machine::image;
 use crate::{
-    demo::{FAILOVER_ROW, SUMMARY_HEADING},
-    pages::blocks::DEMO_OF_RELEASE,
+    demo::{NEXT_PAGE, OUTAGE_ROW, SUMMARY_HEADING, SURVIVORS_ROW},
+    pages::{blocks::DEMO_OF_RELEASE, repository},
     runner::Scope,
 };
 
@@ -58,8 +58,23 @@ pub(super) fn from_release(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(String::from_utf8_lossy(&refused.stderr).contains("sha256sums.txt"), "{refused:?}");
     let shown = demo("nothing")?;
     let printed = String::from_utf8_lossy(&shown.stdout);
-    ensure!(shown.status.success() && printed.contains(SUMMARY_HEADING), "{shown:?}");
+    ensure!(shown.status.success(), "{shown:?}");
     ensure!(!target.path().join("debug").exists(), "the demo compiled code instead of using the release");
-    scope.note(printed.lines().find(|line| line.contains(FAILOVER_ROW)).unwrap_or_default().to_owned());
+
+    let (_, summary) = printed.split_once(SUMMARY_HEADING).with_context(|| format!("no summary in {printed}"))?;
+    let outage_secs = figure(summary, OUTAGE_ROW)?;
+    ensure!(outage_secs > 0.0 && outage_secs < 1.0, "the outage is not that of a failover: {summary}");
+    let survivors = figure(summary, SURVIVORS_ROW)?;
+    ensure!(survivors > 0.0, "no connection survived: {summary}");
+    ensure!(summary.trim_end().ends_with(NEXT_PAGE), "the demo does not end with the next step: {summary}");
+    ensure!(repository().join(NEXT_PAGE).is_file(), "the demo refers to {NEXT_PAGE}, which does not exist");
+    scope.note(format!("an outage of {outage_secs} s, and {survivors} surviving connections"));
     Ok(())
+}
+
+/// Returns the first number in the summary's row with this label.
+fn figure(summary: &str, label: &str) -> anyhow::Result<f64> {
+    let row =
+        summary.lines().find(|line| line.contains(label)).with_context(|| format!("no {label:?} in {summary}"))?;
+    row.split_whitespace().find_map(|word| word.parse().ok()).with_context(|| format!("no number in {row}"))
 }
