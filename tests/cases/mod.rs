@@ -7,6 +7,7 @@ mod agents;
 mod announceable;
 mod api_connections;
 mod api_faults;
+mod api_suite;
 mod attach_modes;
 mod attacker;
 mod bad_input;
@@ -159,5 +160,6 @@ pub fn all() -> Vec<Case> {
     ]
     .into_iter()
     .flatten()
+    .map(api_suite::mark)
     .collect()
 }

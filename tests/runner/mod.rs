@@ -40,6 +40,8 @@ impl Inputs {
 pub enum Suite {
     /// Tests with real agents and a real API server in network namespaces.
     Lab,
+    /// The cases of `lab` that depend on the version of the API server.
+    Api,
     /// Overlapping faults against real agents, under traffic.
     Chaos,
     /// `dsr` mode against passthrough mode, and failovers, in combinations of real-world setups.
@@ -58,6 +60,7 @@ impl fmt::Display for Suite {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Lab => "lab",
+            Self::Api => "api",
             Self::Chaos => "chaos",
             Self::Networks => "networks",
             Self::Packets => "packets",

@@ -10,7 +10,7 @@ use clap::ValueEnum;
 use crate::setup::{self, Need};
 use crate::tally::Tally;
 use crate::workspace::{Profile, Workspace};
-use crate::{build, fuzz, image, lab, progress, release};
+use crate::{build, fuzz, image, kube, lab, progress, release};
 
 /// A test suite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -23,6 +23,8 @@ pub(crate) enum Suite {
     Packets,
     /// Agents, a real API server and clients in network namespaces; includes `packets`
     Lab,
+    /// The cases of `lab` that depend on the version of the API server (opt-in); see --kubernetes
+    Api,
     /// Overlapping faults against real agents: fixed schedules, and a random one (--seed, --duration)
     Chaos,
     /// dsr mode against passthrough mode in many networks (--long, --seed, --combination); `lab` has its default cases
@@ -49,6 +51,9 @@ pub(crate) struct Selection {
     /// Run only cases for this kernel: 6.1, 6.12 or newest
     #[arg(long, conflicts_with = "filter")]
     kernel: Option<String>,
+    /// Use the API server and kubectl of this Kubernetes version, and run the suite `api` if no suite is named
+    #[arg(long, value_name = "VERSION")]
+    kubernetes: Option<kube::Version>,
     /// Keep all logs, and the lab of a failed case
     #[arg(long)]
     keep: bool,
@@ -92,11 +97,12 @@ impl Selection {
 }
 
 impl Suite {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::Unit,
         Self::Simulation,
         Self::Packets,
         Self::Lab,
+        Self::Api,
         Self::Chaos,
         Self::Networks,
         Self::Vm,
@@ -106,7 +112,7 @@ impl Suite {
         Self::Fuzz,
     ];
     /// Suites that run only if they are named on the command line.
-    const OPT_IN: [Self; 5] = [Self::Networks, Self::Ecosystem, Self::Kubelets, Self::Image, Self::Fuzz];
+    const OPT_IN: [Self; 6] = [Self::Api, Self::Networks, Self::Ecosystem, Self::Kubelets, Self::Image, Self::Fuzz];
 
     fn name(self) -> &'static str {
         match self {
@@ -114,6 +120,7 @@ impl Suite {
             Self::Simulation => "simulation",
             Self::Packets => "packets",
             Self::Lab => "lab",
+            Self::Api => "api",
             Self::Chaos => "chaos",
             Self::Networks => "networks",
             Self::Vm => "vm",
@@ -130,6 +137,7 @@ impl Suite {
             Self::Fuzz => &[Need::Fuzz],
             Self::Unit | Self::Packets | Self::Image => &[Need::Build],
             Self::Lab | Self::Networks => &[Need::Build, Need::Kube, Need::Lab, Need::Routers, Need::Proxy],
+            Self::Api => &[Need::Build, Need::Kube, Need::Lab],
             Self::Chaos => &[Need::Build, Need::Kube, Need::Lab, Need::Proxy],
             Self::Vm => &[Need::Build, Need::Kube, Need::Lab, Need::Vm],
             Self::Ecosystem => &[Need::Build, Need::Kube, Need::Lab, Need::Routers, Need::Proxy, Need::Dns],
@@ -158,11 +166,13 @@ fn chosen(named: &[Suite], is_long: bool) -> Vec<Suite> {
 /// # Errors
 /// Fails if a suite requires root and the user is not root, or if setup fails.
 pub(crate) fn run(workspace: &Workspace, named: &[Suite], selection: &Selection) -> Result<bool> {
-    let suites = chosen(named, selection.long);
+    let is_version_test = named.is_empty() && selection.kubernetes.is_some();
+    let suites = if is_version_test { vec![Suite::Api] } else { chosen(named, selection.long) };
     if suites.iter().any(|suite| suite.needs_root()) {
         setup::require_root("cargo xtask test")?;
     }
-    let needs: Vec<Need> = suites.iter().flat_map(|suite| suite.needs()).copied().collect();
+    let mut needs: Vec<Need> = suites.iter().flat_map(|suite| suite.needs()).copied().collect();
+    needs.extend(selection.kubernetes.map(Need::KubeVersion));
     let mut rows = Vec::new();
     let started = Instant::now();
     setup::run(workspace, &needs)?;
@@ -190,6 +200,7 @@ pub(crate) fn run(workspace: &Workspace, named: &[Suite], selection: &Selection)
             Suite::Fuzz => fuzz::run(workspace, selection.filter.as_deref(), selection.duration.as_deref())?,
             Suite::Packets
             | Suite::Lab
+            | Suite::Api
             | Suite::Chaos
             | Suite::Networks
             | Suite::Vm
@@ -211,6 +222,9 @@ fn cases(workspace: &Workspace, suite: Suite, selection: &Selection) -> Result<T
         return Ok(counted(Err(error)));
     }
     let mut command = lab::announcer_tests(workspace, Profile::Debug)?;
+    if let Some(version) = selection.kubernetes {
+        command.env(kube::ASSETS, version.assets(workspace));
+    }
     command.args(["run", suite.name()]).args(selection.arguments());
     run_suite(suite, &mut command)
 }

@@ -33,6 +33,8 @@ pub(crate) enum Need {
     Build,
     /// The binaries for running a Kubernetes API server.
     Kube,
+    /// The API server and kubectl of another Kubernetes version. They use the etcd of [`Need::Kube`].
+    KubeVersion(kube::Version),
     /// The tools for creating network namespaces and sending traffic through them.
     Lab,
     /// The DHCP, router advertisement, BGP, proxy, FTP and TURN daemons that run in the test lab.
@@ -116,6 +118,11 @@ pub(crate) fn run(workspace: &Workspace, needs: &[Need]) -> Result<()> {
     }
     if needs.contains(&Need::Kube) {
         changed |= kube::ensure(workspace, &mut apt)?;
+    }
+    for need in needs {
+        if let Need::KubeVersion(version) = need {
+            changed |= version.ensure(workspace, &mut apt)?;
+        }
     }
     if needs.contains(&Need::Routers) {
         changed |= unpacked::ROUTERS.ensure(workspace, &mut apt)?;

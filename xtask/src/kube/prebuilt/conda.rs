@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::progress;
 
 /// One build of a conda-forge package.
-struct Package {
+pub(super) struct Package {
     name: &'static str,
     version: &'static str,
     build: &'static str,
@@ -20,7 +20,7 @@ struct Package {
 }
 
 /// conda-forge's etcd is too old for this version of Kubernetes, and is therefore not listed.
-const PACKAGES: [Package; 6] = [
+pub(super) const PACKAGES: [Package; 6] = [
     Package {
         name: "kubernetes-server",
         version: "1.34.3",
@@ -65,6 +65,24 @@ const PACKAGES: [Package; 6] = [
     },
 ];
 
+/// The packages of the oldest supported Kubernetes version.
+pub(super) const OLDEST: [Package; 2] = [
+    Package {
+        name: "kubernetes-server",
+        version: "1.31.4",
+        build: "h6d84b8b_0",
+        digest: "ff4ff75dcfa1b8642d89129c31eca5b10898364553d1e4a8815766a5e8a636f8",
+        programs: &["kube-apiserver"],
+    },
+    Package {
+        name: "kubernetes-client",
+        version: "1.31.4",
+        build: "h6d84b8b_0",
+        digest: "88cc0f8eec6115f9139d5d30ebad3f3e1c67480bb327ace3e45e1853258b5a56",
+        programs: &["kubectl"],
+    },
+];
+
 /// Access to conda-forge. Packages are unpacked in a scratch directory, which is removed when this value is dropped.
 pub(super) struct Channel {
     micromamba: PathBuf,
@@ -83,8 +101,8 @@ impl Channel {
     ///
     /// # Errors
     /// Fails if the package does not contain the program.
-    pub(super) fn download(&self, name: &str) -> Result<Option<Vec<u8>>> {
-        let Some(package) = PACKAGES.iter().find(|package| package.programs.contains(&name)) else { return Ok(None) };
+    pub(super) fn download(&self, packages: &[Package], name: &str) -> Result<Option<Vec<u8>>> {
+        let Some(package) = packages.iter().find(|package| package.programs.contains(&name)) else { return Ok(None) };
         let prefix = self.scratch.join(package.name);
         if let Err(error) = self.unpack(package, &prefix) {
             eprintln!("setup: cannot install {} with micromamba: {error:#}", package.name);

@@ -1,7 +1,7 @@
 //! Installs prebuilt programs, which would take minutes to build from source.
 //!
 //! A program comes from an upstream release. If that is unreachable, it comes from conda-forge, provided that
-//! micromamba is installed. Both sources are pinned by version and SHA-256 digest.
+//! micromamba is installed. Both sources are pinned by version and digest.
 
 mod conda;
 mod release;
@@ -14,12 +14,23 @@ use anyhow::{Context as _, Result};
 
 use crate::setup::find_program;
 
+/// The prebuilt programs of one Kubernetes version, and the tools that go with it.
+pub(super) struct Sources {
+    releases: &'static [release::Release<'static>],
+    packages: &'static [conda::Package],
+}
+
+pub(super) const DEFAULT: Sources = Sources { releases: &release::RELEASES, packages: &conda::PACKAGES };
+pub(super) const OLDEST: Sources = Sources { releases: &release::OLDEST, packages: &conda::OLDEST };
+/// No conda-forge package is pinned for this version.
+pub(super) const NEWEST: Sources = Sources { releases: &release::NEWEST, packages: &[] };
+
 /// Installs those of `names` that are available prebuilt into `bin`, and returns their names. The caller builds
 /// the others.
 ///
 /// # Errors
 /// Fails if a download with the correct digest cannot be unpacked, or `bin` is not writable.
-pub(super) fn fetch<'a>(bin: &Path, names: &[&'a str]) -> Result<Vec<&'a str>> {
+pub(super) fn fetch<'a>(sources: &Sources, bin: &Path, names: &[&'a str]) -> Result<Vec<&'a str>> {
     // The digests are those of the builds for x86-64.
     if std::env::consts::ARCH != "x86_64" {
         return Ok(Vec::new());
@@ -28,11 +39,11 @@ pub(super) fn fetch<'a>(bin: &Path, names: &[&'a str]) -> Result<Vec<&'a str>> {
     let mut installed = Vec::new();
     let channel = micromamba.map(|micromamba| conda::Channel::new(micromamba, bin.with_file_name("conda")));
     for name in names {
-        let mut program = release::download(&release::RELEASES, name)?;
+        let mut program = release::download(sources.releases, name)?;
         if program.is_none()
             && let Some(channel) = &channel
         {
-            program = channel.download(name)?;
+            program = channel.download(sources.packages, name)?;
         }
         if let Some(program) = program {
             install(&program, &bin.join(name))?;

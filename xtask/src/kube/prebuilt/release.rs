@@ -5,6 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail};
 use flate2::read::GzDecoder;
+use sha2::{Digest as _, Sha512};
 
 use crate::image::archive::sha256;
 
@@ -12,7 +13,7 @@ use crate::image::archive::sha256;
 pub(super) struct Release<'a> {
     program: &'a str,
     url: &'a str,
-    /// The SHA-256 digest of the file, in hexadecimal.
+    /// The SHA-256 or SHA-512 digest of the file, in hexadecimal.
     digest: &'a str,
 }
 
@@ -70,6 +71,34 @@ pub(super) const RELEASES: [Release<'_>; 10] = [
     },
 ];
 
+/// The oldest supported Kubernetes version. The digests are from its `CHANGELOG-1.31.md`.
+pub(super) const OLDEST: [Release<'_>; 2] = [
+    Release {
+        program: "kube-apiserver",
+        url: "https://dl.k8s.io/v1.31.4/kubernetes-server-linux-amd64.tar.gz",
+        digest: "00389c312f0f4564b7f684375ceeaf75b58db9a0b0a5a0131ff131dfc503a0171a5ff385c58b60ef913fcaae3878cf2dca36a6e4016c9eaf047afd458d478b16",
+    },
+    Release {
+        program: "kubectl",
+        url: "https://dl.k8s.io/v1.31.4/kubernetes-client-linux-amd64.tar.gz",
+        digest: "1db18b863f11d507a11c394ec7705495f7baf476db31a0da8392d28d41a1ca88dc0105d3064c35178d9cc3e047354a418662c077f123ae19e6042be19c65fee9",
+    },
+];
+
+/// The newest tested Kubernetes version. The digests are from its `CHANGELOG-1.37.md`.
+pub(super) const NEWEST: [Release<'_>; 2] = [
+    Release {
+        program: "kube-apiserver",
+        url: "https://dl.k8s.io/v1.37.2/kubernetes-server-linux-amd64.tar.gz",
+        digest: "0956faf23fbe144f7b7d787bd3c9fa601a2916c30152d7788f4d5155168d1db353e252ee865f196c55c24b5c1e8ef9aa351ce5aa34afe2506ed5f88864f6ce0c",
+    },
+    Release {
+        program: "kubectl",
+        url: "https://dl.k8s.io/v1.37.2/kubernetes-client-linux-amd64.tar.gz",
+        digest: "b09ee8f473b44ecd1689e80392dae203e4a0cce49fcd622e47e3b48c98afc78ce0600b6694d13903af4cffb059f90e0309772c4919de166bca30eacf40ee4273",
+    },
+];
+
 /// Returns the contents of the program `name`, or `None` if it has no release, the release is unreachable, or its
 /// digest does not match.
 ///
@@ -78,7 +107,7 @@ pub(super) const RELEASES: [Release<'_>; 10] = [
 pub(super) fn download(releases: &[Release<'_>], name: &str) -> Result<Option<Vec<u8>>> {
     let Some(release) = releases.iter().find(|release| release.program == name) else { return Ok(None) };
     let Some(file) = get(release.url) else { return Ok(None) };
-    if sha256(&file) != release.digest {
+    if sha256(&file) != release.digest && sha512(&file) != release.digest {
         eprintln!("setup: ignoring {}: checksum mismatch", release.url);
         return Ok(None);
     }
@@ -86,6 +115,11 @@ pub(super) fn download(releases: &[Release<'_>], name: &str) -> Result<Option<Ve
         return Ok(Some(file));
     }
     extract(&file, name).map(Some).with_context(|| format!("cannot unpack {}", release.url))
+}
+
+/// Returns the SHA-512 digest in hexadecimal.
+fn sha512(bytes: &[u8]) -> String {
+    Sha512::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Returns the body of the response, or `None` if the request fails or curl is not installed.
@@ -142,6 +176,14 @@ mod tests {
     fn downloads_plain_program() {
         let url = serve("etcd", Some(b"program".to_vec()));
         assert_eq!(download_etcd(&url, &sha256(b"program")).unwrap(), b"program");
+    }
+
+    #[test]
+    fn sha512_digest_accepts_only_intact_release() {
+        let digest = "057fa977ae9945da55affa3b09eb296488543695eb96eeaf445d6e93fc17e7e9\
+                      60e4724d716959d76c4b7f7146551e1ea30ddcfd9216afbc2c59c96dc9976b42";
+        assert_eq!(download_etcd(&serve("etcd", Some(b"program".to_vec())), digest).unwrap(), b"program");
+        assert_eq!(download_etcd(&serve("etcd", Some(b"corrupted".to_vec())), digest), None);
     }
 
     #[test]
