@@ -10,6 +10,7 @@ use serde_json::json;
 use super::{
     all,
     blocks::{NOT_RUN, TAKEN},
+    manifests::{self, Manifest},
     repository,
 };
 
@@ -27,6 +28,21 @@ fn every_code_block_in_docs_is_tested_or_exempt() -> anyhow::Result<()> {
             "no test covers this code block in {page}; list it in tests/pages/blocks.rs:\n{text}"
         );
     }
+    Ok(())
+}
+
+/// Flux's timeout defaults to the interval, and Flux applies no new commit while it waits for a broken one.
+#[test]
+fn flux_examples_that_wait_have_timeout() -> anyhow::Result<()> {
+    let mut waiting = 0;
+    for (page, manifest) in manifests::all()? {
+        let Manifest::Object(object) = manifest else { continue };
+        if object["kind"] == "Kustomization" && object["spec"]["wait"] == true {
+            ensure!(object["spec"]["timeout"].is_string(), "{page}: {} has no timeout", object["metadata"]["name"]);
+            waiting += 1;
+        }
+    }
+    ensure!(waiting > 0, "the docs have no Kustomization that waits");
     Ok(())
 }
 
