@@ -57,5 +57,5 @@ function trafficCell(service, traffic, peak) {
 }
 
 /** Explains how to create the first Service. */
-export const noServices = () => note("No Services yet. Create one with ", html("code", {}, "type: LoadBalancer"), " and ",
-  html("code", {}, "loadBalancerClass: announcer.dev/l2"), ", and it appears here.");
+export const noServices = () => note("No Services yet. Create one with ", html("code", {}, "type: LoadBalancer"),
+  ", and it appears here.");
