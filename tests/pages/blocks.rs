@@ -126,6 +126,7 @@ pub(crate) const NOT_RUN: &[(Place, &str)] = &[
     (Place(TALOS, "inlineManifests"), "needs talosctl"),
     (Place(TALOS, "LinkAliasConfig"), "needs talosctl"),
     (Place(TALOS, "NetworkRuleConfig"), "needs talosctl"),
+    (Place(TROUBLESHOOTING, "talosctl"), "needs talosctl"),
     (Place(TALOS_FLUX, "cni: {name: none}"), "needs talosctl"),
     (Place(TALOS_FLUX, "KubeProxyConfig"), "needs talosctl"),
     (Place(TALOS_FLUX, "talosctl bootstrap"), "needs Talos"),
