@@ -127,7 +127,7 @@ pub const PORTS_ANNOTATION: &str = "announcer.dev/ports";
 /// change.
 pub const EGRESS_ANNOTATION: &str = "announcer.dev/egress";
 
-/// Service annotation. The value `disabled` silences the findings and Events about failing TCP handshakes and
+/// The value `disabled` silences the findings and Events about failing TCP handshakes and
 /// oversized datagrams, for example if a network policy drops most clients on purpose. The metrics are not affected.
 /// It also silences `SessionAffinityMissing`, `EgressBypassed` and `EgressFiltered`, and makes a Service Idle that has
 /// lost its endpoints with a node.

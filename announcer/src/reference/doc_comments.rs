@@ -1,5 +1,7 @@
 //! Reference tables whose descriptions are doc comments in the source.
 
+use announcer_core::names::FAILOVER_ANNOTATION;
+
 use super::table;
 
 const NAMES: &str = include_str!("../../core/src/names.rs");
@@ -54,7 +56,7 @@ pub(super) fn annotations() -> String {
         let resolve = |text: String, (name, value, _): &(&str, String, _)| text.replace(&format!("`{name}`"), value);
         [keys.clone(), constants.iter().fold(without_links(comment), resolve)]
     });
-    let (on_events, others): (Vec<_>, Vec<_>) = rows.partition(|[_, comment]| comment.contains(" Event"));
+    let (on_events, others): (Vec<_>, Vec<_>) = rows.partition(|[keys, _]| keys.contains(FAILOVER_ANNOTATION));
     let (on_leases, on_services): (Vec<_>, Vec<_>) =
         others.into_iter().partition(|[_, comment]| comment.contains(" Lease"));
     assert!(on_leases.len() > 3 && on_services.len() > 10, "the layout of names.rs has changed");
