@@ -115,7 +115,7 @@ podAnnotations: {}
 # Your values are merged with these. Set a request to null to remove it.
 resources:
   requests:
-    cpu: 20m
+    cpu: 100m
     memory: 96Mi
 
 # Added to the agent's container and pod, in the syntax of a pod spec.

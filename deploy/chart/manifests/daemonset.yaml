@@ -80,7 +80,7 @@ spec:
             timeoutSeconds: 5
           resources:
             requests:
-              cpu: 20m
+              cpu: 100m
               memory: 96Mi
           volumeMounts:
             # Not mounted under /sys, where the default AppArmor profile forbids writes.

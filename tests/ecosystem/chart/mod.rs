@@ -171,7 +171,7 @@ fn every_value(cluster: &mut Cluster) -> anyhow::Result<()> {
     let agent = &pod["containers"][0];
     ensure!(agent["image"] == format!("registry.home.arpa/announcer:next@{digest}"), "{agent:#}");
     // Setting a limit keeps the default requests.
-    ensure!(agent["resources"]["requests"]["cpu"] == "20m" && agent["resources"]["limits"]["memory"] == "1Gi");
+    ensure!(agent["resources"]["requests"]["cpu"] == "100m" && agent["resources"]["limits"]["memory"] == "1Gi");
     let last = |list: &Value| list.as_array().and_then(|list| list.last().cloned()).unwrap_or_default();
     ensure!(last(&pod["volumes"]) == values["extraVolumes"][0], "{pod:#}");
     ensure!(last(&agent["volumeMounts"]) == values["extraVolumeMounts"][0], "{agent:#}");
