@@ -27,7 +27,6 @@ pub struct Observation {
     /// The interface through which the node routes replies to the client.
     pub reply_link: Option<String>,
     /// Whether the kernel reported that it has no usable route to the client.
-    #[serde(default)]
     pub no_route: bool,
 }
 

@@ -54,7 +54,6 @@ pub struct PathStatus {
     /// The other interfaces whose packets to the peer take this path.
     pub detour_for: Vec<String>,
     /// The IP families in which new flows avoid the peer, because only other nodes have a default route.
-    #[serde(default)]
     pub unrouted_families: BTreeSet<Family>,
 }
 
@@ -85,7 +84,6 @@ pub struct LocalNode {
     /// Whether hypervisor firewall detection is still pending. False if there are no other nodes on this L2 segment.
     pub firewall_detection_pending: bool,
     pub interfaces: Vec<InterfaceStatus>,
-    #[serde(default)]
     pub paths: Vec<PathStatus>,
     /// Number of VIPs in the cluster.
     pub vips: usize,
@@ -125,7 +123,6 @@ pub struct InterfaceStatus {
     pub name: String,
     pub mac: Mac,
     /// The interface's driver, then those of a VLAN's parent and a bond's members. Empty until the datapath is attached.
-    #[serde(default)]
     pub drivers: Vec<String>,
     pub mtu: u32,
     pub up: bool,

@@ -50,9 +50,7 @@ pub struct BgpClusterConfig {
     pub peers: Vec<BgpPeer>,
     /// Whether VIPs are assigned to [`HOST_LINK`](crate::bgp::HOST_LINK), so that a routing daemon on the node can
     /// redistribute them.
-    #[serde(default)]
     pub addresses_on_link: bool,
-    #[serde(default)]
     pub shown: ShownStatus,
     /// Validation errors in the spec. Each message names the invalid field.
     pub errors: Vec<String>,
@@ -107,7 +105,6 @@ pub struct BgpPeerConfig {
     pub bfd: bool,
     /// Whether routes carry a MULTI_EXIT_DISC, with which the nodes steer the peer away from a failed node.
     pub sends_med: bool,
-    #[serde(default)]
     pub shown: ShownStatus,
     pub errors: Vec<String>,
 }
@@ -151,7 +148,6 @@ impl Default for BgpPeerConfig {
 pub struct BgpAdvertisement {
     pub labels: BTreeMap<String, String>,
     pub services: Vec<AdvertisedServices>,
-    #[serde(default)]
     pub shown: ShownStatus,
     pub errors: Vec<String>,
 }

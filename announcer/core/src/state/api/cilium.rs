@@ -10,31 +10,23 @@ pub struct CiliumSettings {
     pub speaks_bgp: bool,
     /// Whether Cilium's L2 announcements are enabled (`enable-l2-announcements`), so that it may answer ARP and NDP for
     /// VIPs.
-    #[serde(default)]
     pub announces: bool,
     /// Whether Cilium uses BPF host routing, with which the packets of pods bypass netfilter on the node.
-    #[serde(default)]
     pub has_bpf_host_routing: bool,
     /// Whether Cilium's load balancer uses DSR (`bpf-lb-mode`), and therefore preserves the client's source IP.
-    #[serde(default)]
     pub uses_dsr: bool,
     /// The TCP port of the Cilium agent's health endpoint (`agent-health-port`), or `None` for the default.
-    #[serde(default)]
     pub health_port: Option<u16>,
     /// The value of [`crate::names::PROXY_NAME_LABEL`] that selects Cilium (`k8s-service-proxy-name`), or `None` if
     /// Cilium serves the Services without that label.
-    #[serde(default)]
     pub proxy_name: Option<String>,
     /// Whether Cilium is known to enforce source ranges: it replaces kube-proxy, and `enable-svc-source-range-check` is
     /// not disabled.
-    #[serde(default)]
     pub checks_source_ranges: bool,
     /// Whether Cilium serves kube-proxy's health endpoint (`kube-proxy-replacement-healthz-bind-address`), so that a
     /// response from that port is no evidence of kube-proxy.
-    #[serde(default)]
     pub serves_kube_proxy_health: bool,
     /// Whether Envoy runs inside Cilium's agent (`external-envoy-proxy` is false), and has no health of its own.
-    #[serde(default)]
     pub embeds_envoy: bool,
 }
 

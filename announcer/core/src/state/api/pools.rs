@@ -19,13 +19,10 @@ pub struct Pool {
     pub labels: BTreeMap<String, String>,
     pub blocks: Vec<Block>,
     /// IPv6 interface identifiers (the low 64 bits), combined with the prefix that the LAN's router advertises.
-    #[serde(default)]
     pub suffixes: Vec<SuffixBlock>,
     /// The routers and prefixes that `suffixes` may be combined with.
-    #[serde(default)]
     pub allowed_prefixes: AllowedPrefixes,
     /// If set, addresses are leased from the LAN's DHCP server.
-    #[serde(default)]
     pub dhcp: Option<DhcpServer>,
     pub selector: Selector,
     pub disabled: bool,
@@ -33,16 +30,13 @@ pub struct Pool {
     pub avoid_buggy: bool,
     pub auto_assign: bool,
     /// Whether Services may use the pool's IPs as the source of outgoing connections.
-    #[serde(default)]
     pub allow_egress: bool,
     /// The pool's allocation priority. Pools with a lower value are used first; ties are broken by age (oldest first),
     /// then by name.
     pub priority: i32,
     /// Maximum number of addresses per address family for one Service.
-    #[serde(default)]
     pub max_addresses: usize,
     /// How long a released address stays reserved for its previous Service, in seconds.
-    #[serde(default)]
     pub cooldown: i64,
     pub conditions: Vec<Condition>,
     pub counts: Option<PoolCounts>,

@@ -53,10 +53,8 @@ pub struct VipLease {
     /// is about to become the leader.
     pub conflict: Option<ConflictingHost>,
     /// When the address was released, in Unix seconds. `None` while it is in use.
-    #[serde(default)]
     pub released_at: Option<i64>,
     /// The address's DHCP lease, if it came from a DHCP server.
-    #[serde(default)]
     pub dhcp: Option<DhcpLease>,
     /// The JSON record of the last failover. Only views read it, so snapshots omit it.
     #[serde(skip)]
@@ -507,6 +505,5 @@ pub struct AllocatorLease {
     pub term: u64,
     /// The Lease's `spec.renewTime`, which changes as long as the holder can write to the API server. `None` if the
     /// field is not set.
-    #[serde(default)]
     pub renew_time: Option<String>,
 }

@@ -132,7 +132,6 @@ pub struct Service {
     /// The source ranges that are not valid CIDRs. See [`Self::source_range_errors`].
     pub bad_source_ranges: Vec<String>,
     /// Whether the source ranges come from [`names::SOURCE_RANGES_ANNOTATION`], which kube-proxy and Cilium ignore.
-    #[serde(default)]
     pub has_annotated_ranges: bool,
     pub publish_not_ready: bool,
     pub health_check_node_port: Option<u16>,
@@ -141,7 +140,6 @@ pub struct Service {
     pub ingress: Vec<Ingress>,
     /// The value of the [`names::ANNOUNCED_ANNOTATION`] annotation. It is treated as part of the Service's status, and
     /// is not included in `annotations`.
-    #[serde(default)]
     pub status_annotation: Option<String>,
     /// `status.conditions`.
     pub conditions: Vec<Condition>,
