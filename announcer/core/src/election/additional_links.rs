@@ -208,7 +208,13 @@ mod tests {
             let mut state = node_with(vip, &[policy]);
             assert_eq!(selected(&state).len(), 1, "{vip}");
             let mut own = report(0);
-            own.links[0].prefixes.push(AdvertisedPrefix::new(prefix.parse().unwrap(), 600, 600, 0));
+            own.links[0].prefixes.push(AdvertisedPrefix::new(
+                "fe80::1".parse().unwrap(),
+                prefix.parse().unwrap(),
+                600,
+                600,
+                0,
+            ));
             state.set_own_report(&own);
             assert!(selected(&state).is_empty(), "{vip}");
         }

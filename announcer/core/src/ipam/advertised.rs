@@ -48,7 +48,7 @@ pub(super) fn has_suffix(ip: IpAddr, suffix: u64) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct Prefixes<'s> {
     /// For each interface name, /64 prefix and router: whether the prefix is preferred rather than deprecated.
-    received: BTreeMap<(&'s str, Ipv6Net, Option<Ipv6Addr>), bool>,
+    received: BTreeMap<(&'s str, Ipv6Net, Ipv6Addr), bool>,
     /// When the next prefix lifetime expires, in Unix seconds.
     pub(super) next_change: Option<i64>,
 }
@@ -168,9 +168,10 @@ mod tests {
 
     /// Makes node n1 report these prefixes on `eth0`, with valid and preferred lifetimes in seconds from [`NOW`].
     fn advertise(state: &mut ClusterState, prefixes: &[(&str, u32, u32)]) {
-        let prefixes = prefixes
-            .iter()
-            .map(|(net, valid, preferred)| AdvertisedPrefix::new(net.parse().unwrap(), *valid, *preferred, NOW));
+        let router = "fe80::2".parse().unwrap();
+        let prefixes = prefixes.iter().map(|(net, valid, preferred)| {
+            AdvertisedPrefix::new(router, net.parse().unwrap(), *valid, *preferred, NOW)
+        });
         let (mac, prefixes) = (Default::default(), prefixes.collect());
         let link = LinkReport { mtu: 1_500, name: "eth0".into(), mac, addresses: vec![], up: true, prefixes };
         let heartbeat: &mut Heartbeat = state.membership.heartbeats_mut().entry("n1".into()).or_default();
@@ -287,7 +288,7 @@ mod tests {
         for allowed in [by_router, by_range] {
             let mut state = cluster(None);
             advertise(&mut state, &[("2001:db8:1::/64", 600, 600), ("2000:bad::/64", 600, 600)]);
-            reported(&mut state)[0].router = Some(router);
+            reported(&mut state)[0].router = router;
             allocate(&mut state, NOW);
             assert_eq!(shown(&state, "web").len(), 2);
             state.objects.pools.get_mut("provider").unwrap().allowed_prefixes = allowed;

@@ -60,7 +60,12 @@ fn host_prefix_and_link_local_prefix_do_not_restrict_candidates() {
 fn only_interface_with_on_link_prefix_receives_neighbor_solicitations() {
     let (mut state, mut own) = (state(1, &[None], at(NOW)), report(0));
     let net = "2001:db8::/64".parse().unwrap();
-    let prefixes = vec![AdvertisedPrefix { net, valid_until: i64::MAX, preferred_until: i64::MAX, router: None }];
+    let prefixes = vec![AdvertisedPrefix {
+        net,
+        valid_until: i64::MAX,
+        preferred_until: i64::MAX,
+        router: "fe80::1".parse().unwrap(),
+    }];
     own.links.push(LinkReport { name: "eth1".to_owned(), prefixes, ..own.links[0].clone() });
     state.set_own_report(&own);
     become_node(&mut state, 0);

@@ -113,7 +113,13 @@ fn detour_of_leader_leaves_replies_in_shared_subnet_direct() {
 pub(super) fn advertise_prefix(state: &mut ClusterState) -> std::net::IpAddr {
     let link = &mut report(state, "n1").links[0];
     link.name = "eth0".to_owned();
-    link.prefixes.push(AdvertisedPrefix::new("2001:db8::/64".parse().unwrap(), 600, 600, 0));
+    link.prefixes.push(AdvertisedPrefix::new(
+        "fe80::1".parse().unwrap(),
+        "2001:db8::/64".parse().unwrap(),
+        600,
+        600,
+        0,
+    ));
     ip("2001:db8::7")
 }
 

@@ -146,7 +146,13 @@ mod tests {
         }
         state.objects.pools.insert("static".to_owned(), pool("fd00::10"));
         let mut report = report(1);
-        report.links[0].prefixes.push(AdvertisedPrefix::new("2001:db8::/64".parse().unwrap(), 600, 600, 0));
+        report.links[0].prefixes.push(AdvertisedPrefix::new(
+            "fe80::1".parse().unwrap(),
+            "2001:db8::/64".parse().unwrap(),
+            600,
+            600,
+            0,
+        ));
         state.membership.heartbeats_mut().entry("n1".to_owned()).or_default().report = report;
         let pools = |address: &str| ["eth0", "eth1"].map(|name| named(name).contains(&state, ip(address)));
         assert_eq!(pools("2001:db8::10"), [true, false]);

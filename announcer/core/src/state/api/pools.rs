@@ -82,11 +82,10 @@ pub struct AllowedPrefixes {
 }
 
 impl AllowedPrefixes {
-    /// Whether `net` may be used if `router` advertises it. `None` is an unknown router.
+    /// Whether `net` may be used if `router` advertises it.
     #[must_use]
-    pub fn allows(&self, router: Option<Ipv6Addr>, net: Ipv6Net) -> bool {
-        let is_named = router.is_some_and(|router| self.routers.contains(&router));
-        (self.routers.is_empty() || is_named) && self.is_in_range(net.network())
+    pub fn allows(&self, router: Ipv6Addr, net: Ipv6Net) -> bool {
+        (self.routers.is_empty() || self.routers.contains(&router)) && self.is_in_range(net.network())
     }
 
     /// Whether `ip` may be under an allowed prefix.

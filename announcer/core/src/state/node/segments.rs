@@ -106,7 +106,8 @@ mod tests {
         let addresses = ["192.0.2.1/24", "203.0.113.7/32", "169.254.0.1/16", "fe80::1/64"];
         let addresses: Vec<IpNet> = addresses.iter().map(|net| net.parse().unwrap()).collect();
         let link = Link { name: "eth0".to_owned(), addresses: addresses.clone(), ..Link::default() };
-        let prefixes = vec![AdvertisedPrefix::new("2001:db8::/64".parse().unwrap(), 600, 600, 0)];
+        let prefixes =
+            vec![AdvertisedPrefix::new("fe80::1".parse().unwrap(), "2001:db8::/64".parse().unwrap(), 600, 600, 0)];
         let reported =
             LinkReport { name: link.name.clone(), mac: Mac::default(), addresses, up: true, mtu: 0, prefixes };
         let report = NodeReport { links: vec![reported.clone()], ..NodeReport::default() };

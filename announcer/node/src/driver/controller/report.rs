@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn old_prefix_is_deprecated_when_router_advertises_new_prefix() {
-        let prefix = |net: &str| AdvertisedPrefix::new(net.parse().unwrap(), 600, 600, 0);
+        let prefix = |net: &str| AdvertisedPrefix::new("fe80::1".parse().unwrap(), net.parse().unwrap(), 600, 600, 0);
         let (old, new) = (prefix("2001:db8:1::/64"), prefix("2001:db8:2::/64"));
         let mut state = state(true, Some(AttachMode::Native));
         let mut before = report(&state, true, false, 0);
@@ -134,7 +134,12 @@ mod tests {
         let mut before = report(&state, true, false, 0);
         let forever = |number: u16| {
             let net = format!("2001:db8:{number}::/64").parse().unwrap();
-            AdvertisedPrefix { net, valid_until: i64::MAX, preferred_until: i64::MAX, router: None }
+            AdvertisedPrefix {
+                net,
+                valid_until: i64::MAX,
+                preferred_until: i64::MAX,
+                router: "fe80::1".parse().unwrap(),
+            }
         };
         before.links[0].prefixes = (0..100).map(forever).collect();
         state.membership.insert_heartbeat("n1".to_owned(), Heartbeat { report: before, ..Heartbeat::default() });
@@ -152,10 +157,10 @@ mod tests {
         state.host.additional_links.insert(link.name.clone());
         state.host.links.insert(link.name.clone(), link);
         for index in [2, 3] {
-            state
-                .host
-                .advertised
-                .insert(index, vec![AdvertisedPrefix::new("2001:db8::/64".parse().unwrap(), 600, 600, 0)]);
+            state.host.advertised.insert(
+                index,
+                vec![AdvertisedPrefix::new("fe80::1".parse().unwrap(), "2001:db8::/64".parse().unwrap(), 600, 600, 0)],
+            );
         }
         let links = report(&state, true, false, 1).links;
         let reported: Vec<_> = links.iter().map(|link| (link.name.as_str(), link.prefixes.len())).collect();

@@ -46,18 +46,17 @@ pub struct AdvertisedPrefix {
     pub valid_until: i64,
     /// End of the preferred lifetime, in Unix seconds.
     pub preferred_until: i64,
-    /// The router's link-local address. `None` in the report of a version that did not cap lifetimes.
-    #[serde(default)]
-    pub router: Option<Ipv6Addr>,
+    /// The router's link-local address.
+    pub router: Ipv6Addr,
 }
 
 impl AdvertisedPrefix {
     /// Creates a prefix from its advertised valid and preferred lifetimes, in seconds, and caps them. `now` is in Unix
     /// seconds.
     #[must_use]
-    pub fn new(net: Ipv6Net, valid: u32, preferred: u32, now: i64) -> Self {
+    pub fn new(router: Ipv6Addr, net: Ipv6Net, valid: u32, preferred: u32, now: i64) -> Self {
         let (valid_until, preferred_until) = (now + i64::from(valid), now + i64::from(preferred));
-        Self { net: net.trunc(), valid_until, preferred_until, router: None }.capped(now)
+        Self { net: net.trunc(), valid_until, preferred_until, router }.capped(now)
     }
 
     /// Returns the prefix with its remaining lifetimes limited to the maximums.
@@ -154,9 +153,8 @@ impl DiscoveredPrefixes {
         now: i64,
     ) -> bool {
         self.forget(now);
-        let prefix = |(net, valid, preferred): &(Ipv6Net, u32, u32)| AdvertisedPrefix {
-            router: Some(router),
-            ..AdvertisedPrefix::new(*net, *valid, *preferred, now)
+        let prefix = |(net, valid, preferred): &(Ipv6Net, u32, u32)| {
+            AdvertisedPrefix::new(router, *net, *valid, *preferred, now)
         };
         let is_usable = |prefix: &AdvertisedPrefix| is_from_provider(prefix.net) && self.filter.allows(prefix);
         let new: Vec<_> = advertised.iter().map(prefix).filter(is_usable).collect();
@@ -171,7 +169,7 @@ impl DiscoveredPrefixes {
             } else {
                 *missing = missing.saturating_add(1);
                 if *missing >= MAX_MISSES {
-                    *old = old.renewed(AdvertisedPrefix::new(old.net, 0, 0, now), now);
+                    *old = old.renewed(AdvertisedPrefix::new(router, old.net, 0, 0, now), now);
                 }
             }
         }
