@@ -97,7 +97,6 @@ enum Command {
     /// Check formatting, Clippy, rustdoc, dependencies, wording and links
     Lint,
     /// Generate deploy/crds, the chart's copies and docs/reference from the code
-    #[command(alias = "crds")]
     Generate,
     /// Build the documentation site into target/book
     Docs,

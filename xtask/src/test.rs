@@ -34,7 +34,6 @@ pub(crate) enum Suite {
     /// End-to-end tests with third-party software, such as external-dns (opt-in)
     Ecosystem,
     /// The image and manifests in a cluster with real kubelets (opt-in)
-    #[value(alias = "k8s")]
     Kubelets,
     /// Image reproducibility and cross-compilation (opt-in)
     Image,

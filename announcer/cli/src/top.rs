@@ -37,7 +37,6 @@ pub struct TopOptions {
 enum Sort {
     /// Bits per second, highest first
     #[default]
-    #[value(alias = "bytes")]
     Bits,
     /// Packets per second, highest first
     Packets,
