@@ -19,28 +19,29 @@ use crate::{
     wait::wait_for,
 };
 
+/// Returns shell code that makes `cargo xtask deploy` push the test image, with `flags`, to a registry without TLS.
+pub(super) fn prelude(flags: &str) -> anyhow::Result<String> {
+    let archive = image("announcer")?;
+    Ok(format!(
+        r#"REGISTRY_USER=user REGISTRY_TOKEN=token
+        cargo() {{ shift; CARGO_TARGET_DIR="$PWD/target" '{}' "$@" --archive '{}' --insecure-registry {flags}; }}"#,
+        archive.with_file_name("xtask").display(),
+        archive.display()
+    ))
+}
+
 pub(super) fn installs(scope: &mut Scope) -> anyhow::Result<()> {
     let kubernetes = Kubernetes::bare(scope)?;
     let _registries = release::registries(kubernetes)?;
-    let archive = image("announcer")?;
-    // The test image replaces the release build, and the registry has no TLS.
-    let prelude = |flags: &str| {
-        format!(
-            r#"REGISTRY_USER=user REGISTRY_TOKEN=token
-            cargo() {{ shift; CARGO_TARGET_DIR="$PWD/target" '{}' "$@" --archive '{}' --insecure-registry {flags}; }}"#,
-            archive.with_file_name("xtask").display(),
-            archive.display()
-        )
-    };
     let mut terminal = Terminal::new(&kubernetes.cluster)?;
     let deploy = XTASK_DEPLOY.text()?;
     for (flags, remedy) in [("", "--yes"), ("--yes --pull-secret absent", "announcer-system/absent")] {
-        terminal.prelude = prelude(flags);
+        terminal.prelude = prelude(flags)?;
         let output = terminal.command(&deploy)?.output()?;
         ensure!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains(remedy), "{output:?}");
     }
 
-    terminal.prelude = prelude("--yes");
+    terminal.prelude = prelude("--yes")?;
     let print = XTASK_DEPLOY_PRINT.text()?;
     wait_for("the registry accepts the image", Duration::from_secs(60), || terminal.run(&print).map(|_| true))?;
     release::ensure_removed(kubernetes)?;

@@ -15,6 +15,7 @@ mod operator;
 mod own_addresses;
 mod publish;
 mod release;
+mod trial;
 
 use std::time::Duration;
 
@@ -67,6 +68,7 @@ pub fn all() -> Vec<Case> {
         case("release_installs_with_documented_commands", release::installed).group("release"),
         case("custom_image_installs_and_uninstalls_with_documented_commands", release::own_image).group("release"),
         case("xtask_deploy_pushes_image_and_installs_after_confirmation", deploy::installs).group("release"),
+        case("cilium_trial_measures_failover_and_leaves_nothing_behind", trial::runs).group("trial").limit(600),
         case("release_chart_installs_from_oci_registry", release::chart).group("release chart"),
         case("each_fork_build_publishes_chart_that_upgrades_image", publish::fork_builds).group("fork"),
         case("release_signatures_verify_and_detect_tampering", publish::signatures).group("release signatures"),

@@ -5,6 +5,7 @@ use super::Place;
 const README: &str = "README.md";
 const INSTALL: &str = "docs/getting-started/install.md";
 const FIRST_SERVICE: &str = "docs/getting-started/first-service.md";
+const CILIUM_TRIAL: &str = "docs/getting-started/cilium-trial.md";
 const DEMO: &str = "docs/getting-started/demo.md";
 const KIND: &str = "docs/getting-started/kind.md";
 const TALOS_FLUX: &str = "docs/getting-started/talos-cilium-flux.md";
@@ -60,6 +61,11 @@ taken! {
     OWN_IMAGE: INSTALL "skopeo copy",
     OWN_OVERLAY: INSTALL "# kustomization.yaml",
     INSTALL_OVERLAY: INSTALL "kubectl apply --server-side -k .",
+    TRIAL_INSTALL: CILIUM_TRIAL "cargo xtask deploy",
+    TRIAL_OBJECTS: CILIUM_TRIAL "kind: DaemonSet",
+    TRIAL_APPLY: CILIUM_TRIAL "kubectl apply",
+    TRIAL_MEASURE: CILIUM_TRIAL "measure()",
+    TRIAL_REMOVE: CILIUM_TRIAL "kubectl announcer cleanup",
     VIEWERS_ROLE: OPERATIONS "create clusterrolebinding announcer-viewers",
     OPERATORS_ROLE: OPERATIONS "create clusterrolebinding announcer-operators",
     REMOVE_OPERATORS_ROLE: UNINSTALL "clusterrole/announcer-operator",
