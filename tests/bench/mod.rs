@@ -1,4 +1,4 @@
-//! Benchmarks: `cargo xtask bench datapath|lab|scale|failover|routes|ipam|explain|idle`.
+//! Benchmarks: `cargo xtask bench datapath|lab|scale|services|failover|routes|ipam|explain|idle`.
 //!
 //! Every figure reported as measured comes from the same run.
 
@@ -11,6 +11,7 @@ mod ipam;
 mod lab;
 mod routes;
 mod scale;
+mod services;
 
 use anyhow::{Context, Result};
 use clap::{Subcommand, ValueEnum};
@@ -24,6 +25,8 @@ pub enum Command {
     Lab(lab::Options),
     /// Measure time and memory for 10,000 ports with 100,000 endpoints.
     Scale(scale::Options),
+    /// Measure the CPU time for a new Service, and the failover time, with up to 3,000 Services.
+    Services(services::Options),
     /// Measure outages when agents, nodes, links and pods fail.
     Failover(failover::Options),
     /// Measure outages behind a BGP router when nodes, agents or the BGP daemon fail.
@@ -51,6 +54,7 @@ pub fn run(command: &Command) -> Result<()> {
         Command::Datapath(options) => datapath::run(options),
         Command::Lab(options) => lab::run(options),
         Command::Scale(options) => scale::run(options),
+        Command::Services(options) => services::run(options),
         Command::Failover(options) => failover::run(options),
         Command::Routes(options) => routes::run(options),
         Command::Ipam(options) => ipam::run(options),

@@ -18,6 +18,8 @@ pub(crate) enum Bench {
     Lab,
     /// Time and memory for 10,000 Service ports with 100,000 endpoints
     Scale,
+    /// CPU time for a new Service, and failover time, with up to 3,000 Services
+    Services,
     /// Client impact of agent, node, link and pod failures
     Failover,
     /// Client impact of route changes on a BGP router
@@ -65,6 +67,7 @@ pub(crate) fn bench(workspace: &Workspace, what: Bench, arguments: &[String]) ->
         Bench::Datapath => ("datapath", &[Need::Build], Profile::Debug),
         Bench::Lab => ("lab", &[Need::Build, Need::Kube, Need::Lab, Need::Proxy, Need::Load], Profile::Release),
         Bench::Scale => ("scale", &[Need::Build, Need::Kube, Need::Lab], Profile::Release),
+        Bench::Services => ("services", &[Need::Build, Need::Kube, Need::Lab], Profile::Release),
         Bench::Failover => ("failover", &[Need::Build, Need::Kube, Need::Lab], Profile::Release),
         Bench::Routes => {
             ("routes", &[Need::Build, Need::Kube, Need::Lab, Need::Routers, Need::Proxy], Profile::Release)

@@ -134,6 +134,14 @@ impl Stage {
     }
 }
 
+/// Pulls the leader's cable once, and returns the outage for new connections in milliseconds.
+pub(super) fn outage_of_pulled_cable(served: &mut Served) -> Result<u64> {
+    const CONNECTIONS: u32 = 100;
+    let measured = once(served, Scenario::LeaderLink, Carrier::Lost, CONNECTIONS)?;
+    ensure!(measured.broken == 0, "connections to surviving pods broke: {measured}");
+    Ok(measured.outage)
+}
+
 /// Plays a scenario once, from a healthy cluster to a healthy cluster.
 fn once(served: &mut Served, scenario: Scenario, carrier: Carrier, connections: u32) -> Result<Measured> {
     if scenario.has_rollout() {
