@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::{
-    Election, ElectionSettings, ElectionTimers, agentless_leader, local_endpoints::serving_nodes, next_check,
+    Election, ElectionSettings, ElectionTimers, Refusal, agentless_leader, local_endpoints::serving_nodes, next_check,
     placement::Placement, plan, vip_inputs::VipInputsBuilder,
 };
 use crate::state::{ClusterState, Link, Moment, Resolver, VipLease};
@@ -60,6 +60,7 @@ impl ElectionCache {
                 && last.links == state.host.links
                 && last.settings == *settings
                 && election.allocator_turns == state.allocator_turns(now)
+                && !has_wait_ended(election, state)
         });
         let max_age = MAX_AGE_PER_VIP * u32::try_from(election.vips.len()).unwrap_or(u32::MAX);
         if election.next_check.is_some_and(|at| at <= now) && now.since(self.elected_at) < max_age {
@@ -81,6 +82,12 @@ impl ElectionCache {
         self.placements = state.objects.served_vip_leases().map(|(vip, lease)| (*vip, digest(vip, lease))).collect();
         true
     }
+}
+
+/// Whether this node has left a VIP to a new leader because of a failover that is no longer recent.
+fn has_wait_ended(election: &Election, state: &ClusterState) -> bool {
+    let mut waiting = election.vips.iter().filter(|(_, decision)| decision.take_over == Err(Refusal::RecentFailover));
+    waiting.any(|(vip, _)| !state.claims.has_recent_failover(*vip))
 }
 
 /// Returns a hash of the facts about a VIP's endpoints that currently affect the election. In a healthy cluster, most

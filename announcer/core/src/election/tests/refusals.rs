@@ -2,13 +2,16 @@
 
 use crate::{
     election::{
-        ElectionSettings, ElectionTimers, Refusal,
+        Election, ElectionCache, ElectionSettings, ElectionTimers, Refusal,
         eligibility::Ineligible,
         fixtures::{at, become_node, node, place_pods, report, state, use_passthrough, vip, vip_lease},
         plan,
         tests::{NOW, claims::before_failback, decision, kill, plan_at, timers::declare_dead},
     },
-    state::{ClusterState, DatapathHealth, Liveness, NodeReport, StateEvent},
+    state::{
+        ClusterState, DatapathHealth, Liveness, NodeReport, StateEvent,
+        event::{Lease, WatchUpdate},
+    },
 };
 
 /// Returns n0's result for the first VIP.
@@ -115,4 +118,26 @@ fn fifth_claim_in_a_row_is_rate_limited() {
         plan(&state, at(NOW), &ElectionSettings::default(), &mut timers).vips[&vip(0)].take_over
     });
     assert_eq!(results, [Ok(()), Ok(()), Ok(()), Ok(()), Err(Refusal::RateLimited)]);
+}
+
+#[test]
+fn cached_election_is_repeated_when_awaited_failover_is_no_longer_recent() {
+    let mut state = before_failback();
+    state.objects.vip_leases.insert(vip(0), vip_lease(0, Some(0), 1));
+    state.apply(StateEvent::LeaderClaimed { vip: vip(0), node: node(1), term: 2 }, at(NOW));
+    let (mut cache, mut election, settings) =
+        (ElectionCache::default(), Election::default(), ElectionSettings::default());
+    cache.update(&mut election, &state, at(NOW), &settings);
+    assert_eq!(election.vips[&vip(0)].take_over, Err(Refusal::RecentFailover));
+
+    // The Lease records the claim, which changes no decision.
+    let lease = Lease::Vip { ip: vip(0), lease: vip_lease(0, Some(1), 2) };
+    let recorded = StateEvent::Leases(WatchUpdate::Apply(String::new(), lease));
+    assert!(state.apply(recorded, at(NOW)).vip_leases);
+    assert!(!cache.update(&mut election, &state, at(NOW), &settings));
+
+    let unrelated = StateEvent::Leases(WatchUpdate::Delete("other".to_owned()));
+    assert!(state.apply(unrelated, at(NOW + 1)).vip_leases);
+    assert!(cache.update(&mut election, &state, at(NOW + 1), &settings));
+    assert_ne!(election.vips[&vip(0)].take_over, Err(Refusal::RecentFailover));
 }

@@ -289,8 +289,7 @@ impl ClusterState {
         let may_end_heartbeat =
             matches!(event, StateEvent::Leases(_) | StateEvent::Nodes(_) | StateEvent::Datapaths(_));
         let may_end_vip = matches!(event, StateEvent::Leases(_) | StateEvent::Services(_));
-        let is_health_update = matches!(&event, StateEvent::Services(WatchUpdate::Apply(name, new))
-            if self.objects.services.get(name).is_some_and(|old| old.equals_except_health(new)));
+        let is_only_record = self.is_only_record(&event);
         let mut change = match event {
             StateEvent::Services(update) => self.apply_services(update, now),
             StateEvent::EndpointSlices(update) => {
@@ -425,6 +424,11 @@ impl ClusterState {
                 ChangeSet { watch_errors: before != error, ..ChangeSet::default() }
             }
         };
+        let mut without_effect = ChangeSet::default();
+        if is_only_record {
+            without_effect.services = std::mem::take(&mut change.services);
+            without_effect.vip_leases = std::mem::take(&mut change.vip_leases);
+        }
         if change.nodes || change.pools || change.policies || change.bgp {
             self.revisions.versions.update_configuration(&self.objects);
         }
@@ -435,7 +439,8 @@ impl ClusterState {
         if may_end_vip && self.objects.listed_kinds.contains(&Kind::Services) {
             change |= self.objects.prune_deleted_vip_leases(self.membership.allocator_renewed());
         }
-        change.vip_leases |= is_from_api && self.claims.expire_recent_failovers(now);
+        // The election's cache checks by itself whether any decision was waiting for this.
+        without_effect.vip_leases |= is_from_api && self.claims.expire_recent_failovers(now);
         change.completed = !was_complete && self.is_complete();
         if change.completed {
             self.membership.on_allocator_renewed(now);
@@ -444,11 +449,35 @@ impl ClusterState {
         if self.is_complete() && self.objects.knows_bgp() {
             self.objects.previous_snapshot = Arc::default();
         }
-        // An outage can change the health of thousands of Services, and no election or forwarding plan depends on it.
-        if (ChangeSet { services: change.services && !is_health_update, ..change }).beyond_endpoints() {
+        if change.beyond_endpoints() {
             self.revisions.bump_cluster();
         }
+        change |= without_effect;
         change
+    }
+
+    /// Whether `event` only records a result, so that no election or forwarding plan depends on it.
+    ///
+    /// Each new Service is followed by several such events, and a failover by two for each VIP that has moved.
+    fn is_only_record(&self, event: &StateEvent) -> bool {
+        match event {
+            StateEvent::Services(WatchUpdate::Apply(name, new)) => {
+                self.objects.services.get(name).is_some_and(|old| old.equals_except_reports(new))
+            }
+            StateEvent::Leases(WatchUpdate::Apply(_, Lease::Vip { ip, lease })) => self.records_known_peer(*ip, lease),
+            _ => false,
+        }
+    }
+
+    /// Whether `new` differs from the VIP's Lease only by recording another node's claim that this node already knows.
+    /// This node's own claims do not count, because it writes them until they are recorded.
+    fn records_known_peer(&self, vip: IpAddr, new: &VipLease) -> bool {
+        let Some(old) = self.objects.vip_leases.get(&vip) else { return false };
+        let Some(holder) = new.holder.as_deref().filter(|holder| *holder != self.node_name) else { return false };
+        new.released_at.is_none()
+            && new.term > old.term
+            && old.equals_except_leader(new)
+            && self.leader(vip) == (Leadership { node: Some(holder), term: new.term })
     }
 
     pub(super) fn apply_services(&mut self, update: WatchUpdate<ObjectName, Service>, now: Moment) -> ChangeSet {

@@ -174,10 +174,9 @@ impl Service {
         *other == Self { resource_version, ingress, status_annotation, conditions, ..self.clone() }
     }
 
-    /// Whether the two Services are equal, ignoring the `Unreachable` condition, its annotation and the resource version.
-    pub(in crate::state) fn equals_except_health(&self, other: &Self) -> bool {
-        let is_kept = |condition: &&Condition| condition.kind != names::CONDITION_UNREACHABLE;
-        self.conditions.iter().filter(is_kept).eq(other.conditions.iter().filter(is_kept))
+    /// Whether the two Services have the same spec and allocation. The rest of the status only reports on the Service.
+    pub(in crate::state) fn equals_except_reports(&self, other: &Self) -> bool {
+        self.condition(names::CONDITION_IPAM) == other.condition(names::CONDITION_IPAM)
             && self.ingress == other.ingress
             && self.equals_except_status(other)
     }
