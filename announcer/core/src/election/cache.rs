@@ -8,10 +8,10 @@ use std::{
 };
 
 use super::{
-    Election, ElectionSettings, ElectionTimers, Refusal, agentless_leader, local_endpoints::serving_nodes, next_check,
-    placement::Placement, plan, vip_inputs::VipInputsBuilder,
+    Election, ElectionSettings, ElectionTimers, Refusal, agentless_leader, elect, local_endpoints::serving_nodes,
+    next_check, placement::PlacedVip, vip_inputs::VipInputsBuilder,
 };
-use crate::state::{ClusterState, Link, Moment, Resolver, VipLease};
+use crate::state::{ClusterState, Link, Moment, Resolver};
 
 /// How long a result may outlive a heartbeat timeout that a renewal has postponed, for each VIP.
 ///
@@ -26,7 +26,7 @@ pub struct ElectionCache {
     inputs: Option<Inputs>,
     /// The Service revision up to which endpoint changes have already been checked against `placements`.
     service_revision: u64,
-    /// The [`placement_digest`] of each VIP at the last election.
+    /// The [digest](Digests::of) of each VIP at the last election.
     placements: BTreeMap<IpAddr, u64>,
     elected_at: Moment,
     pub(super) timers: ElectionTimers,
@@ -42,7 +42,7 @@ struct Inputs {
 }
 
 impl ElectionCache {
-    /// Updates `election` by calling [`plan`] if the inputs have changed or a timer has expired. `election` must be the
+    /// Updates `election` as [`plan`](super::plan) does, if the inputs have changed or a timer has expired. `election` must be the
     /// result of the previous call. Returns whether the election ran.
     pub fn update(
         &mut self,
@@ -66,21 +66,25 @@ impl ElectionCache {
         if election.next_check.is_some_and(|at| at <= now) && now.since(self.elected_at) < max_age {
             election.next_check = next_check(state, settings, &self.timers, self.elected_at);
         }
-        let builder = VipInputsBuilder::new(state, now);
-        let digest = |vip: &IpAddr, lease: &VipLease| placement_digest(state, &builder, (*vip, lease), settings, now);
-        let has_placement_changed = || {
-            let changed: BTreeSet<_> = revisions.services_changed_since(checked_revision).collect();
-            let affected = state.served_vip_leases_of(&changed);
-            affected.iter().any(|(vip, lease)| self.placements.get(vip) != Some(&digest(vip, lease)))
-        };
-        if is_unchanged && election.next_check.is_some_and(|at| now < at) && !has_placement_changed() {
+        let digests = Digests { state, builder: VipInputsBuilder::new(state, now), settings, now };
+        let is_current = is_unchanged && election.next_check.is_some_and(|at| now < at);
+        if is_current && !self.has_placement_changed(&digests, checked_revision) {
             return false;
         }
-        *election = plan(state, now, settings, &mut self.timers);
+        let served = PlacedVip::all(state);
+        *election = elect(state, &served, now, settings, &mut self.timers);
         self.elected_at = now;
         self.inputs = Some(Inputs { revision, links: state.host.links.clone(), settings: settings.clone() });
-        self.placements = state.objects.served_vip_leases().map(|(vip, lease)| (*vip, digest(vip, lease))).collect();
+        self.placements = served.into_iter().map(|placed| (placed.vip, digests.of(placed))).collect();
         true
+    }
+
+    /// Whether a change to a Service after the revision `since` has changed the digest of one of its VIPs.
+    fn has_placement_changed(&self, digests: &Digests<'_>, since: u64) -> bool {
+        let state = digests.state;
+        let changed: BTreeSet<_> = state.revisions.services_changed_since(since).collect();
+        let mut affected = state.served_vip_leases_of(&changed).into_iter();
+        affected.any(|(vip, lease)| self.placements.get(&vip) != Some(&digests.of(PlacedVip::new(state, vip, lease))))
     }
 }
 
@@ -90,24 +94,27 @@ fn has_wait_ended(election: &Election, state: &ClusterState) -> bool {
     waiting.any(|(vip, _)| !state.claims.has_recent_failover(*vip))
 }
 
-/// Returns a hash of the facts about a VIP's endpoints that currently affect the election. In a healthy cluster, most
-/// endpoint changes do not change the hash.
-fn placement_digest(
-    state: &ClusterState,
-    builder: &VipInputsBuilder<'_>,
-    (vip, lease): (IpAddr, &VipLease),
-    settings: &ElectionSettings,
+/// Computes the digests of VIPs during one reconcile.
+struct Digests<'a> {
+    state: &'a ClusterState,
+    builder: VipInputsBuilder<'a>,
+    settings: &'a ElectionSettings,
     now: Moment,
-) -> u64 {
-    let resolver = Resolver::on_node(state);
-    let mut placement = Placement::of(state, vip, lease);
-    if !builder.depends_on_active_nodes(vip) {
-        placement.active.clear();
+}
+
+impl Digests<'_> {
+    /// Returns a hash of the facts about a VIP's endpoints that currently affect the election. In a healthy cluster,
+    /// most endpoint changes do not change the hash.
+    fn of(&self, PlacedVip { vip, lease, mut placement }: PlacedVip<'_>) -> u64 {
+        let resolver = Resolver::on_node(self.state);
+        if !self.builder.depends_on_active_nodes(vip) {
+            placement.active.clear();
+        }
+        let mut hasher = DefaultHasher::new();
+        (placement, serving_nodes(resolver, vip, lease)).hash(&mut hasher);
+        agentless_leader::kept(resolver, (vip, lease), self.settings, self.now).hash(&mut hasher);
+        hasher.finish()
     }
-    let mut hasher = DefaultHasher::new();
-    (placement, serving_nodes(resolver, vip, lease)).hash(&mut hasher);
-    agentless_leader::kept(resolver, (vip, lease), settings, now).hash(&mut hasher);
-    hasher.finish()
 }
 
 #[cfg(test)]

@@ -111,7 +111,7 @@ use self::{
     decide::Decisions,
     delays::{RateLimit, Role},
     eligibility::Ineligible,
-    placement::Placement,
+    placement::PlacedVip,
     vip_inputs::VipInputsBuilder,
 };
 pub use self::{cache::ElectionCache, delays::ElectionTimers};
@@ -299,11 +299,22 @@ impl fmt::Display for Reason {
 /// same result. `state` must be [complete](ClusterState::is_complete).
 #[must_use]
 pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, timers: &mut ElectionTimers) -> Election {
+    elect(state, &PlacedVip::all(state), now, settings, timers)
+}
+
+/// Implements [`plan`]. `served` is the result of [`PlacedVip::all`].
+fn elect<'a>(
+    state: &'a ClusterState,
+    served: &[PlacedVip<'a>],
+    now: Moment,
+    settings: &ElectionSettings,
+    timers: &mut ElectionTimers,
+) -> Election {
     let mut index = CandidateIndex::new(Resolver::on_node(state), now, settings);
     let builder = VipInputsBuilder::new(state, now);
     let mut with_candidates = Vec::new();
     let mut without_candidates = BTreeMap::new();
-    for (vip, lease) in state.objects.served_vip_leases() {
+    for PlacedVip { vip, lease, placement } in served {
         match index.candidates(*vip, lease) {
             Ok(candidates) if candidates.nodes.is_empty() => {
                 without_candidates.insert(*vip, Reason::NoCandidate);
@@ -311,10 +322,7 @@ pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, time
             Err(reason) => {
                 without_candidates.insert(*vip, reason);
             }
-            Ok(candidates) => {
-                let placement = Placement::of(state, *vip, lease);
-                with_candidates.push(builder.of(*vip, candidates, &placement, timers));
-            }
+            Ok(candidates) => with_candidates.push(builder.of(*vip, candidates, placement, timers)),
         }
     }
     timers.retain(|vip| state.objects.served_vip_lease(*vip).is_some() && !without_candidates.contains_key(vip));

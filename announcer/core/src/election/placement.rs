@@ -25,6 +25,24 @@ pub(super) struct Placement<'a> {
     pub(super) is_passthrough: bool,
 }
 
+/// A VIP with its Lease, and the placement of its endpoints.
+pub(super) struct PlacedVip<'a> {
+    pub(super) vip: IpAddr,
+    pub(super) lease: &'a VipLease,
+    pub(super) placement: Placement<'a>,
+}
+
+impl<'a> PlacedVip<'a> {
+    pub(super) fn new(state: &'a ClusterState, vip: IpAddr, lease: &'a VipLease) -> Self {
+        Self { vip, lease, placement: Placement::of(state, vip, lease) }
+    }
+
+    /// Returns all VIPs that are served.
+    pub(super) fn all(state: &'a ClusterState) -> Vec<Self> {
+        state.objects.served_vip_leases().map(|(vip, lease)| Self::new(state, *vip, lease)).collect()
+    }
+}
+
 impl<'a> Placement<'a> {
     /// Computes the endpoint placement of the Services that use `vip`.
     pub(super) fn of(state: &'a ClusterState, vip: IpAddr, lease: &VipLease) -> Self {
