@@ -19,8 +19,8 @@ use super::{
     ranking::{Fitness, Needs, Ranking},
 };
 use crate::state::{
-    AgentState, ClusterState, LinkReport, Moment, NodeReport, Policy, ProxyState, Resolver, Service, VipLease,
-    bgp_selection,
+    AgentState, ClusterState, LinkReport, Moment, NamedService, NodeReport, Policy, ProxyState, Resolver, Service,
+    VipLease, bgp_selection,
     link_pattern::LinkPattern,
     segments::{is_in_subnet, is_subnet},
 };
@@ -108,6 +108,16 @@ pub(super) struct CompiledPolicy<'a> {
 impl<'a> CompiledPolicy<'a> {
     pub(super) fn new(policy: &'a Policy) -> Self {
         Self { policy, interfaces: policy.interfaces.iter().filter_map(|text| LinkPattern::parse(text).ok()).collect() }
+    }
+
+    /// Whether the policy selects a Service, and announces the kind of IP that `vip` is for it.
+    fn selects(&self, NamedService { name, service }: NamedService<'_>, vip: IpAddr) -> bool {
+        let Policy { external_ips, load_balancer_ips, service_selector, .. } = self.policy;
+        let is_external_ip = service.external_ips.contains(&vip);
+        let is_load_balancer_ip = !is_external_ip || service.has_ingress_ip(vip);
+        let is_announced = (*external_ips && is_external_ip) || (*load_balancer_ips && is_load_balancer_ip);
+        // Most policies have no selector, and building the labels is slow.
+        is_announced && (service_selector.is_empty() || service_selector.matches(&service.selectable_labels(name)))
     }
 
     pub(super) fn allows_link(&self, link: &str) -> bool {
@@ -373,30 +383,22 @@ impl<'a> CandidateIndex<'a> {
 
     /// Returns the indices of the policies that select a Service that uses `vip`.
     fn policies_of(&self, vip: IpAddr, lease: &VipLease) -> Result<Vec<usize>, Reason> {
-        let services: Vec<_> = lease
-            .services
-            .iter()
-            .filter_map(|name| {
-                let service = self.state.objects.services.get(name)?;
-                let is_external_ip = service.external_ips.contains(&vip);
-                let is_load_balancer_ip = !is_external_ip || service.has_ingress_ip(vip);
-                Some((service.selectable_labels(name), is_external_ip, is_load_balancer_ip))
-            })
-            .collect();
+        let services: Vec<_> =
+            lease.services.iter().filter_map(|name| self.state.objects.named_service(name)).collect();
         if services.is_empty() {
             return Err(Reason::NoService);
         }
         if self.state.objects.policies.is_empty() && self.is_routed(vip, lease) {
             return Err(Reason::NoPolicy);
         }
-        let selects = |policy: &Policy| {
-            services.iter().any(|(labels, is_external_ip, is_load_balancer_ip)| {
-                (policy.external_ips && *is_external_ip || policy.load_balancer_ips && *is_load_balancer_ip)
-                    && policy.service_selector.matches(labels)
-            }) && policy.pools.contains(self.state, vip)
-        };
-        let selecting: Vec<usize> =
-            (0..self.policies.len()).filter(|index| selects(self.policies[*index].policy)).collect();
+        let mut selecting = Vec::new();
+        for (index, compiled) in self.policies.iter().enumerate() {
+            if services.iter().any(|named| compiled.selects(*named, vip))
+                && compiled.policy.pools.contains(self.state, vip)
+            {
+                selecting.push(index);
+            }
+        }
         if selecting.is_empty() { Err(Reason::NoPolicy) } else { Ok(selecting) }
     }
 
