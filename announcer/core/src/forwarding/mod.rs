@@ -445,11 +445,11 @@ fn cached_backends<'k>(
     name: &ObjectName,
 ) -> &'k mut CachedBackends {
     let revision = state.revisions.of_service(name);
-    let is_current = cache.get(name).is_some_and(|cached| revision.is_some() && cached.revision == revision);
-    if !is_current {
-        cache.insert(name.clone(), CachedBackends::new(revision, roles, state, name));
+    let cached = cache.entry(name.clone()).or_default();
+    if revision.is_none() || cached.revision != revision {
+        *cached = CachedBackends::new(revision, roles, state, name);
     }
-    cache.entry(name.clone()).or_default()
+    cached
 }
 
 #[cfg(test)]

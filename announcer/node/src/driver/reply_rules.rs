@@ -139,8 +139,10 @@ fn pod_ips(local: &[(&Frontend, &Backend)]) -> BTreeSet<IpAddr> {
 fn translated_endpoints(local: &[(&Frontend, &Backend)]) -> BTreeSet<(IpAddr, u8, u16)> {
     let translated =
         local.iter().filter(|(frontend, backend)| backend.is_translated(frontend) && !frontend.is_wildcard());
-    let endpoints = translated.flat_map(|(frontend, backend)| {
-        backend.local.keys().map(|endpoint| (endpoint.ip(), frontend.protocol.number(), endpoint.port()))
-    });
-    endpoints.collect()
+    let mut endpoints = BTreeSet::new();
+    for (frontend, backend) in translated {
+        let protocol = frontend.protocol.number();
+        endpoints.extend(backend.local.keys().map(|endpoint| (endpoint.ip(), protocol, endpoint.port())));
+    }
+    endpoints
 }
