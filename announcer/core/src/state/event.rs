@@ -309,7 +309,7 @@ pub struct ChangeSet {
     pub own_heartbeat_lost: bool,
     pub allocator_lease: bool,
     pub links: bool,
-    /// The liveness of a peer's agent or datapath changed.
+    /// A result of probes changed, such as a peer's liveness, a path or a gateway. Admission must not depend on these.
     pub peers: bool,
     /// The cluster's UID or the API server's addresses changed.
     pub cluster: bool,

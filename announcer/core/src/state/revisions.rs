@@ -13,6 +13,8 @@ pub struct Revisions {
     /// The inverse of `services`.
     by_revision: SharedMap<u64, ObjectName>,
     cluster: u64,
+    /// See [`Self::without_failovers`].
+    without_failovers: u64,
     pub versions: ServiceVersions,
 }
 
@@ -41,17 +43,29 @@ impl Revisions {
         self.by_revision.range(last + 1..).map(|(_, service)| service)
     }
 
-    /// Returns the cluster revision, which increases on every change except those of endpoints and of `Unreachable`
-    /// conditions. If it is 0, changes are not tracked and the cluster must be treated as changed.
+    /// Returns the cluster revision, which increases on every change except those of endpoints, and of statuses and
+    /// Leases that only record a result. If it is 0, changes are not tracked and the cluster must be treated as changed.
     #[must_use]
     pub fn cluster_revision(&self) -> u64 {
         self.cluster
+    }
+
+    /// Returns the cluster revision at the last change other than to a probe result or a VIP's leader. Admission depends
+    /// on neither, so it need not delay a failover.
+    pub(in crate::state) fn without_failovers(&self) -> u64 {
+        self.without_failovers
+    }
+
+    /// Increments the cluster revision because a probe result or a VIP's leader has changed.
+    pub(in crate::state) fn bump_for_failover(&mut self) {
+        self.cluster += 1;
     }
 
     /// Increments the cluster revision. Call this for any change that an election or a forwarding plan depends on,
     /// other than an endpoint change.
     pub(in crate::state) fn bump_cluster(&mut self) {
         self.cluster += 1;
+        self.without_failovers = self.cluster;
     }
 
     /// Assigns a new revision to a Service after it or its endpoints have changed.

@@ -170,7 +170,7 @@ impl ClusterState {
 
     /// Returns the served VIP Leases that list any of `services`.
     pub(crate) fn served_vip_leases_of(&self, services: &BTreeSet<&ObjectName>) -> BTreeMap<IpAddr, &VipLease> {
-        if self.admission.revision != 0 && self.admission.revision == self.revisions.cluster_revision() {
+        if self.admission.revision != 0 && self.admission.revision == self.revisions.without_failovers() {
             let vips = services.iter().filter_map(|name| self.admission.vips.get(*name)).flatten();
             return vips.filter_map(|vip| Some((*vip, self.objects.served_vip_lease(*vip)?))).collect();
         }
@@ -235,7 +235,7 @@ impl ClusterState {
     /// Decides which Services are admitted, and returns whether the result has changed. Call this after applying a batch
     /// of events, and before planning.
     pub fn admit(&mut self) -> bool {
-        let revision = self.revisions.cluster_revision();
+        let revision = self.revisions.without_failovers();
         if revision != 0 && revision == self.admission.revision {
             return false;
         }
@@ -244,7 +244,7 @@ impl ClusterState {
         if is_changed {
             self.revisions.bump_cluster();
         }
-        next.revision = self.revisions.cluster_revision();
+        next.revision = self.revisions.without_failovers();
         self.admission = Arc::new(next);
         is_changed
     }
@@ -449,8 +449,10 @@ impl ClusterState {
         if self.is_complete() && self.objects.knows_bgp() {
             self.objects.previous_snapshot = Arc::default();
         }
-        if change.beyond_endpoints() {
+        if (ChangeSet { peers: false, vip_leases: false, ..change }).beyond_endpoints() {
             self.revisions.bump_cluster();
+        } else if change.peers || change.vip_leases {
+            self.revisions.bump_for_failover();
         }
         change |= without_effect;
         change

@@ -250,7 +250,7 @@ impl Objects {
                 self.deleted_vip_leases.insert(vip, deleted);
             }
         }
-        ChangeSet { vip_leases: is_lost, loss: is_lost, ..ChangeSet::default() }
+        ChangeSet { vip_leases: is_lost, vip_users: is_lost, loss: is_lost, ..ChangeSet::default() }
     }
 
     /// Whether the Service `name` still uses `vip` and is still managed by announcer. `is_overdue` is true if the

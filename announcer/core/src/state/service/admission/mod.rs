@@ -105,7 +105,7 @@ struct Request<'s> {
 /// The result of the last [`ClusterState::admit`].
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Admission {
-    /// The cluster revision from which the result was computed.
+    /// The value of `Revisions::without_failovers` from which the result was computed.
     pub(in crate::state) revision: u64,
     admitted: BTreeMap<ObjectName, Usage>,
     /// The VIPs whose Leases list each Service.
