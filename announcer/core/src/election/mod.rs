@@ -144,9 +144,8 @@ pub struct Election {
     pub node_states: BTreeMap<String, NodeState>,
     /// Whether this node holds the allocator Lease.
     pub is_allocator: bool,
-    /// The election term with which this node must acquire the allocator Lease. `None` if it must not acquire the
-    /// Lease.
-    pub take_allocator: Option<u64>,
+    /// Whether this node must acquire the allocator Lease.
+    pub take_allocator: AllocatorClaim,
     /// Number of candidate nodes that may currently take over as the IP allocator, starting with the most preferred.
     ///
     /// The number is 0 while the current allocator renews its Lease. See [`ClusterState::allocator_turns`].
@@ -231,6 +230,20 @@ pub enum Refusal {
     FailBackInProgress,
     /// This node has taken over the VIP too often.
     RateLimited,
+}
+
+/// Whether this node takes over as the IP allocator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AllocatorClaim {
+    /// It does, in this term.
+    Term(u64),
+    Refused(Refusal),
+}
+
+impl Default for AllocatorClaim {
+    fn default() -> Self {
+        Self::Refused(Refusal::NoSuccessor)
+    }
 }
 
 /// The reason for a VIP's election result.
@@ -436,12 +449,11 @@ fn may_allocate(state: &ClusterState, node: &str, now: Moment) -> bool {
         && !state.membership.agent_state(node).is_absent()
 }
 
-/// Returns the term in which this node takes over as the allocator, or `None` if it does not. `turns` is the result of
-/// [`ClusterState::allocator_turns`].
-fn claim_allocator(state: &ClusterState, turns: usize, rate_limit: &mut RateLimit, now: Moment) -> Option<u64> {
+/// Decides whether this node takes over as the allocator. `turns` is the result of [`ClusterState::allocator_turns`].
+fn claim_allocator(state: &ClusterState, turns: usize, rate_limit: &mut RateLimit, now: Moment) -> AllocatorClaim {
     let Leadership { node: holder, term } = Role::Allocator.holder(state);
     if turns == 0 && holder.is_some_and(|holder| may_allocate(state, holder, now)) {
-        return None;
+        return AllocatorClaim::Refused(Refusal::LeaderStays);
     }
     let nodes = state.membership.heartbeats().keys().map(String::as_str);
     let mut candidates: Vec<&str> =
@@ -449,8 +461,10 @@ fn claim_allocator(state: &ClusterState, turns: usize, rate_limit: &mut RateLimi
     candidates.sort_unstable_by_key(|node| rendezvous::allocator_rank(node));
     candidates.truncate(turns.max(1));
     if !candidates.contains(&state.node_name.as_str()) {
-        return None;
+        return AllocatorClaim::Refused(Refusal::NotItsTurn);
     }
-    rate_limit.try_claim(state, Role::Allocator, now).ok()?;
-    Some(term.saturating_add(1))
+    match rate_limit.try_claim(state, Role::Allocator, now) {
+        Ok(()) => AllocatorClaim::Term(term.saturating_add(1)),
+        Err(refusal) => AllocatorClaim::Refused(refusal),
+    }
 }

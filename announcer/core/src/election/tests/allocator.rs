@@ -2,6 +2,7 @@
 
 use crate::{
     election::{
+        AllocatorClaim,
         fixtures::{at, become_node, node, state},
         tests::{NOW, plan_at},
     },
@@ -22,7 +23,8 @@ fn roles(mut state: ClusterState) -> (Vec<usize>, usize) {
         become_node(&mut state, n);
         plan_at(&state, NOW)
     });
-    let successors = elections.iter().filter(|election| election.take_allocator.is_some()).count();
+    let successors =
+        elections.iter().filter(|election| matches!(election.take_allocator, AllocatorClaim::Term(_))).count();
     ((0..3).filter(|n| elections[*n].is_allocator).collect(), successors)
 }
 

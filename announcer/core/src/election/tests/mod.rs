@@ -319,7 +319,7 @@ fn single_allocator_is_elected_and_replaced_on_failure() {
         let takes = |n: &usize| {
             let mut theirs = state.clone();
             become_node(&mut theirs, *n);
-            plan_at(&theirs, NOW).take_allocator.is_some()
+            matches!(plan_at(&theirs, NOW).take_allocator, AllocatorClaim::Term(_))
         };
         (0..nodes).filter(takes).collect()
     };
@@ -343,7 +343,7 @@ fn single_allocator_is_elected_and_replaced_on_failure() {
     let next = candidates(&state);
     assert_eq!(next.len(), 1);
     become_node(&mut state, next[0]);
-    assert_eq!(plan_at(&state, NOW).take_allocator, Some(5));
+    assert_eq!(plan_at(&state, NOW).take_allocator, AllocatorClaim::Term(5));
 }
 
 /// Generates clusters of up to 5 nodes, some of them dead or excluded, with arbitrary VIP leaders.

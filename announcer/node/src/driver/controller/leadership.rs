@@ -8,7 +8,7 @@ use std::{
 };
 
 use announcer_core::{
-    election::{Election, Reason, keyless_failover::KeylessFailovers},
+    election::{AllocatorClaim, Election, Reason, keyless_failover::KeylessFailovers},
     names,
     state::{ClusterState, Mac, Moment},
 };
@@ -167,7 +167,7 @@ pub(super) fn holder_writes(
             })
         })
         .collect();
-    if let Some(term) = election.take_allocator {
+    if let AllocatorClaim::Term(term) = election.take_allocator {
         writes.push(HolderWrite {
             lease: names::ALLOCATOR_LEASE.to_owned(),
             holder: Some(me.clone()),

@@ -2,12 +2,15 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use announcer_core::election::{Election, Refusal};
+use announcer_core::election::{AllocatorClaim, Election, Refusal};
 use tracing::{Level, debug, enabled};
 
-/// The last logged refusal for each VIP.
+/// The last logged refusals.
 #[derive(Debug, Default)]
-pub(super) struct RefusalLog(BTreeMap<IpAddr, Refusal>);
+pub(super) struct RefusalLog {
+    vips: BTreeMap<IpAddr, Refusal>,
+    allocator: AllocatorClaim,
+}
 
 impl RefusalLog {
     /// Logs each refusal that differs from the one in the previous election.
@@ -18,13 +21,20 @@ impl RefusalLog {
         for (vip, refusal) in self.changes(election) {
             debug!(%vip, ?refusal, "not taking over VIP");
         }
+        if let AllocatorClaim::Refused(refusal) = election.take_allocator
+            && election.take_allocator != self.allocator
+        {
+            debug!(?refusal, "not taking over IP allocation");
+        }
+        self.allocator = election.take_allocator;
     }
 
     /// Stores the refusals of `election`, and returns those that are new.
     fn changes(&mut self, election: &Election) -> BTreeMap<IpAddr, Refusal> {
-        let before = std::mem::take(&mut self.0);
-        self.0 = election.vips.iter().filter_map(|(vip, decision)| Some((*vip, decision.take_over.err()?))).collect();
-        let mut changes = self.0.clone();
+        let before = std::mem::take(&mut self.vips);
+        self.vips =
+            election.vips.iter().filter_map(|(vip, decision)| Some((*vip, decision.take_over.err()?))).collect();
+        let mut changes = self.vips.clone();
         changes.retain(|vip, refusal| before.get(vip) != Some(&*refusal));
         changes
     }
