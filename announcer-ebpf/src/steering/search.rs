@@ -129,6 +129,7 @@ pub fn is_tentative(
     table: Table,
     segment: Segment,
 ) -> bool {
+    // A table with one row lists one node. A second entry in `pod_nodes` means that pods on several nodes open flows.
     let may_be_elsewhere = match table {
         Table::HalfOpen => service.earlier_len != 0 || service.newest.rows > 1 || service.pod_nodes[1] != 0,
         Table::Flows => service.pod_nodes[1] != 0,

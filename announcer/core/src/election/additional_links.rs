@@ -113,16 +113,22 @@ fn connects_to(state: &ClusterState, link: &Link, address: &BgpPeerAddress) -> b
 
 /// Whether `peer` has never answered on the default interface, although its agent is connected through another.
 fn is_default_path_false(state: &ClusterState, peer: &str) -> bool {
-    let has_delivered = |is_default: bool| {
-        state.host.paths.iter().any(|(path, result)| {
-            result.state.has_delivered()
-                && state.host.link_table.links.contains_key(&path.link) == is_default
-                && state.addresses_of_node(peer).any(|ip| ip == path.reach.address)
-        })
-    };
     let datapath = state.membership.datapath_of(peer);
     let is_absent = datapath.liveness == Liveness::Dead && datapath.silent_since.is_none() && !datapath.may_be_filtered;
-    is_absent && state.membership.is_connected(peer) || has_delivered(false) && !has_delivered(true)
+    if is_absent && state.membership.is_connected(peer) {
+        return true;
+    }
+    let mut has_delivered_elsewhere = false;
+    for (path, result) in &state.host.paths {
+        if !result.state.has_delivered() || state.addresses_of_node(peer).all(|ip| ip != path.reach.address) {
+            continue;
+        }
+        if state.host.link_table.links.contains_key(&path.link) {
+            return false;
+        }
+        has_delivered_elsewhere = true;
+    }
+    has_delivered_elsewhere
 }
 
 #[cfg(test)]

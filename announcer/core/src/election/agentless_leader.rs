@@ -20,13 +20,19 @@ pub(super) fn kept<'a>(
     let state = resolver.state();
     let leader = state.leader(vip).node?;
     let absence = state.membership.datapath_of(leader).agent_absence?;
-    let changed_at = lease.services.iter().filter_map(|name| state.revisions.versions.changed_at(name)).max();
-    let is_kept = now < deadline(absence, settings)
-        && changed_at < Some(absence.after(Duration::ZERO))
-        && may_lead(state, leader, now) == Err(Ineligible::AgentAbsent)
-        && state.membership.report_of(leader).is_some_and(|report| report.ready && !report.leaving)
-        && resolver.is_passthrough_vip(vip, lease);
-    is_kept.then_some(leader)
+    if now >= deadline(absence, settings) || may_lead(state, leader, now) != Err(Ineligible::AgentAbsent) {
+        return None;
+    }
+    let report = state.membership.report_of(leader)?;
+    if !report.ready || report.leaving {
+        return None;
+    }
+    // The leader's datapath does not know of a change that came after its agent had stopped.
+    let mut changes = lease.services.iter().filter_map(|name| state.revisions.versions.changed_at(name));
+    if changes.any(|changed_at| changed_at >= absence.after(Duration::ZERO)) {
+        return None;
+    }
+    resolver.is_passthrough_vip(vip, lease).then_some(leader)
 }
 
 /// Returns the next time at which a node without an agent must give up its VIPs.

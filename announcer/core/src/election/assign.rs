@@ -84,7 +84,8 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
 
     /// Makes `node` the leader of `vip`, replacing any earlier assignment.
     fn set_leader(&mut self, vip: IpAddr, node: &'a str, preemption: Option<Reason>) {
-        if let Some(old) = self.assignments.insert(vip, Assignment { leader: node, preemption }) {
+        let replaced = self.assignments.insert(vip, Assignment { leader: node, preemption });
+        if let Some(old) = replaced {
             *self.load.entry(old.leader).or_default() -= 1;
         }
         *self.load.entry(node).or_default() += 1;

@@ -167,10 +167,9 @@ impl<'w> LeaseWrites<'w> {
         for claim in &assignments.claims {
             let Some(sharing) = &claim.sharing else { continue };
             for ip in &claim.addresses {
-                if let Some(write) = self.creates.remove(ip) {
-                    self.complete_next.insert(*ip);
-                    by_key.entry(&sharing.key).or_default().writes.push(write);
-                }
+                let Some(write) = self.creates.remove(ip) else { continue };
+                self.complete_next.insert(*ip);
+                by_key.entry(&sharing.key).or_default().writes.push(write);
             }
         }
         by_key.into_values().collect()

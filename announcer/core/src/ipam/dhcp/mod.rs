@@ -35,6 +35,14 @@ pub(super) struct DhcpLeases<'s> {
     now: i64,
 }
 
+/// Whether the client of `lease` still has `ip`. The server's latest answer to it decides, if there is one.
+fn still_holds(state: &ClusterState, lease: &DhcpLease, ip: IpAddr, now: i64) -> bool {
+    match state.host.dhcp.get(&lease.client.mac).and_then(|answer| answer.lease.as_ref()) {
+        Some((granted, _)) => IpAddr::from(*granted) == ip,
+        None => lease.expires_at > now && state.objects.vip_leases.contains_key(&ip),
+    }
+}
+
 impl<'s> DhcpLeases<'s> {
     pub(super) fn new(state: &'s ClusterState, now: i64) -> Self {
         let recorded = || state.objects.vip_leases.iter().chain(&state.objects.freed_addresses);
@@ -48,13 +56,8 @@ impl<'s> DhcpLeases<'s> {
         let mut rejected = BTreeSet::new();
         for (ip, lease) in answered {
             // A rogue server must not replace one Service's lease by granting its address to another.
-            let is_held_by_other = |other: &&DhcpLease| {
-                let current = state.host.dhcp.get(&other.client.mac).and_then(|answer| answer.lease.as_ref());
-                let is_in_use = || other.expires_at > now && state.objects.vip_leases.contains_key(&ip);
-                other.client.mac != lease.client.mac
-                    && current.map_or_else(is_in_use, |(at, _)| IpAddr::from(*at) == ip)
-            };
-            if internal.contains(&ip) || by_address.get(&ip).is_some_and(is_held_by_other) {
+            let other = by_address.get(&ip).filter(|other| other.client.mac != lease.client.mac);
+            if internal.contains(&ip) || other.is_some_and(|other| still_holds(state, other, ip, now)) {
                 rejected.insert(lease.client.mac);
             } else {
                 by_address.insert(ip, lease);

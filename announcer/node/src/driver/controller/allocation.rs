@@ -181,9 +181,10 @@ impl AllocationSchedule {
     /// Records the hash of the current VIP leaders and eligible nodes, which appear in the status of Services and
     /// policies.
     fn set_leaders(&mut self, leaders: u64, now: Moment) {
-        if std::mem::replace(&mut self.leaders, leaders) != leaders {
+        if self.leaders != leaders {
             self.leaders_due.get_or_insert(now + LEADERS_DELAY);
         }
+        self.leaders = leaders;
     }
 }
 

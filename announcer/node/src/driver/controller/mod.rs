@@ -269,9 +269,10 @@ impl Controller {
     /// Call this only before a reconcile. The VIPs are then known, so a restarted agent keeps the adopted interfaces.
     pub(super) fn select_links(&mut self, now: Moment) -> bool {
         let revision = self.state.revisions.cluster_revision();
-        if std::mem::replace(&mut self.links_revision, revision) == revision {
+        if self.links_revision == revision {
             return false;
         }
+        self.links_revision = revision;
         let selected = additional_links(&self.state, now, &self.election_settings());
         if selected == self.state.host.additional_links {
             return false;
@@ -395,7 +396,8 @@ impl Controller {
         if let Some(at) = recheck_at {
             self.debounce.after_cooldown(at);
         }
-        if !std::mem::replace(&mut self.is_programmed, true) {
+        if !self.is_programmed {
+            self.is_programmed = true;
             self.programmed_at.get_or_insert(now);
             self.renew_heartbeat(maps, now);
             self.timers.restart_hold_timer(self.is_programmed, maps, &mut self.effects, now);
