@@ -202,7 +202,7 @@ impl<'a> CandidateIndex<'a> {
             .membership
             .all_links()
             .flat_map(LinkReport::networks)
-            .chain(additional.flat_map(|link| &link.addresses).map(IpNet::trunc))
+            .chain(additional.flat_map(|link| state.networks_of(link)))
             .filter(is_subnet)
             .collect();
         Self {
