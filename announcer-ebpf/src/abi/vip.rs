@@ -43,6 +43,9 @@ const LEADER_SHIFT: u32 = 4;
 const LEADER_MASK: u32 = 0x7FF;
 const _: () = assert!(super::MAX_NODES < LEADER_MASK && LEADER_MASK << LEADER_SHIFT < VIP_HAS_LEADER);
 
+/// Maximum age of the agent's last heartbeat: 1.5 s. If the heartbeat is older, the datapath assumes that its Maglev
+/// tables may be outdated. An idle agent renews the heartbeat every second.
+pub const MAX_AGENT_SILENCE: Ticks = ticks_of_ms(1_500);
 /// Time without a heartbeat after which peers and the local datapath consider an agent dead: 25 s.
 pub const AGENT_TIMEOUT: Ticks = ticks_of_ms(25_000);
 /// How long this node stops answering ARP and NDP for a VIP after a peer has started to announce it, in units of 64

@@ -29,16 +29,13 @@ use core::ops::ControlFlow;
 
 use super::{Maps, OwnerSummary, Packet, PacketKind, Route};
 use crate::abi::{
-    AGENT_TIMEOUT, AffinityEntry, DISPLACED_ON_SUSPECT, DISPLACED_ON_UNSYNCED, FlowEntry, NO_NODE, Outcome,
-    POLICY_COPYING, POLICY_OUTDATED, PacketRoute, Runtime, SERVICE_EGRESS, SERVICE_NO_ENDPOINTS, ServiceEntry,
+    AGENT_TIMEOUT, AffinityEntry, DISPLACED_ON_SUSPECT, DISPLACED_ON_UNSYNCED, FlowEntry, MAX_AGENT_SILENCE, NO_NODE,
+    Outcome, POLICY_COPYING, POLICY_OUTDATED, PacketRoute, Runtime, SERVICE_EGRESS, SERVICE_NO_ENDPOINTS, ServiceEntry,
     TABLES_SETTLE_MS, Ticks, elapsed, ticks_of_ms,
 };
 use crate::conntrack::{self, Segment, Table};
 use crate::liveness::agent_silence;
 
-/// Maximum age of the agent's last heartbeat. If the heartbeat is older, the datapath assumes that its Maglev tables
-/// may be outdated. An idle agent renews the heartbeat every second.
-const MAX_AGENT_SILENCE: Ticks = ticks_of_ms(1_500);
 /// How long a node may have outdated Maglev tables after it has lost contact with its peers.
 pub(super) const CATCH_UP_TIME: Ticks = ticks_of_ms(8_000);
 /// How long it takes until this node learns of flows that were redirected to other nodes while it was unreachable.

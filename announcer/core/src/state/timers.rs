@@ -12,6 +12,8 @@
 
 use std::time::Duration;
 
+use announcer_ebpf::abi::{AGENT_TIMEOUT, MAX_AGENT_SILENCE, ticks_of_ms};
+
 // Probes, and the agent's heartbeat in the datapath.
 
 /// Maximum value of `--failure-detection-time`, the time for which a node's probes must be lost before it is Suspect.
@@ -27,6 +29,14 @@ pub const AGENT_UNRESPONSIVE_AFTER: Duration = Duration::from_millis(1_500);
 ///
 /// A restart or an upgrade is shorter, and moves no VIP. After this time, the node's endpoints are likely to be wrong.
 pub const AGENT_ABSENT_AFTER: Duration = Duration::from_secs(30);
+/// Extra time before a peer's agent is probed, after two of its periodic messages in a row have failed to arrive.
+///
+/// An agent that is only late would otherwise be probed by all of its peers.
+pub const AGENT_PROBE_MARGIN: Duration = Duration::from_millis(500);
+/// How long a probed agent has to answer before it is no longer connected. The probe is retransmitted meanwhile.
+///
+/// One lost datagram would otherwise keep a working agent from taking over VIPs.
+pub const AGENT_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time for which the event loop sleeps, and therefore writes no heartbeat to the datapath.
 ///
 /// An idle agent would otherwise look unresponsive.
@@ -158,6 +168,9 @@ const _: () = {
     assert!(AGENT_UNRESPONSIVE_AFTER.as_millis() < AGENT_ABSENT_AFTER.as_millis());
     // An isolated node stays passive until the Leases can show whether its peers have failed.
     assert!(HEARTBEAT_TIMEOUT.as_millis() < MAX_ISOLATION.as_millis());
+    // The datapath judges its own agent as the peers do.
+    assert!(ticks_of_ms(AGENT_UNRESPONSIVE_AFTER.as_millis() as u64) == MAX_AGENT_SILENCE);
+    assert!(ticks_of_ms(LONG_ABSENCE.as_millis() as u64) == AGENT_TIMEOUT);
     // One lost renewal makes no node Suspect, and replaces no allocator.
     assert!(2 * HEARTBEAT_INTERVAL.as_millis() < HEARTBEAT_TIMEOUT.as_millis());
     assert!(2 * ALLOCATOR_RENEW_INTERVAL.as_millis() < ALLOCATOR_TIMEOUT.as_millis());

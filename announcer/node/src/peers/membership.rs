@@ -6,13 +6,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use announcer_core::state::{Moment, NodeName};
-
-/// Extra time to wait before probing a peer agent, after two of its periodic digest messages in a row have failed to
-/// arrive.
-const MARGIN: Duration = Duration::from_millis(500);
-/// Timeout for a probed agent's response. The probe is retransmitted during this time.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+use announcer_core::state::{
+    Moment, NodeName,
+    timers::{AGENT_PROBE_MARGIN, AGENT_PROBE_TIMEOUT},
+};
 
 /// Tracks which peer agents are alive.
 #[derive(Debug, Default)]
@@ -82,7 +79,7 @@ impl ConnectedAgents {
                 peer.is_probed = true;
                 probed.push(node.clone());
             }
-            let is_alive = silent_for < silence + ANSWER_TIMEOUT;
+            let is_alive = silent_for < silence + AGENT_PROBE_TIMEOUT;
             if !is_alive {
                 self.changed.push(node.clone());
             }
@@ -95,7 +92,7 @@ impl ConnectedAgents {
     #[must_use]
     pub fn wakes_at(&self, interval: Duration) -> Option<Moment> {
         let due = |peer: &LivePeer| {
-            let answer = if peer.is_probed { ANSWER_TIMEOUT } else { Duration::ZERO };
+            let answer = if peer.is_probed { AGENT_PROBE_TIMEOUT } else { Duration::ZERO };
             peer.last_seen + probe_after(interval) + answer
         };
         self.alive.values().map(due).min()
@@ -109,7 +106,7 @@ impl ConnectedAgents {
 
 fn probe_after(interval: Duration) -> Duration {
     // The interval varies by a quarter.
-    interval * 5 / 2 + MARGIN
+    interval * 5 / 2 + AGENT_PROBE_MARGIN
 }
 
 #[cfg(test)]

@@ -32,12 +32,14 @@
 //! | agent unresponsive | The agent does not answer this agent, or has written no heartbeat to its datapath for 1.5 s. | It does both again. | Taking over VIPs | `agent_state` |
 //! | agent absent | The agent has written no heartbeat to its datapath for 30 s. | It writes one. | Keeping VIPs, except in passthrough mode; being the allocator | `agent_state` |
 //! | impaired | The node reports packet loss, is outdated, or lacks a return path: it has lost its BGP sessions and its gateway, and another node has a session. | None of these holds. | Preempting a leader; VIPs and routes that another node can serve, except for those it has in passthrough mode | `is_impaired` |
+//! | in doubt | This node's probes to all peers are being lost, although perhaps not yet often enough for it to be impaired. | The probes to one peer arrive again. | A Dead verdict after the normal detection time | The failure detector's `OwnLoss` |
 //! | may be outdated | This node's view is not current, or at least half of the agents have had newer objects for 0.5 s. | Its own heartbeat arrives; the objects agree, or a list confirms them. | Preempting a leader | `is_view_current_at`, and the driver's `watch_monitor` |
 //! | outdated | Its peers have newer Services or endpoints, and the node has waited 2 s for a list. | The list arrives, or the objects agree. | As Stale and impaired; ending a search for a flow | The driver's `watch_monitor` |
 //! | isolated | All peers have stopped answering this node, but one has no verdict and an unexpired Lease. | A peer answers, all Leases expire, or after 60 s. | Taking over VIPs | `is_isolated` |
 //! | sole survivor | No peer and no gateway has answered this node for 3 s, and a peer has not renewed its Lease since. | A peer answers, or each renews its Lease. | Nothing. The node announces the `dsr` VIPs of its own pods, without a claim. | `may_be_sole_survivor` |
 //! | unsynced | A peer becomes Suspect while it is not connected, so it may use Maglev tables that this node lacks. | It is no longer Suspect. | Resets for the Services with an endpoint on it | The driver's `NodeStates` |
 //! | disturbed | This node may lack a peer's tables or changes: it has booted, its agent has exited or stalled, it is isolated, impaired or not ready, or a peer has not seen it as Up. | 8 s after the cause | Any reset after a flow miss | The driver's `NodeStates`, and `steering` in the datapath |
+//! | unsettled | For one Service, in the datapath: this node is disturbed, its agent is unresponsive, it is copying its flows for an upgrade, an endpoint's node is unsynced, or the newest table is less than 3 s old. | None of these holds. | Any reset after a flow miss for that Service | `steering` in the datapath |
 //!
 //! # Evidence
 //!
