@@ -43,10 +43,6 @@ const LONE_RESTART_SECONDS: u16 = 120;
 /// MED keeps it as a next hop for this long.
 const RESTART_SECONDS: u16 = 15;
 
-/// The warning for a node that has BFD enabled but receives no BFD packets.
-pub const BFD_UNUSED: &str = "BFD is enabled but no peer sends BFD packets, so the router keeps the routes of a \
-     failed node until the BGP hold timer expires; enable BFD for the nodes on the router and allow UDP port 3784";
-
 /// Name of the interface that holds the VIPs, so that a routing daemon on the node can redistribute them.
 pub const HOST_LINK: &str = "announcer0";
 

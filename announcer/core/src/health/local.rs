@@ -7,10 +7,16 @@ use super::{cluster::firewall_warning, path_problems::path_problems};
 use crate::{
     bgp,
     forwarding::{Forwarding, ServiceRefusal, entry_links, tunnels},
-    problem::{Object, ObjectKind, Problem, ProblemKind},
-    state::{ClusterState, Connectivity, Family, HypervisorFirewall, Link, Liveness, Moment, limits::CLUSTER_PORTS},
+    problem::{Object, ObjectKind, Problem, ProblemKind, Severity},
+    state::{
+        ClusterState, Connectivity, Family, HypervisorFirewall, Link, Liveness, Moment, ObjectName,
+        limits::CLUSTER_PORTS,
+    },
 };
 
+/// The warning for a node that has BFD enabled but receives no BFD packets.
+pub(crate) const BFD_UNUSED: &str = "BFD is enabled but no peer sends BFD packets, so the router keeps the routes of a \
+     failed node until the BGP hold timer expires; enable BFD for the nodes on the router and allow UDP port 3784";
 /// The `rp_filter` value for strict mode (RFC 3704), which drops a packet if the route back to its source uses another
 /// interface.
 const STRICT: u8 = 1;
@@ -143,6 +149,23 @@ pub fn packet_loss(node: &Object) -> Problem {
     let message = "node loses more than 10 % of its frames, so VIPs and new connections avoid it while another \
                    node can serve them; check its cable, NIC and switch port";
     Problem::new(ProblemKind::NodePacketLoss, node.clone(), message)
+}
+
+/// Reports that BFD is enabled, but that no peer uses it.
+#[must_use]
+pub fn bfd_unused(node: &Object) -> Problem {
+    Problem::new(ProblemKind::BFDUnused, node.clone(), BFD_UNUSED)
+}
+
+/// Reports that the agent's pod on `node` is not ready. `status` is the pod's status as kubectl shows it.
+#[must_use]
+pub fn agent_pod_not_ready(node: &str, pod: &ObjectName, status: &str, restarts: i32) -> Problem {
+    let ObjectName { namespace, name } = pod;
+    let message = format!(
+        "agent pod {name} is not ready ({status}, {restarts} restarts); run `kubectl -n {namespace} describe pod \
+         {name}` and check its log"
+    );
+    Problem { severity: Severity::Error, kind: ProblemKind::AgentDown, object: ObjectKind::Node.named(node), message }
 }
 
 /// Reports asymmetric routing: replies leave through a different interface than the one on which the requests arrived.

@@ -3,7 +3,9 @@
 use super::{are_shown, condition, cut, is_new, stalled};
 use crate::{
     api_writes::{BgpStatus, EventSeverity, EventSubject, ObjectEvent, Write, WriteSequence},
-    bgp, names,
+    bgp,
+    health::local::BFD_UNUSED,
+    names,
     problem::ProblemKind,
     state::{
         BgpAdvertisement, BgpClusterConfig, BgpKind, BgpPeerConfig, ClusterState, Moment, NodeReport, ReportedSession,
@@ -105,7 +107,7 @@ fn of_cluster(state: &ClusterState, name: &str, cluster: &BgpClusterConfig, now:
             Some((node, _)) => (
                 true,
                 StatusReason::Problem(ProblemKind::BFDUnused),
-                format!("BGP sessions are established, but there is a problem on {node}: {}", bgp::BFD_UNUSED),
+                format!("BGP sessions are established, but there is a problem on {node}: {BFD_UNUSED}"),
             ),
             None => (true, StatusReason::BGPReady, "all BGP sessions are established".to_owned()),
         },

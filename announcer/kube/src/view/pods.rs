@@ -1,6 +1,6 @@
 //! The agents' pods. An agent that cannot start writes no report, so only its pod shows the fault.
 
-use announcer_core::problem::{ObjectKind, Problem, ProblemKind, Severity};
+use announcer_core::{health::local::agent_pod_not_ready, problem::Problem, state::ObjectName};
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, ResourceExt, api::ListParams};
 use serde::{Deserialize, Serialize};
@@ -58,16 +58,7 @@ impl PodView {
 
     /// Describes the fault of a pod that is not ready.
     pub(super) fn problem(&self) -> Problem {
-        let Self { namespace, name, node, status, restarts, .. } = self;
-        let message = format!(
-            "agent pod {name} is not ready ({status}, {restarts} restarts); run `kubectl -n {namespace} describe pod \
-             {name}` and check its log"
-        );
-        Problem {
-            severity: Severity::Error,
-            kind: ProblemKind::AgentDown,
-            object: ObjectKind::Node.named(node),
-            message,
-        }
+        let pod = ObjectName { namespace: self.namespace.clone(), name: self.name.clone() };
+        agent_pod_not_ready(&self.node, &pod, &self.status, self.restarts)
     }
 }

@@ -604,7 +604,7 @@ impl<P: Platform> Driver<P> {
             problems.insert(health::local::packet_loss(&node));
         }
         if self.bfd.is_unused() {
-            problems.insert(Problem::new(ProblemKind::BFDUnused, node, bgp::BFD_UNUSED));
+            problems.insert(health::local::bfd_unused(&node));
         }
         problems
     }
