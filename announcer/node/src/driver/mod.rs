@@ -421,7 +421,7 @@ impl<P: Platform> Driver<P> {
     }
 
     fn publish_mode_changes(&mut self) {
-        let modes = service_modes::service_modes(self.state(), self.forwarding());
+        let modes = self.service_modes.of_interest(self.forwarding());
         let events = self.service_modes.update(self.controller.state(), modes);
         // All nodes see the same changes, so one of them publishes the Events.
         if self.election().is_allocator {

@@ -1,6 +1,6 @@
 //! Generates Kubernetes Events on Services when the forwarding mode changes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use announcer_core::{
     forwarding::Forwarding,
@@ -9,24 +9,25 @@ use announcer_core::{
     status_reason::StatusReason,
 };
 
-/// The forwarding mode of each Service at the last update.
+/// The forwarding modes at the last update, of the Services that may get an Event.
 #[derive(Debug, Default)]
 pub struct ServiceModes(BTreeMap<ObjectName, ServiceForwarding>);
 
-/// Returns the forwarding mode of each Service that has an IP address from announcer.
-pub(super) fn service_modes(state: &ClusterState, forwarding: &Forwarding) -> BTreeMap<ObjectName, ServiceForwarding> {
-    let mut reasons = BTreeMap::<&ObjectName, Vec<Option<Passthrough>>>::new();
-    for (_, backend) in forwarding.backends() {
-        reasons.entry(&backend.service).or_default().push(backend.passthrough);
-    }
-    let claimed: BTreeSet<&ObjectName> = state.objects.vip_leases.values().flat_map(|lease| &lease.services).collect();
-    let claimed = claimed.into_iter().filter_map(|name| state.objects.services.get_key_value(name));
-    claimed
-        .map(|(name, _)| (name.clone(), ServiceForwarding::of_ports(&reasons.remove(name).unwrap_or_default())))
-        .collect()
-}
-
 impl ServiceModes {
+    /// Returns the forwarding mode of each Service that has a port in passthrough mode, or was in that mode at the last
+    /// update. No other Service can get an Event.
+    pub(super) fn of_interest(&self, forwarding: &Forwarding) -> BTreeMap<ObjectName, ServiceForwarding> {
+        let passed_through = forwarding.backends().filter(|(_, backend)| backend.passthrough.is_some());
+        let names = passed_through.map(|(_, backend)| &backend.service).chain(self.in_passthrough());
+        let mut ports: BTreeMap<&ObjectName, Vec<Option<Passthrough>>> = names.map(|name| (name, Vec::new())).collect();
+        for (_, backend) in forwarding.backends() {
+            if let Some(modes) = ports.get_mut(&backend.service) {
+                modes.push(backend.passthrough);
+            }
+        }
+        ports.into_iter().map(|(name, modes)| (name.clone(), ServiceForwarding::of_ports(&modes))).collect()
+    }
+
     /// Stores the current forwarding modes and returns an Event for each change. A new Service gets an Event only if it
     /// uses passthrough mode.
     pub(super) fn update(
