@@ -171,10 +171,10 @@ pub(in crate::state) fn next_admission(state: &ClusterState) -> Admission {
     for (vip, lease) in state.objects.served_vip_leases() {
         lease.services.iter().for_each(|name| vips.entry(name).or_default().push(*vip));
     }
-    let mut next = Admission::default();
+    let owned = vips.iter().map(|(name, vips)| ((*name).clone(), vips.clone()));
+    let mut next = Admission { vips: owned.collect(), ..Admission::default() };
     let mut requests = Vec::new();
     for (name, vips) in vips {
-        next.vips.insert(name.clone(), vips.clone());
         let Some(service) = state.objects.services.get(name) else { continue };
         if service.source_ranges.is_some() {
             next.filters.insert(name.clone(), filters(state, name, service));
