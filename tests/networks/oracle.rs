@@ -167,6 +167,11 @@ impl TwinTest<'_> {
                     is_settled &= traffic != Traffic::ShortTcp || self.started.elapsed() > START_TIMEOUT;
                 } else if !service.works() {
                     is_settled = false;
+                    // TCP may have passed while new flows still avoided the faulty node. If it fails now, that causes
+                    // the finding that it would have caused then.
+                    if traffic != Traffic::ShortTcp {
+                        Traffic::ShortTcp.try_all(client, &[pair.service]);
+                    }
                     self.remedy(pair.name, traffic, deadline).context(result)?;
                 }
             }
