@@ -11,7 +11,7 @@ use announcer_ebpf::abi::{
 use super::{
     super::{
         frames::Packet,
-        rig::{Rig, Verdict},
+        rig::{Hook, Rig, Verdict},
         row::{Expect, Row, delivered, dropped, dropped_uncounted, forwarded, handed, pass, replied},
         scene::{CLIENT_MAC, CLIENT_PORT, Lan, NODE_MACS, OWN, PORT, VIP_INDEX, one, with_list},
     },
@@ -22,7 +22,7 @@ use super::{
 };
 
 /// Splits a datagram with 129 bytes of payload into three fragments.
-fn parts(first: Packet) -> [Packet; 3] {
+pub(super) fn parts(first: Packet) -> [Packet; 3] {
     let [source, destination] = first.addresses();
     let (from, to) = ((first.eth.source, source), (first.eth.destination, destination));
     [
@@ -51,12 +51,12 @@ fn following(lan: &'static Lan) -> Vec<Row> {
             .ingress(by_leader(&middle), delivered(DeliveredFragment, at_pod(&middle)))
             .ingress(by_leader(&last), delivered(DeliveredFragment, at_pod(&last))),
         Row::new("fragment is dropped if first fragment is missing or expired", on_node_one)
-            .ingress(last.clone(), dropped(DropFragment))
-            .ingress(middle.clone(), dropped(DropFragment))
+            .send(Hook::Ingress, last.bytes(), dropped(DropFragment))
+            .send(Hook::Ingress, middle.bytes(), dropped(DropFragment))
             .ingress(first.clone(), forwarded(to_one(first.clone())))
             .ingress(middle.clone(), forwarded(to_one(middle)))
             .then("half a minute later", |rig| rig.age_fragments(31_000))
-            .ingress(last.clone(), dropped(DropFragment)),
+            .send(Hook::Ingress, last.bytes(), dropped(DropFragment)),
         Row::new("all fragments of new flow are redirected to same backend node", |rig| {
             rig.pods()?;
             rig.services(with_list(&[2], TableRef::default())?)
@@ -82,7 +82,7 @@ fn following(lan: &'static Lan) -> Vec<Row> {
             rig.pods()?;
             rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_PASSTHROUGH)
         })
-        .ingress(last, pass(Passthrough)),
+        .send(Hook::Ingress, last.bytes(), pass(Passthrough)),
     ]
 }
 

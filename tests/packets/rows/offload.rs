@@ -44,7 +44,13 @@ fn partial(packet: &Packet, at: usize) -> Vec<u8> {
 pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let (syn, udp) = (Packet::syn(lan.from(), lan.to()), Packet::udp(lan.from(), lan.to()).payload(*b"query"));
     let by_leader = Packet::syn(lan.via_leader(), lan.to());
+    let [first, _, last] = super::fragments::parts(Packet::udp(lan.from(), lan.to()));
     vec![
+        // XDP sees a whole batch of packets before tc sees the first one that XDP has left to it.
+        Row::new("XDP leaves later fragment to tc until first fragment has been forwarded", on_node_one)
+            .ingress(last.clone(), pass(LeftToTc))
+            .send(Hook::Ingress, first.bytes(), forwarded(to_one(first.clone())))
+            .send(Hook::Ingress, last.bytes(), forwarded(to_one(last.clone()))),
         Row::new("XDP on leader defers packet with partial checksum to tc", to_neighbours(on_node_one))
             .ingress(partial(&syn, 16), pass(LeftToTc))
             .ingress(partial(&udp, 6), pass(LeftToTc))

@@ -56,6 +56,8 @@ pub(crate) fn later_fragment<H: Hook>(hook: H, packet: *mut PacketContext) -> Ne
             (packet.to_node, packet.to_search, packet.route) = (entry.node, entry.search, entry.route);
             Step::Forward as u32
         }
+        // XDP may have left the first fragment to tc, which runs only after XDP has seen the NIC's whole batch.
+        None if !H::TC && packet.origin == FROM_CLIENT => Outcome::LeftToTc as u32,
         None => without_first as u32,
     }
 }
