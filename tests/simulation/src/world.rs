@@ -247,7 +247,7 @@ impl World {
                 lacks(node.lacks_nodes, &|| self.api.heartbeats() < self.schedule.nodes),
                 lacks(node.lacks_vips, &|| is_vip_lease_missing),
             );
-            node.misses_vip = agent.api.misses_vip(id, &self.api, &self.faults);
+            node.misses_vip = agent.api.misses_vip(id, node.misses_vip, &self.api, &self.faults);
             if node.lacks_nodes || node.lacks_vips || node.misses_vip {
                 node.endpoints_received_at = self.now;
             }

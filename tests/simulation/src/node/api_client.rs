@@ -85,13 +85,15 @@ impl ApiClient {
     }
 
     /// Whether a fault keeps the agent from receiving a new version of a Service, or the Lease of a new VIP.
-    pub(crate) fn misses_vip(&self, node: NodeId, api: &ApiServer, faults: &Faults) -> bool {
+    ///
+    /// `has_missed` is the previous result. If a stall ends while the API server is down, the events are still missing.
+    pub(crate) fn misses_vip(&self, node: NodeId, has_missed: bool, api: &ApiServer, faults: &Faults) -> bool {
         let is_about_vip = |event: &StateEvent| match event {
             StateEvent::Services(_) => true,
             StateEvent::Leases(WatchUpdate::Apply(_, Lease::Vip { lease, .. })) => lease.holder.is_none(),
             _ => false,
         };
-        Watch::ALL.into_iter().filter(|watch| faults.is_watch_late(node, *watch)).any(|watch| {
+        Watch::ALL.into_iter().filter(|watch| has_missed || faults.is_watch_late(node, *watch)).any(|watch| {
             let undelivered = &api.log[self.streams[watch as usize].position.unwrap_or_default()..];
             undelivered.iter().any(|event| watch_of(event) == watch && is_about_vip(event))
         })
