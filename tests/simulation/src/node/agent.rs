@@ -77,8 +77,10 @@ impl Agent {
     /// left.
     pub(crate) fn start(id: NodeId, node: &Node, has_key: bool, random: &mut Random, uptime: Duration) -> Self {
         let name = node_name(id);
-        let map_sync = MapSync::open(node.maps.clone(), node.run_directory.journal.clone())
+        let mut map_sync = MapSync::open(node.maps.clone(), node.run_directory.journal.clone())
             .expect("reading the maps in memory never fails");
+        // As `Datapath::open` does for a pinned program. This has no effect on the empty maps after a boot.
+        map_sync.adopt_link(LINK, lan::LINK_INDEX);
         let keys = Keys::parse(PEER_KEY).ok().filter(|_| has_key);
         let probe_keys = keys.as_ref().map(Keys::probe_keys).unwrap_or_default();
         let mut peers = keys.map(|keys| PeerProtocol::new(&name.as_str().into(), PEER_PORT, keys, random.random()));
