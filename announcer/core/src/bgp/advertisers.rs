@@ -32,6 +32,8 @@ pub(super) struct Advertisers<'s> {
     irreplaceable: BTreeSet<&'s str>,
     /// The nodes that advertise a VIP only if no other node can. See [`is_last_resort`].
     last_resorts: BTreeSet<&'s str>,
+    /// Whether this node would have learned that a node withdrew its routes before its agent exited.
+    is_watch_confirmed: bool,
 }
 
 impl<'s> Advertisers<'s> {
@@ -82,7 +84,8 @@ impl<'s> Advertisers<'s> {
         if has_eligible_node(state, now) {
             irreplaceable.clear();
         }
-        Self { state, counted: eligible.clone(), eligible, suspects, irreplaceable, last_resorts }
+        let is_watch_confirmed = state.membership.is_watch_confirmed(now);
+        Self { state, counted: eligible.clone(), eligible, suspects, irreplaceable, last_resorts, is_watch_confirmed }
     }
 
     /// Returns those of `nodes` that advertise `address` because of `entry`.
@@ -127,7 +130,19 @@ impl<'s> Advertisers<'s> {
     /// Returns the nodes that compete for `address`.
     fn able(&self, address: &ServedAddress<'_>, entry: &AdvertisedServices) -> impl Iterator<Item = &'s str> {
         let suspects = address.needs.is_passthrough.then_some(&self.suspects).into_iter().flatten();
-        self.counted.iter().chain(suspects).copied().filter(|node| address.can_be_served_by(node, entry))
+        let nodes = self.counted.iter().chain(suspects).copied();
+        nodes.filter(|node| address.can_be_served_by(node, entry) && !self.may_have_withdrawn(node, address))
+    }
+
+    /// Whether `node` may have withdrawn its route to `address`, although its last known report says otherwise.
+    ///
+    /// Only its Lease tells whether a node without an agent has left or is restarting. A passthrough VIP relies on the
+    /// retained route nevertheless, because an additional next hop would reset connections.
+    fn may_have_withdrawn(&self, node: &str, address: &ServedAddress<'_>) -> bool {
+        if self.is_watch_confirmed || address.needs.is_passthrough {
+            return false;
+        }
+        !self.state.membership.agent_state(node).is_running()
     }
 
     /// Selects up to `maxNodes` of the nodes in `able`. Rendezvous hashing spreads the VIPs over the nodes.

@@ -64,6 +64,32 @@ fn excluded_node_does_not_advertise_while_another_node_can() {
 }
 
 #[test]
+fn node_without_agent_replaces_other_nodes_only_while_watch_is_confirmed() {
+    let limit_to_one: fn(&mut ClusterState, &str) = |state, _| entry(state).max_nodes = Some(1);
+    let impair_others: fn(&mut ClusterState, &str) = |state, agentless| {
+        for (node, heartbeat) in state.membership.heartbeats_mut() {
+            heartbeat.report.is_outdated = node != agentless;
+        }
+    };
+    let agentless = advertisers(|state| entry(state).max_nodes = Some(1))[0];
+    for prefer in [limit_to_one, impair_others] {
+        let count_advertisers = |is_only_listed: bool| {
+            let nodes = advertisers(|state| {
+                prefer(state, agentless);
+                let silent = DatapathHealth { liveness: Liveness::Alive, is_agent_silent: true, ..Default::default() };
+                state.membership.datapaths_mut().insert(agentless.to_owned(), silent);
+                for heartbeat in state.membership.heartbeats_mut().values_mut() {
+                    heartbeat.is_only_listed = is_only_listed;
+                }
+            });
+            nodes.into_iter().filter(|node| *node != agentless).count()
+        };
+        assert_eq!(count_advertisers(false), 0);
+        assert!(count_advertisers(true) > 0);
+    }
+}
+
+#[test]
 fn excluded_node_advertises_as_last_resort() {
     assert_eq!(advertisers(|state| exclude(state, &NODES)), NODES);
     let n1_advertises = |change: fn(&mut ClusterState)| {

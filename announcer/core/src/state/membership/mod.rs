@@ -620,8 +620,8 @@ impl Membership {
         if let Some(heartbeat) = self.heartbeats.get_mut(node) {
             heartbeat.observed = now;
         }
-        // A working watch shows that this node is not the sole survivor.
-        change.heartbeats |= self.alone_since.is_some() && was_watch_confirmed != self.is_watch_confirmed(now);
+        // A working watch shows that this node is not the sole survivor, and which nodes have withdrawn their routes.
+        change.heartbeats |= was_watch_confirmed != self.is_watch_confirmed(now);
         change
     }
 

@@ -13,7 +13,9 @@ use crate::{
 fn renewal_needs_reconcile_only_if_it_is_late() {
     for (seconds, is_late) in [(10, false), (15, false), (16, true)] {
         let mut n1 = Observer::start();
-        n1.now = at(seconds);
+        n1.now = at(1);
+        assert!(n1.renew("n1", report(1)).heartbeats, "the first renewal confirms the watch");
+        n1.now = at(1 + seconds);
         assert_eq!(n1.renew("n1", report(1)).any(), is_late, "after {seconds} s");
     }
 }
