@@ -37,19 +37,14 @@ struct StampOffsets {
 }
 
 /// The maps that the agent writes, other than `TABLES`.
-pub(super) const CONFIG_MAPS: [MapKind; 3] = [
+pub(super) const CONFIG_MAPS: [MapKind; 6] = [
     MapKind { map: map::PEERS, prefix: 0, key: Some("PeerKey"), value: Some("PeerEntry"), stamp: None },
     MapKind { map: map::SOURCES, prefix: 4, key: Some("Addr"), value: Some("SourceEntry"), stamp: None },
     MapKind { map: map::RANGES, prefix: 4, key: Some("RangeKey"), value: None, stamp: None },
-];
-
-/// The maps for egress, which layouts before [`FIRST_EGRESS_LAYOUT`] lack.
-pub(super) const EGRESS_MAPS: [MapKind; 3] = [
     MapKind { map: map::EGRESS_PODS, prefix: 0, key: Some("Addr"), value: Some("EgressPod"), stamp: None },
     MapKind { map: map::NODE_PORTS, prefix: 0, key: None, value: None, stamp: None },
     MapKind { map: map::DIRECT_SENDERS, prefix: 0, key: Some("FlowTableKey"), value: None, stamp: None },
 ];
-pub(super) const FIRST_EGRESS_LAYOUT: u32 = 12;
 
 /// The maps that the datapath writes.
 pub(super) const FLOW_STATE_MAPS: [MapKind; 5] = [

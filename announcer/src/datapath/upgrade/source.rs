@@ -7,7 +7,7 @@ use announcer_ebpf::abi::{LAYOUT_VERSION, map};
 use aya::maps::{Array, MapData};
 
 use super::{
-    entries::{CONFIG_MAPS, EGRESS_MAPS, FIRST_EGRESS_LAYOUT, FLOW_STATE_MAPS, MapCopy, MapKind},
+    entries::{CONFIG_MAPS, FLOW_STATE_MAPS, MapCopy, MapKind},
     layout::{Incompatible, Layout, Section},
 };
 use crate::datapath::{
@@ -69,18 +69,13 @@ pub(super) fn read_compatible(from: &Pins) -> Result<Layout, Error> {
         ));
     };
     let own = Layout::own();
-    let mut maps = config_maps(&theirs).into_iter().chain(FLOW_STATE_MAPS);
+    let mut maps = CONFIG_MAPS.into_iter().chain(FLOW_STATE_MAPS);
     let convertible =
         theirs.sections(&own).and_then(|_| maps.try_for_each(|kind| kind.conversions(&theirs, &own).map(drop)));
     match convertible {
         Ok(()) => Ok(theirs),
         Err(reason) => Err(unsupported_layout(from.layout(), Some(&theirs), &reason.to_string())),
     }
-}
-
-/// Returns the maps of a layout that are copied before its programs are replaced.
-fn config_maps(theirs: &Layout) -> Vec<MapKind> {
-    CONFIG_MAPS.into_iter().chain(EGRESS_MAPS.into_iter().filter(|_| theirs.version >= FIRST_EGRESS_LAYOUT)).collect()
 }
 
 fn unsupported_layout(layout: u32, theirs: Option<&Layout>, why: &str) -> Error {
@@ -132,7 +127,7 @@ impl Source {
             tables: MappedWords::new(&parts, theirs.tables_size())
                 .map_err(|error| Error::of_map(map::TABLES, error))?,
             sections,
-            config: map_copies(&config_maps(&theirs))?,
+            config: map_copies(&CONFIG_MAPS)?,
             flow_state: map_copies(&FLOW_STATE_MAPS)?,
             theirs,
         })
