@@ -25,8 +25,8 @@ use crate::{
 
 const WATCHERS: usize = 12;
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum time for which the Kubernetes API may be unreachable after the VIP's leader loses power. This is twice the
-/// documented bound of 0.5 s, to allow for a busy host.
+/// Maximum time for which the Kubernetes API may be unreachable after the VIP's leader loses power. This is several
+/// times the usual outage, to allow for a busy host.
 const MAX_OUTAGE: Duration = Duration::from_secs(1);
 
 pub(super) fn outlives_its_leader(scope: &mut Scope) -> anyhow::Result<()> {

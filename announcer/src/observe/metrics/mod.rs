@@ -144,7 +144,7 @@ impl Default for Metrics {
         // 50 us to 1.6 s.
         let durations = || Histogram::new(exponential_buckets(0.000_05, 2.0, 16));
         let [plan_seconds, allocation_seconds, apply_seconds] = [(); 3].map(|()| durations());
-        // 3 ms to 1.6 s, with a bound at the goal of 50 ms.
+        // 3 ms to 1.6 s, with a bound at 50 ms.
         let reconcile_seconds = Histogram::new(exponential_buckets(0.003_125, 2.0, 10));
         let failover_seconds = Histogram::new(exponential_buckets(0.001, 2.0, 17));
         let api_requests = Family::<Request, Counter>::default();
