@@ -130,10 +130,22 @@ impl<'a> VipInputsBuilder<'a> {
         self.sees_pod_changes && self.state.membership.is_alive(leader, self.now)
     }
 
+    /// Returns this node's loss of all peers as the fault of a `leader` that is Suspect without a verdict.
+    ///
+    /// The leader's Lease may have expired only because its agent is down, while its datapath answered until this node
+    /// was cut off. If that never happened, or long ago, the delay has already ended.
+    fn own_silence(&self, leader: &str) -> Option<Fault> {
+        if self.state.node_state(leader, self.now) != Some(NodeState::Suspect) {
+            return None;
+        }
+        let membership = &self.state.membership;
+        Some(Fault::Silent(membership.lost_all_peers_at().unwrap_or(membership.rejoined_at())))
+    }
+
     /// Returns the fault of `leader` that may end by itself, if it has one.
     fn fault_of(&self, leader: &str, has_failed: bool, inputs: &VipInputs<'_>) -> Option<Fault> {
         if has_failed {
-            let silence = Fault::silence_of(self.state, leader, self.now)?;
+            let silence = Fault::silence_of(self.state, leader, self.now).or_else(|| self.own_silence(leader))?;
             // A node that has just claimed the VIP was alive then, even if this node has suspected it for longer.
             let has_just_claimed = self.state.claims.has_recent_failover(inputs.vip);
             return Some(if has_just_claimed { Fault::Silent(self.now) } else { silence });

@@ -364,7 +364,12 @@ impl ClusterState {
             }
             StateEvent::Links(table) => {
                 self.objects.listed_kinds.insert(Kind::Links);
-                self.host.apply_links(table)
+                let were_up = self.host.count_links_up();
+                let change = self.host.apply_links(table);
+                if self.host.count_links_up() > were_up {
+                    self.membership.on_carrier_gained(now);
+                }
+                change
             }
             StateEvent::Cilium(new) => {
                 let links = assign(&mut self.objects.cilium, new);

@@ -226,7 +226,14 @@ impl Membership {
         }
     }
 
-    /// Returns when this node last reached a peer or a gateway again after it had lost all of them.
+    /// Records that an interface has gained carrier. Without carrier, no peer is probed, so none counts as lost.
+    pub(super) fn on_carrier_gained(&mut self, now: Moment) {
+        if self.datapaths.values().all(|datapath| datapath.liveness != Liveness::Alive) {
+            self.rejoined_at = now;
+        }
+    }
+
+    /// Returns when this node last regained a peer, a gateway or carrier after it had lost all peers.
     pub(crate) fn rejoined_at(&self) -> Moment {
         self.rejoined_at
     }
@@ -425,6 +432,11 @@ impl Membership {
     #[must_use]
     pub fn has_lost_all_peers(&self) -> bool {
         self.silent_since.is_some()
+    }
+
+    /// Returns since when no datapath has answered this node's probes, if it [has lost all peers](Self::has_lost_all_peers).
+    pub(crate) fn lost_all_peers_at(&self) -> Option<Moment> {
+        self.silent_since
     }
 
     /// Whether this node lost all peers so recently that the fault may be its own.

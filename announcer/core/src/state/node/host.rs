@@ -74,6 +74,11 @@ impl Host {
         self.default_links().chain(self.additional_links.iter().filter_map(|name| self.links.get(name)))
     }
 
+    /// Counts the served interfaces that have carrier.
+    pub(in crate::state) fn count_links_up(&self) -> usize {
+        self.links.values().filter(|link| link.up).count()
+    }
+
     /// Whether gateways are being probed, and none answers.
     #[must_use]
     pub fn has_lost_gateway(&self) -> bool {
