@@ -148,7 +148,8 @@ impl Route {
     /// | SYN, UDP | second sweep | `has_skipped_suspect` |
     /// | SYN, UDP | [`Self::ACCEPT`] | `is_incomplete` |
     pub const INCOMPLETE: u8 = 2;
-    /// Search state bits: a node has returned the packet to its sender, because it lacks the Service's current tables.
+    /// Search state bits: a node has returned the packet to its sender, because it lacks the Service's current tables
+    /// or cannot reach the acceptor.
     ///
     /// The original sender then continues the search from that node's position in the search order. The value includes
     /// the "incomplete" bit, so that it differs from the state of [`Self::LAST_RESORT`].

@@ -5,7 +5,8 @@
 //! differ, and it visits every owner that they all list.
 //!
 //! A node marks the packet as incomplete if an owner is Suspect, or if its own tables or node states may be outdated.
-//! If they are likely to be, it returns the packet to the sender, which continues the search with its own tables.
+//! If they are likely to be, it returns the packet to the sender, which continues the search with its own tables. So does
+//! a node that cannot reach the acceptor of a new flow.
 //!
 //! | Packet | Function | Sweeps | At the end |
 //! | --- | --- | --- | --- |
@@ -315,12 +316,26 @@ impl<M: Maps> Search<'_, M> {
             return MissAction::Accept { is_provisional };
         }
         if acceptor.node != NO_NODE {
-            return MissAction::Forward { node: acceptor.node, route: Route::ACCEPT.marked_if(may_be_on_suspect) };
+            return self.hand_over_binding(may_be_on_suspect);
         }
         if self.kind == PacketKind::Datagram && owners.has_suspect {
             return self.last_resort();
         }
         self.without_acceptor()
+    }
+
+    /// Ends the search for a binding by sending the packet to the acceptor, which is another node.
+    #[inline(always)]
+    fn hand_over_binding(&self, may_be_on_suspect: bool) -> MissAction {
+        let acceptor = self.owners.newest;
+        // A split may separate only this node from the acceptor, so the sender ends the search instead.
+        if !acceptor.state.answers()
+            && self.sender != NO_NODE
+            && let Some(route) = on_unknown_service(self.route)
+        {
+            return MissAction::Forward { node: self.sender, route };
+        }
+        MissAction::Forward { node: acceptor.node, route: Route::ACCEPT.marked_if(may_be_on_suspect) }
     }
 
     /// Returns the next hop of a SYN or a UDP datagram. Every new flow pays for this search, so it takes the second

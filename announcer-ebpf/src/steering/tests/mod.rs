@@ -255,6 +255,14 @@ fn new_flow_reaches_sole_endpoint_even_if_its_node_seems_unresponsive() {
 }
 
 #[test]
+fn new_flow_returns_from_node_that_is_split_from_acceptor() {
+    let cluster = Cluster::new(&[&[0], &[4], &[2]])
+        .with_node(0, |node| node.view[2] = SUSPECT)
+        .with_node(2, |node| node.view[0] = SUSPECT);
+    assert_eq!(cluster.send(ENTRY, Datagram), (vec![0, 4, 2, 4, 0], Provisional(0)));
+}
+
+#[test]
 fn flow_lookup_continues_past_node_that_does_not_know_service() {
     let cluster = || Cluster::new(&[&[0, 1, 3]]).with_state(0, STALE).with_node(0, |node| node.lacks_service = true);
     assert_eq!(cluster().with_node(3, holds_flow).send(ENTRY, Segment), (vec![1, 0, 1, 3], Found(3)));
