@@ -85,9 +85,10 @@ impl Node {
         self.agent.as_ref().filter(|_| !self.is_agent_stalled)
     }
 
-    /// Whether the datapath is loaded and still forwards packets. It stops once its agent has been absent for too long.
+    /// Whether the datapath is attached and still forwards packets. It stops once its agent has been absent for too long.
     pub(crate) fn is_forwarding(&self, now: Duration) -> bool {
-        u128::from(self.maps.0.borrow().runtime.deadline) > self.uptime(now).as_nanos()
+        let maps = self.maps.0.borrow();
+        !maps.links.is_empty() && u128::from(maps.runtime.deadline) > self.uptime(now).as_nanos()
     }
 
     pub(crate) fn answers_arp(&self, vip: IpAddr, now: Duration) -> bool {
