@@ -48,8 +48,10 @@ impl World {
         let (node, history) = (&self.nodes[id], &mut self.observations.nodes[id]);
         let Some(agent) = node.running_agent().filter(|agent| agent.driver.is_programmed()) else { return };
         let mut changed = None;
+        let mut previous = std::mem::take(&mut history.newest_tables);
         for (frontend, tables, _) in agent.driver.maps().histories() {
-            let before = history.newest_tables.insert(frontend, tables.newest.clone());
+            history.newest_tables.insert(frontend, tables.newest.clone());
+            let before = previous.remove(&frontend);
             changed = changed.or(before.filter(|before| !has_same_weights(before, &tables.newest)).map(|_| frontend));
         }
         // A stalled agent applies the endpoints that it has already received when it resumes.
