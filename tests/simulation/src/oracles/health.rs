@@ -24,10 +24,11 @@ const CLEARED_AFTER: Duration = Duration::from_secs(40);
 impl World {
     /// Records whether a new connection to a Service has reached a pod.
     pub(crate) fn record_connection(&mut self, service: usize, path: &Path) {
-        // Only the peers' digests show that an agent lacks a Service.
+        // Only the peers' digests show that an agent lacks a Service or its endpoints. A real agent also notices that
+        // handshakes with a deleted pod fail, which the model lacks.
         let lacks_digests = self.schedule.keyless || self.faults.any(|fault| matches!(fault, Fault::BlockPeerPort(..)));
-        let is_unobservable =
-            self.schedule.keyless && self.has_split() || lacks_digests && self.faults.has_late_watch(Watch::Services);
+        let is_late = self.faults.has_late_watch(Watch::Services) || self.faults.has_late_watch(Watch::EndpointSlices);
+        let is_unobservable = self.schedule.keyless && self.has_split() || lacks_digests && is_late;
         // With filtered EtherTypes, real nodes would use tunnels, which the model lacks.
         if matches!(path.end, End::Pod(_)) || is_unobservable || self.faults.has(Fault::FilterEtherType) {
             self.observations.failing_since.remove(&service);
