@@ -90,6 +90,12 @@ impl BgpPeer {
         self.sessions.values().all(|session| session.installed.is_empty())
     }
 
+    /// Whether `node` has an open session, and has sent a KEEPALIVE within the hold time.
+    pub(crate) fn is_within_hold_time(&self, node: NodeId, now: Duration) -> bool {
+        let state = self.sessions.get(&node).map(|session| session.state);
+        matches!(state, Some(State::Established { keepalive_at, .. }) if now - keepalive_at < HOLD_TIME)
+    }
+
     pub(crate) fn is_established(&self, node: NodeId) -> bool {
         self.sessions.get(&node).is_some_and(|session| matches!(session.state, State::Established { .. }))
     }

@@ -211,6 +211,12 @@ impl World {
             Fault::PowerLoss(_) => false,
             Fault::CutRouter(_) if begins => return self.allow_recovery(GATEWAY_LOSS_RECOVERY),
             Fault::CutRouter(_) => true,
+            // The router has removed the node's routes, and the agent must reconnect.
+            Fault::StallAgent(node)
+                if !begins && self.schedule.bgp && !self.router.bgp.is_within_hold_time(node, self.now) =>
+            {
+                true
+            }
             Fault::FilterEtherType | Fault::MisrouteProbes => return self.allow_recovery(KEYLESS_FAILOVER),
             // Without probes, failover depends on the API server.
             Fault::ApiDown | Fault::ApiHang | Fault::CutApi(_) | Fault::StallWatch(..) | Fault::DelayWatch(..)
