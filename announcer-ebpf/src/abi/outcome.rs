@@ -147,8 +147,8 @@ outcomes! {
     /// Received a message in which a peer reports the health of another node. The datapath applies it only while this
     /// node's agent is not running.
     StateReceived = "state_received",
-    /// Rejected with ICMP "fragmentation needed": an IPv4 request without the Don't Fragment flag exceeds the MTU of the
-    /// tunnel to the backend node. The datapath does not fragment, so the sender must.
+    /// Rejected with ICMP "packet too big": an IPv6 fragment, or an IPv4 request without the Don't Fragment flag, exceeds
+    /// the MTU of the tunnel to the backend node. The datapath does not fragment, so the sender must.
     RejectedFragmentable = "rejected_fragmentable",
     /// Dropped at egress: the packet would open an outgoing flow, but another flow already uses that port of the VIP with
     /// the same remote IP and port.

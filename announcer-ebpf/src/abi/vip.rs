@@ -97,7 +97,7 @@ pub struct VipCounters {
     pub replied_bytes: u64,
     /// ARP and NDP requests answered. Wraps around: 32 bits keep the counters within one cache line.
     pub answers: u32,
-    /// The `dropped` packets that a router would have fragmented, but that exceed the MTU of a tunnel. Wraps around.
+    /// The `dropped` packets whose sender allows fragmentation, but that exceed the MTU of a tunnel. Wraps around.
     pub oversized: u32,
     /// Packets to the VIP that were dropped or rejected, for any reason.
     pub dropped: u64,

@@ -72,7 +72,6 @@ pub(super) fn rows(lan: &'static Lan) -> Vec<Row> {
     let too_big = data.clone().payload(vec![1; usize::from(room) - headers + 1]);
     let fragment =
         Packet::udp(lan.from(), lan.to()).payload(vec![7; if data.is_v6() { 1_440 } else { 1_472 }]).fragment(0, true);
-    let of_fragment = if data.is_v6() { RejectedTooBig } else { RejectedFragmentable };
     let out = |inner: &Packet, protocol| tunnel((OWN, NODE_MACS[1]), (0, 1), inner, protocol);
     let come = |inner: &Packet, protocol| tunnel((NODE_MACS[1], OWN), (1, 0), inner, protocol);
     let forwarded = |packet: &Packet| packet.clone().forwarded(OWN, NODE_MACS[1]);
@@ -99,7 +98,7 @@ pub(super) fn rows(lan: &'static Lan) -> Vec<Row> {
             walled(rig)
         })
         .ingress(too_big.clone(), refused(RejectedTooBig, mtu_error(lan, &too_big, room)))
-        .ingress(fragment.clone(), refused(of_fragment, mtu_error(lan, &fragment, room))),
+        .ingress(fragment.clone(), refused(RejectedFragmentable, mtu_error(lan, &fragment, room))),
         Row::new("UDP tunnel packet from same L2 segment is delivered", serving)
             .ingress(come(&syn, protocol(&syn)), delivered(DeliveredNew, lan.at_pod(by_leader(&syn), 0))),
         Row::new("packet redirected by another node through UDP tunnel is delivered to pod", serving)

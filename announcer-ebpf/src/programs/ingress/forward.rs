@@ -77,7 +77,7 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> Next {
         }
         let len = packet.frame_len - ethernet::LEN as u32;
         if remote && len > tunnel_mtu(link, node) && !hook.is_gro_packet() {
-            let is_fragmentable = !v6 && !ipv4::has_dont_fragment(ip);
+            let is_fragmentable = if v6 { packet.fragment != ip::UNFRAGMENTED } else { !ipv4::has_dont_fragment(ip) };
             // A hypervisor firewall lets a datagram to a port of the Service through without the tunnel. It reassembles
             // fragments, and would miss a last one that is small enough for the tunnel.
             let may_bypass = by_udp
@@ -219,8 +219,8 @@ fn may_send_error(packet: &PacketContext) -> bool {
 
 /// Returns the slow path step that reports the tunnel's `mtu` to the packet's sender, or else a drop outcome.
 ///
-/// A router would fragment an IPv4 packet without the Don't Fragment flag. The error makes the sender do so instead,
-/// from its next datagram on.
+/// The sender of an IPv6 fragment, or of an IPv4 packet without the Don't Fragment flag, relies on fragmentation and may
+/// not retransmit. The error makes it send smaller fragments, from its next datagram on.
 #[inline(always)]
 fn reject_too_big(packet: &mut PacketContext, mtu: u32, is_fragmentable: bool) -> Next {
     if !may_send_error(packet) {
