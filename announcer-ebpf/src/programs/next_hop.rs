@@ -11,6 +11,8 @@ use aya_ebpf::{
 
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
+/// The `fallback` of [`to_client`] that matches every interface.
+pub(super) const ANY_INTERFACE: u32 = u32::MAX;
 
 /// Sends the packet to `next_hop` on the interface `index`, and returns the tc action. An IPv4 packet may have an IPv6
 /// next hop.
@@ -27,7 +29,7 @@ pub(super) fn via(index: u32, next_hop: Addr) -> i32 {
 /// Sends a reply to `client` through `link`, the interface of its requests, and returns the tc action.
 ///
 /// If `link` has no route to the client, the reply leaves through the interface with the index `fallback`, provided that
-/// the node's own route uses that interface. 0 disables the fallback.
+/// the node's own route uses that interface. 0 disables the fallback, and [`ANY_INTERFACE`] accepts any route.
 #[inline(always)]
 pub(super) fn to_client(skb: *mut __sk_buff, link: &LinkEntry, source: Addr, client: Addr, fallback: u32) -> i32 {
     let gateway = if client.is_v4() { &link.gateway_v4 } else { &link.gateway_v6 };
@@ -35,7 +37,8 @@ pub(super) fn to_client(skb: *mut __sk_buff, link: &LinkEntry, source: Addr, cli
         return by_route(link.ifindex);
     }
     let routed = routed_interface(skb, link.ifindex, source, client).unwrap_or(link.ifindex);
-    if routed == link.ifindex || routed == fallback && gateway.is_unspecified() {
+    let is_fallback = routed == fallback || fallback == ANY_INTERFACE;
+    if routed == link.ifindex || is_fallback && gateway.is_unspecified() {
         by_route(routed)
     } else if client.is_v4() {
         by_route(link.ifindex)

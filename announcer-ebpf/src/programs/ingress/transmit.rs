@@ -36,7 +36,7 @@ pub(super) extern "C" fn announcer_transmit(skb: *mut __sk_buff, outcome: u32) -
     // An error is addressed to the previous hop. If that is a node, its conntrack has not seen the flow, and kube-proxy's
     // rules would drop the error as invalid.
     if outcome == Outcome::ReplyRelayed as u32 || is_error && packet.origin != FROM_CLIENT && is_to_peer(skb) {
-        return relay(skb, tables, packet);
+        return relay(skb, tables, packet, is_error);
     }
     // SAFETY: the pointers refer to valid map values, the kernel passes a valid context, and the helper only records the
     // redirect target.
@@ -58,13 +58,15 @@ fn is_to_peer(skb: *mut __sk_buff) -> bool {
 
 /// Sends another node's reply, or an ICMP error, to the client, and returns the tc action.
 #[inline(always)]
-fn relay(skb: *mut __sk_buff, tables: *const Tables, packet: &PacketContext) -> i32 {
+fn relay(skb: *mut __sk_buff, tables: *const Tables, packet: &PacketContext, is_error: bool) -> i32 {
     let Some(client) = super::destination(PacketPointer::of_skb(skb)) else { return TC_ACT_SHOT };
     let slot = link_of_requests(tables, packet).unwrap_or(link_slot());
     // SAFETY: the pointers refer to valid map values.
     let (requests, own) = unsafe { (&*link_of_flow(tables.cast(), slot as u16 + 1), &*link(tables.cast())) };
-    // With any other fallback, a spoofed tunnel packet could bypass the node's firewall into a third network.
-    next_hop::to_client(skb, requests, packet.flow.vip, client, own.ifindex)
+    // With any other fallback, a spoofed reply could bypass the node's firewall into a third network. An error is this
+    // node's own packet, and follows the node's routes like the kernel's errors.
+    let fallback = if is_error { next_hop::ANY_INTERFACE } else { own.ifindex };
+    next_hop::to_client(skb, requests, packet.flow.vip, client, fallback)
 }
 
 /// Returns the slot of the interface from which the requests of a relayed reply take a detour through this
