@@ -19,6 +19,9 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use super::{Namespace, RunId};
 
 const DEVICE: &str = "wg0";
+/// Number of packets that a device queues. Concurrent bulk transfers overflow the default of 500 while the thread that
+/// carries them waits for a CPU.
+const QUEUE_LENGTH: usize = 10_000;
 
 /// A VPN tunnel, which is torn down on drop.
 #[derive(Debug)]
@@ -112,7 +115,9 @@ fn tunnel(machine: &Namespace, name: &str, mode: c_int) -> anyhow::Result<File> 
         nix::errno::Errno::result(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })?;
         Ok(file)
     });
-    file.with_context(|| format!("creating {name} in {}", machine.name()))
+    let file = file.with_context(|| format!("creating {name} in {}", machine.name()))?;
+    machine.ip(&[format!("link set {name} txqueuelen {QUEUE_LENGTH}")])?;
+    Ok(file)
 }
 
 fn carry(mut from: File, mut to: File, stop: &AtomicBool) {
