@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::{
     Combination,
-    dimensions::{BGP, client, nics, switch, topology},
+    dimensions::{BGP, client, nics, node, switch, topology},
     traffic::{Server, TCP_TIMEOUT, Traffic},
     twins::{Pair, Twins},
 };
@@ -50,7 +50,12 @@ pub(super) fn check(twins: &Twins, combination: Combination, working: &[(Traffic
         }
         // Packets from a VPN that ends on a node bypass the datapath.
         if !combination.has(client::VPN) {
-            wait_working(*traffic, client, pair.service).with_context(|| format!("port range of {}", pair.name))?;
+            let result = wait_working(*traffic, client, pair.service);
+            if result.is_err() && may_lose_mtu_errors(combination) {
+                wait_for_mtu_finding(twins, *traffic, pair)?;
+                continue;
+            }
+            result.with_context(|| format!("port range of {}", pair.name))?;
         }
         let outside = client_ip(client, pair.service)?;
         if let Egress::Reported(kind) = expected {
@@ -109,6 +114,20 @@ fn has_no_path_to_n3(combination: Combination) -> bool {
     let has_detour = combination.has(nics::STORAGE);
     let faults = [topology::FILTERED_ROUTE, topology::FLAPPING_ROUTE, topology::VPN_NODE, switch::BLOCKED_TUNNEL];
     !has_detour && faults.into_iter().any(|value| combination.has(value))
+}
+
+/// Whether a search can enter the tunnel to n1 on n2, which has no route for an ICMPv6 error to the client.
+fn may_lose_mtu_errors(combination: Combination) -> bool {
+    combination.has(nics::DEAD_PORT) && combination.has(node::NO_IPV6_GATEWAY)
+}
+
+/// Repeats `traffic`, which fails, until health reports that it exceeds the MTU of a tunnel.
+fn wait_for_mtu_finding(twins: &Twins, traffic: Traffic, pair: &Pair) -> anyhow::Result<()> {
+    ensure!(matches!(traffic, Traffic::Udp(1_500..)), "{traffic:?} to the port range of {} fails", pair.name);
+    wait_for(&format!("health reports TunnelMtuExceeded for {}", pair.name), WAIT_TIMEOUT, || {
+        traffic.try_one(twins.cluster.lab.client(), Server::untranslated(pair.service));
+        has_finding(twins, ProblemKind::TunnelMtuExceeded, pair)
+    })
 }
 
 fn is_client_on_link_of_n3(combination: Combination) -> bool {
