@@ -8,7 +8,7 @@ use std::{
 
 use announcer_core::{
     names::{EGRESS_ANNOTATION, PORTS_ANNOTATION},
-    problem::ProblemKind,
+    problem::{Problem, ProblemKind},
 };
 use anyhow::{Context, ensure};
 use serde_json::json;
@@ -42,6 +42,9 @@ pub(super) fn check(twins: &Twins, combination: Combination, working: &[(Traffic
     let annotations = json!({"metadata": {"annotations": {PORTS_ANNOTATION: "8000-9000", EGRESS_ANNOTATION: "true"}}});
     // Without masquerading, a connection that does not get the VIP would have no return route.
     masquerade(twins.cluster.lab.node(3), Rules::Nftables)?;
+    if combination.has(topology::NAT_NODE) && combination.has(node::STRICT_RP_FILTER) {
+        loosen_rp_filter_of_n1(twins)?;
+    }
     let expected = Egress::of(combination);
     for (traffic, pair) in working {
         let pod = &twins.cluster.pods[pair.last_pod].namespace;
@@ -114,6 +117,18 @@ fn has_no_path_to_n3(combination: Combination) -> bool {
     let has_detour = combination.has(nics::STORAGE);
     let faults = [topology::FILTERED_ROUTE, topology::FLAPPING_ROUTE, topology::VPN_NODE, switch::BLOCKED_TUNNEL];
     !has_detour && faults.into_iter().any(|value| combination.has(value))
+}
+
+/// Applies the remedy that health names for n1's private interface. With egress, the first datagram of a flow visits the
+/// other nodes, and returns to n1 through that interface.
+fn loosen_rp_filter_of_n1(twins: &Twins) -> anyhow::Result<()> {
+    let is_remedy = |problem: &Problem| {
+        problem.kind == ProblemKind::StrictRpFilter && problem.message.contains("net.ipv4.conf.eth1.rp_filter=2")
+    };
+    wait_for("health reports the rp_filter of n1", WAIT_TIMEOUT, || {
+        Ok(twins.findings("n1")?.iter().any(|finding| is_remedy(&finding.problem)))
+    })?;
+    twins.cluster.lab.node(1).namespace.sysctl("ipv4/conf/eth1/rp_filter", "2")
 }
 
 /// Whether a search can enter the tunnel to n1 on n2, which has no route for an ICMPv6 error to the client.
