@@ -350,8 +350,8 @@ fn set_up_apiserver(
             &format!("--secure-port={PORT}"),
             "--service-account-issuer=https://kubernetes.default.svc",
             "--service-cluster-ip-range=10.96.0.0/16,fd00:96::/112",
-            // The API server's own Lease would be counted as agent requests.
-            "--feature-gates=APIServerIdentity=false",
+            // The API server's own Lease would be counted as agent requests. The second feature depends on the first.
+            "--feature-gates=APIServerIdentity=false,UnknownVersionInteroperabilityProxy=false",
             "--profiling=false",
             "--v=0",
         ]);
