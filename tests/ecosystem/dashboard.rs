@@ -253,7 +253,7 @@ fn empty(scope: &mut Scope) -> anyhow::Result<()> {
     plugin.kubeconfig = cluster.control.kubeconfig_of(("default", "viewer"), "viewer")?;
     let (mut ui, mut browser) = open(scope, &cluster, &plugin)?;
     browser.wait("[data-overall=healthy]", "")?;
-    browser.wait("#services .note", "announcer.dev/l2")?;
+    browser.wait("#services .note", "type: LoadBalancer")?;
     browser.wait("[data-node][data-health=healthy]", &cluster.lab.nodes[0].name)?;
     browser.wait("[data-traffic=forbidden]", "pods/exec")?;
     ui.kill();
