@@ -22,6 +22,9 @@ pub const SHORT: Duration = Duration::from_secs(20);
 pub const LONG: Duration = Duration::from_secs(120);
 /// How long the effects of the test's last change may continue. Any later activity fails the check.
 const SETTLE_TIME: Duration = Duration::from_secs(45);
+/// Replaces [`SETTLE_TIME`] after a remedy. `AsymmetricReturnPath` stays reported for 60 s after its cause, and the next
+/// periodic check and heartbeat take another 15 s to clear it from the node's Lease.
+const REMEDY_SETTLE_TIME: Duration = Duration::from_secs(80);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Counters and identifiers that must not change in an idle cluster, by description.
@@ -32,10 +35,22 @@ pub type Sample = BTreeMap<String, String>;
 /// # Errors
 /// Fails with the values that changed.
 pub fn check(cluster: &Cluster, period: Duration) -> anyhow::Result<()> {
+    observe_cluster(cluster, SETTLE_TIME, period)
+}
+
+/// Like [`check`], for a cluster in which the test has just removed the cause of a finding.
+///
+/// # Errors
+/// Fails with the values that changed.
+pub fn check_after_remedy(cluster: &Cluster, period: Duration) -> anyhow::Result<()> {
+    observe_cluster(cluster, REMEDY_SETTLE_TIME, period)
+}
+
+fn observe_cluster(cluster: &Cluster, settle_time: Duration, period: Duration) -> anyhow::Result<()> {
     // A ready agent has loaded everything, so a load is a fault even while the cluster settles.
     let loaded = || cluster.agents.values().map(|agent| open_programs(agent.id())).collect::<anyhow::Result<Vec<_>>>();
     let before = loaded()?;
-    check_samples(period, || {
+    observe(settle_time, period, || {
         ensure!(loaded()? == before, "the agents' BPF programs changed from {before:?} to {:?}", loaded()?);
         Ok(sample_api_server(cluster)?.into_iter().chain(sample_nodes(cluster)?).collect())
     })
@@ -45,7 +60,15 @@ pub fn check(cluster: &Cluster, period: Duration) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// Fails with the values that changed.
-pub fn check_samples(period: Duration, mut sample: impl FnMut() -> anyhow::Result<Sample>) -> anyhow::Result<()> {
+pub fn check_samples(period: Duration, sample: impl FnMut() -> anyhow::Result<Sample>) -> anyhow::Result<()> {
+    observe(SETTLE_TIME, period, sample)
+}
+
+fn observe(
+    settle_time: Duration,
+    period: Duration,
+    mut sample: impl FnMut() -> anyhow::Result<Sample>,
+) -> anyhow::Result<()> {
     let started = Instant::now();
     let (mut last, mut changed_at) = (sample()?, Instant::now());
     while changed_at.elapsed() < period {
@@ -58,7 +81,7 @@ pub fn check_samples(period: Duration, mut sample: impl FnMut() -> anyhow::Resul
                 only_in(&last, &new),
                 only_in(&new, &last)
             );
-            ensure!(started.elapsed() < SETTLE_TIME, "the cluster is not idle: {changes}");
+            ensure!(started.elapsed() < settle_time, "the cluster is not idle: {changes}");
             eprintln!("settling: {changes}");
             (last, changed_at) = (new, Instant::now());
         }

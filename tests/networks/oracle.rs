@@ -243,10 +243,11 @@ impl TwinTest<'_> {
         let (client, working) = (&self.twins.client, &self.working);
         let open = |pair: &Pair| (pair.name, [pair.service, pair.twin].map(|to| IdleConnections::open(client, to)));
         let idle: Vec<_> = working[&Traffic::ShortTcp].iter().map(open).collect();
+        let check = if self.remedies.is_empty() { steady_state::check } else { steady_state::check_after_remedy };
         thread::scope(|scope| {
             let (running, finished) = mpsc::channel();
             let sender = scope.spawn(move || keep_sending(client, working, &finished));
-            let steady = steady_state::check(&self.twins.cluster, steady_state::SHORT);
+            let steady = check(&self.twins.cluster, steady_state::SHORT);
             drop(running);
             sender.join().unwrap_or_else(|panic| resume_unwind(panic)).and(steady)
         })?;
