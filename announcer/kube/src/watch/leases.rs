@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn parses_heartbeat_report_and_renew_time() {
-        let report = r#"{"ready":true,"links":[{"name":"eth0","mac":"02:00:00:00:00:01","addresses":["192.0.2.1/24"],"up":true}]}"#;
+        let report = r#"{"ready":true,"links":[{"name":"eth0","mac":"02:00:00:00:00:01","addresses":["192.0.2.1/24"],"up":true,"mtu":1500,"prefixes":[]}]}"#;
         let annotations = serde_json::json!({"announcer.dev/node": report});
         let spec = serde_json::json!({"renewTime": "2026-01-01T00:00:00.000001Z"});
         let Some(Lease::Node { node, renew_time, report, .. }) = lease("node-n1", "node", annotations, spec) else {

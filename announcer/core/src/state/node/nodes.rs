@@ -391,10 +391,8 @@ pub struct LinkReport {
     /// Whether the interface is up, has carrier, and has the datapath attached.
     pub up: bool,
     /// The MTU in bytes.
-    #[serde(default)]
     pub mtu: u32,
     /// Prefixes from Router Advertisements on the interface. The node need not have an address in them.
-    #[serde(default)]
     pub prefixes: Vec<AdvertisedPrefix>,
 }
 

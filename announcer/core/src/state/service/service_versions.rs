@@ -12,7 +12,6 @@ pub struct Digests {
     pub services: u64,
     pub endpoints: u64,
     /// The hash of the Nodes, pools, policies and BGP objects. It may differ between versions of announcer.
-    #[serde(default)]
     pub configuration: u64,
 }
 
