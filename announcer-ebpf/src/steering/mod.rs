@@ -66,9 +66,7 @@ mod wildcard;
 
 pub use self::{
     owners::{OwnerSummary, Role, for_each_owner},
-    search::{
-        Affinity, Bindings, MissAction, find_owners, is_tentative, on_flow_miss, on_unknown_service, search_owners,
-    },
+    search::{Affinity, Bindings, MissAction, find_owners, is_tentative, on_flow_miss, return_route, search_owners},
     wildcard::{PortAccess, port_access, rejects_without_flow},
 };
 use crate::abi::{

@@ -175,7 +175,7 @@ pub fn find_owners(
     if is_outdated(maps.runtime(), now)
         && !bindings.any()
         && sender != NO_NODE
-        && let Some(route) = on_unknown_service(route)
+        && let Some(route) = return_route(route)
     {
         return ControlFlow::Break(MissAction::Forward { node: sender, route });
     }
@@ -331,7 +331,7 @@ impl<M: Maps> Search<'_, M> {
         // A split may separate only this node from the acceptor, so the sender ends the search instead.
         if !acceptor.state.answers()
             && self.sender != NO_NODE
-            && let Some(route) = on_unknown_service(self.route)
+            && let Some(route) = return_route(self.route)
         {
             return MissAction::Forward { node: self.sender, route };
         }
@@ -470,14 +470,14 @@ fn is_plain_syn(service: &ServiceEntry, kind: PacketKind) -> bool {
     kind == PacketKind::Syn && service.affinity_timeout == 0
 }
 
-/// Handles a forwarded packet for a Service that this node does not know. Returns the route with which to send the
-/// packet back to its sender, or `None` to drop the packet.
+/// Returns the route with which to send a handed-over packet back to its sender, or `None` if the packet is not part of
+/// a search or has already been returned.
 ///
-/// A node does not learn of new Services while its agent is not running. Returning the packet lets the search for its
-/// flow continue on other nodes.
+/// A node cannot continue a search if it does not know the Service, may be outdated, or cannot reach the acceptor.
+/// Returning the packet lets the search continue on other nodes.
 #[inline(always)]
 #[must_use]
-pub fn on_unknown_service(route: Route) -> Option<Route> {
+pub fn return_route(route: Route) -> Option<Route> {
     let is_searching = route.kind == PacketRoute::HandedOver && route != Route::LAST_RESORT;
     (is_searching && !route.is_returned()).then_some(Route::search(route.state | Route::RETURNED))
 }

@@ -153,7 +153,7 @@ pub(crate) fn slow_path<H: Hook>(hook: H) -> u32 {
 /// Decides the next step for a packet from another node, if this node has no entry for the packet's Service.
 #[inline(always)]
 fn unknown_service(packet: &mut PacketContext) -> Next {
-    match steering::on_unknown_service(packet.steered().route) {
+    match steering::return_route(packet.steered().route) {
         Some(route) => packet.set_forward(packet.sender, route),
         None => Outcome::DropUnknownService as u32,
     }

@@ -5,7 +5,7 @@ use crate::abi::{
     NodeEntry, Outcome, Runtime, SERVICE_NO_ENDPOINTS, ServiceEntry, TICK_SHIFT, TableRef, Ticks, ticks_of_ms,
 };
 use crate::steering::{
-    Bindings, Maps, MissAction, Packet, PacketKind, Route, Selection, on_flow_miss, on_unknown_service, select_node,
+    Bindings, Maps, MissAction, Packet, PacketKind, Route, Selection, on_flow_miss, return_route, select_node,
 };
 
 pub(super) const NODES: u16 = 6;
@@ -160,7 +160,7 @@ impl Cluster {
             let here = &self.0[usize::from(at)];
             let action = if here.lacks_service {
                 let back = |route| MissAction::Forward { node: packet.sender, route };
-                on_unknown_service(packet.route).map_or(MissAction::Drop(Outcome::DropUnknownService), back)
+                return_route(packet.route).map_or(MissAction::Drop(Outcome::DropUnknownService), back)
             } else if here.has_flow {
                 return (path, End::Found(at));
             } else {

@@ -94,7 +94,7 @@ impl Datapath<'_> {
         let peer = self.0.peers.get(&PeerKey { mac: from.0, link: lan_slot(self.0) as u16 }).map(|peer| peer.node);
         let is_handover = route.kind != PacketRoute::Forwarded;
         let Some((service, access)) = self.find_service(flow, kind) else {
-            let returned = steering::on_unknown_service(route).filter(|_| peer.is_some());
+            let returned = steering::return_route(route).filter(|_| peer.is_some());
             return returned.map_or(Verdict::Drop(Outcome::DropUnknownService), |route| Verdict::Forward(from, route));
         };
         if service.flags & SERVICE_PASSTHROUGH != 0 {
