@@ -47,7 +47,9 @@ pub(crate) static REJECT_BUDGET: PerCpuArray<RejectBudget> = PerCpuArray::with_m
 
 /// Buffer for the part of a packet whose checksum is being computed. Not pinned, like `PACKET_CONTEXT`.
 #[map]
-pub(crate) static SCRATCH: PerCpuArray<[u8; 512]> = PerCpuArray::with_max_entries(1, 0);
+pub(crate) static SCRATCH: PerCpuArray<[u8; SCRATCH_LEN as usize]> = PerCpuArray::with_max_entries(1, 0);
+/// Size of the buffer in [`SCRATCH`], in bytes.
+pub(crate) const SCRATCH_LEN: u32 = 512;
 
 /// The packet that is being captured. Not pinned, like `PACKET_CONTEXT`.
 #[map]

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    io::{self, ErrorKind},
     net::{IpAddr, SocketAddr},
     time::{Duration, Instant},
 };
@@ -33,6 +34,8 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "pod_on_other_subnet_is_reached_through_tunnel_and_replies_directly", directly),
         Case::new(Suite::Lab, "stateful_router_is_explained_and_replies_through_leader_cross_it", half_seen),
+        // This case kills agents, so it is the last of its group.
+        Case::new(Suite::Lab, "node_without_endpoints_rejects_tunnelled_packets", rejected_after_tunnel),
     ]
     .into_iter()
     .map(|case| case.group("segments").limit(180))
@@ -127,6 +130,40 @@ fn half_seen(scope: &mut Scope) -> anyhow::Result<()> {
     let (sent, returned) = (routed.count("reply_to_leader")?, routed.count("reply_relayed")?);
     ensure!(sent > 0 && returned > 0, "{sent} replies were sent to the leader, {returned} returned by it");
     expect(&routed.cluster, asker, &[&to], WORKS, "connection/Connected")
+}
+
+/// The leader has no agent, and keeps forwarding to n3 after the last pod is gone. The kernel cannot trim a packet that
+/// has arrived in a tunnel on a veth pair, which must not prevent the reply.
+fn rejected_after_tunnel(scope: &mut Scope) -> anyhow::Result<()> {
+    let cluster = &mut Routed::of(scope)?.cluster;
+    let client = &cluster.lab.client().clone();
+    ipv6::add_pool(cluster)?;
+    let (v4, v6) = ipv6::serve(cluster, "dual")?;
+    let vips: [IpAddr; 2] = [v4.into(), v6.into()];
+    for vip in vips {
+        wait_for("the pod answers", WAIT_TIMEOUT, || fetch(client, (vip, 80).into(), FETCH_TIMEOUT).map(|_| true))?;
+    }
+    cluster.agent("n1")?.kill();
+    cluster.agent("n2")?.kill();
+    ipv6::set_pods(cluster, "dual", &[])?;
+    for vip in vips {
+        wait_for(&format!("{vip} refuses a connection"), WAIT_TIMEOUT, || {
+            Ok(is_refused(fetch(client, (vip, 80).into(), FETCH_TIMEOUT)))
+        })?;
+        // The ICMP error quotes nearly all of the first datagram, and only the start of the second.
+        for bytes in [3, 1_430] {
+            wait_for(&format!("{vip} refuses a datagram of {bytes} bytes"), WAIT_TIMEOUT, || {
+                Ok(is_refused(udp_request(client, (vip, 53).into(), &vec![b'x'; bytes], REPLY_TIMEOUT)))
+            })?;
+        }
+    }
+    let errors = outcome(&cluster.agents["n3"], "rejected_unreachable")?;
+    ensure!(errors >= 4, "n3 sent only {errors} of the ICMP errors");
+    Ok(())
+}
+
+fn is_refused<T>(result: anyhow::Result<T>) -> bool {
+    result.is_err_and(|error| error.downcast_ref().map(io::Error::kind) == Some(ErrorKind::ConnectionRefused))
 }
 
 /// The Nodes' IPs are those of a VPN, as with k3s and Tailscale. The kernel routes the IP of n3's own interface to the

@@ -13,10 +13,10 @@ use announcer_ebpf::{
         transport::{self, ACK, FIN, RST, SYN},
     },
 };
-use aya_ebpf::helpers::bpf_csum_diff;
+use aya_ebpf::helpers::{bpf_csum_diff, bpf_skb_store_bytes};
 
 use crate::{
-    maps::{REJECT_BUDGET, SCRATCH},
+    maps::{REJECT_BUDGET, SCRATCH, SCRATCH_LEN},
     programs::{
         counters::now,
         hook::Hook,
@@ -118,9 +118,22 @@ fn write_reset<H: Hook>(hook: H, packet: &PacketContext) -> bool {
         let sum = u64::from(pseudo) + u64::from(ports) + u64::from(seq) + u64::from(ack) + u64::from(offset_and_flags);
         // The urgent pointer is 0.
         l4.store(transport::TCP_CHECKSUM, u32::from(complete(sum)));
-        write_headers(hook, packet, ip::TCP, transport::TCP_LEN as u32)
-            && hook.resize(MIN_FRAME_LEN.max((ethernet::LEN + header + transport::TCP_LEN) as u32))
+        if !write_headers(hook, packet, ip::TCP, transport::TCP_LEN as u32) {
+            return false;
+        }
     }
+    let is_trimmed = hook.resize(MIN_FRAME_LEN.max((ethernet::LEN + header + transport::TCP_LEN) as u32));
+    is_trimmed || may_keep_length(hook)
+}
+
+/// Returns whether a reply may be sent although its frame could not be trimmed.
+///
+/// On a veth pair, a packet from a tunnel still has `skb->encapsulation`, and tc cannot trim such a packet
+/// (`__bpf_skb_change_tail` in net/core/filter.c). The rest of the frame then becomes padding, which the receiver
+/// discards. A coalesced packet would be segmented instead.
+#[inline(always)]
+fn may_keep_length<H: Hook>(hook: H) -> bool {
+    H::TC && !hook.is_gro_packet()
 }
 
 /// Minimum length of an Ethernet frame, without the frame check sequence.
@@ -170,18 +183,32 @@ pub(crate) fn icmp_error<H: Hook>(hook: H, packet: *const PacketContext) -> u32 
     }
     let v6 = packet.is_v6();
     let header = packet.ip_min_len() as u32;
-    let max_quote = max_icmp_error_len(v6) - header - icmp::LEN as u32;
+    let room = header + icmp::LEN as u32;
     let total = packet.frame_len - ethernet::LEN as u32;
     // Round down to whole words, which can be summed without padding.
-    let quote = if total < max_quote { total } else { max_quote } & !3;
+    let mut quote = total.min(max_icmp_error_len(v6) - room) & !3;
+    // The IP header can claim more bytes than have arrived. Such a frame must not grow into a large error.
+    if hook.len() < ethernet::LEN as u32 + quote {
+        return Outcome::DropMalformed as u32;
+    }
+    let is_trimmed = hook.resize(ethernet::LEN as u32 + quote);
+    if !is_trimmed && !may_keep_length(hook) {
+        return Outcome::DropMalformed as u32;
+    }
+    // With additional headers, a large frame could exceed the MTU. A shorter quote is moved within the frame instead.
+    let is_in_place = !is_trimmed && total >= room + SCRATCH_LEN;
+    if is_in_place {
+        quote = SCRATCH_LEN;
+    }
     let Some(sum) = sum_packet(hook, quote) else { return Outcome::DropMalformed as u32 };
     // Two calls with constants, see `forward::encapsulate_in_ip`.
-    let has_room = hook.resize(ethernet::LEN as u32 + quote)
-        && if v6 {
-            hook.adjust_room((ipv6::LEN + icmp::LEN) as i32, true)
-        } else {
-            hook.adjust_room((ipv4::MIN_LEN + icmp::LEN) as i32, false)
-        };
+    let has_room = if is_in_place {
+        move_quote(hook, room)
+    } else if v6 {
+        hook.adjust_room((ipv6::LEN + icmp::LEN) as i32, true)
+    } else {
+        hook.adjust_room((ipv4::MIN_LEN + icmp::LEN) as i32, false)
+    };
     let frame = hook.frame();
     if !has_room || !frame.has(ethernet::LEN + ipv4::MIN_LEN + icmp::LEN) {
         return Outcome::DropMalformed as u32;
@@ -207,6 +234,19 @@ pub(crate) fn icmp_error<H: Hook>(hook: H, packet: *const PacketContext) -> u32 
     u32::from(packet.outcome)
 }
 
+/// Moves the first [`SCRATCH_LEN`] bytes of the IP packet towards its end by `distance` bytes. Returns false on failure,
+/// and always in XDP.
+#[inline(always)]
+fn move_quote<H: Hook>(hook: H, distance: u32) -> bool {
+    const START: u32 = ethernet::LEN as u32;
+    let Some(scratch) = SCRATCH.get_ptr_mut(0) else { return false };
+    if !H::TC || !hook.load_bytes(START, scratch.cast(), SCRATCH_LEN) {
+        return false;
+    }
+    // SAFETY: the context of tc is an skb, the buffer has this length, and the helper checks the offset.
+    unsafe { bpf_skb_store_bytes(hook.context().cast(), START + distance, scratch.cast(), SCRATCH_LEN, 0) == 0 }
+}
+
 /// Returns the one's-complement sum of the first `len` bytes of the IP packet. `len` must be a multiple of 4.
 #[inline(always)]
 fn sum_packet<H: Hook>(hook: H, len: u32) -> Option<u32> {
@@ -217,7 +257,7 @@ fn sum_packet<H: Hook>(hook: H, len: u32) -> Option<u32> {
         if left == 0 {
             break;
         }
-        let chunk = bounded_len(if left < 512 { left } else { 512 });
+        let chunk = bounded_len(left.min(SCRATCH_LEN));
         if !hook.load_bytes(offset, scratch, chunk) {
             return None;
         }
