@@ -2,7 +2,7 @@
 
 use super::{
     dimensions::{BGP, IPV6, Value, XDP, client, mtu, nics, node, pod, switch, topology},
-    oracle::Expectation::{self, Reported, Unobservable, Works},
+    oracle::Expectation::{self, Invariant, Reported, Unobservable, Works},
 };
 
 /// Setups in which `dsr` mode has failed while the Service was reported as healthy.
@@ -17,6 +17,11 @@ pub(super) const KNOWN_FAULTS: &[(&str, &[Value], Expectation)] = &[
     ("node in other subnet", &[topology::ROUTED_NODE], Works),
     ("node without IPv6 gateway", &[client::ROUTED, node::NO_IPV6_GATEWAY, IPV6], Works),
     ("Wi-Fi bridge", &[switch::WIFI_BRIDGE], Works),
+    (
+        "Wi-Fi bridge and dead switch port",
+        &[nics::DEAD_PORT, switch::WIFI_BRIDGE, client::PORT_FORWARD, BGP],
+        Invariant,
+    ),
     ("pods with smaller MTU than LAN", &[mtu::JUMBO], Works),
     ("IPv6 pods with smaller MTU than LAN", &[mtu::JUMBO, IPV6], Works),
     ("node behind VPN", &[topology::VPN_NODE], Reported),

@@ -35,7 +35,7 @@ pub(super) extern "C" fn announcer_transmit(skb: *mut __sk_buff, outcome: u32) -
     let is_error = TOO_BIG >> (outcome & 63) & 1 != 0;
     // An error is addressed to the previous hop. If that is a node, its conntrack has not seen the flow, and kube-proxy's
     // rules would drop the error as invalid.
-    if outcome == Outcome::ReplyRelayed as u32 || is_error && packet.origin != FROM_CLIENT && is_to_peer(skb) {
+    if outcome == Outcome::ReplyRelayed as u32 || is_error && may_be_to_peer(skb, packet) {
         return relay(skb, tables, packet, is_error);
     }
     // SAFETY: the pointers refer to valid map values, the kernel passes a valid context, and the helper only records the
@@ -49,8 +49,16 @@ pub(super) extern "C" fn announcer_transmit(skb: *mut __sk_buff, outcome: u32) -
     }
 }
 
+/// Returns whether the ICMP error about `packet` may be addressed to another node.
 #[inline(always)]
-fn is_to_peer(skb: *mut __sk_buff) -> bool {
+fn may_be_to_peer(skb: *mut __sk_buff, packet: &PacketContext) -> bool {
+    if packet.origin == FROM_CLIENT {
+        return false;
+    }
+    // A tunnel through a Wi-Fi bridge passes no router, and its source MAC address does not identify the node.
+    if packet.from_ip_in_ip != 0 {
+        return true;
+    }
     let frame = PacketPointer::of_skb(skb);
     // SAFETY: the length is checked before the header is read.
     frame.has(ethernet::LEN) && find_peer(unsafe { ethernet::destination(frame) }).is_some()
