@@ -143,6 +143,8 @@ fn rejected_after_tunnel(scope: &mut Scope) -> anyhow::Result<()> {
     for vip in vips {
         wait_for("the pod answers", WAIT_TIMEOUT, || fetch(client, (vip, 80).into(), FETCH_TIMEOUT).map(|_| true))?;
     }
+    // A reply is made from the client's packet. With checksum offload, the client would not verify its checksum.
+    client.text("ethtool -K eth0 tx off")?;
     cluster.agent("n1")?.kill();
     cluster.agent("n2")?.kill();
     ipv6::set_pods(cluster, "dual", &[])?;
