@@ -9,6 +9,7 @@ use super::{
 pub(super) const KNOWN_FAULTS: &[(&str, &[Value], Expectation)] = &[
     ("Vagrant", &[nics::NAT], Works),
     ("node as NAT router", &[topology::NAT_NODE], Works),
+    ("NAT router in tunnel mode", &[topology::NAT_NODE, switch::BRIDGE_NETFILTER, client::FIREWALLED], Works),
     ("port forward on hypervisor", &[switch::BRIDGE_NETFILTER, client::PORT_FORWARD], Works),
     ("IPv6 port forward on hypervisor", &[switch::BRIDGE_NETFILTER, client::PORT_FORWARD, IPV6], Works),
     ("IPv6 behind hypervisor firewall", &[switch::PROXMOX, IPV6], Works),

@@ -257,7 +257,7 @@ impl<S: Store> MapSync<S> {
             | if has_egress { POLICY_EGRESS } else { 0 }
             | if plan.is_outdated { POLICY_OUTDATED } else { 0 }
             | if plan.uses_tunnels || has_relay { POLICY_BY_UDP } else { 0 }
-            | if has_relay && !plan.uses_tunnels { POLICY_TUNNEL_ALL_REPLIES } else { 0 }
+            | if has_relay { POLICY_TUNNEL_ALL_REPLIES } else { 0 }
             | if plan.tunnels_all_requests { POLICY_TUNNEL_ALL_REQUESTS } else { 0 }
             | if plan.nodes.values().all(|node| node.detours.is_empty()) { 0 } else { POLICY_DETOURS }
             | if plan.nodes.values().all(|node| node.supports_ipv6_decap) { POLICY_V6_IN_UDP } else { 0 };

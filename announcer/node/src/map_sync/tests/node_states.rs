@@ -10,7 +10,7 @@ use announcer_core::{
     },
     state::{NodeState, Protocol},
 };
-use announcer_ebpf::abi::{NODE_HAS_PATH, NODE_STALE, NodeEntry};
+use announcer_ebpf::abi::{NODE_HAS_PATH, NODE_STALE, NodeEntry, POLICY_TUNNEL_ALL_REPLIES};
 
 use super::*;
 
@@ -131,4 +131,18 @@ fn flow_scan_counts_local_udp_flows_that_maglev_maps_to_another_node() {
     agent.apply(&plan);
     agent.restart();
     assert_eq!(displaced(&agent), [0, 1], "assumed until the first scan");
+}
+
+/// A hypervisor firewall would let a large reply bypass its tunnel, but a node behind a detour has no other path.
+#[test]
+fn replies_never_bypass_detour_in_tunnel_mode() {
+    let mut agent = Agent::new();
+    let mut plan = plan(&[Pods(80, 1, 1)]);
+    plan.uses_tunnels = true;
+    for relays_replies in [false, true] {
+        plan.nodes.get_mut("n2").unwrap().relays_replies = relays_replies;
+        agent.settle(&plan);
+        let policy = agent.fake.0.borrow().runtime.policy;
+        assert_eq!(policy & POLICY_TUNNEL_ALL_REPLIES != 0, relays_replies);
+    }
 }
