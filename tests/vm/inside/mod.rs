@@ -5,6 +5,7 @@ mod node;
 mod runtime;
 
 use std::{
+    cell::LazyCell,
     env,
     ffi::OsStr,
     fs::{self, File},
@@ -27,7 +28,7 @@ use super::{
 use crate::{
     lab::{RunId, traffic::server},
     registry,
-    runner::{Scope, Verdict},
+    runner::{Case, Scope, Verdict},
 };
 
 /// The serial port on which the VM receives commands from the host. The kernel logs to a different port.
@@ -151,13 +152,15 @@ fn serve() -> anyhow::Result<()> {
     let orders = BufReader::new(line.try_clone()?);
     let mut scope = Scope::new(RunId::new(std::process::id(), 1), false, PathBuf::from("/tmp"));
     let mut node = Node::default();
+    // Creating the cases takes more than a second under emulation, and a VM that is a node does not need them.
+    let cases = LazyCell::new(all_cases);
     respond(&mut line, &Response::Ready)?;
     for order in orders.lines() {
         let order = order.context("reading a command")?;
         match serde_json::from_str(&order).with_context(|| format!("invalid command {order:?}"))? {
             Order::PowerOff => return Ok(()),
             Order::Case(name) => {
-                let verdict = run(&name, &mut scope);
+                let verdict = run(&cases, &name, &mut scope);
                 for note in scope.take_notes() {
                     respond(&mut line, &Response::Note(note))?;
                 }
@@ -179,9 +182,12 @@ fn serve() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn run(name: &str, scope: &mut Scope) -> Verdict {
-    let all = registry(&Default::default()).into_iter().chain(super::own_cases());
-    match all.into_iter().find(|case| case.name == name) {
+fn all_cases() -> Vec<Case> {
+    registry(&Default::default()).into_iter().chain(super::own_cases()).collect()
+}
+
+fn run(cases: &[Case], name: &str, scope: &mut Scope) -> Verdict {
+    match cases.iter().find(|case| case.name == name) {
         Some(case) => case.run(scope),
         None => Verdict::Failed(format!("the guest binary has no case {name:?}")),
     }
