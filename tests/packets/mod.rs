@@ -29,10 +29,11 @@ pub fn all() -> Vec<Case> {
         let name = row.name.clone();
         case(name, move |scope| row.play(scope.shared(|_| rig::Rig::lan())?))
     });
-    // The long limit is for the check that rebuilds the BPF object.
-    let checks = rows::CHECKS.iter().map(|(name, check)| case(*name, |_| check()).limit(300));
+    // Each check loads its own BPF object, so the checks can run concurrently. The long limit is for the check that
+    // rebuilds the object.
+    let checks = rows::CHECKS.iter().map(|(name, check)| alone(*name, |_| check()).limit(300));
     let mut all: Vec<_> = rows.chain(checks).collect();
-    all.push(case(verifier::NAME, verifier::every_program_loads));
+    all.push(alone(verifier::NAME, verifier::every_program_loads));
     let busy_day = "flows keep their pods throughout simulated day of heavy traffic";
     // Millions of packets, which are slow on a loaded machine.
     all.push(alone(busy_day, |_| busy_day::play()).limit(300));

@@ -9,6 +9,8 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use aya::maps::{Map, MapData, PerCpuArray};
 use aya::programs::{Program, SchedClassifier, TestRun, TestRunOptions, Xdp};
 use aya::{Ebpf, EbpfLoader, Pod};
+use nix::sched::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity};
+use nix::unistd::Pid;
 
 use super::scene::{Lan, V4};
 
@@ -72,6 +74,30 @@ pub struct Rig {
 impl std::fmt::Debug for Rig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Rig").finish_non_exhaustive()
+    }
+}
+
+/// Keeps the calling thread on one CPU until it is dropped, for tests of the datapath's per-CPU state.
+#[derive(Debug)]
+pub struct PinnedCpu {
+    previous: CpuSet,
+}
+
+impl PinnedCpu {
+    const THIS_THREAD: Pid = Pid::from_raw(0);
+
+    pub fn new() -> Result<Self> {
+        let previous = sched_getaffinity(Self::THIS_THREAD)?;
+        let mut current = CpuSet::new();
+        current.set(sched_getcpu()?)?;
+        sched_setaffinity(Self::THIS_THREAD, &current)?;
+        Ok(Self { previous })
+    }
+}
+
+impl Drop for PinnedCpu {
+    fn drop(&mut self) {
+        let _ = sched_setaffinity(Self::THIS_THREAD, &self.previous);
     }
 }
 

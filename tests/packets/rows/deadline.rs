@@ -10,7 +10,7 @@ use anyhow::{Result, ensure};
 use super::{
     super::{
         frames::Packet,
-        rig::{Hook, Rig, Verdict, monotonic_ns},
+        rig::{Hook, PinnedCpu, Rig, Verdict, monotonic_ns},
         row::{Row, answered, delivered, dropped, forwarded, pass},
         scene::{CLIENT_MAC, CLIENT_PORT, Lan, NODE_MACS, OWN, V4},
     },
@@ -100,17 +100,12 @@ pub fn leader_detects_expiry_within_256_packets() -> Result<()> {
     let mut rig = Rig::lan()?;
     leader(&mut rig)?;
     silent(&mut rig)?;
-    // Pin to one CPU, because the packet counter is per CPU.
-    let mut one_cpu = nix::sched::CpuSet::new();
-    let here = nix::sched::sched_getaffinity(nix::unistd::Pid::from_raw(0))?;
-    let cpu = (0..nix::sched::CpuSet::count()).find(|cpu| here.is_set(*cpu).unwrap_or(false)).unwrap_or(0);
-    one_cpu.set(cpu)?;
-    nix::sched::sched_setaffinity(nix::unistd::Pid::from_raw(0), &one_cpu)?;
+    let _pinned = PinnedCpu::new()?;
     let packet = Packet::tcp(V4.from(), V4.to()).bytes();
-    let result = (0..257)
-        .try_fold(0, |before, _| rig.run(Hook::Xdp, &packet).map(|ran| before + u32::from(ran.verdict == Verdict::Tx)));
-    nix::sched::sched_setaffinity(nix::unistd::Pid::from_raw(0), &here)?;
-    let sent = result?;
+    let mut sent = 0;
+    for _ in 0..257 {
+        sent += u32::from(rig.run(Hook::Xdp, &packet)?.verdict == Verdict::Tx);
+    }
     ensure!(sent < 257, "257 packets after the deadline were all forwarded");
     let expired = rig.outcome(Expired)?;
     ensure!(rig.read_runtime()?.flags & RUNTIME_EXPIRED != 0 && expired >= 1, "the flag is not set; {expired} passed");

@@ -1,5 +1,7 @@
 //! Packets to unserved ports are rejected, or dropped with `--unserved-ports drop`.
 
+use std::time::Instant;
+
 use announcer_ebpf::abi::{
     Outcome::{
         DropNoBackend, DropNoService, DropNodeUnreachable, DropRejectLimit, DropSearchIncomplete, RejectedReset,
@@ -12,7 +14,7 @@ use anyhow::{Result, ensure};
 use super::select_node::{on_node_one, to_one};
 use crate::packets::{
     frames::{End, Packet},
-    rig::{Hook, Rig},
+    rig::{Hook, PinnedCpu, Rig},
     row::{Row, dropped, forwarded, pass, refused},
     scene::{CLIENT_MAC, CLIENT_PORT, Lan, NODE_MACS, OWN, TCP, V4, VIP_INDEX, one, served_by, with_list},
 };
@@ -152,14 +154,19 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
 
 /// Checks that TCP resets are rate-limited during a SYN flood to a port that no Service uses.
 pub fn rejects_are_rate_limited() -> Result<()> {
+    const SYNS: u16 = 10_000;
+    let _pinned = PinnedCpu::new()?;
     let mut rig = Rig::lan()?;
     on_node_one(&mut rig)?;
-    for port in 0..3_000 {
+    let started = Instant::now();
+    for port in 0..SYNS {
         let syn = Packet::syn((CLIENT_MAC, V4.client, CLIENT_PORT.wrapping_add(port)), (OWN, V4.vip, 81));
         rig.run(Hook::Xdp, &syn.bytes())?;
     }
     let (answered, dropped) = (rig.outcome(RejectedReset)?, rig.outcome(DropRejectLimit)?);
-    // The rate limit window may have restarted, and the test may have moved to another CPU.
-    ensure!(answered + dropped == 3_000 && answered >= 1_000 && dropped > 0, "{answered} answered, {dropped} dropped");
+    // The datapath's clock is coarse, so a window can be slightly shorter than a second.
+    let windows = started.elapsed().as_secs() + 2;
+    ensure!(answered + dropped == u64::from(SYNS) && dropped > 0, "{answered} answered, {dropped} dropped");
+    ensure!((1_000..=1_000 * windows).contains(&answered), "{answered} answered in at most {windows} windows");
     Ok(())
 }
