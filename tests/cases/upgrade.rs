@@ -9,6 +9,7 @@ use std::{
 use announcer_core::names::{EGRESS_ANNOTATION, PORTS_ANNOTATION};
 use announcer_ebpf::abi::{Addr, FlowTableKey};
 use anyhow::{Context, ensure};
+use aya::programs::links::{FdLink, PinnedLink};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use serde_json::{Value, json};
 
@@ -142,6 +143,15 @@ fn layouts(agent: &Agent) -> anyhow::Result<Vec<String>> {
     entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
+/// Returns the kernel's ID of the tcx link at the ingress of the node's interface, or `None` if the node uses clsact.
+fn ingress_link_id(agent: &Agent) -> anyhow::Result<Option<u32>> {
+    let pin = agent.bpffs().join(&layouts(agent)?[0]).join("links/eth0/ingress");
+    if pin.with_file_name("ingress-filter").exists() {
+        return Ok(None);
+    }
+    Ok(Some(FdLink::from(PinnedLink::from_pin(pin)?).info()?.id()))
+}
+
 /// Waits until a node's agent is ready, and returns the BPF map layout version that the agent uses. Also checks that no
 /// maps of another version remain pinned.
 fn settled(served: &mut Served, node: &str) -> anyhow::Result<u64> {
@@ -182,7 +192,10 @@ fn there_and_back(scope: &mut Scope) -> anyhow::Result<()> {
     let mut notes = Vec::new();
     for build in [Build::NextLayout, Build::Usual] {
         for node in ["n1", "n2", "n3"] {
+            let link = ingress_link_id(served.cluster.agent(node)?)?;
             let (before, after) = restarts.run(|| replace(served, node, build, &[]))?;
+            let is_same_link = ingress_link_id(served.cluster.agent(node)?)? == link;
+            ensure!(is_same_link, "{node} has a new tcx link, so two ingress programs have run at the same time");
             ensure!(before != after, "{node} still has layout {before} after its agent was replaced");
             load.wait_more()?;
             notes.push(format!("{node} to v{after}: {}", migration_summary(served.cluster.agent(node)?)?));

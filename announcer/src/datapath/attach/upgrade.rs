@@ -2,8 +2,9 @@
 //! once.
 //!
 //! The BPF programs of each version use only that version's maps. At egress, both versions run briefly, the new one
-//! first; each translates the replies of the flows in its own maps and ignores the rest. At ingress, only one version runs:
-//! the XDP program is replaced inside the BPF link that the other version pinned, and the pin is moved.
+//! first; each translates the replies of the flows in its own maps and ignores the rest. At ingress, a second program
+//! would mistake a translated SYN for a direct connection to the pod. The program is therefore replaced inside the XDP
+//! or tcx link that the other version pinned, and the pin is moved. Only clsact filters overlap.
 
 use std::{
     collections::BTreeMap,
@@ -94,12 +95,6 @@ impl LinkUpgrade {
         (self.slot, self.programs)
     }
 
-    /// Whether a pin exists in any of this interface's pin directories (one for each BPF map layout version). `pin`
-    /// maps a directory to the path to check.
-    fn has_pin(&self, pin: impl Fn(&Path) -> PathBuf) -> bool {
-        self.other_dirs.iter().map(|(_, dir)| dir).chain([&self.own_dir]).any(|dir| pin(dir).exists())
-    }
-
     /// Attaches the new egress program so that it runs before the egress programs of other BPF map layout versions.
     ///
     /// # Errors
@@ -122,18 +117,13 @@ impl LinkUpgrade {
     /// # Errors
     /// Fails if the interface no longer exists or rejects a program.
     pub(in crate::datapath) fn attach_ingress(&mut self) -> Result<(), Error> {
-        let own_pin = xdp_pin(&self.own_dir);
         for (_, dir) in &self.other_dirs {
             let _offload_was_off: io::Result<()> =
                 fs::rename(dir.join(vlan_offload::MARKER), self.own_dir.join(vlan_offload::MARKER));
-            match fs::rename(xdp_pin(dir), &own_pin) {
-                Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                    return Err(Error::File { path: own_pin, source });
-                }
-                _ => {}
-            }
+            move_pin(&xdp_pin(dir), xdp_pin(&self.own_dir))?;
+            move_pin(&Hook::Ingress.link_pin(dir), Hook::Ingress.link_pin(&self.own_dir))?;
         }
-        let has_link = self.has_pin(|dir| Hook::Ingress.link_pin(dir));
+        let has_link = Hook::Ingress.link_pin(&self.own_dir).exists();
         let setting = if has_link { ModeSetting::Tcx } else { ModeSetting::Clsact };
         let Self { programs, link, interface, own_dir, other_dirs, xdp, .. } = self;
         let mode = tc::attach(programs, Hook::Ingress, link, own_dir, setting)?;
@@ -147,5 +137,13 @@ impl LinkUpgrade {
         }
         debug!(link = link.name, mode = xdp.unwrap_or(mode).name(), "attached the upgraded ingress programs");
         Ok(())
+    }
+}
+
+/// Moves a pin, if it exists.
+fn move_pin(from: &Path, to: PathBuf) -> Result<(), Error> {
+    match fs::rename(from, &to) {
+        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(Error::File { path: to, source }),
+        _ => Ok(()),
     }
 }
