@@ -68,7 +68,9 @@ pub fn match_request(
 #[inline(always)]
 #[must_use]
 pub const fn lacks_answer(entry: &FlowEntry, segment: Segment) -> bool {
-    segment.flags & (SYN | ACK) == ACK && !entry.state.has_any(CONFIRMED) && !acknowledges_reply(entry, segment, WINDOW)
+    // The ACK of a SYN-ACK is exact. With a window, one in 65,536 spoofed SYNs would match the real connection's ACK.
+    let window = if entry.state.has_any(ADOPTED) { WINDOW } else { 1 };
+    segment.flags & (SYN | ACK) == ACK && !entry.state.has_any(CONFIRMED) && !acknowledges_reply(entry, segment, window)
 }
 
 /// Returns whether the ingress fast path may deliver a client's packet for this flow table entry without calling

@@ -40,6 +40,17 @@ fn connection_expires_early_until_pod_sends_more_than_syn_ack() {
 }
 
 #[test]
+fn only_exact_ack_of_syn_ack_rules_out_connection_on_another_node() {
+    use transport::{ACK, SYN};
+    let mut entry = open(Segment::tcp(SYN, 1, 0), NewFlow::default(), 0);
+    let _ = on_reply(&mut entry, true, Segment::tcp(SYN | ACK, 500, 2), 0);
+    assert!(!lacks_answer(&entry, Segment::tcp(ACK, 2, 501)));
+    for ack in [500, 502, 60_000] {
+        assert!(lacks_answer(&entry, Segment::tcp(ACK, 2, ack)), "{ack}");
+    }
+}
+
+#[test]
 fn handshake_is_stalled_from_retransmitted_syn_until_ack() {
     use transport::{ACK, SYN};
     let (syn, later) = (Segment::tcp(SYN, 1, 0), ticks_of_ms(1_000));
