@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::{Combination, dimensions::Guard};
+use super::{Combination, dimensions::Guard, named::ENVIRONMENTS};
 use crate::{
     cases::shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, Served},
     cluster::{Build, Carrier, Cluster},
@@ -19,7 +19,6 @@ use crate::{
     wait::wait_for,
 };
 
-const CONNECTIONS: usize = 1_000;
 const BYTES: u64 = 50_000_000;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum failover time. If only Lease expiry detected the failure, failover would take at least 25 s.
@@ -52,6 +51,13 @@ pub(super) fn cases(name: &'static str, combination: Combination) -> Vec<Case> {
         if in_lab.contains(&name) { case.also_in(Suite::Lab) } else { case.long() }
     };
     CASES.into_iter().map(case).collect()
+}
+
+/// Returns the number of long-lived connections to open. Their messages use most of a case's CPU time, so only the
+/// [`COMMON`] environments have enough of them to find a race of a millisecond.
+fn connections(combination: Combination) -> usize {
+    let mut common = ENVIRONMENTS.iter().filter(|(name, _)| COMMON.contains(name));
+    if common.any(|(_, values)| Combination::of(values) == combination) { 1_000 } else { 200 }
 }
 
 /// A cluster whose nodes are set up for an environment.
@@ -135,7 +141,8 @@ fn reached(combination: Combination, scope: &mut Scope) -> anyhow::Result<()> {
 /// Powers off `node` and checks that connections to other nodes' pods survive. Returns the longest outage for new
 /// connections.
 fn lose(fixture: &mut Fixture, node: &str) -> anyhow::Result<Duration> {
-    let clients = Clients::start(fixture.served.cluster.lab.client(), fixture.served.http(), CONNECTIONS)?;
+    let clients =
+        Clients::start(fixture.served.cluster.lab.client(), fixture.served.http(), connections(fixture.combination))?;
     let pods = [format!("p{}-1", fixture.served.cluster.node(node)?.number)];
     fixture.without(node, |_| {
         clients.wait_recovered()?;
@@ -172,7 +179,7 @@ fn unnoticed(
     change: impl Fn(&mut Cluster, &str) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let served = &mut Fixture::of(combination, scope)?.served;
-    let clients = Clients::start(served.cluster.lab.client(), served.http(), CONNECTIONS)?;
+    let clients = Clients::start(served.cluster.lab.client(), served.http(), connections(combination))?;
     for node in ["n1", "n2", "n3"] {
         change(&mut served.cluster, node)?;
         served.cluster.wait_agents()?;
@@ -204,7 +211,7 @@ fn all_rebooted(combination: Combination, scope: &mut Scope) -> anyhow::Result<(
     let vip = cluster.serve("stays", &[2])?;
     cluster.wait_served(vip)?;
     wait_for("the pod's node is not the leader", WAIT_TIMEOUT, || Ok(cluster.leader(vip)? != "n3"))?;
-    let clients = Clients::start(cluster.lab.client(), (vip, 80).into(), CONNECTIONS)?;
+    let clients = Clients::start(cluster.lab.client(), (vip, 80).into(), connections(combination))?;
     for _ in 0..REBOOTS {
         let leader = fixture.served.cluster.leader(vip)?;
         fixture.without(&leader, |_| clients.wait_progress())?;
