@@ -103,7 +103,7 @@ pub fn request_needs_update(entry: &FlowEntry, table: Table, segment: Segment, n
 #[inline(always)]
 pub fn on_request(entry: &mut FlowEntry, table: Table, segment: Segment, now: Ticks) -> Update {
     let state = if segment.is_tcp {
-        state_after(entry, segment).with_if(is_retransmitted_syn(entry, segment, now), STALLED)
+        state_after(entry, table, segment).with_if(is_retransmitted_syn(entry, segment, now), STALLED)
     } else {
         entry.state.without(ANSWERED | CONTESTED | DIRECT)
     };
@@ -134,16 +134,20 @@ const fn is_retransmitted_syn(entry: &FlowEntry, segment: Segment, now: Ticks) -
 
 /// Returns a TCP flow's state after a segment from the client.
 #[inline(always)]
-const fn state_after(entry: &FlowEntry, segment: Segment) -> FlowState {
+const fn state_after(entry: &FlowEntry, table: Table, segment: Segment) -> FlowState {
     const RESET: u16 = CLIENT_RESET | RESET_VALIDATED;
     let state = entry.state.without(if segment.is_syn() { RESET | CLIENT_FIN } else { RESET });
+    // Only a segment that `lacks_answer` has checked may confirm a half-open flow, or a guessed ACK number would divert
+    // a connection on another node. An outgoing flow, which a SYN-ACK confirms, is never half-open.
+    let may_confirm = segment.has_any(ACK) && (matches!(table, Table::Flows) || !segment.has_any(SYN));
     // A reset need not acknowledge anything (RFC 9293 3.5.2), but has the client's next sequence number (RFC 5961 3.2).
     let is_validated = if state.has_any(CONFIRMED) {
         segment.sequence.wrapping_sub(entry.answer) < WINDOW
     } else {
-        acknowledges_reply(entry, segment, WINDOW)
+        may_confirm && acknowledges_reply(entry, segment, WINDOW)
     };
-    let confirms = is_validated || state.has_any(ADOPTED) && acknowledges_reply(entry, segment, ADOPTED_WINDOW);
+    let confirms =
+        is_validated || may_confirm && state.has_any(ADOPTED) && acknowledges_reply(entry, segment, ADOPTED_WINDOW);
     // A pod answers a stray ACK during the handshake with an RST, but keeps waiting (RFC 9293 3.10.7.4). If it has
     // really closed the connection, it resets this segment as well.
     let state = if confirms && !state.has_any(CONFIRMED) {

@@ -51,6 +51,19 @@ fn only_exact_ack_of_syn_ack_rules_out_connection_on_another_node() {
 }
 
 #[test]
+fn guessed_ack_number_confirms_half_open_flow_only_after_search() {
+    use transport::{ACK, SYN};
+    for flags in 0..=u8::MAX {
+        let mut entry = open(Segment::tcp(SYN, 1, 0), NewFlow::default(), 0);
+        let _ = on_reply(&mut entry, true, Segment::tcp(SYN | ACK, 500, 2), 0);
+        let guess = Segment::tcp(flags, 2, 60_000);
+        let is_searched = lacks_answer(&entry, guess);
+        let _ = on_request(&mut entry, Table::HalfOpen, guess, 0);
+        assert_eq!(entry.state.has_any(CONFIRMED), is_searched, "flags {flags:#x}");
+    }
+}
+
+#[test]
 fn handshake_is_stalled_from_retransmitted_syn_until_ack() {
     use transport::{ACK, SYN};
     let (syn, later) = (Segment::tcp(SYN, 1, 0), ticks_of_ms(1_000));
