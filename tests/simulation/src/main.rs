@@ -22,6 +22,8 @@ mod world;
 use std::{
     path::{Path, PathBuf},
     process::ExitCode,
+    sync::mpsc,
+    thread,
     time::Duration,
 };
 
@@ -100,6 +102,27 @@ fn replay(path: &Path, playback: Playback) -> Result<Tally, Error> {
     Ok(Tally { passed: usize::from(violation.is_none()), failed: usize::from(violation.is_some()) })
 }
 
+/// Replays the schedules in `paths`, with one thread for each CPU.
+fn replay_all(paths: &[PathBuf], playback: Playback) -> Result<Tally, Error> {
+    let threads = thread::available_parallelism().map_or(1, usize::from);
+    let (sender, results) = mpsc::channel();
+    thread::scope(|scope| {
+        for first in 0..threads {
+            let sender = sender.clone();
+            scope.spawn(move || {
+                for path in paths.iter().skip(first).step_by(threads) {
+                    sender.send(replay(path, playback)).expect("the receiver outlives the threads");
+                }
+            });
+        }
+    });
+    let mut tally = Tally::default();
+    for result in results.try_iter() {
+        tally += result?;
+    }
+    Ok(tally)
+}
+
 fn run(options: &Options) -> Result<Tally, Error> {
     let playback = Playback { oracle: options.oracle, ..Playback::default() };
     if let Some(path) = &options.replay {
@@ -115,9 +138,7 @@ fn run(options: &Options) -> Result<Tally, Error> {
     paths.retain(|path| path.file_stem().is_some_and(|name| name.to_string_lossy().contains(filter)));
     paths.sort();
     let mut tally = scenarios::run(filter);
-    for path in &paths {
-        tally += replay(path, playback)?;
-    }
+    tally += replay_all(&paths, playback)?;
     match options.filter {
         Some(_) if tally.passed + tally.failed == 0 => return Err(Error::NoMatch),
         Some(_) => {}
