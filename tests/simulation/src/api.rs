@@ -32,6 +32,8 @@ const UNSTORED_STATUSES: usize = 4;
 #[derive(Debug, Default)]
 pub(crate) struct ApiServer {
     pub(crate) services: BTreeMap<ObjectName, Service>,
+    /// The resource version at which each Service's load balancer IPs last changed.
+    ingress_versions: BTreeMap<ObjectName, usize>,
     slices: BTreeMap<ObjectName, SliceEndpoints>,
     pub(crate) nodes: BTreeMap<String, Node>,
     pub(crate) leases: BTreeMap<String, Lease>,
@@ -137,11 +139,22 @@ impl ApiServer {
     }
 
     pub(crate) fn put_service(&mut self, name: &ObjectName, mut service: Service) {
-        if self.services.get(name) != Some(&service) {
-            service.resource_version = self.next_version();
-            self.services.insert(name.clone(), service.clone());
-            self.log.push(StateEvent::Services(WatchUpdate::Apply(name.clone(), service)));
+        let previous = self.services.get(name);
+        if previous == Some(&service) {
+            return;
         }
+        let has_new_ingress = previous.is_none_or(|previous| previous.ingress != service.ingress);
+        service.resource_version = self.next_version();
+        self.services.insert(name.clone(), service.clone());
+        self.log.push(StateEvent::Services(WatchUpdate::Apply(name.clone(), service)));
+        if has_new_ingress {
+            self.ingress_versions.insert(name.clone(), self.log.len());
+        }
+    }
+
+    /// Returns the resource version at which the Service's load balancer IPs last changed.
+    pub(crate) fn ingress_version(&self, name: &ObjectName) -> usize {
+        self.ingress_versions.get(name).copied().unwrap_or_default()
     }
 
     pub(crate) fn delete_service(&mut self, name: &ObjectName) {

@@ -253,7 +253,9 @@ impl World {
             }
             agent.events.extend(events);
             if agent.driver.is_programmed() && !self.faults.has(Fault::FailMapWrites(id)) {
-                node.endpoints_version = node.endpoints_version.max(agent.api.endpoints_version());
+                node.endpoints_version = node.endpoints_version.max(agent.api.version(Watch::EndpointSlices));
+                let vips_version = agent.api.version(Watch::Services).min(agent.api.version(Watch::Leases));
+                node.vips_version = node.vips_version.max(vips_version);
             }
         }
         if self.schedule.bgp {

@@ -79,9 +79,9 @@ pub(crate) struct ApiClient {
 }
 
 impl ApiClient {
-    /// Returns the resource version up to which this agent has received EndpointSlice changes.
-    pub(crate) fn endpoints_version(&self) -> usize {
-        self.streams[Watch::EndpointSlices as usize].position.unwrap_or_default()
+    /// Returns the resource version up to which this agent has received the changes of `watch`.
+    pub(crate) fn version(&self, watch: Watch) -> usize {
+        self.streams[watch as usize].position.unwrap_or_default()
     }
 
     /// Whether a fault keeps the agent from receiving a new version of a Service, or the Lease of a new VIP.
@@ -94,7 +94,7 @@ impl ApiClient {
             _ => false,
         };
         Watch::ALL.into_iter().filter(|watch| has_missed || faults.is_watch_late(node, *watch)).any(|watch| {
-            let undelivered = &api.log[self.streams[watch as usize].position.unwrap_or_default()..];
+            let undelivered = &api.log[self.version(watch)..];
             undelivered.iter().any(|event| watch_of(event) == watch && is_about_vip(event))
         })
     }

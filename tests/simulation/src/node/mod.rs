@@ -55,6 +55,8 @@ pub(crate) struct Node {
     pub(crate) is_drained: bool,
     /// The resource version up to which EndpointSlice changes have been applied to this node's BPF maps.
     pub(crate) endpoints_version: usize,
+    /// The resource version up to which changes of both Services and Leases, which assign a VIP, have been applied.
+    pub(crate) vips_version: usize,
     /// The last time at which the agent received EndpointSlices. This time also advances while the agent is still
     /// waiting for other input that its Maglev tables depend on.
     pub(crate) endpoints_received_at: Duration,

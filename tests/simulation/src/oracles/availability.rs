@@ -147,11 +147,13 @@ impl World {
             && history.agent_at.saturating_sub(received_at) > delay + self.reconcile_delay()
     }
 
-    /// Records which Services' endpoints a node lacks.
+    /// Records which Services' endpoints or IPs a node lacks.
     pub(super) fn observe_endpoints(&mut self, id: NodeId) {
         let node = &self.nodes[id];
         for (index, service) in self.kubernetes.services.iter().enumerate() {
-            if node.endpoints_version < service.changed.1 || node.lacks_nodes || node.lacks_vips || node.misses_vip {
+            let is_behind = node.endpoints_version < service.changed.1
+                || node.vips_version < self.api.ingress_version(&service.name);
+            if is_behind || node.lacks_nodes || node.lacks_vips || node.misses_vip {
                 self.observations.nodes[id].outdated_at.insert(index, self.now);
                 self.observations.nodes[id].outdated_since.entry(index).or_insert(self.now);
             } else {
