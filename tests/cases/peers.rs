@@ -104,9 +104,10 @@ fn learns(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
     wait_all_alive(served)?;
     served.wait_pods(&["p1-1", "p2-1", "p3-1"])?;
-    let held = Held::open(served.cluster.lab.client(), served.http(), 100, Duration::from_millis(300))?;
     served.cluster.set_pods("web", &[0, 1])?;
     served.wait_pods(&["p1-1", "p2-1"])?;
+    // These connections keep the table without n3 in use, however long the reboot takes.
+    let held = Held::open(served.cluster.lab.client(), served.http(), 100, Duration::from_millis(300))?;
     served.cluster.set_pods("web", &[0, 1, 2])?;
     served.wait_pods(&["p1-1", "p2-1", "p3-1"])?;
     // Simulate a reboot: remove the pins and the saved state.
@@ -120,9 +121,8 @@ fn learns(scope: &mut Scope) -> anyhow::Result<()> {
         ensure!(tables[0] > 1 && tables.iter().all(|other| *other == tables[0]), "tables: {tables:?}");
         Ok(Some(()))
     })?;
-    // Connections to the pod on n3 were lost with that node's flow table.
     let report = held.finish()?;
-    eprintln!("whole: {:?}, broken: {:#?}", report.whole, report.broken);
+    ensure!(report.broken.is_empty(), "connections broke: {:#?}", report.broken);
     ensure!(report.whole.keys().any(|pod| pod == "p1-1") && report.whole.keys().any(|pod| pod == "p2-1"));
     wait_until("an idle Service has one table everywhere", Duration::from_secs(60), || {
         let tables = tables(served)?;
