@@ -31,7 +31,7 @@ fn renamed(scope: &mut Scope) -> anyhow::Result<()> {
     node["metadata"]["name"] = json!("other");
     cluster.api().apply(&node)?;
     let lease = |name: &str| cluster.api().get(Kind::Lease, Some(SYSTEM), &names::node_lease(name));
-    ensure!(lease("n2")?.is_some(), "n2 has no heartbeat Lease");
+    wait_for("n2 has a heartbeat Lease", WITHIN, || Ok(lease("n2")?.is_some()))?;
     cluster.start_agent(2, &["--node-name", "other"])?;
     wait_for("only the new name has a heartbeat Lease", 2 * WITHIN, || {
         let lease = |name: &str| cluster.api().get(Kind::Lease, Some(SYSTEM), &names::node_lease(name));

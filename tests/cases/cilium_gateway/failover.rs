@@ -155,8 +155,10 @@ pub(super) fn explained(scope: &mut Scope) -> anyhow::Result<()> {
     let cluster = Cluster::new(scope.run, Shape::default())?;
     cluster.api().apply(&objects::pool("lan-v6", json!([{"cidr": POOL_V6}])))?;
     let (vips, _envoys) = create(&cluster, json!({}))?;
+    // A node without Envoy would make the Service degraded.
+    let _third_envoy = cilium::start_envoy(cluster.lab.run, cluster.lab.node(3))?;
     move_leader(&cluster, &vips, "n1")?;
-    wait_balanced(cluster.lab.client(), &vips, &["n1", "n2"])?;
+    wait_balanced(cluster.lab.client(), &vips, &["n1", "n2", "n3"])?;
     for vip in &vips {
         explain::expect(&cluster, "n3", &[&vip.to_string()], explain::WORKS, "datapath/Delivered Envoy n1 n2")?;
     }
