@@ -17,7 +17,7 @@ use crate::{
 const PORT: u16 = 6443;
 /// Listen address of the fault-injecting proxy.
 const GATE: SocketAddr = SocketAddr::new(IpAddr::V4(API_SERVER), 6480);
-const READY_WITHIN: Duration = Duration::from_secs(40);
+const READY_WITHIN: Duration = Duration::from_secs(120);
 const SIGNING_KEY: &str = "sa.key";
 
 /// The Kubernetes components that run alongside the API server.

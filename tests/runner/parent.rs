@@ -356,6 +356,8 @@ fn spawn_child(run: &RunId, unit: &Unit, options: &Options, logs: &Path, write: 
         command.arg("--keep");
     }
     command.arg("--").args(&unit.names).stdin(Stdio::null());
+    // With RUST_BACKTRACE, each failed poll and request would capture a backtrace, which is never printed.
+    command.env("RUST_LIB_BACKTRACE", "0");
     let report = write.as_raw_fd();
     // SAFETY: setsid, dup2 and prctl are async-signal-safe and touch only the new process.
     unsafe {
