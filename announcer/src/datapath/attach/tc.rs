@@ -3,7 +3,7 @@
 //!
 //! A filter cannot be pinned, but it outlives the process that created it. The filter's program is pinned instead, so
 //! that later agent runs and `announcer cleanup` can tell that the filter exists. During an upgrade, the BPF programs
-//! of two BPF map layout versions may briefly share a hook; the second ignores packets that the first has rewritten.
+//! of two BPF map layout versions may briefly share a hook; the second does not rewrite a packet again.
 
 use std::{
     os::fd::AsFd,
@@ -190,7 +190,7 @@ fn attach_tcx(program: &mut SchedClassifier, hook: Hook, link: &Link, pin: &Path
                 "another tc program runs before announcer's program; reattaching at the head of the chain"
             );
         }
-        // Both run for a moment. The second ignores what the first has rewritten, which no longer concerns a VIP.
+        // Both run for a moment. The second passes on what the first has rewritten, which no longer concerns a VIP.
         match attach_first(program, hook, link) {
             Ok(new) => {
                 unpin(pin)?;

@@ -4,7 +4,8 @@
 //! The BPF programs of each version use only that version's maps. At egress, both versions run briefly, the new one
 //! first; each translates the replies of the flows in its own maps and ignores the rest. At ingress, a second program
 //! would mistake a translated SYN for a direct connection to the pod. The program is therefore replaced inside the XDP
-//! or tcx link that the other version pinned, and the pin is moved. Only clsact filters overlap.
+//! or tcx link that the other version pinned, and the pin is moved. Two programs overlap only with clsact, or if
+//! the link is no longer the first in its chain.
 
 use std::{
     collections::BTreeMap,
