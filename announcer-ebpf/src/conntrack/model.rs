@@ -136,6 +136,7 @@ fn replies(flow: &Flow) -> Vec<Segment> {
         Segment::tcp(SYN | ACK, POD, next),
         Segment::tcp(ACK, POD + 1, next),
         Segment::tcp(ACK, POD + 1, next.wrapping_add(SEQUENCE_STEP)),
+        Segment::tcp(transport::PSH | ACK, POD + 1, next),
         Segment::tcp(FIN | ACK, POD + 1, next),
         Segment::tcp(RST | ACK, POD + 1, next),
         Segment::tcp(SYN | ACK, DIRECT_POD, DIRECT_CLIENT + 1),

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     abi::{FlowEntry, Ticks},
-    packet::transport::{ACK, FIN, RST, SYN},
+    packet::transport::{ACK, FIN, PSH, RST, SYN},
 };
 
 /// Number of additional bytes from the client that the pod must acknowledge before [`FlowEntry::answer`] is updated
@@ -108,6 +108,19 @@ const fn lags_behind(entry: &FlowEntry, ack: u32) -> bool {
     entry.state.has_any(CONFIRMED) && ack.wrapping_sub(entry.answer) >= SEQUENCE_STEP
 }
 
+/// Returns whether the pod has sent data or a FIN before the client's handshake ACK, as TCP Fast Open allows
+/// (RFC 7413). A challenge ACK, which a spoofed segment can cause, does not count.
+#[inline(always)]
+const fn is_early_data(entry: &FlowEntry, segment: Segment) -> bool {
+    if entry.state.among(ANSWERED | CONFIRMED | ADOPTED) != ANSWERED || segment.flags & (SYN | RST | ACK) != ACK {
+        return false;
+    }
+    match segment.sequence.wrapping_sub(entry.answer) {
+        0 => segment.has_any(PSH | FIN),
+        offset => offset < WINDOW,
+    }
+}
+
 /// Returns whether a pod's reply changes the flow entry, in which case the slow path must call [`on_reply`].
 ///
 /// Do not use this function for a half-open UDP flow, because it does not detect that the reply may establish the flow.
@@ -118,6 +131,7 @@ pub const fn reply_needs_update(entry: &FlowEntry, segment: Segment, now: Ticks)
         // If the pod keeps sending, it has rejected the RST from the client's address.
         || entry.state.has_any(CLIENT_RESET)
         || segment.is_tcp && (entry.state.among(ANSWERED | POD_SILENT) != ANSWERED || lags_behind(entry, segment.ack))
+        || is_early_data(entry, segment)
         || is_idle_for(entry, SEEN_INTERVAL_MS, now)
 }
 
@@ -131,7 +145,7 @@ pub const fn on_reply(entry: &mut FlowEntry, may_establish: bool, segment: Segme
     if may_establish && !segment.is_tcp {
         return on_half_open_datagram(entry, now);
     }
-    let state = entry.state;
+    let state = entry.state.with_if(is_early_data(entry, segment), ADOPTED);
     if state.has_any(CONFIRMED) {
         entry.answer = segment.ack;
     } else if segment.is_tcp && (!state.has_any(ANSWERED) || segment.has_any(SYN)) {

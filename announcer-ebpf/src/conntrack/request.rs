@@ -12,8 +12,7 @@ use crate::{
     packet::transport::{ACK, FIN, RST, SYN},
 };
 
-/// Size in bytes of the range of client ACK numbers that establish a flow whose entry was created in the middle of a
-/// connection, without a SYN.
+/// Size in bytes of the range of client ACK numbers that establish an [`ADOPTED`] flow.
 ///
 /// The range starts at the sequence number of the pod's first reply. An ACK number in this range proves that the
 /// client's address is not spoofed. The range is large because the pod may have a lot of data in flight.

@@ -24,8 +24,8 @@ pub(super) mod flag {
     /// The pod has replied with a packet other than an RST. For a half-open UDP flow, the pod has replied to the most
     /// recent request.
     pub(crate) const ANSWERED: u16 = 1 << 6;
-    /// The flow did not begin with a SYN. It is either a UDP flow, or an existing TCP connection that this node
-    /// accepted because no node had an entry for it.
+    /// Data flows without a handshake that this node has seen complete. This applies to a UDP flow, to an existing TCP
+    /// connection for which no node had an entry, and to TCP Fast Open once the pod has sent data.
     pub(crate) const ADOPTED: u16 = 1 << 7;
     /// The client has acknowledged the pod's reply. Until then a TCP flow may be spoofed, and stays half-open.
     pub(crate) const CONFIRMED: u16 = 1 << 8;

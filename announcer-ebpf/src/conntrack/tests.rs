@@ -51,6 +51,24 @@ fn only_exact_ack_of_syn_ack_rules_out_connection_on_another_node() {
 }
 
 #[test]
+fn ack_of_fast_open_data_rules_out_connection_on_another_node() {
+    use transport::{ACK, FIN, PSH, RST, SYN};
+    for (reply, is_early_data) in [
+        (Segment::tcp(PSH | ACK, 501, 2), true),
+        (Segment::tcp(FIN | ACK, 501, 2), true),
+        (Segment::tcp(ACK, 1_961, 2), true),
+        (Segment::tcp(ACK, 501, 2), false),
+        (Segment::tcp(RST | ACK, 1_961, 2), false),
+        (Segment::tcp(PSH | ACK, 9_000_000, 2), false),
+    ] {
+        let mut entry = open(Segment::tcp(SYN, 1, 0), NewFlow::default(), 0);
+        let _ = on_reply(&mut entry, true, Segment::tcp(SYN | ACK, 500, 2), 0);
+        let _ = on_reply(&mut entry, true, reply, 0);
+        assert_eq!(lacks_answer(&entry, Segment::tcp(ACK, 2, 502)), !is_early_data, "{reply:?}");
+    }
+}
+
+#[test]
 fn guessed_ack_number_confirms_half_open_flow_only_after_search() {
     use transport::{ACK, SYN};
     for flags in 0..=u8::MAX {

@@ -36,6 +36,8 @@ pub const FIN: u8 = 0x01;
 pub const SYN: u8 = 0x02;
 /// The TCP RST flag.
 pub const RST: u8 = 0x04;
+/// The TCP PSH flag.
+pub const PSH: u8 = 0x08;
 /// The TCP ACK flag.
 pub const ACK: u8 = 0x10;
 

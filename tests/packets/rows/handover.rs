@@ -70,6 +70,7 @@ fn cut_up(packet: &Packet) -> Vec<u8> {
 
 pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let mut rows = walking(lan);
+    rows.extend(half_open(lan));
     rows.extend(ending(lan));
     rows.extend(arriving(lan));
     rows.extend(leading(lan));
@@ -170,6 +171,38 @@ fn walking(lan: &'static Lan) -> Vec<Row> {
         Row::new("packet with TTL 1 and no flow entry is not forwarded to previous backend node", Rig::pods)
             .then("list 0 2", list([0, 2]))
             .ingress(data().ttl(1), dropped(DropTtl)),
+    ]
+}
+
+/// Tests of which ACK numbers show that a half-open flow is the client's real connection.
+fn half_open(lan: &'static Lan) -> Vec<Row> {
+    let from_pod = |sequence: u32| {
+        Packet::tcp(lan.pod(0), (CLIENT_MAC, lan.client, CLIENT_PORT)).flags(|tcp| tcp.sequence_number = sequence)
+    };
+    let translated = |packet: &Packet| replied(packet.clone().source(lan.vip, PORT));
+    let syn_ack = from_pod(70_000).flags(|tcp| tcp.syn = true);
+    let answered = |name: &str| {
+        Row::new(name, Rig::pods)
+            .then("list 0 2", list([0, 2]))
+            .ingress(syn(lan), delivered(DeliveredNew, lan.at_pod(syn(lan), 0)))
+            .egress(syn_ack.clone(), translated(&syn_ack))
+    };
+    let challenge_ack = from_pod(70_001);
+    let early_data = from_pod(70_001).flags(|tcp| tcp.psh = true).payload(*b"data");
+    let later_ack = || data(lan).flags(|tcp| tcp.acknowledgment_number = 70_005);
+    let spoofed_syn_ack = later_ack().flags(|tcp| tcp.syn = true);
+    let searched = || sent(HandoverForwarded, on_to(later_ack(), 2, HANDED, FIRST_SWEEP));
+    vec![
+        answered("ACK of data that pod has not sent is forwarded to previous backend node")
+            .ingress(later_ack(), searched())
+            .egress(challenge_ack.clone(), translated(&challenge_ack))
+            .ingress(later_ack(), searched()),
+        answered("spoofed SYN-ACK does not confirm half-open flow")
+            .ingress(spoofed_syn_ack.clone(), delivered(DeliveredKnown, lan.at_pod(spoofed_syn_ack, 0)))
+            .ingress(later_ack(), searched()),
+        answered("ACK of TCP Fast Open data completes handshake whose first ACK was lost")
+            .egress(early_data.clone(), translated(&early_data))
+            .ingress(later_ack(), delivered(DeliveredKnown, lan.at_pod(later_ack(), 0))),
     ]
 }
 
