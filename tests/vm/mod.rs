@@ -58,11 +58,13 @@ const MAX_FAILED_ROWS: usize = 5;
 
 /// Packet tests whose tc variants are skipped on the oldest kernel. They decapsulate a packet whose inner and outer IP
 /// families differ, which requires Linux 6.4.
-const NOT_ON_OLDEST: [&str; 3] = [
+const NOT_ON_OLDEST: [&str; 5] = [
     "packet is decapsulated when inner and outer IP families differ",
     // UDP tunnels have an outer IPv4 header.
     "UDP tunnel packet from same L2 segment is delivered, over IPv6",
     "packet redirected by another node through UDP tunnel is delivered to pod, over IPv6",
+    "node with outdated tables returns search through UDP tunnel, over IPv6",
+    "search from UDP tunnel is incomplete while Suspect node's tables are missing, over IPv6",
 ];
 
 const VM_CONFIG: VmConfig<'static> = VmConfig {
