@@ -108,17 +108,14 @@ const fn lags_behind(entry: &FlowEntry, ack: u32) -> bool {
     entry.state.has_any(CONFIRMED) && ack.wrapping_sub(entry.answer) >= SEQUENCE_STEP
 }
 
-/// Returns whether the pod has sent data or a FIN before the client's handshake ACK, as TCP Fast Open allows
+/// Returns whether the pod has pushed data or sent a FIN before the client's handshake ACK, as TCP Fast Open allows
 /// (RFC 7413). A challenge ACK, which a spoofed segment can cause, does not count.
 #[inline(always)]
 const fn is_early_data(entry: &FlowEntry, segment: Segment) -> bool {
     if entry.state.among(ANSWERED | CONFIRMED | ADOPTED) != ANSWERED || segment.flags & (SYN | RST | ACK) != ACK {
         return false;
     }
-    match segment.sequence.wrapping_sub(entry.answer) {
-        0 => segment.has_any(PSH | FIN),
-        offset => offset < WINDOW,
-    }
+    segment.has_any(PSH | FIN) && segment.sequence.wrapping_sub(entry.answer) < WINDOW
 }
 
 /// Returns whether a pod's reply changes the flow entry, in which case the slow path must call [`on_reply`].
@@ -145,7 +142,13 @@ pub const fn on_reply(entry: &mut FlowEntry, may_establish: bool, segment: Segme
     if may_establish && !segment.is_tcp {
         return on_half_open_datagram(entry, now);
     }
-    let state = entry.state.with_if(is_early_data(entry, segment), ADOPTED);
+    // If a SYN-ACK has a new sequence number, any earlier data came from a stale socket.
+    let is_new_handshake = segment.has_any(SYN) && segment.sequence.wrapping_add(1) != entry.answer;
+    let state = if is_new_handshake {
+        entry.state.without(ADOPTED)
+    } else {
+        entry.state.with_if(is_early_data(entry, segment), ADOPTED)
+    };
     if state.has_any(CONFIRMED) {
         entry.answer = segment.ack;
     } else if segment.is_tcp && (!state.has_any(ANSWERED) || segment.has_any(SYN)) {

@@ -56,7 +56,8 @@ fn ack_of_fast_open_data_rules_out_connection_on_another_node() {
     for (reply, is_early_data) in [
         (Segment::tcp(PSH | ACK, 501, 2), true),
         (Segment::tcp(FIN | ACK, 501, 2), true),
-        (Segment::tcp(ACK, 1_961, 2), true),
+        (Segment::tcp(PSH | ACK, 1_961, 2), true),
+        (Segment::tcp(ACK, 1_961, 2), false),
         (Segment::tcp(ACK, 501, 2), false),
         (Segment::tcp(RST | ACK, 1_961, 2), false),
         (Segment::tcp(PSH | ACK, 9_000_000, 2), false),
@@ -65,6 +66,8 @@ fn ack_of_fast_open_data_rules_out_connection_on_another_node() {
         let _ = on_reply(&mut entry, true, Segment::tcp(SYN | ACK, 500, 2), 0);
         let _ = on_reply(&mut entry, true, reply, 0);
         assert_eq!(lacks_answer(&entry, Segment::tcp(ACK, 2, 502)), !is_early_data, "{reply:?}");
+        let _ = on_reply(&mut entry, true, Segment::tcp(SYN | ACK, 800, 2), 0);
+        assert!(lacks_answer(&entry, Segment::tcp(ACK, 2, 802)), "a new handshake after {reply:?}");
     }
 }
 
