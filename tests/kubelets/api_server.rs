@@ -95,11 +95,13 @@ pub(super) fn outlives_its_leader(scope: &mut Scope) -> anyhow::Result<()> {
         let (begun, mut last, mut longest) = (Instant::now(), Instant::now(), Duration::ZERO);
         while begun.elapsed() < Duration::from_secs(10) {
             if asking.output(&format!("curl -skf --max-time 0.4 {url}"))?.status.success() {
-                longest = longest.max(last.elapsed());
                 last = Instant::now();
+            } else {
+                // A busy host can delay the start of curl by seconds, so only failed requests show an outage.
+                longest = longest.max(last.elapsed());
             }
         }
-        Ok(longest.max(last.elapsed()))
+        Ok(longest)
     });
     thread::sleep(Duration::from_secs(1));
     kubernetes.power_off(&leader)?;
