@@ -74,7 +74,7 @@ pub fn node(status: &LocalNode) -> String {
                 path.mtu.map_or_else(|| kind.to_owned(), |mtu| format!("{kind}, MTU {mtu}")),
                 path.unrouted_families
                     .iter()
-                    .fold(path.state.to_string(), |state, family| format!("{state}, no {family} default route")),
+                    .fold(path.state.to_string(), |state, family| format!("{state}, no {family} return path")),
                 list(&path.detour_for),
             ]);
         }

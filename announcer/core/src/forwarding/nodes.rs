@@ -39,8 +39,8 @@ pub struct ForwardingNode {
     pub relays_replies: bool,
     /// The subnets of the interfaces with a usable direct path to the node.
     pub shared_subnets: Vec<IpNet>,
-    /// The IP families in which other nodes have a default route, but this one has none or has lost its gateway. It
-    /// cannot reply to clients behind a router.
+    /// The IP families in which the node may be unable to reply to clients. Either only other nodes have a default
+    /// route, or it has lost its gateway or its interface in the subnet of a VIP.
     pub unrouted_families: BTreeSet<Family>,
 }
 
@@ -179,15 +179,17 @@ pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeN
         if report.ready {
             node.unrouted_families = &routed - &report.routed_families;
         }
-        // A node is always Up in its own plan. Without this, it would accept the new UDP flows that search it.
-        if state.membership.lacks_return_path(name) || (me && has_lost_vip_interface(state, election)) {
-            node.unrouted_families = [Family::V4, Family::V6].into();
-        }
         if me {
             node.links =
                 state.host.links.values().filter_map(|own| Some((own.name.clone(), own_reach(own)?))).collect();
         } else {
             node.choose_paths(state, name, report, &entry_links);
+        }
+        // The search for a new UDP flow can end on the node itself, or on a peer that received the packet by a detour.
+        // Neither sees a failed path on the packet's interface, so both must avoid the node on all interfaces.
+        let is_cut_off = (me || !node.detours.is_empty()) && has_lost_vip_interface(name, report, election);
+        if is_cut_off || state.membership.lacks_return_path(name) {
+            node.unrouted_families = [Family::V4, Family::V6].into();
         }
         node
     };
@@ -195,16 +197,15 @@ pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeN
     iter::once(own).chain(reports).map(|(name, report)| (NodeName::from(name), node(name, report))).collect()
 }
 
-/// Whether this node has left the VIPs in a subnet to other nodes, because its own interface there has failed.
+/// Whether `node` has left the VIPs in a subnet to other nodes, because its own interface there has failed.
 ///
-/// The peers then reach it by a detour, but its replies would be lost. If it still announces one of those VIPs, no other
+/// The peers then reach it by a detour, but its replies would be lost. If it still leads one of those VIPs, no other
 /// node is known to be better.
-fn has_lost_vip_interface(state: &ClusterState, election: &Election) -> bool {
-    let Some(report) = state.membership.own_report() else { return false };
+fn has_lost_vip_interface(node: &str, report: &NodeReport, election: &Election) -> bool {
     report.links.iter().filter(|link| !report.is_working(link)).any(|link| {
         let on_link = election.vips.iter().filter(|(vip, _)| link.is_on_link(**vip));
-        let announced = on_link.clone().filter(|(_, decision)| !decision.leader_links.is_empty());
-        on_link.count() > 0 && announced.count() == 0
+        let led = on_link.clone().filter(|(_, decision)| decision.leader.as_deref() == Some(node));
+        on_link.count() > 0 && led.count() == 0
     })
 }
 

@@ -53,7 +53,7 @@ pub struct PathStatus {
     pub mtu: Option<u16>,
     /// The other interfaces whose packets to the peer take this path.
     pub detour_for: Vec<String>,
-    /// The IP families in which new flows avoid the peer, because only other nodes have a default route.
+    /// The IP families in which new flows avoid the peer, because it may be unable to reply to clients.
     pub unrouted_families: BTreeSet<Family>,
 }
 

@@ -1,8 +1,8 @@
 //! Tests of the choice of the path to a peer.
 
-use super::{cluster, endpoint, ip, mac, net, plan, web};
+use super::{VIP, cluster, endpoint, ip, mac, net, plan, web};
 use crate::{
-    election::Election,
+    election::{Election, Reason, VipDecision},
     forwarding::{
         connectivity,
         nodes::{may_receive, nodes},
@@ -106,7 +106,7 @@ fn detour_of_leader_leaves_replies_in_shared_subnet_direct() {
     let (mut state, election) = cluster();
     report(&mut state, "n2").paths = ReportedPaths { detoured: ["n1".to_owned()].into(), ..Default::default() };
     let leader = &nodes(&state, &election)["n2"];
-    assert!(leader.relays_replies_of(ip("10.50.0.9")) && !leader.relays_replies_of(super::VIP));
+    assert!(leader.relays_replies_of(ip("10.50.0.9")) && !leader.relays_replies_of(VIP));
 }
 
 /// Reports an advertised prefix on `eth0` of n1, and returns an IP in it.
@@ -276,13 +276,41 @@ fn node_without_gateway_is_avoided_only_if_another_has_one() {
 }
 
 #[test]
+fn node_with_dead_switch_port_is_avoided_on_all_interfaces_unless_it_leads_vip() {
+    let led_by = |leader: &str| VipDecision {
+        leader: Some(leader.to_owned()),
+        term: 1,
+        leader_links: [].into(),
+        take_over: Ok(()),
+        record: false,
+        release: false,
+        reason: Reason::LeaderDead,
+    };
+    let avoided = |state: &ClusterState, election: &Election| -> Vec<String> {
+        let all = nodes(state, election).into_iter();
+        all.filter(|(_, node)| !node.unrouted_families.is_empty()).map(|(name, _)| name.to_string()).collect()
+    };
+    for faulty in ["n1", "n2"] {
+        let (mut state, mut election) = cluster();
+        add_private_network(&mut state);
+        probed(&mut state, direct(2), PathState::Failed);
+        election.vips.insert(VIP, led_by("n3"));
+        assert!(avoided(&state, &election).is_empty(), "either end of the path may have failed");
+        report(&mut state, faulty).connectivity.insert("lan0".to_owned(), Connectivity::Isolated);
+        assert_eq!(avoided(&state, &election), [faulty]);
+        election.vips.insert(VIP, led_by(faulty));
+        assert!(avoided(&state, &election).is_empty(), "no node is better than {faulty}");
+    }
+}
+
+#[test]
 fn failed_path_is_problem_only_if_it_leads_to_endpoint() {
     let (mut state, election) = cluster();
     probed(&mut state, direct(2), PathState::Failed);
     for (node, expected) in [("n3", None), ("n2", Some(ProblemKind::PathFailed))] {
         state.objects.endpoints.insert(web(), vec![endpoint(node, "10.244.2.5")].into());
         let mut plan = plan(&state, &election);
-        let vip = plan.vips.get_mut(&super::VIP).unwrap();
+        let vip = plan.vips.get_mut(&VIP).unwrap();
         (vip.leader, vip.leader_links) = (Some("n1".into()), ["eth0".to_owned()].into());
         let problems = path_problems(&state, &plan);
         assert_eq!(problems.first().map(|problem| problem.kind), expected);
