@@ -6,6 +6,7 @@ use std::{
 };
 
 use announcer_core::state::Family;
+use announcer_kube::view::local::PortStatus;
 use anyhow::{Context, ensure};
 use serde_json::Value;
 
@@ -14,9 +15,10 @@ use super::{
     shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, Served, outcome},
 };
 use crate::{
+    cluster::Cluster,
     kube::objects::{self, State},
     lab::{
-        Namespace,
+        Namespace, Pod,
         traffic::{BulkConnection, download, fetch, udp_request, upload},
         wire,
     },
@@ -25,6 +27,7 @@ use crate::{
 };
 
 const BYTES: u64 = 50_000_000;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
@@ -63,20 +66,23 @@ fn complete(scope: &mut Scope) -> anyhow::Result<()> {
 fn handed_over(scope: &mut Scope) -> anyhow::Result<()> {
     let DualStack { cluster, v4, v6 } = &*DualStack::of(scope)?;
     let (lan, client, old, new) = (&cluster.lab.lan, cluster.lab.client(), &cluster.pods[1], &cluster.pods[2]);
-    cluster.pin_leader("n1")?;
+    let vips = [IpAddr::from(*v4), IpAddr::from(*v6)];
+    // If n2 were the leader, the switch would segment the upload before any node forwards it.
+    cluster.move_leader(&vips, "n1")?;
     lan.text("ethtool -K n2 tx off")?;
     let drops = || port_drops(lan, "n2");
-    for vip in [IpAddr::from(*v4), IpAddr::from(*v6)] {
+    for vip in vips {
         let to = SocketAddr::new(vip, 80);
-        let serve_by = |pods: &[_], ready: &str| {
+        let serve_by = |pods: &[_], ready: &Pod| {
             cluster.api().apply(&objects::slice_of("web", pods, Family::of(vip)))?;
-            wait_for(&format!("only {ready} gets new connections"), Duration::from_secs(30), || {
-                Ok((0..30).all(|_| fetch(client, to, FETCH_TIMEOUT).is_ok_and(|answer| answer.pod == ready)))
+            wait_only_backend_node(cluster, to, &ready.node)?;
+            wait_for(&format!("only {} gets new connections", ready.name), WAIT_TIMEOUT, || {
+                Ok((0..30).all(|_| fetch(client, to, FETCH_TIMEOUT).is_ok_and(|answer| answer.pod == ready.name)))
             })
         };
-        serve_by(&[(old, State::Ready)], &old.name)?;
+        serve_by(&[(old, State::Ready)], old)?;
         let connection = BulkConnection::open(client, to)?;
-        serve_by(&[(old, State::Draining), (new, State::Ready)], &new.name)?;
+        serve_by(&[(old, State::Draining), (new, State::Ready)], new)?;
         let (dropped, handovers) = (drops()?, outcome(&cluster.agents["n3"], "handover_forwarded")?);
         let transfer = connection.upload(BYTES / 100)?;
         ensure!(transfer.sent == transfer.received, "{transfer:?}");
@@ -87,6 +93,22 @@ fn handed_over(scope: &mut Scope) -> anyhow::Result<()> {
             drops()? - dropped,
             transfer.took
         );
+    }
+    Ok(())
+}
+
+/// Waits until every agent lists `node` as the only backend node of a Service port.
+///
+/// New connections do not show this: a node without a ready pod hands them over even if the leader still selects it.
+fn wait_only_backend_node(cluster: &Cluster, port: SocketAddr, node: &str) -> anyhow::Result<()> {
+    for (name, agent) in &cluster.agents {
+        wait_for(&format!("{name} forwards {port} only to {node}"), WAIT_TIMEOUT, || {
+            let services = agent.items("services")?;
+            let ports: Vec<PortStatus> = serde_json::from_value(services[0]["local"]["ports"].clone())?;
+            let status = ports.iter().find(|status| SocketAddr::new(status.address, status.port) == port);
+            let nodes = &status.context("the agent does not list the port")?.nodes;
+            Ok(nodes.iter().map(|backend| backend.name.as_str()).eq([node]))
+        })?;
     }
     Ok(())
 }

@@ -27,7 +27,7 @@ use crate::{
         objects::{self, NAMESPACE, State},
     },
     lab::{Lab, Node, Pod, RunId, Shape},
-    wait::wait_until,
+    wait::{wait_for, wait_until},
 };
 
 /// The namespace of announcer's Leases.
@@ -266,13 +266,22 @@ impl Cluster {
 
     /// Makes `node` the preferred leader of every VIP, so that it is the leader whenever it is eligible.
     ///
-    /// Without this preference, a VIP moves to another node if all of its backend pods run on that node.
+    /// Without this preference, a VIP moves to another node if all of its backend pods run on that node. A VIP that
+    /// already has another leader takes seconds to move, so use [`Self::move_leader`] for it.
     pub fn pin_leader(&self, node: &str) -> anyhow::Result<()> {
         let mut policy = objects::policy("all");
         policy["spec"]["preferredNodes"] =
             json!([{"weight": 100, "selector": {"matchLabels": {"kubernetes.io/hostname": node}}}]);
         policy["spec"]["failback"] = "Auto".into();
         self.api().apply(&policy).map(drop)
+    }
+
+    /// Makes `node` the preferred leader of every VIP, and waits until it is the leader for `vips`.
+    pub fn move_leader(&self, vips: &[IpAddr], node: &str) -> anyhow::Result<()> {
+        self.pin_leader(node)?;
+        wait_for(&format!("{node} is the leader for {vips:?}"), Duration::from_secs(60), || {
+            Ok(vips.iter().all(|vip| self.leader(*vip).is_ok_and(|leader| leader == node)))
+        })
     }
 
     /// Waits until a request to the VIP succeeds.

@@ -104,13 +104,6 @@ fn finish(held: Vec<Held>, lost: &str) -> anyhow::Result<usize> {
     Ok(intact)
 }
 
-pub(super) fn move_leader(cluster: &Cluster, vips: &[IpAddr], node: &str) -> anyhow::Result<()> {
-    cluster.pin_leader(node)?;
-    wait_for(&format!("{node} is the leader"), 3 * TIMEOUT, || {
-        Ok(vips.iter().all(|vip| cluster.leader(*vip).is_ok_and(|leader| leader == node)))
-    })
-}
-
 pub(super) fn over_l2(scope: &mut Scope, flags: &'static [&'static str]) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape::default())?;
     cluster.set_flags(flags)?;
@@ -118,7 +111,7 @@ pub(super) fn over_l2(scope: &mut Scope, flags: &'static [&'static str]) -> anyh
     cluster.api().apply(&objects::pool("lan-v6", json!([{"cidr": POOL_V6}])))?;
     cluster.pin_leader("n1")?;
     let (vips, mut envoys) = create(&cluster, json!({names::FORWARDING_ANNOTATION: "passthrough"}))?;
-    move_leader(&cluster, &vips, "n1")?;
+    cluster.move_leader(&vips, "n1")?;
     let client = cluster.lab.client();
 
     // The datapath has no flow entries for connections from passthrough mode, as for those from before a migration.
@@ -132,7 +125,7 @@ pub(super) fn over_l2(scope: &mut Scope, flags: &'static [&'static str]) -> anyh
     envoys.insert(3, cilium::start_envoy(scope.run, cluster.lab.node(3))?);
     wait_balanced(client, &vips, &["n1", "n2", "n3"])?;
     wait_exchanges(held.iter().chain(&untracked))?;
-    move_leader(&cluster, &vips, "n2")?;
+    cluster.move_leader(&vips, "n2")?;
     wait_exchanges(held.iter().chain(&untracked))?;
     for vip in &vips {
         let transfer = download(client, SocketAddr::new(*vip, PORT), 2_000_000)?;
@@ -157,7 +150,7 @@ pub(super) fn explained(scope: &mut Scope) -> anyhow::Result<()> {
     let (vips, _envoys) = create(&cluster, json!({}))?;
     // A node without Envoy would make the Service degraded.
     let _third_envoy = cilium::start_envoy(cluster.lab.run, cluster.lab.node(3))?;
-    move_leader(&cluster, &vips, "n1")?;
+    cluster.move_leader(&vips, "n1")?;
     wait_balanced(cluster.lab.client(), &vips, &["n1", "n2", "n3"])?;
     for vip in &vips {
         explain::expect(&cluster, "n3", &[&vip.to_string()], explain::WORKS, "datapath/Delivered Envoy n1 n2")?;

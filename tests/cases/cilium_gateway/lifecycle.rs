@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::{
     Slice, TIMEOUT,
-    failover::{NAME, PORT, create_service, move_leader, wait_balanced},
+    failover::{NAME, PORT, create_service, wait_balanced},
     gateway_labels,
 };
 use crate::{
@@ -55,7 +55,7 @@ pub(super) fn startup(scope: &mut Scope) -> anyhow::Result<()> {
     let _cilium = (HealthPort::start(running)?, cilium::attach(&cluster.lab, running)?);
     cilium::redirect(running, PORT)?;
     let vips = create_service(&cluster, json!({}))?;
-    move_leader(&cluster, &vips, "n1")?;
+    cluster.move_leader(&vips, "n1")?;
     wait_balanced(client, &vips, &["n1"])?;
 
     cluster.pin_leader("n2")?;
@@ -69,7 +69,7 @@ pub(super) fn startup(scope: &mut Scope) -> anyhow::Result<()> {
     cilium::redirect(booting, PORT)?;
     // This wait is shorter than the timeout of the probe.
     wait_balanced(client, &vips, &["n1", "n2"])?;
-    move_leader(&cluster, &vips, "n2")?;
+    cluster.move_leader(&vips, "n2")?;
 
     // Cilium restarts, and a firewall drops the probe.
     drop(health);
@@ -136,11 +136,11 @@ pub(super) fn failover_and_outage(scope: &mut Scope) -> anyhow::Result<()> {
     nodes.iter().try_for_each(|node| cilium::redirect(node, PORT))?;
     let envoys = nodes.iter().map(|node| cilium::start_envoy(scope.run, node)).collect::<anyhow::Result<Vec<_>>>()?;
     let vips = create_service(&cluster, json!({}))?;
-    move_leader(&cluster, &vips, "n1")?;
+    cluster.move_leader(&vips, "n1")?;
     wait_balanced(cluster.lab.client(), &vips, &["n1", "n2"])?;
 
     let lapses = cilium::follow_service(cluster.api(), (NAME, PORT), nodes, || {
-        move_leader(&cluster, &vips, "n2")?;
+        cluster.move_leader(&vips, "n2")?;
         ensure_served_by(&cluster, vips[0], &["n1", "n2"])
     })?;
     ensure!(lapses == 0, "the failover caused {lapses} updates of the Service");
