@@ -153,7 +153,12 @@ fn responsive(scope: &mut Scope) -> anyhow::Result<()> {
         Ok(agent.node_status()?["interfaces"].get(3).cloned())
     })?;
     ensure!(first["mode"].is_null(), "the agent answered only after the load: {first}");
-    wait_for("the datapath is attached", TIMEOUT, || Ok(agent.node_status()?["interfaces"][3]["mode"] == "tcx"))?;
+    // The agent loads the programs of one interface at a time.
+    for index in 1..=3 {
+        wait_for("the datapath is attached", TIMEOUT, || {
+            Ok(agent.node_status()?["interfaces"][index]["mode"] == "tcx")
+        })?;
+    }
 
     let programs = node.programs("eth0")?;
     node.namespace.ip(&["link set eth0 mtu 1400".to_owned()])?;

@@ -264,12 +264,12 @@ fn listened_to(scope: &mut Scope) -> anyhow::Result<()> {
     dual.cluster.api().delete(Kind::Service, Some(NAMESPACE), "short")?;
     // The restarted agent must find and remove the stale membership.
     dual.cluster.start_agent(2, &[])?;
+    dual.cluster.wait_agents()?;
     for number in 1..=3 {
         wait_for("a deleted VIP's group is given up, and no other", WAIT_TIMEOUT, || {
             Ok(groups(dual.cluster.lab.node(number))? == [stays.clone()])
         })?;
     }
-    dual.cluster.wait_agents()?;
     let agent = dual.cluster.agent("n3")?;
     agent.terminate(Duration::from_secs(10))?;
     let cleaned = agent.cli(&["cleanup"])?;

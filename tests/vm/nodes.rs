@@ -38,7 +38,7 @@ const PROGRAMS: &[&str] = &["ip", "apparmor_parser"];
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for loading the datapath and waiting for an XDP time slot. Under emulation on a busy host, a load has taken
 /// 40 s.
-const ATTACH_TIMEOUT: Duration = Duration::from_secs(300);
+pub(super) const ATTACH_TIMEOUT: Duration = Duration::from_secs(300);
 /// The Service label whose value names the node that should announce the Service's VIP.
 pub(super) const LED_BY: &str = "lab.example/led-by";
 /// Port of the agent's metrics and health endpoints.

@@ -10,7 +10,7 @@ use super::{
     container::{Container, bring_volumes},
     drivers::received_frame_size,
     kernel::KERNELS,
-    nodes::{Hardware, Nodes, WAIT_TIMEOUT},
+    nodes::{ATTACH_TIMEOUT, Hardware, Nodes, WAIT_TIMEOUT},
     protocol::Order,
 };
 use crate::{
@@ -44,7 +44,9 @@ fn sealed(scope: &mut Scope, kernel: &str) -> anyhow::Result<()> {
     let frame_size_before = received_frame_size(&mut nodes, NODE)?;
     let process = nodes.execute(NODE, &Order::Contained(container.clone()))?;
 
-    let vip = nodes.serve("web", NODE, &[NODE])?;
+    nodes.publish("web", NODE, &[NODE])?;
+    // The agent allocates the IP only after it has loaded the datapath.
+    let vip = nodes.cluster.address("web", ATTACH_TIMEOUT)?;
     nodes.wait_leader(vip, NODE)?;
     nodes.cluster.wait_served(vip)?;
     let answer = traffic::fetch(nodes.cluster.lab.client(), SocketAddr::from((vip, 80)), WAIT_TIMEOUT)?;

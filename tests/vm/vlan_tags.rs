@@ -10,6 +10,7 @@ use announcer_core::{
 use anyhow::ensure;
 
 use super::{
+    LIMIT,
     accelerator::Accelerator,
     attach::{clean, open},
     kernel::{KERNELS, Kernel},
@@ -23,7 +24,7 @@ use crate::{
         foreign::{self, Foreign, vlan_tag_program},
         ip_batch, wire,
     },
-    runner::{Case, Scope, Suite},
+    runner::{Case, Scope, Suite, Verdict},
     wait::wait_for,
 };
 
@@ -53,7 +54,9 @@ fn boot(scope: &mut Scope, kernel: &str) -> anyhow::Result<()> {
     let accelerator = Accelerator::choose(scope, &kernel)?;
     let place = Place { run: scope.run, logs: &scope.logs, name: "vm" };
     let mut vm = Machine::boot(place, &kernel, accelerator, &VM_CONFIG)?;
-    scope.note(vm.execute(&Order::Case(NAME.to_owned()))?);
+    let (notes, verdict) = vm.order(&Order::Case(NAME.to_owned()), LIMIT)?;
+    ensure!(verdict == Verdict::Passed, "{verdict:?}");
+    scope.note(notes.join("\n"));
     vm.power_off()
 }
 

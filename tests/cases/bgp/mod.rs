@@ -277,7 +277,9 @@ impl Routed {
 fn changing_routes(scope: &mut Scope) -> anyhow::Result<()> {
     let start = |cluster: &Cluster, far: &Far| Router::bird(&cluster.lab, &far.router, &bird()?);
     // Without the MED, only graceful restart and withdrawals change the next hops.
-    let mut routed = Routed::new(scope.run, start, json!({"sendMED": false}), &[])?;
+    // On a busy machine, an agent can take longer to start than the default restart time of 15 s.
+    let peer = json!({"sendMED": false, "gracefulRestart": {"enabled": true, "restartTimeSeconds": 120}});
+    let mut routed = Routed::new(scope.run, start, peer, &[])?;
     let to = routed.serve()?;
     routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
     for vip in routed.serve_both()? {
@@ -330,12 +332,12 @@ fn changing_routes(scope: &mut Scope) -> anyhow::Result<()> {
     let asked = Instant::now();
     let took = router.while_paused(SLOW, || cluster.agent("n2")?.terminate(WITHIN).map(|_| asked.elapsed()))?;
     ensure!(took >= SLOW, "the agent exited after {took:.1?}, while its node was still a next hop");
+    // Without an explicit withdrawal, graceful restart would retain the route beyond this wait.
     routed.wait_next_hops(to.ip(), &[1, 3])?;
-    // Without an explicit withdrawal, graceful restart would retain the route for 15 s.
-    ensure!(asked.elapsed() < Duration::from_secs(14), "the route was withdrawn only after {:.1?}", asked.elapsed());
     wait_for("`ip monitor` records the route change", WITHIN, || Ok(monitor.log().contains(&format!("{} ", to.ip()))))?;
     routed.cluster.api().merge(Kind::Node, (None, "n2"), spec(false), false)?;
     routed.cluster.start_agent(2, &[])?;
+    routed.cluster.wait_agents()?;
     routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
 
     let (held, prober) = (held.finish()?, prober.finish()?);
