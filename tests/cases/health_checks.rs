@@ -1,7 +1,7 @@
 //! Tests `healthCheckNodePort`, which external load balancers query to find the nodes with local endpoints.
 
 use std::{
-    io::{Read, Write},
+    io::{self, ErrorKind, Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
     time::Duration,
 };
@@ -40,6 +40,12 @@ fn http_get(cluster: &Cluster, node: &Node, port: u16) -> anyhow::Result<String>
     })
 }
 
+/// Whether the node refuses connections to the port. A timeout can also mean that its agent is stalled.
+fn is_closed(cluster: &Cluster, node: &Node, port: u16) -> bool {
+    let Err(error) = http_get(cluster, node, port) else { return false };
+    error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+}
+
 fn answered(scope: &mut Scope) -> anyhow::Result<()> {
     let cluster = &Served::of(scope)?.cluster;
     let mut service = objects::service("local");
@@ -66,7 +72,7 @@ fn answered(scope: &mut Scope) -> anyhow::Result<()> {
     // The agent does not compete for a port that another process, such as kube-proxy, has bound.
     cluster.remove("local")?;
     let node = cluster.lab.node(1);
-    wait_for("the port is given up", WAIT_TIMEOUT, || Ok(http_get(cluster, node, port).is_err()))?;
+    wait_for("the port is given up", WAIT_TIMEOUT, || Ok(is_closed(cluster, node, port)))?;
     let other = node.namespace.run(|| TcpListener::bind(("0.0.0.0", port)))?;
     service_again(cluster, port)?;
     says(2, "503 ")?;
@@ -79,7 +85,7 @@ fn answered(scope: &mut Scope) -> anyhow::Result<()> {
         "data": {"kube-proxy-replacement": "true"},
     });
     cluster.api().apply(&cilium)?;
-    wait_for("the port is left to Cilium", WAIT_TIMEOUT, || Ok(http_get(cluster, node, port).is_err()))?;
+    wait_for("the port is left to Cilium", WAIT_TIMEOUT, || Ok(is_closed(cluster, node, port)))?;
     cluster.api().delete(Kind::ConfigMap, Some("kube-system"), "cilium-config")?;
     says(1, "200 OK")?;
     cluster.remove("local")?;

@@ -256,8 +256,9 @@ fn ranges(scope: &mut Scope) -> anyhow::Result<()> {
         || -> anyhow::Result<u64> { cluster.agents.values().map(|agent| outcome(agent, "drop_source_range")).sum() };
     for ((vip, inside), outside) in vips.into_iter().zip(admitted).zip([v4[1], v6[1]]) {
         let to = SocketAddr::new(vip, 80);
+        // One request would show that only one of the three backend nodes has the new Service.
         wait_for(&format!("{vip} answers {inside}"), WAIT_TIMEOUT, || {
-            Ok(fetch_as(client, inside, to, FETCH_TIMEOUT).is_ok())
+            Ok((0..30).all(|_| fetch_as(client, inside, to, FETCH_TIMEOUT).is_ok()))
         })?;
         let before = dropped()?;
         for _ in 0..3 {

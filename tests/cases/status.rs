@@ -47,9 +47,14 @@ fn dead_agent(scope: &mut Scope) -> anyhow::Result<()> {
     wait_for("--watch prints the first screen", WITHIN, || Ok(watch.log().contains("of 3 ready")))?;
 
     cluster.agent("n3")?.kill();
-    let status = check(cluster, 1)?;
-    let worst = &status["findings"][0]["problem"];
-    ensure!(worst["kind"] == "AgentDown" && worst["object"]["name"] == "n3", "{status}");
+    // A busy machine can stall n2's agent, which is then reported first.
+    let worst = wait_until("the worst finding is about n3", WITHIN, || {
+        let status = check(cluster, 1)?;
+        let worst = &status["findings"][0]["problem"];
+        ensure!(worst["object"]["name"] == "n3", "{status}");
+        Ok(Some(worst.clone()))
+    })?;
+    ensure!(worst["kind"] == "AgentDown", "{worst}");
     let message = worst["message"].as_str().unwrap_or_default();
     wait_for("--watch shows the problem", WITHIN, || Ok(watch.log().contains(message)))?;
     cluster.start_agent(3, &[])?;

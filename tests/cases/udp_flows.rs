@@ -62,7 +62,12 @@ impl<'n> Flows<'n> {
     fn wait_new_flows_reach(&self, pod: &str) -> anyhow::Result<()> {
         self.0.iter().try_for_each(|(client, socket)| {
             wait_for(&format!("new flows of {} reach {pod}", client.name()), WAIT_TIMEOUT, || {
-                Ok(udp_request(client, socket.peer_addr()?, b"new", FETCH_TIMEOUT)?.0.pod == pod)
+                // One flow can also reach the pod through an earlier table with several nodes.
+                for _ in 0..30 {
+                    let (answer, _) = udp_request(client, socket.peer_addr()?, b"new", FETCH_TIMEOUT)?;
+                    ensure!(answer.pod == pod, "a new flow reached {}", answer.pod);
+                }
+                Ok(true)
             })
         })
     }
