@@ -164,10 +164,13 @@ fn unpinned(scope: &mut Scope) -> anyhow::Result<()> {
     let leader = served.cluster.leader(served.vip)?;
     let number = served.cluster.node(&leader)?.number;
     let agent = served.cluster.agent(&leader)?;
+    // A running agent would re-create the pins of its links during the removal.
+    agent.hold(true)?;
     std::fs::remove_dir_all(agent.bpffs()).or_else(|error| {
         // The directory itself may stay.
         if agent.bpffs().read_dir()?.next().is_none() { Ok(()) } else { Err(error) }
     })?;
+    agent.hold(false)?;
     let status = agent.wait_end(Duration::from_secs(10))?;
     ensure!(!status.success(), "the agent exited with status 0");
     let message = agent.log();

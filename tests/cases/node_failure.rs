@@ -54,10 +54,9 @@ fn cut_off(scope: &mut Scope) -> anyhow::Result<()> {
         Duration::from_secs(90),
     )?;
     let node = served.cluster.node(&old)?;
+    let capture = ArpWatch::start(served.cluster.lab.client())?;
     let cut = Instant::now();
     served.cluster.lab.set_cable(node, false)?;
-    // Start capturing only now, because the old leader may have been repeating its gratuitous ARP.
-    let capture = ArpWatch::start(served.cluster.lab.client())?;
     let new = wait_until("another node answers for the VIP", FAILOVER_TIMEOUT, || {
         let answers = wire::arp_answers(served.cluster.lab.client(), vip, Duration::from_millis(100))?;
         Ok(answers.first().map(|a| a.sender_mac))
@@ -79,7 +78,9 @@ fn cut_off(scope: &mut Scope) -> anyhow::Result<()> {
     let record: serde_json::Value = record.unwrap_or("null").parse()?;
     ensure!(record["from"] == old.as_str() && record["to"] == moved.as_str(), "{lease}");
 
-    let announced: Vec<_> = capture.finish()?.into_iter().filter(|a| a.sender == vip && a.target == vip).collect();
+    let mut announced = capture.finish()?;
+    // The old leader may have been repeating its gratuitous ARP before it was disconnected.
+    announced.retain(|a| a.sender == vip && a.target == vip && a.frame_source != node.mac);
     ensure!(announced.iter().all(|a| a.sender_mac == new && a.frame_source == new), "announced were {announced:?}");
     for request in [true, false] {
         ensure!(announced.iter().any(|a| a.request == request), "gratuitous ARP was received only as {announced:?}");
