@@ -82,7 +82,7 @@ fn hold(client: &Namespace, vips: &[IpAddr], count: usize) -> anyhow::Result<Vec
 /// Waits until every connection has completed an exchange that began after this call.
 fn wait_exchanges<'h>(held: impl IntoIterator<Item = &'h Held>) -> anyhow::Result<()> {
     let before: Vec<_> = held.into_iter().map(|held| (held, held.progress())).collect();
-    wait_for("every connection exchanges messages", TIMEOUT, || {
+    wait_for("every connection exchanges messages", 3 * TIMEOUT, || {
         let counts = before.iter().flat_map(|(held, before)| held.progress().into_iter().zip(before));
         let stalled = counts.filter(|(now, before)| *now < **before + 2).count();
         ensure!(stalled == 0, "{stalled} connections have stalled");

@@ -57,7 +57,7 @@ pub(super) fn listed_ports(Masqueraded { cluster, outside }: &mut Masqueraded) -
             let first = fetch(client, (vip, 80).into(), FETCH_TIMEOUT)?;
             for _ in 0..10 {
                 let tcp = fetch(client, (vip, POD_PORT).into(), FETCH_TIMEOUT)?;
-                let (udp, _) = udp_request(client, (vip, POD_PORT).into(), b"?", FETCH_TIMEOUT)?;
+                let (udp, _) = udp_request(client, (vip, POD_PORT).into(), b"?", REPLY_TIMEOUT)?;
                 ensure!(tcp.pod == first.pod && udp.pod == first.pod, "after {first:?}: {tcp:?} and {udp:?}");
                 ensure!(tcp.client.ip() == own.ip(), "the pod saw {}", tcp.client);
             }
