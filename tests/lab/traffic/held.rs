@@ -16,7 +16,7 @@ use tokio::{
     sync::{Semaphore, watch},
 };
 
-use super::{Stop, block_on};
+use super::{Stop, StopGuard, block_on};
 use crate::{lab::Namespace, wait::wait_for};
 
 /// Time after which a connection counts as broken if a message gets no response. The value is long enough for TCP to
@@ -42,7 +42,7 @@ struct Pattern {
 /// A set of long-lived TCP connections, each periodically sending a sequence number and waiting for its echo.
 #[derive(Debug)]
 pub struct Held {
-    stop: Stop,
+    stop: StopGuard,
     connected: Arc<AtomicU64>,
     /// Number of connections that have broken.
     ended: Arc<AtomicU64>,
@@ -95,14 +95,14 @@ impl Held {
     }
 
     fn start(from: &Namespace, to: SocketAddr, count: usize, pattern: Pattern) -> anyhow::Result<Self> {
-        let stop = Stop::default();
+        let stop = StopGuard::default();
         let connected = Arc::new(AtomicU64::new(0));
         let ended = Arc::new(AtomicU64::new(0));
         let exchanged: Arc<[AtomicU64]> = (0..count).map(|_| AtomicU64::new(0)).collect();
         let (given_up, abandoned) = watch::channel(BTreeSet::new());
         let opening = Arc::new(Semaphore::new(MAX_CONNECTING));
         let shared = Shared {
-            stop: stop.clone(),
+            stop: stop.signal(),
             opening,
             connected: connected.clone(),
             ended: ended.clone(),
@@ -153,7 +153,7 @@ impl Held {
 
     /// Exchanges one last message on every connection, closes them, and returns the results.
     pub fn finish(self) -> anyhow::Result<HeldReport> {
-        self.stop.set();
+        drop(self.stop);
         self.thread.join().map_err(|_| anyhow::anyhow!("the held connections' client panicked"))?
     }
 }

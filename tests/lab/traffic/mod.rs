@@ -32,15 +32,27 @@ use std::{
 /// Additional time for a response whose server or client process the machine has not scheduled for a while.
 const STALL_ALLOWANCE: Duration = Duration::from_secs(3);
 
+/// Stops a background client when it is dropped, so that a client cannot outlive its test case.
+#[derive(Debug, Default)]
+struct StopGuard(Stop);
+
+impl StopGuard {
+    fn signal(&self) -> Stop {
+        self.0.clone()
+    }
+}
+
+impl Drop for StopGuard {
+    fn drop(&mut self) {
+        self.0.0.store(true, Ordering::Relaxed);
+    }
+}
+
 /// Signals a background client to stop.
 #[derive(Debug, Clone, Default)]
 struct Stop(Arc<AtomicBool>);
 
 impl Stop {
-    fn set(&self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-
     fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }

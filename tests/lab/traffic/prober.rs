@@ -11,13 +11,13 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::{Response, STALL_ALLOWANCE, Stop, block_on, request::is_delivered_without_loss};
+use super::{Response, STALL_ALLOWANCE, StopGuard, block_on, request::is_delivered_without_loss};
 use crate::{lab::Namespace, wait::wait_for};
 
 /// A client that opens a new connection at a fixed interval, without waiting for earlier requests.
 #[derive(Debug)]
 pub struct Prober {
-    stop: Stop,
+    stop: StopGuard,
     seen: Arc<Mutex<Vec<Probe>>>,
     thread: JoinHandle<anyhow::Result<()>>,
 }
@@ -36,9 +36,9 @@ impl Prober {
     /// connect, or to deliver the request. With a timeout below one second, a single lost SYN fails the request.
     #[must_use]
     pub fn start(from: &Namespace, to: SocketAddr, pace: Duration, timeout: Duration) -> Self {
-        let stop = Stop::default();
+        let stop = StopGuard::default();
         let seen = Arc::new(Mutex::new(Vec::new()));
-        let (stopped, probes) = (stop.clone(), Arc::clone(&seen));
+        let (stopped, probes) = (stop.signal(), Arc::clone(&seen));
         let thread = from.spawn(move || {
             block_on(async move {
                 let mut tick = tokio::time::interval(pace);
@@ -86,7 +86,7 @@ impl Prober {
     }
 
     pub fn finish(self) -> anyhow::Result<ProberReport> {
-        self.stop.set();
+        drop(self.stop);
         let Self { seen, thread, .. } = self;
         thread.join().map_err(|_| anyhow::anyhow!("the prober panicked"))??;
         let mut probes = std::mem::take(&mut *seen.lock().unwrap_or_else(PoisonError::into_inner));

@@ -8,7 +8,7 @@ use std::{
 use anyhow::Context;
 use nix::sys::socket::{setsockopt, sockopt::RcvBufForce};
 
-use super::{Response, STALL_ALLOWANCE, Stop};
+use super::{Response, STALL_ALLOWANCE, Stop, StopGuard};
 use crate::lab::Namespace;
 
 /// Maximum delay that a stream makes up for. After a longer delay, the burst of overdue datagrams could overflow a
@@ -53,7 +53,7 @@ fn any(to: SocketAddr) -> SocketAddr {
 /// A UDP flow of numbered datagrams at a fixed interval, which detects every lost packet.
 #[derive(Debug)]
 pub struct UdpStream {
-    stop: Stop,
+    stop: StopGuard,
     thread: JoinHandle<anyhow::Result<UdpReport>>,
 }
 
@@ -69,15 +69,15 @@ pub struct UdpReport {
 impl UdpStream {
     #[must_use]
     pub fn start(from: &Namespace, to: SocketAddr, pace: Duration) -> Self {
-        let stop = Stop::default();
-        let stopped = stop.clone();
+        let stop = StopGuard::default();
+        let stopped = stop.signal();
         let thread = from.spawn(move || run(to, pace, &stopped));
         Self { stop, thread }
     }
 
     /// Stops sending, waits for outstanding replies and returns the results.
     pub fn finish(self) -> anyhow::Result<UdpReport> {
-        self.stop.set();
+        drop(self.stop);
         self.thread.join().map_err(|_| anyhow::anyhow!("the UDP client panicked"))?
     }
 }
