@@ -87,13 +87,13 @@ pub fn all() -> Vec<Case> {
             // Each verifier is different. For the other cases, the oldest kernel differs most from the host's.
             all.push(if name == packets::verifier::NAME || kernel == KERNELS[0] { case } else { case.long() });
         }
-        if kernel == KERNELS[0] {
-            all.push(case("every 20th packet test passes", Box::new(|scope| packet_tables(scope, KERNELS[0], 20))));
-        }
         let tables: Body = Box::new(move |scope| packet_tables(scope, kernel, 1));
         all.push(case("all packet tests pass", tables).limit(1_200).long());
         all.push(case("VM powers off cleanly", Box::new(power_off)));
     }
+    // This case has its own VM, because the group of the oldest kernel already takes the longest.
+    let sample = format!("kernel {}: every 20th packet test passes", KERNELS[0]);
+    all.push(Case::new(Suite::Vm, sample, |scope| packet_tables(scope, KERNELS[0], 20)).limit(300));
     for cases in
         [mixed::cases, talos::cases, apparmor::cases, uplinks::cases, failover::cases, drivers::cases, vlan_tags::cases]
     {
@@ -147,7 +147,7 @@ fn power_off(scope: &mut Scope) -> anyhow::Result<()> {
     }
 }
 
-/// Returns the VM that is shared by all test cases for `kernel`.
+/// Returns the VM that the cases of a group share, or boots one with `kernel`.
 fn vm<'a>(scope: &'a mut Scope, kernel: &'static str) -> anyhow::Result<&'a mut Machine> {
     scope.shared(|scope| {
         let kernel = Kernel::find(kernel)?;
