@@ -48,6 +48,7 @@ fn hold(scope: &mut Scope) -> anyhow::Result<()> {
     served.cluster.set_pods("web", &[0, 1])?;
     served.wait_pods(&["p1-1", "p2-1"])?;
     let held = Held::open(served.cluster.lab.client(), served.http(), CONNECTIONS, Duration::from_millis(500))?;
+    let handed_before = handovers(&served.cluster)?;
     // Pods 0 and 1 keep their connections; the third node joins, leaves and comes back, and so do second pods.
     for others in [
         vec![2],
@@ -64,7 +65,7 @@ fn hold(scope: &mut Scope) -> anyhow::Result<()> {
         served.wait_pods(&names)?;
     }
     let report = held.finish()?;
-    let handed = handovers(&served.cluster)?;
+    let handed = handovers(&served.cluster)? - handed_before;
     eprintln!("{:?} whole, {} exchanges, {handed} packets handed over", report.whole, report.exchanged);
     ensure!(handed > 0, "no packet was handed over, so the changes did not put the connections to the test");
     ensure!(report.broken.is_empty(), "{} of {CONNECTIONS} broken: {:#?}", report.broken.len(), report.broken);
