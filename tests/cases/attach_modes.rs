@@ -153,7 +153,7 @@ fn responsive(scope: &mut Scope) -> anyhow::Result<()> {
         Ok(agent.node_status()?["interfaces"].get(3).cloned())
     })?;
     ensure!(first["mode"].is_null(), "the agent answered only after the load: {first}");
-    // The agent loads the programs of one interface at a time.
+    // The agent loads the datapath for one interface at a time.
     for index in 1..=3 {
         wait_for("the datapath is attached", TIMEOUT, || {
             Ok(agent.node_status()?["interfaces"][index]["mode"] == "tcx")
