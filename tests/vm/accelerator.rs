@@ -54,7 +54,9 @@ impl Accelerator {
     pub(super) fn arguments(self) -> [&'static str; 4] {
         match self {
             Self::Kvm => ["-accel", "kvm", "-cpu", "host"],
-            Self::Emulation => ["-accel", "tcg", "-cpu", "max"],
+            // With ERMS, the guest copies memory with `rep movsb`, which QEMU emulates byte by byte. Five-level paging
+            // (LA57) lengthens each emulated page table walk.
+            Self::Emulation => ["-accel", "tcg", "-cpu", "max,-erms,-fsrm,-la57"],
         }
     }
 }
