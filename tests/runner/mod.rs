@@ -5,6 +5,7 @@
 
 mod child;
 mod parent;
+mod slots;
 
 use std::{
     any::Any,

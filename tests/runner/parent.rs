@@ -22,6 +22,7 @@ use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction
 use super::{
     Case, Inputs, Suite,
     child::{REPORT_FD, log_name, read_report},
+    slots::{CpuSample, Slots},
 };
 use crate::lab::{RunId, logs, reaper};
 
@@ -51,8 +52,8 @@ pub struct Options {
     /// Run everything this many times.
     #[arg(long, default_value_t = 1)]
     pub repeat: u32,
-    /// Maximum number of concurrent cases; a case with VMs or kubelets counts as two. Default: two per CPU, limited by
-    /// available memory
+    /// Maximum number of concurrent cases; a case with VMs or kubelets counts as two. Default: two per CPU, or with
+    /// --long three while the CPUs have idle time, limited by available memory
     #[arg(long)]
     pub jobs: Option<usize>,
     #[command(flatten)]
@@ -134,7 +135,7 @@ pub fn run(registry: Vec<Case>, options: &Options) -> anyhow::Result<bool> {
         running: Vec::new(),
         next: 0,
         tally: Tally::default(),
-        slots: options.jobs.unwrap_or_else(default_slots).max(1),
+        slots: Slots::new(options.jobs, options.long),
     };
     let begun = Instant::now();
     runner.work()?;
@@ -147,19 +148,6 @@ pub fn run(registry: Vec<Case>, options: &Options) -> anyhow::Result<bool> {
     }
     println!("{passed} passed, {failed} failed, {skipped} skipped");
     Ok(failed == 0)
-}
-
-/// Returns the default number of test cases to run concurrently: two per CPU, because lab cases mostly wait, but no
-/// more than fit into the available memory.
-fn default_slots() -> usize {
-    /// Memory in KiB to reserve for one lab with an API server and three agents. Four labs together were measured at
-    /// less than 5 GB.
-    const LAB_KIB: usize = 1_500_000;
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let memory = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let available = memory.lines().find_map(|line| line.strip_prefix("MemAvailable:")?.split_whitespace().next());
-    let fit = available.and_then(|kib| kib.parse::<usize>().ok()).map_or(1, |kib| kib / LAB_KIB);
-    (2 * processors).min(fit)
 }
 
 /// Groups the cases into one [`Unit`] per child process. The units with the longest time limits come first, to minimize
@@ -200,8 +188,7 @@ struct Runner<'a> {
     running: Vec<Running>,
     next: u32,
     tally: Tally,
-    /// Maximum number of test cases that run concurrently. A case with VMs or kubelets counts as two.
-    slots: usize,
+    slots: Slots,
 }
 
 impl Runner<'_> {
@@ -212,6 +199,7 @@ impl Runner<'_> {
                 self.stop_all();
                 bail!("interrupted; killed all cases and removed their labs");
             }
+            self.slots.record_sample(CpuSample::read()?);
             self.start_more(&events)?;
             match inbox.recv_timeout(Duration::from_millis(200)) {
                 Ok(Event::Line(id, line)) => self.handle_report(id, &line),
@@ -228,7 +216,7 @@ impl Runner<'_> {
             let Some(unit) = self.queue.front() else { return Ok(()) };
             let alone_now = self.running.iter().any(|r| r.unit.alone);
             let taken: usize = self.running.iter().map(|running| running.unit.weight).sum();
-            let is_full = taken + unit.weight > self.slots || alone_now || unit.alone;
+            let is_full = taken + unit.weight > self.slots.limit() || alone_now || unit.alone;
             if is_full && !self.running.is_empty() {
                 return Ok(());
             }
@@ -239,6 +227,7 @@ impl Runner<'_> {
     }
 
     fn start(&mut self, unit: Unit, events: &mpsc::Sender<Event>) -> anyhow::Result<()> {
+        self.slots.record_start();
         self.next += 1;
         let id = self.next;
         let run = RunId::new(std::process::id(), id);
