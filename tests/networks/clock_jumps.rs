@@ -30,8 +30,9 @@ pub(super) fn case() -> Case {
 }
 
 fn clocks_jump(scope: &mut Scope) -> anyhow::Result<()> {
-    let start =
-        |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &frr("neighbor k8s bfd 3 100 100")?);
+    let start = |cluster: &Cluster, far: &Far| {
+        Router::frr(&cluster.lab, &far.router, &frr("neighbor k8s bfd 3 100 100")?)?.undisturbed()
+    };
     let mut routed = Routed::without_agents(scope.run, start)?;
     let mut guards = Vec::new();
     for node in &routed.cluster.lab.nodes {

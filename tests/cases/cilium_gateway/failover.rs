@@ -161,8 +161,9 @@ pub(super) fn explained(scope: &mut Scope) -> anyhow::Result<()> {
 }
 
 pub(super) fn over_bgp(scope: &mut Scope) -> anyhow::Result<()> {
-    let start =
-        |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &frr("neighbor k8s bfd 3 300 300")?);
+    let start = |cluster: &Cluster, far: &Far| {
+        Router::frr(&cluster.lab, &far.router, &frr("neighbor k8s bfd 3 300 300")?)?.undisturbed()
+    };
     let mut routed = Routed::new(scope.run, start, json!({"bfd": {"enabled": true}}), &[])?;
     // Disable L2 announcements.
     routed.cluster.api().apply(&json!({"kind": "L2AnnouncementPolicy", "metadata": {"name": "silent"}, "spec": {}}))?;
