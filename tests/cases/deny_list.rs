@@ -50,6 +50,7 @@ fn enforced(scope: &mut Scope) -> anyhow::Result<()> {
     deny(&cluster, &listed)?;
     wait_served(&pods[1].namespace, to, true)?;
     wait_served(&lan[1], to, false)?;
+    wait_served(&pods[2].namespace, to, false)?;
     let denied =
         [&lan[1], &pods[2].namespace].map(|client| Prober::start(client, to, Duration::from_millis(10), FETCH_TIMEOUT));
     for _ in 0..3 {
