@@ -63,7 +63,11 @@ pub(super) fn cases() -> Vec<Case> {
         })
         .limit(180)
         .long(),
-        Case::new(Suite::Lab, "cilium_gateways_migrate_without_interruption", gateway::migrate).limit(180).long(),
+        // This case detects a lost packet by the duration of a request.
+        Case::new(Suite::Lab, "cilium_gateways_migrate_without_interruption", gateway::migrate)
+            .limit(180)
+            .alone()
+            .long(),
         Case::new(Suite::Lab, "migration_from_k3s_servicelb_assigns_pool_ips", from_k3s).long(),
         Case::new(Suite::Lab, "gitops_migration_and_rollback_keep_routed_api_server_reachable", routed_api::migrate)
             .limit(400)
