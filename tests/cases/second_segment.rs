@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::{ipv6, shared_cluster::FETCH_TIMEOUT};
 use crate::{
-    cluster::{Carrier, Cluster},
+    cluster::{Carrier, Cluster, READY_TIMEOUT},
     kube::{
         Kind,
         objects::{self, NAMESPACE},
@@ -152,9 +152,10 @@ fn without_addresses(scope: &mut Scope) -> anyhow::Result<()> {
     fails_over(&mut cluster, vips)
 }
 
-/// Waits until every agent serves exactly the interfaces `expected`.
+/// Waits until every agent serves exactly the interfaces `expected`. An agent loads the datapath for a new interface,
+/// which takes as long as its start.
 fn wait_links(cluster: &Cluster, expected: &[&str]) -> anyhow::Result<()> {
-    wait_for(&format!("the agents serve {expected:?}"), WAIT_TIMEOUT, || {
+    wait_for(&format!("the agents serve {expected:?}"), READY_TIMEOUT, || {
         for (node, agent) in &cluster.agents {
             let status = agent.node_status()?;
             let links = status["interfaces"].as_array().context("the status lists no interfaces")?;
@@ -180,6 +181,7 @@ fn by_subnet(scope: &mut Scope) -> anyhow::Result<()> {
     wait_links(&cluster, &["eth0"])?;
 
     let vips = serve(&cluster)?;
+    wait_links(&cluster, &["eth0", "eth1"])?;
     wait_pods(&cluster, vips, &["p1-1", "p2-1", "p3-1"], WAIT_TIMEOUT)?;
     let to = SocketAddr::new(vips[1], 80);
     let held = Held::open_with_timeout(cluster.lab.client(), to, 20, Duration::from_millis(50), WAIT_TIMEOUT)?;
@@ -203,6 +205,7 @@ fn by_subnet(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.api().delete(Kind::Service, Some(NAMESPACE), "web")?;
     wait_links(&cluster, &["eth0"])?;
     let vips = serve(&cluster)?;
+    wait_links(&cluster, &["eth0", "eth1"])?;
     wait_pods(&cluster, vips, &["p1-1", "p2-1", "p3-1"], WAIT_TIMEOUT)?;
     fails_over(&mut cluster, vips)
 }

@@ -117,6 +117,7 @@ fn attack(scope: &mut Scope, ip_mode: &str, memory_limit: u64) -> anyhow::Result
         cgroups::with_memory_limit(run, &format!("agent{node}"), memory_limit, || cluster.start_agent(node, &[]))?;
     }
     cluster.start_pool()?;
+    cluster.wait_agents()?;
     for command in [
         "create namespace tenant",
         "-n tenant create role edit --verb=* --resource=services,endpointslices",

@@ -289,6 +289,7 @@ fn many(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(run, Shape { nodes: 1, clients: 1 })?;
     cgroups::with_memory_limit(run, "first", LIMIT, || cluster.start_agent(1, &[]))?;
     cluster.start_pool()?;
+    cluster.wait_agents()?;
     let served = &mut Served::on(cluster)?;
     served.cluster.wait_served(served.vip)?;
     let held = Held::open(served.cluster.lab.client(), served.http(), 30, Duration::from_secs(1))?;

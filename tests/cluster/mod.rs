@@ -38,7 +38,7 @@ pub const NATIVE_XDP: &[&str] = &["--attach-mode", "native"];
 
 /// Maximum time for an agent to become ready. The verifier needs seconds of CPU time for each agent, and a dozen agents
 /// may start at once on two cores.
-const READY_TIMEOUT: Duration = Duration::from_secs(90);
+pub const READY_TIMEOUT: Duration = Duration::from_secs(90);
 /// Maximum time for a Service to be assigned an IP.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(20);
 

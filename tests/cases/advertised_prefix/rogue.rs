@@ -50,6 +50,7 @@ fn set_pool(cluster: &Cluster, allowed: &Value) -> anyhow::Result<()> {
 pub(super) fn contained(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::new(scope.run, Shape { nodes: 1, clients: 1 })?;
     cluster.replace_agent("n1", Build::OwnClock, &[])?;
+    cluster.wait_agents()?;
     let lab = &cluster.lab;
     for (field, entry) in [("routers", "2001:db8::1"), ("ranges", "2001:db8::/80")] {
         let error = set_pool(&cluster, &json!({field: [entry]})).err().context("an invalid pool was accepted")?;

@@ -25,8 +25,8 @@ const OTHERS: &str = "192.0.2.77";
 /// A TCP port on which each node listens on the wildcard address.
 const HOST_PORT: u16 = 9_999;
 /// Value of the agents' `--hold-time` flag, which is unrelated to the BGP hold time. It determines how long the VIPs
-/// remain on the host interface after an agent stops.
-const HOLD: &str = "12s";
+/// remain on the host interface after an agent stops, so it must cover an agent restart on a busy machine.
+const HOLD: Duration = Duration::from_secs(45);
 
 /// BIRD configuration for OSPFv2 and OSPFv3 that imports only VIPs.
 const OSPF: &str = r#"
@@ -81,7 +81,8 @@ pub(super) fn own_daemon(scope: &mut Scope) -> anyhow::Result<()> {
     ] {
         routed.cluster.api().apply(&json!({"kind": kind, "metadata": {"name": name}, "spec": spec}))?;
     }
-    let flags = ["--hold-time", HOLD];
+    let hold_time = format!("{}s", HOLD.as_secs());
+    let flags = ["--hold-time", &hold_time];
     routed.cluster.restart_agents(&flags)?;
     let vips = routed.serve_both()?;
     let (lab, by_bgp) = (&routed.cluster.lab, from_page(NODE_BIRD)?);
@@ -119,7 +120,7 @@ pub(super) fn own_daemon(scope: &mut Scope) -> anyhow::Result<()> {
     let _daemons = lab.nodes.iter().map(|node| bird(lab, node, OSPF)).collect::<anyhow::Result<Vec<_>>>()?;
     // OSPFv3 uses link-local next hops, so only count them.
     let wait_paths = |routed: &Routed, vip: IpAddr, count: usize| {
-        wait_for(&format!("the router has {count} next hops for {vip}"), WITHIN, || {
+        wait_for(&format!("the router has {count} next hops for {vip}"), HOLD + WITHIN, || {
             Ok(routed.next_hops(vip)?.len() == count)
         })
     };

@@ -66,6 +66,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "frr_removes_dead_next_hop_on_bfd_timeout", dead_node),
         Case::new(Suite::Lab, "frr_accepts_ipv4_and_ipv6_routes_over_unnumbered_bgp", links::unnumbered).long(),
         Case::new(Suite::Lab, "host_routing_daemon_redistributes_vips_into_bgp_and_ospf", host_daemon::own_daemon)
+            .limit(180)
             .long(),
         Case::new(Suite::Lab, "only_selected_nodes_advertise_vip_over_bgp", which_nodes::chosen).long(),
         Case::new(Suite::Lab, "packets_to_unused_ips_of_aggregate_route_do_not_loop", aggregates::unused_ips).long(),

@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::{KubeProxyCluster, LATE, WAIT_TIMEOUT, client_of, late_replies, masqueraded, receive, udp};
 use crate::{
+    cluster::READY_TIMEOUT,
     kube::{
         Kind, Rules, masquerade,
         objects::{self, NAMESPACE, State},
@@ -127,7 +128,7 @@ pub(super) fn many_endpoints(fixture: &mut KubeProxyCluster) -> anyhow::Result<(
     // An agent replaces a table whose rules are not its own, such as that of an earlier version.
     node.text("nft flush chain inet announcer flows")?;
     fixture.cluster.start_agent(2, &[])?;
-    wait_for("the restarted agent replaces the table", WAIT_TIMEOUT, || Ok(handle(&list()?) != first))?;
+    wait_for("the restarted agent replaces the table", READY_TIMEOUT, || Ok(handle(&list()?) != first))?;
     let elements = count(&list()?);
     ensure!(elements == 8000, "the new table has {elements} of 8000 elements");
     fixture.cluster.wait_agents()?;

@@ -502,6 +502,7 @@ pub(super) fn hold_time(scope: &mut Scope) -> anyhow::Result<()> {
     let report = connections.finish()?;
     ensure!(report.whole.is_empty(), "connections outlived the hold time: {report:?}");
     cluster.start_agent(2, &[])?;
+    cluster.wait_agents()?;
     outside.wait_sources(&cluster.pods[0].namespace, vips)?;
 
     let flow = OpenFlow::new(&cluster.pods[0], outside)?;
