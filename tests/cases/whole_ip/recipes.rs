@@ -137,9 +137,11 @@ pub(super) fn turn(Masqueraded { cluster, outside }: &mut Masqueraded) -> anyhow
          ip saddr {vip} udp sport 50000-59999 accept ; udp dport 3480 drop ; }} ; }}"
     ))?;
     let program = Binaries::program("turnutils_uclient")?;
+    // With `-s`, the client uses Send indications instead of channels. It would pick channel numbers at random, and
+    // exit when two of them collide.
     let relay = || {
         let report =
-            client.text(&format!("{} -c -m 20 -n 20 -e {} -r 3480 {vip}", program.display(), client_address(1)))?;
+            client.text(&format!("{} -c -s -m 20 -n 20 -e {} -r 3480 {vip}", program.display(), client_address(1)))?;
         ensure!(report.contains("tot_send_msgs=400, tot_recv_msgs=400"), "{report}");
         Ok(())
     };
