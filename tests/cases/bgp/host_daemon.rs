@@ -119,13 +119,13 @@ pub(super) fn own_daemon(scope: &mut Scope) -> anyhow::Result<()> {
     let lab = &routed.cluster.lab;
     let _daemons = lab.nodes.iter().map(|node| bird(lab, node, OSPF)).collect::<anyhow::Result<Vec<_>>>()?;
     // OSPFv3 uses link-local next hops, so only count them.
-    let wait_paths = |routed: &Routed, vip: IpAddr, count: usize| {
-        wait_for(&format!("the router has {count} next hops for {vip}"), HOLD + WITHIN, || {
+    let wait_paths = |routed: &Routed, vip: IpAddr, count: usize, timeout: Duration| {
+        wait_for(&format!("the router has {count} next hops for {vip}"), timeout, || {
             Ok(routed.next_hops(vip)?.len() == count)
         })
     };
     for vip in &vips {
-        wait_paths(&routed, *vip, 3)?;
+        wait_paths(&routed, *vip, 3, WITHIN)?;
         routed.wait_answer(*vip)?;
     }
 
@@ -135,7 +135,9 @@ pub(super) fn own_daemon(scope: &mut Scope) -> anyhow::Result<()> {
     // If the agent stays down, the kernel expires the addresses.
     routed.cluster.agent("n3")?.kill();
     for vip in &vips {
-        wait_paths(&routed, *vip, 2)?;
+        wait_paths(&routed, *vip, 2, HOLD + WITHIN)?;
+        let renewed = routed.cluster.lab.node(2).namespace.text(&format!("ip -o address show {LINK} to {vip}"))?;
+        ensure!(!renewed.is_empty(), "{vip} also expired on n2, whose agent is running");
     }
     let links = |node: u8| routed.cluster.lab.node(node).namespace.text("ip -o link show");
     ensure!(links(3)?.contains(LINK), "the interface disappeared along with its addresses");
