@@ -153,7 +153,7 @@ fn without_addresses(scope: &mut Scope) -> anyhow::Result<()> {
 }
 
 /// Waits until every agent serves exactly the interfaces `expected`. An agent loads the datapath for a new interface,
-/// which takes as long as its start.
+/// which takes as long as an agent start.
 fn wait_links(cluster: &Cluster, expected: &[&str]) -> anyhow::Result<()> {
     wait_for(&format!("the agents serve {expected:?}"), READY_TIMEOUT, || {
         for (node, agent) in &cluster.agents {

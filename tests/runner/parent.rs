@@ -52,8 +52,8 @@ pub struct Options {
     /// Run everything this many times.
     #[arg(long, default_value_t = 1)]
     pub repeat: u32,
-    /// Maximum number of concurrent cases; a case with VMs or kubelets counts as two. Default: two per CPU, or with
-    /// --long three while the CPUs have idle time, limited by available memory
+    /// Maximum number of concurrent cases; a case with VMs or kubelets counts as two. Default: two per CPU, limited by
+    /// available memory. With --long, the default rises to three per CPU while the CPUs have idle time
     #[arg(long)]
     pub jobs: Option<usize>,
     #[command(flatten)]

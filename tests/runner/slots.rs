@@ -1,7 +1,7 @@
 //! Decides how many cases run concurrently.
 //!
-//! Two default cases per CPU keep the machine busy, and more would make them miss their deadlines. Many long cases
-//! instead wait for minutes until a timer expires. A long run therefore has a spare slot for each CPU, which a case
+//! Two cases per CPU usually keep the machine busy, and more would make them miss their deadlines. However, many long
+//! cases wait for minutes until a timer expires. A long run therefore has a spare slot for each CPU, which a case
 //! gets only after the running cases have left the CPUs partly idle.
 
 use std::{
@@ -18,7 +18,7 @@ const LAB_KIB: usize = 1_500_000;
 const MEASUREMENT_PERIOD: Duration = Duration::from_secs(5);
 /// CPU utilization, from 0 to 1, below which a case may start in a spare slot.
 const MAX_UTILIZATION: f64 = 0.75;
-/// The unit of the times in `/proc/stat` (`USER_HZ` in proc(5)).
+/// The unit of the times in `/proc/stat` (1/`USER_HZ` in proc(5)).
 const TICK_MILLIS: u64 = 10;
 
 /// The runner's job slots. A case occupies one, or two if it has VMs or kubelets.

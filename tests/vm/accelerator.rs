@@ -54,8 +54,8 @@ impl Accelerator {
     pub(super) fn arguments(self) -> [&'static str; 4] {
         match self {
             Self::Kvm => ["-accel", "kvm", "-cpu", "host"],
-            // With ERMS, the guest copies memory with `rep movsb`, which QEMU emulates byte by byte. Five-level paging
-            // (LA57) lengthens each emulated page table walk.
+            // With ERMS or FSRM, the guest copies memory with `rep movsb`, which QEMU emulates byte by byte. Five-level
+            // paging (LA57) lengthens each emulated page table walk.
             Self::Emulation => ["-accel", "tcg", "-cpu", "max,-erms,-fsrm,-la57"],
         }
     }

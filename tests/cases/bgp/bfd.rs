@@ -92,9 +92,9 @@ pub(super) fn survives_endpoint_changes(routed: &Routed) -> anyhow::Result<()> {
 
 pub(super) fn soak(scope: &mut Scope) -> anyhow::Result<()> {
     let start = |cluster: &Cluster, far: &Far| Daemon::Frr.start(cluster, far, true);
-    // Without the MED, an agent restart changes no next hop.
-    // Next to the busy loops, an agent can take longer to start than the default restart time of 15 s.
+    // Alongside the busy loops, an agent can take longer to start than the default restart time of 15 s.
     let restart = json!({"enabled": true, "restartTimeSeconds": 120});
+    // Without the MED, an agent restart changes no next hop.
     let config = json!({"bfd": {"enabled": true}, "sendMED": false, "gracefulRestart": restart});
     let mut routed = Routed::new(scope.run, start, config, &[])?;
     let _bird = Router::bird(&routed.cluster.lab, routed.cluster.lab.client(), &bird())?.undisturbed()?;

@@ -128,6 +128,7 @@ pub(super) fn many_endpoints(fixture: &mut KubeProxyCluster) -> anyhow::Result<(
     // An agent replaces a table whose rules are not its own, such as that of an earlier version.
     node.text("nft flush chain inet announcer flows")?;
     fixture.cluster.start_agent(2, &[])?;
+    // The new table must be complete as soon as it appears, which can be before the agent is ready.
     wait_for("the restarted agent replaces the table", READY_TIMEOUT, || Ok(handle(&list()?) != first))?;
     let elements = count(&list()?);
     ensure!(elements == 8000, "the new table has {elements} of 8000 elements");

@@ -137,8 +137,8 @@ pub(super) fn turn(Masqueraded { cluster, outside }: &mut Masqueraded) -> anyhow
          ip saddr {vip} udp sport 50000-59999 accept ; udp dport 3480 drop ; }} ; }}"
     ))?;
     let program = Binaries::program("turnutils_uclient")?;
-    // With `-s`, the client uses Send indications instead of channels. It would pick channel numbers at random, and
-    // exit when two of them collide.
+    // With `-s`, the client uses Send indications instead of channels. With channels, the client picks their numbers at
+    // random, and exits when two of them collide.
     let relay = || {
         let report =
             client.text(&format!("{} -c -s -m 20 -n 20 -e {} -r 3480 {vip}", program.display(), client_address(1)))?;
