@@ -2,14 +2,14 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread::JoinHandle,
     time::Duration,
 };
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufStream},
     net::TcpStream,
@@ -39,15 +39,27 @@ struct Pattern {
     listens: bool,
 }
 
+/// The progress of one long-lived connection.
+#[derive(Debug, Default)]
+struct Connection {
+    /// The client's address and the pod's name, for messages. It is set when the connection has reached a pod.
+    name: OnceLock<String>,
+    /// Number of messages that were exchanged successfully.
+    exchanged: AtomicU64,
+    has_ended: AtomicBool,
+}
+
+impl Connection {
+    fn exchanged(&self) -> u64 {
+        self.exchanged.load(Ordering::Relaxed)
+    }
+}
+
 /// A set of long-lived TCP connections, each periodically sending a sequence number and waiting for its echo.
 #[derive(Debug)]
 pub struct Held {
     stop: StopGuard,
-    connected: Arc<AtomicU64>,
-    /// Number of connections that have broken.
-    ended: Arc<AtomicU64>,
-    /// Number of exchanges of each connection.
-    exchanged: Arc<[AtomicU64]>,
+    connections: Arc<[Connection]>,
     given_up: watch::Sender<BTreeSet<String>>,
     thread: JoinHandle<anyhow::Result<HeldReport>>,
 }
@@ -96,26 +108,17 @@ impl Held {
 
     fn start(from: &Namespace, to: SocketAddr, count: usize, pattern: Pattern) -> anyhow::Result<Self> {
         let stop = StopGuard::default();
-        let connected = Arc::new(AtomicU64::new(0));
-        let ended = Arc::new(AtomicU64::new(0));
-        let exchanged: Arc<[AtomicU64]> = (0..count).map(|_| AtomicU64::new(0)).collect();
+        let connections: Arc<[Connection]> = (0..count).map(|_| Connection::default()).collect();
         let (given_up, abandoned) = watch::channel(BTreeSet::new());
         let opening = Arc::new(Semaphore::new(MAX_CONNECTING));
-        let shared = Shared {
-            stop: stop.signal(),
-            opening,
-            connected: connected.clone(),
-            ended: ended.clone(),
-            exchanged: exchanged.clone(),
-            abandoned,
-        };
+        let shared = Shared { stop: stop.signal(), opening, connections: connections.clone(), abandoned };
         let thread = from.spawn(move || block_on(run(to, count, pattern, shared)));
-        let held = Self { stop, connected, ended, exchanged, given_up, thread };
+        let held = Self { stop, connections, given_up, thread };
         wait_for(&format!("{count} connections to {to} are open"), pattern.timeout, || {
             if held.thread.is_finished() {
                 bail!("the client ended early");
             }
-            Ok(held.connected.load(Ordering::Relaxed) == count as u64)
+            Ok(held.connections.iter().all(|connection| connection.name.get().is_some()))
         })?;
         Ok(held)
     }
@@ -134,15 +137,21 @@ impl Held {
     /// Number of messages that each connection has exchanged successfully so far.
     #[must_use]
     pub fn progress(&self) -> Vec<u64> {
-        self.exchanged.iter().map(|count| count.load(Ordering::Relaxed)).collect()
+        self.connections.iter().map(Connection::exchanged).collect()
     }
 
     /// Waits until every connection has either exchanged two more messages, or has broken.
     pub fn wait_progress(&self, limit: Duration) -> anyhow::Result<()> {
         let before = self.progress();
         wait_for("every connection exchanges messages", limit, || {
-            let stalled = self.progress().iter().zip(&before).filter(|(now, before)| **now < **before + 2).count();
-            Ok(stalled as u64 <= self.ended.load(Ordering::Relaxed))
+            let mut stalled = Vec::new();
+            for (connection, before) in self.connections.iter().zip(&before) {
+                if connection.exchanged() < before + 2 && !connection.has_ended.load(Ordering::Relaxed) {
+                    stalled.extend(connection.name.get());
+                }
+            }
+            ensure!(stalled.is_empty(), "{} connections are stalled, such as {}", stalled.len(), stalled[0]);
+            Ok(true)
         })
     }
 
@@ -164,10 +173,7 @@ struct Shared {
     stop: Stop,
     /// Limits concurrent connection attempts.
     opening: Arc<Semaphore>,
-    connected: Arc<AtomicU64>,
-    ended: Arc<AtomicU64>,
-    /// Number of exchanges of each connection.
-    exchanged: Arc<[AtomicU64]>,
+    connections: Arc<[Connection]>,
     /// The names of the pods whose connections must fail immediately, as set by [`Held::give_up`].
     abandoned: watch::Receiver<BTreeSet<String>>,
 }
@@ -180,9 +186,10 @@ async fn run(to: SocketAddr, count: usize, pattern: Pattern, shared: Shared) -> 
             // Stagger the connections, so that exchanges do not come in bursts.
             let spread = pattern.pace.min(STOP_POLL_INTERVAL);
             tokio::time::sleep(spread * u32::try_from(number).unwrap_or(0) / u32::try_from(count).unwrap_or(1)).await;
-            let mut done = 0;
-            let result = hold(to, pattern, &mut shared, number, &mut done).await;
-            shared.ended.fetch_add(1, Ordering::Relaxed);
+            let result = hold(to, pattern, &mut shared, number).await;
+            let connection = &shared.connections[number];
+            connection.has_ended.store(true, Ordering::Relaxed);
+            let done = connection.exchanged();
             result.map_err(|error| format!("connection {number} after {done} exchanges: {error:#}"))
         });
     }
@@ -194,7 +201,7 @@ async fn run(to: SocketAddr, count: usize, pattern: Pattern, shared: Shared) -> 
             Err(error) => report.broken.push(error.to_string()),
         }
     }
-    report.exchanged = shared.exchanged.iter().map(|count| count.load(Ordering::Relaxed)).sum();
+    report.exchanged = shared.connections.iter().map(Connection::exchanged).sum();
     report
 }
 
@@ -202,10 +209,10 @@ async fn run(to: SocketAddr, count: usize, pattern: Pattern, shared: Shared) -> 
 async fn hold(
     to: SocketAddr,
     Pattern { pace, timeout, listens }: Pattern,
-    Shared { stop, opening, connected, exchanged, abandoned, .. }: &mut Shared,
+    Shared { stop, opening, connections, abandoned }: &mut Shared,
     index: usize,
-    done: &mut u64,
 ) -> anyhow::Result<String> {
+    let connection = &connections[index];
     let turn = opening.acquire().await?;
     let stream = tokio::time::timeout(timeout, TcpStream::connect(to)).await.context("connecting")??;
     let local = stream.local_addr()?;
@@ -217,11 +224,11 @@ async fn hold(
     let mut pod = String::new();
     tokio::time::timeout(timeout, stream.read_line(&mut pod)).await.context("waiting for the pod's name")??;
     let pod = pod.trim().to_owned();
-    connected.fetch_add(1, Ordering::Relaxed);
+    let name = connection.name.get_or_init(|| format!("{local} to {pod}"));
     drop(turn);
     loop {
         let last = stop.is_set();
-        let number = done.to_be_bytes();
+        let number = connection.exchanged().to_be_bytes();
         let mut back = [0; 8];
         let exchange = async {
             if !listens {
@@ -232,15 +239,14 @@ async fn hold(
         };
         tokio::select! {
             done = tokio::time::timeout(timeout, exchange) => done
-                .with_context(|| format!("{local} to {pod}: no response within {timeout:?}"))?
-                .with_context(|| format!("{local} to {pod}"))?,
-            _ = abandoned.wait_for(|given_up| given_up.contains(&pod)) => bail!("{local} to {pod}: given up"),
+                .with_context(|| format!("{name}: no response within {timeout:?}"))?
+                .with_context(|| name.clone())?,
+            _ = abandoned.wait_for(|given_up| given_up.contains(&pod)) => bail!("{name}: given up"),
         };
         if back != number {
-            bail!("{local} to {pod}: expected {number:?}, got {back:?}");
+            bail!("{name}: expected {number:?}, got {back:?}");
         }
-        *done += 1;
-        exchanged[index].fetch_add(1, Ordering::Relaxed);
+        connection.exchanged.fetch_add(1, Ordering::Relaxed);
         if last {
             return Ok(pod);
         }
