@@ -85,9 +85,14 @@ impl Drop for Capture {
     }
 }
 
+/// Keeps the frames of the last seconds until the case ends, as a reset does.
+pub fn keep_recent() {
+    recording().keep_recent();
+}
+
 /// Discards the frames of earlier cases, except those of the last seconds.
-pub fn forget_resets() {
-    recording().before_resets.clear();
+pub fn forget_earlier_cases() {
+    recording().kept.clear();
 }
 
 /// Writes the recording to `path`, unless it is empty. Returns the number of frames. A capture that is still running
@@ -146,15 +151,15 @@ impl Frame {
 
 #[derive(Debug)]
 struct Recording {
-    /// The resets, each with the frames of the preceding [`HISTORY_DURATION`].
-    before_resets: VecDeque<Frame>,
-    /// The frames since the last reset that are at most [`HISTORY_DURATION`] older than the newest.
+    /// The frames of the [`HISTORY_DURATION`] up to each reset, and up to each call of [`keep_recent`].
+    kept: VecDeque<Frame>,
+    /// The later frames that are at most [`HISTORY_DURATION`] older than the newest.
     recent: VecDeque<Frame>,
 }
 
 impl Recording {
     const fn new() -> Self {
-        Self { before_resets: VecDeque::new(), recent: VecDeque::new() }
+        Self { kept: VecDeque::new(), recent: VecDeque::new() }
     }
 
     fn push(&mut self, frame: Frame) {
@@ -164,19 +169,23 @@ impl Recording {
         let is_reset = frame.is_reset();
         self.recent.push_back(frame);
         if is_reset {
-            self.before_resets.extend(self.recent.drain(..));
+            self.keep_recent();
         }
-        for frames in [&mut self.before_resets, &mut self.recent] {
+        for frames in [&mut self.kept, &mut self.recent] {
             frames.drain(..frames.len().saturating_sub(MAX_FRAMES));
         }
     }
 
+    fn keep_recent(&mut self) {
+        self.kept.extend(self.recent.drain(..));
+    }
+
     fn len(&self) -> usize {
-        self.before_resets.len() + self.recent.len()
+        self.kept.len() + self.recent.len()
     }
 
     fn frames(&self) -> impl Iterator<Item = &Frame> {
-        self.before_resets.iter().chain(&self.recent)
+        self.kept.iter().chain(&self.recent)
     }
 }
 

@@ -53,7 +53,7 @@ pub fn run_child(
         let case = registry.iter().find(|c| c.name == *name).with_context(|| format!("no case {name:?}"))?;
         let log = log_directory.join(log_name(&scope.run, name));
         redirect(&log)?;
-        capture::forget_resets();
+        capture::forget_earlier_cases();
         writeln!(report, "{}", report_line("start", name, ""))?;
         let verdict = case.run(&mut scope);
         let notes = scope.take_notes().join("; ");

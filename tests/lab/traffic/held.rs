@@ -17,7 +17,10 @@ use tokio::{
 };
 
 use super::{Stop, StopGuard, block_on};
-use crate::{lab::Namespace, wait::wait_for};
+use crate::{
+    lab::{Namespace, capture},
+    wait::wait_for,
+};
 
 /// Time after which a connection counts as broken if a message gets no response. The value is long enough for TCP to
 /// retransmit after a brief packet loss.
@@ -142,6 +145,8 @@ impl Held {
 
     /// Waits until every connection has either exchanged two more messages, or has broken.
     pub fn wait_progress(&self, limit: Duration) -> anyhow::Result<()> {
+        // By the deadline, a stalled connection retransmits so rarely that the newest frames do not include it.
+        capture::keep_recent();
         let before = self.progress();
         wait_for("every connection exchanges messages", limit, || {
             let mut stalled = Vec::new();
