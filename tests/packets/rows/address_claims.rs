@@ -3,8 +3,6 @@
 //! The datapath reports such announcements to the agent during conflict detection. If the local agent is unresponsive,
 //! an announcement from another node makes the datapath stop answering for the VIP.
 
-use std::time::Duration;
-
 use announcer_ebpf::abi::{
     Event, EventKind, Outcome,
     Outcome::{ArpAnswered, ArpForeignClaim, ArpSuppressed, NdpAnswered, NdpForeignClaim, NdpSuppressed},
@@ -17,14 +15,14 @@ use etherparse::ArpOperation;
 use super::{
     arp::{announcement, reply, request},
     ndp::{ALL_NODES, ALL_NODES_MAC, advertisement, solicitation, solicited_node},
+    search::agent_silent_for,
 };
 use crate::packets::{
     frames::{BROADCAST, Mac, arp},
-    rig::{Rig, monotonic_ns},
+    rig::Rig,
     row::{Row, answered, dropped_uncounted, pass},
     scene::{CLIENT, CLIENT_MAC, LINK, Lan, NODE_MACS, OWN, STRANGER_MAC, V4, V6, VIP, VIP_INDEX, ago},
 };
-use crate::wait::wait_until;
 
 /// The ARP (IPv4) or NDP (IPv6) test frames, and the datapath outcomes that are expected for them.
 struct Frames {
@@ -108,11 +106,8 @@ fn first(frames: &Frames) -> Vec<Row> {
 fn silent_for(rig: &mut Rig, seconds: u64, peer_keys: [[u64; 2]; 2]) -> Result<()> {
     rig.led()?;
     let runtime = rig.read_runtime()?;
-    // The clock starts at boot, so in a VM that has just booted, the heartbeat cannot be that old yet.
-    let agent_heartbeat = wait_until("the uptime exceeds the heartbeat's age", Duration::from_secs(seconds), || {
-        Ok(monotonic_ns()?.checked_sub(seconds * 1_000_000_000))
-    })?;
-    rig.runtime(Runtime { agent_heartbeat, peer_keys, ..runtime })
+    rig.runtime(Runtime { peer_keys, ..runtime })?;
+    agent_silent_for(rig, seconds)
 }
 
 /// Returns the packet tests in which another host announces the VIP while the leader's agent is unresponsive.

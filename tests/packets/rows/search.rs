@@ -58,7 +58,8 @@ pub(super) fn agent_absent(rig: &mut Rig) -> Result<()> {
     agent_silent_for(rig, 4)
 }
 
-fn agent_silent_for(rig: &mut Rig, seconds: u64) -> Result<()> {
+/// Backdates the agent's heartbeat. In a VM that has just booted, the time wraps around, as the datapath's ticks do.
+pub(super) fn agent_silent_for(rig: &mut Rig, seconds: u64) -> Result<()> {
     let runtime = rig.read_runtime()?;
     rig.runtime(Runtime { agent_heartbeat: monotonic_ns()?.wrapping_sub(seconds * 1_000_000_000), ..runtime })
 }
