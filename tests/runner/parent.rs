@@ -138,7 +138,10 @@ pub fn run(registry: Vec<Case>, options: &Options) -> anyhow::Result<bool> {
         slots: Slots::new(options.jobs, options.long),
     };
     let begun = Instant::now();
-    runner.work()?;
+    if let Err(error) = runner.work() {
+        runner.stop_all();
+        return Err(error);
+    }
     let Tally { passed, failed, skipped } = runner.tally;
     println!("\n{:.0} s", begun.elapsed().as_secs_f64());
     if failed == 0 && !options.keep {
@@ -196,7 +199,6 @@ impl Runner<'_> {
         let (events, inbox) = mpsc::channel();
         while !(self.queue.is_empty() && self.running.is_empty()) {
             if INTERRUPTED.load(Ordering::Relaxed) {
-                self.stop_all();
                 bail!("interrupted; killed all cases and removed their labs");
             }
             self.slots.record_sample(CpuSample::read()?);
