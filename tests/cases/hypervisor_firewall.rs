@@ -17,7 +17,7 @@ use crate::{
         Namespace, Shape, client_address,
         traffic::{BulkConnection, Held, Prober, UdpStream, download, fetch, udp_request, upload},
     },
-    networks::{Hypervisor, Rules},
+    networks::{Hypervisor, Rules, commands::filter},
     runner::{Case, Scope, Suite},
     wait::wait_for,
 };
@@ -250,6 +250,9 @@ fn firewalls_switched(scope: &mut Scope) -> anyhow::Result<()> {
     let is_untried =
         |cluster: &Cluster| anyhow::Ok(cluster.agents["n1"].node_status()?["firewallDetectionPending"] == true);
     wait_for("firewall detection is pending without a Service", TIMEOUT, || is_untried(&cluster))?;
+    // The urgent pointer distinguishes a probe from the client's own segments.
+    let probes = format!("ip saddr {} tcp urgptr != 0 counter", client_address(1));
+    filter(&cluster.lab.lan, "bridge", "forward", &[probes])?;
     let mut served = Served::on(cluster)?;
     let leader = served.cluster.leader(served.vip)?;
     let own = served.cluster.pods.iter().find(|pod| pod.node == leader).map(|pod| pod.name.clone());
@@ -272,6 +275,8 @@ fn firewalls_switched(scope: &mut Scope) -> anyhow::Result<()> {
     let vip = served.vip.to_string();
     let asked = ["--quiet", &vip, "--all"];
     explain::expect(&served.cluster, "n1", &asked, explain::BROKEN, "firewalls/TunnelRequired")?;
+    let counted = served.cluster.lab.lan.text("nft list table bridge lab")?;
+    ensure!(counted.contains("counter packets 0 "), "probes have left conntrack entries for the client: {counted}");
 
     served.cluster.flags = &[];
     served.cluster.restart_agents(&[])?;

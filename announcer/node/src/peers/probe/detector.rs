@@ -125,6 +125,10 @@ impl FailureDetector {
             check.set_paths(paths, self.now);
         }
         self.yield_requests.set(&targets.failovers, self.now);
+        if targets.stalled_handshake != self.targets.stalled_handshake {
+            self.translation_probe = TranslationProbe::default();
+            self.firewall_trials.run_now(self.now);
+        }
         self.changed.get_or_insert(self.now);
         self.targets = targets;
     }
@@ -314,7 +318,6 @@ impl FailureDetector {
     pub fn tick(&mut self) {
         self.update_own_loss();
         self.check_gateways();
-        self.translation_probe.tick(&self.targets, &self.peers, &mut self.outbox);
         self.check_paths();
         let has_new_failure = self.update_peers();
         if self.changed.is_some_and(|changed| has_new_failure || self.now.since(changed) >= DEBOUNCE) {
@@ -328,6 +331,7 @@ impl FailureDetector {
             self.peers.get(&failover.from)?.send_yield_request(message, &self.interfaces, self.now, &mut self.outbox)
         });
         let trials_due = self.firewall_trials.tick(&self.targets, self.now, &mut self.outbox);
+        self.translation_probe.tick(&self.targets, &self.peers, &self.firewall_trials, &mut self.outbox);
         self.events.extend(self.firewall_trials.take_changed_result().map(StateEvent::HypervisorFirewall));
         self.next = earliest([
             self.changed.map(|changed| changed + DEBOUNCE),

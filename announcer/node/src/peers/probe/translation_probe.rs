@@ -7,49 +7,53 @@
 //! Only a peer whose datapath answers gets the probe. A node that has booted without a datapath would treat it as the
 //! client's own SYN, and its kernel or service proxy would respond to the client.
 //!
-//! A client can make this node send one probe for each scan of the flow table, but cannot influence the result.
+//! The probe leaves a conntrack entry in state `SYN_SENT` on the peer's hypervisor. If the VIP then failed over to that
+//! peer, a stateful firewall would drop the client's packets as invalid until the entry expires. Such a firewall also
+//! causes stalled handshakes. The probe therefore waits for a new firewall test, and is not sent if that finds one.
+//!
+//! A client can trigger one firewall test and one probe for each scan of the flow table, but cannot influence the
+//! results.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use announcer_core::state::NodeName;
 
 use super::{
-    frames::ClientPacket,
+    firewall_trial::FirewallTrials,
     outbox::{Outbox, Transport},
     peer::ProbedPeer,
-    targets::ProbeTargets,
+    targets::{InterfaceId, ProbeTargets},
 };
 
 /// Maximum number of peers that receive the probe on each interface. One of the probes may be lost.
 const MAX_PEERS: usize = 2;
 
+/// The probes for the current [`ProbeTargets::stalled_handshake`].
 #[derive(Debug, Default)]
 pub(super) struct TranslationProbe {
-    tested: Option<ClientPacket>,
+    tested: BTreeSet<InterfaceId>,
     nonces: BTreeSet<u64>,
 }
 
 impl TranslationProbe {
-    /// Sends the probes, unless [`ProbeTargets::stalled_handshake`] has been tested already.
-    pub(super) fn tick(&mut self, targets: &ProbeTargets, peers: &BTreeMap<NodeName, ProbedPeer>, outbox: &mut Outbox) {
-        if self.tested == targets.stalled_handshake {
-            return;
-        }
-        let Some(packet) = targets.stalled_handshake else {
-            *self = Self::default();
-            return;
-        };
-        let alive = targets.nodes.iter().filter(|(node, _)| peers.get(*node).is_some_and(ProbedPeer::is_alive));
-        let alive: Vec<_> = alive.map(|(_, addresses)| addresses).collect();
-        if alive.is_empty() {
-            return;
-        }
-        self.tested = Some(packet);
-        self.nonces.clear();
+    /// Sends the probes once on each interface. Call it after [`FirewallTrials::tick`] has started the tests that are due.
+    pub(super) fn tick(
+        &mut self,
+        targets: &ProbeTargets,
+        peers: &BTreeMap<NodeName, ProbedPeer>,
+        trials: &FirewallTrials,
+        outbox: &mut Outbox,
+    ) {
+        let Some(packet) = targets.stalled_handshake else { return };
         for (link, port) in targets.links.iter().filter(|(_, port)| port.ipv4.is_some()) {
-            let addresses = alive.iter().filter_map(|addresses| addresses.get(link));
+            if self.tested.contains(link) || trials.run_on(link) || trials.suspect_firewall_on(link) {
+                continue;
+            }
+            let alive = targets.nodes.iter().filter(|(node, _)| peers.get(*node).is_some_and(ProbedPeer::is_alive));
+            let addresses = alive.filter_map(|(_, addresses)| addresses.get(link));
             for peer in addresses.filter(|peer| !peer.is_routed && peer.ip.is_ipv4()).take(MAX_PEERS) {
                 self.nonces.insert(outbox.send_probe(link, port, peer, Transport::ClientPacket(packet)));
+                self.tested.insert(link.clone());
             }
         }
     }

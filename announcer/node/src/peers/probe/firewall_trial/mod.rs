@@ -138,6 +138,19 @@ impl FirewallTrials {
         self.links.get(link).is_some_and(|trials| trials.trial.is_some())
     }
 
+    /// Whether a test has found filtering on the interface `link`, even if that is not confirmed yet.
+    pub(super) fn suspect_firewall_on(&self, link: &InterfaceId) -> bool {
+        self.links.get(link).is_some_and(|trials| trials.suspected.refuses() || trials.found.refuses())
+    }
+
+    /// Makes the next tests due immediately. A test that must confirm a result keeps its delay, so that one burst of
+    /// packet loss cannot affect both.
+    pub(super) fn run_now(&mut self, now: Moment) {
+        for trials in self.links.values_mut().filter(|trials| !trials.suspected.refuses()) {
+            trials.next_at = now;
+        }
+    }
+
     pub(super) fn is_pending(&self, link: &InterfaceId, nonce: u64) -> bool {
         let trial = self.links.get(link).and_then(|trials| trials.trial.as_ref());
         trial.is_some_and(|trial| trial.nonces.contains(&nonce) || trial.controls.contains(&nonce))

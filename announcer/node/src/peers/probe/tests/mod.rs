@@ -4,4 +4,5 @@ mod golden;
 mod scale;
 mod state;
 mod timing;
+mod translation;
 mod verdict;
