@@ -17,7 +17,7 @@ use crate::{
         Namespace, Shape, client_address,
         traffic::{BulkConnection, Held, Prober, UdpStream, download, fetch, udp_request, upload},
     },
-    networks::{Hypervisor, Rules, commands::filter},
+    networks::{Hypervisor, Rules, SourcePorts, commands::filter},
     runner::{Case, Scope, Suite},
     wait::wait_for,
 };
@@ -245,6 +245,7 @@ fn firewalls_switched(scope: &mut Scope) -> anyhow::Result<()> {
         ports.try_for_each(|(node, hypervisor)| hypervisor.enable_firewall(node, Rules::PROXMOX))
     };
     enable_firewall(&cluster)?;
+    SourcePorts::BeforeTunnels.apply(cluster.lab.client())?;
     cluster.flags = &["--tunnel", "remote"];
     cluster.start()?;
     let is_untried =
@@ -296,6 +297,7 @@ fn firewalls_switched(scope: &mut Scope) -> anyhow::Result<()> {
     let (answer, _) = udp_request(client, served.dns(), b"who", REPLY_TIMEOUT)?;
     ensure!(answer.client.ip() == client_address(1), "the pod sees {}", answer.client);
 
+    SourcePorts::Default.apply(client)?;
     let held = Held::open(client, served.http(), 200, Duration::from_millis(100))?;
     let prober = Prober::start(client, served.http(), Duration::from_millis(20), FETCH_TIMEOUT);
     hypervisors.iter().try_for_each(Hypervisor::disable_firewall)?;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::{Combination, dimensions::Guard, named::ENVIRONMENTS};
+use super::{Combination, SourcePorts, dimensions::Guard, named::ENVIRONMENTS};
 use crate::{
     cases::shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, Served},
     cluster::{Build, Carrier, Cluster},
@@ -77,6 +77,7 @@ impl Fixture {
             for node in &cluster.lab.nodes {
                 guards.insert(node.name.clone(), combination.set_up(&cluster, node)?);
             }
+            SourcePorts::BeforeTunnels.apply(cluster.lab.client())?;
             cluster.start()?;
             let vip = cluster.serve("web", &[0, 1, 2])?;
             Ok(Self { combination, served: Served { cluster, vip }, guards })
@@ -84,6 +85,7 @@ impl Fixture {
         fixture.served.cluster.ensure_agents_run()?;
         fixture.served.cluster.wait_served(fixture.served.vip)?;
         fixture.served.wait_pods(&["p1-1", "p2-1", "p3-1"])?;
+        SourcePorts::Default.apply(fixture.served.cluster.lab.client())?;
         Ok(fixture)
     }
 

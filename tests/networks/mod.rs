@@ -17,7 +17,7 @@ pub(crate) use dimensions::{
     big_tcp::set_up as set_up_big_tcp,
     cilium::set_up as set_up_cilium,
     dedicated_vlan::set_up as set_up_dedicated_vlan,
-    hypervisor_firewall::{Hypervisor, Rules},
+    hypervisor_firewall::{Hypervisor, Rules, SourcePorts},
     vpn_site,
 };
 

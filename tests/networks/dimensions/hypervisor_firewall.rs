@@ -101,6 +101,27 @@ pub(super) fn set_up(cluster: &Cluster, node: &Node, rules: Rules) -> anyhow::Re
     Ok(Box::new(hypervisor))
 }
 
+/// The range of a client's source ports.
+///
+/// A request that is sent before all nodes use tunnels can leave a conntrack entry in state `SYN_SENT`. For two minutes,
+/// that hypervisor then drops any connection from the same port whose handshake it has not seen. This is a limit that
+/// `docs/internals/firewalls.md` describes, so the connections that must survive do not reuse those ports.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum SourcePorts {
+    BeforeTunnels,
+    Default,
+}
+
+impl SourcePorts {
+    pub(crate) fn apply(self, client: &Namespace) -> anyhow::Result<()> {
+        let range = match self {
+            Self::BeforeTunnels => "20000 29999",
+            Self::Default => "32768 60999",
+        };
+        client.sysctl("ipv4/ip_local_port_range", range)
+    }
+}
+
 /// A simulated hypervisor: a network namespace that bridges a node to the LAN. The hypervisor's conntrack entries
 /// survive a reboot of the node.
 ///
