@@ -36,7 +36,7 @@ use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
 use super::{API_SERVER, Namespace};
 
-/// How long before a reset, or before the end of the case, frames are kept.
+/// How long before a reset, a call of [`keep_recent`] or the end of the case frames are kept.
 const HISTORY_DURATION: Duration = Duration::from_secs(5);
 /// Maximum number of frames in each part of the [`Recording`]. Beyond it, the oldest are discarded.
 const MAX_FRAMES: usize = 250_000;

@@ -6,7 +6,7 @@ use std::{
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread::JoinHandle,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, bail, ensure};
@@ -30,6 +30,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_CONNECTING: usize = 100;
 /// Interval at which an idle connection checks for the stop signal.
 const STOP_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the LAN's frames are kept from the start of a wait for progress. By its deadline, a stalled connection
+/// retransmits so rarely that the newest frames do not include it.
+const STALL_CAPTURE_DURATION: Duration = Duration::from_secs(3);
 
 /// The traffic pattern of a long-lived connection.
 #[derive(Debug, Clone, Copy)]
@@ -145,17 +148,19 @@ impl Held {
 
     /// Waits until every connection has either exchanged two more messages, or has broken.
     pub fn wait_progress(&self, limit: Duration) -> anyhow::Result<()> {
-        // By the deadline, a stalled connection retransmits so rarely that the newest frames do not include it.
-        capture::keep_recent();
+        let started = Instant::now();
         let before = self.progress();
         wait_for("every connection exchanges messages", limit, || {
+            if started.elapsed() < STALL_CAPTURE_DURATION {
+                capture::keep_recent();
+            }
             let mut stalled = Vec::new();
             for (connection, before) in self.connections.iter().zip(&before) {
                 if connection.exchanged() < before + 2 && !connection.has_ended.load(Ordering::Relaxed) {
                     stalled.extend(connection.name.get());
                 }
             }
-            ensure!(stalled.is_empty(), "{} connections are stalled, such as {}", stalled.len(), stalled[0]);
+            ensure!(stalled.is_empty(), "{} stalled, such as {}", stalled.len(), stalled[0]);
             Ok(true)
         })
     }
