@@ -103,7 +103,7 @@ pub(super) fn set_up(cluster: &Cluster, node: &Node, rules: Rules) -> anyhow::Re
 
 /// The range of a client's source ports.
 ///
-/// A request that is sent before all nodes use tunnels can leave a conntrack entry in state `SYN_SENT`. For two minutes,
+/// A request from before all nodes use tunnels can leave a conntrack entry in state `SYN_SENT`. For two minutes,
 /// that hypervisor then drops any connection from the same port whose handshake it has not seen. This is a limit that
 /// `docs/internals/firewalls.md` describes, so the connections that must survive do not reuse those ports.
 #[derive(Debug, Clone, Copy)]

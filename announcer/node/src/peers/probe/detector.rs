@@ -127,7 +127,9 @@ impl FailureDetector {
         self.yield_requests.set(&targets.failovers, self.now);
         if targets.stalled_handshake != self.targets.stalled_handshake {
             self.translation_probe = TranslationProbe::default();
-            self.firewall_trials.run_now(self.now);
+            if targets.stalled_handshake.is_some() {
+                self.firewall_trials.retest(self.now);
+            }
         }
         self.changed.get_or_insert(self.now);
         self.targets = targets;
@@ -331,7 +333,7 @@ impl FailureDetector {
             self.peers.get(&failover.from)?.send_yield_request(message, &self.interfaces, self.now, &mut self.outbox)
         });
         let trials_due = self.firewall_trials.tick(&self.targets, self.now, &mut self.outbox);
-        self.translation_probe.tick(&self.targets, &self.peers, &self.firewall_trials, &mut self.outbox);
+        self.translation_probe.tick(&self.targets, &self.peers, &self.firewall_trials, self.now, &mut self.outbox);
         self.events.extend(self.firewall_trials.take_changed_result().map(StateEvent::HypervisorFirewall));
         self.next = earliest([
             self.changed.map(|changed| changed + DEBOUNCE),

@@ -9,14 +9,14 @@
 //!
 //! The probe leaves a conntrack entry in state `SYN_SENT` on the peer's hypervisor. If the VIP then failed over to that
 //! peer, a stateful firewall would drop the client's packets as invalid until the entry expires. Such a firewall also
-//! causes stalled handshakes. The probe therefore waits for a new firewall test, and is not sent if that finds one.
+//! causes stalled handshakes. The probe therefore waits for [`FirewallTrials::permit_client_probe`].
 //!
 //! A client can trigger one firewall test and one probe for each scan of the flow table, but cannot influence the
 //! results.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use announcer_core::state::NodeName;
+use announcer_core::state::{Moment, NodeName};
 
 use super::{
     firewall_trial::FirewallTrials,
@@ -36,17 +36,18 @@ pub(super) struct TranslationProbe {
 }
 
 impl TranslationProbe {
-    /// Sends the probes once on each interface. Call it after [`FirewallTrials::tick`] has started the tests that are due.
+    /// Sends the probes once on each interface.
     pub(super) fn tick(
         &mut self,
         targets: &ProbeTargets,
         peers: &BTreeMap<NodeName, ProbedPeer>,
         trials: &FirewallTrials,
+        now: Moment,
         outbox: &mut Outbox,
     ) {
         let Some(packet) = targets.stalled_handshake else { return };
         for (link, port) in targets.links.iter().filter(|(_, port)| port.ipv4.is_some()) {
-            if self.tested.contains(link) || trials.run_on(link) || trials.suspect_firewall_on(link) {
+            if self.tested.contains(link) || !trials.permit_client_probe(link, now) {
                 continue;
             }
             let alive = targets.nodes.iter().filter(|(node, _)| peers.get(*node).is_some_and(ProbedPeer::is_alive));

@@ -40,6 +40,9 @@ const TRIAL_INTERVAL: Duration = Duration::from_secs(2);
 const SLOW_TRIAL_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before the next firewall test after an inconclusive result, or after a new result that needs confirmation.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum time for which the translation probe waits while the tests are inconclusive, which they can be permanently.
+/// It is enough to skip a dead neighbour and confirm a result, and ends before the next scan of the flow table.
+const RETEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time to wait for a reply before retransmitting, up to `MAX_ATTEMPTS` transmissions in total.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(100);
 const MAX_ATTEMPTS: usize = 3;
@@ -126,6 +129,8 @@ struct LinkTrials {
     suspected: HypervisorFirewall,
     found: HypervisorFirewall,
     refused_at: Moment,
+    /// When the wait that [`FirewallTrials::retest`] has started ends. A test that passes ends it early.
+    result_due_at: Moment,
     /// When the next spoofed-source probe is due.
     sources_at: Moment,
     /// When the firewall test first found a live node to be unreachable over UDP. Any reply over UDP resets it to
@@ -138,17 +143,21 @@ impl FirewallTrials {
         self.links.get(link).is_some_and(|trials| trials.trial.is_some())
     }
 
-    /// Whether a test has found filtering on the interface `link`, even if that is not confirmed yet.
-    pub(super) fn suspect_firewall_on(&self, link: &InterfaceId) -> bool {
-        self.links.get(link).is_some_and(|trials| trials.suspected.refuses() || trials.found.refuses())
+    /// Requests a new result for [`Self::permit_client_probe`], and makes the next tests due immediately. An interface
+    /// on which a test has failed keeps its schedule, so that one burst of loss cannot also fail the confirmation.
+    pub(super) fn retest(&mut self, now: Moment) {
+        for trials in self.links.values_mut() {
+            trials.result_due_at = now + RETEST_TIMEOUT;
+            if !trials.suspected.refuses() {
+                trials.next_at = now;
+            }
+        }
     }
 
-    /// Makes the next tests due immediately. A test that must confirm a result keeps its delay, so that one burst of
-    /// packet loss cannot affect both.
-    pub(super) fn run_now(&mut self, now: Moment) {
-        for trials in self.links.values_mut().filter(|trials| !trials.suspected.refuses()) {
-            trials.next_at = now;
-        }
+    /// Whether a probe may imitate a real client on the interface `link`: no filtering is detected there, and since
+    /// [`Self::retest`], either a test has passed or [`RETEST_TIMEOUT`] has elapsed.
+    pub(super) fn permit_client_probe(&self, link: &InterfaceId, now: Moment) -> bool {
+        self.links.get(link).is_some_and(|trials| !trials.found.refuses() && now >= trials.result_due_at)
     }
 
     pub(super) fn is_pending(&self, link: &InterfaceId, nonce: u64) -> bool {
@@ -336,6 +345,7 @@ impl LinkTrials {
             Some(TrialStage::Ack | TrialStage::Response) => HypervisorFirewall::Connections,
             Some(TrialStage::SpoofedSyn) => HypervisorFirewall::Sources,
             None => {
+                self.result_due_at = now;
                 self.on_all_passed(now);
                 return if self.found.refuses() { SLOW_TRIAL_INTERVAL } else { TRIAL_INTERVAL };
             }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use announcer_core::state::Moment;
+use announcer_core::state::{Mac, Moment};
 use announcer_ebpf::packet::{
     ethernet,
     liveness::{self, ALIVE, LivenessMessage},
@@ -12,8 +12,8 @@ use smoltcp::wire::{EthernetFrame, EthernetProtocol, IpProtocol, Ipv4Packet, Tcp
 
 use crate::peers::probe::{
     detector::FailureDetector,
-    frames::{self, ClientPacket},
-    simulation::{KEY, targets},
+    frames::{self, ClientPacket, FrameKind},
+    simulation::{KEY, mac_of, targets},
     targets::ProbeTargets,
     timing::Timing,
 };
@@ -37,6 +37,7 @@ struct Node {
     detector: FailureDetector,
     targets: ProbeTargets,
     now: Moment,
+    dead_peer: Option<Mac>,
 }
 
 impl Node {
@@ -46,7 +47,7 @@ impl Node {
         let now = Moment(Duration::from_secs(100));
         detector.advance(now);
         detector.set_targets(targets.clone());
-        Self { detector, targets, now }
+        Self { detector, targets, now, dead_peer: None }
     }
 
     fn stall_handshake(&mut self, port: u16) {
@@ -65,6 +66,9 @@ impl Node {
             for sent in self.detector.take_outgoing() {
                 let segment = Segment::parse(&sent.frame);
                 count += usize::from(segment.is_some_and(|segment| segment.is_from_client));
+                if sent.kind == FrameKind::Arp || frames::mac(&sent.frame) == self.dead_peer {
+                    continue;
+                }
                 if segment.is_none_or(|segment| segment.passes(firewall)) {
                     self.detector.receive(&sent.link, &reply_to(&sent.frame));
                 }
@@ -109,13 +113,13 @@ fn reply_to(probe: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn each_stalled_handshake_is_probed_once_and_promptly() {
-    for firewall in [Firewall::Disabled, Firewall::OnlyClients] {
+fn each_stalled_handshake_is_probed_once_even_if_firewall_test_is_inconclusive() {
+    for (firewall, max_delay_ms) in [(Firewall::Disabled, 100), (Firewall::OnlyClients, 3_100)] {
         let mut node = Node::new();
         for port in 40_000..40_010 {
             assert_eq!(node.run(Duration::from_secs(5), firewall), 0, "{firewall:?}");
             node.stall_handshake(port);
-            assert_eq!(node.run(Duration::from_millis(500), firewall), 2, "{firewall:?}");
+            assert_eq!(node.run(Duration::from_millis(max_delay_ms), firewall), 2, "{firewall:?}");
         }
     }
 }
@@ -131,4 +135,13 @@ fn client_is_not_imitated_behind_newly_enabled_stateful_firewall() {
             assert_eq!(node.run(Duration::from_secs(5), Firewall::Stateful), 0);
         }
     }
+}
+
+#[test]
+fn client_is_not_imitated_while_firewall_test_skips_dead_neighbour() {
+    let mut node = Node::new();
+    node.run(Duration::from_secs(3), Firewall::Disabled);
+    node.dead_peer = Some(mac_of(1));
+    node.stall_handshake(40_000);
+    assert_eq!(node.run(Duration::from_secs(5), Firewall::Stateful), 0);
 }
