@@ -42,7 +42,7 @@ const MAX_PER_CLIENT: usize = 128;
 /// The state that the health check ports report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Checks {
-    ports: BTreeMap<u16, HealthCheck>,
+    ports: Arc<BTreeMap<u16, HealthCheck>>,
     /// Whether this node's datapath is programmed and up to date.
     healthy: bool,
 }
@@ -64,7 +64,7 @@ impl HealthChecks {
 
     /// Replaces the set of health check ports to serve. `healthy` is true if this node's datapath is programmed and up
     /// to date.
-    pub fn set(&self, ports: BTreeMap<u16, HealthCheck>, healthy: bool) {
+    pub fn set(&self, ports: Arc<BTreeMap<u16, HealthCheck>>, healthy: bool) {
         let new = Checks { ports, healthy };
         self.checks.send_if_modified(|old| {
             let changed = **old != new;
@@ -211,9 +211,9 @@ mod tests {
         std::net::TcpListener::bind("[::]:0").unwrap().local_addr().unwrap().port()
     }
 
-    fn check(port: u16, local: usize) -> BTreeMap<u16, HealthCheck> {
+    fn check(port: u16, local: usize) -> Arc<BTreeMap<u16, HealthCheck>> {
         let service = ObjectName { namespace: "shop".to_owned(), name: "web".to_owned() };
-        BTreeMap::from([(port, HealthCheck { service, local_endpoints: local })])
+        Arc::new([(port, HealthCheck { service, local_endpoints: local })].into())
     }
 
     /// Sends a health check request and returns the response's status line and body.
@@ -268,7 +268,7 @@ mod tests {
     async fn health_check_ports_share_one_connection_limit() {
         let checks = start(unused_address());
         let ports = [(); 8].map(|()| free_port());
-        checks.set(ports.iter().flat_map(|port| check(*port, 1)).collect(), true);
+        checks.set(Arc::new(ports.iter().flat_map(|port| Arc::unwrap_or_clone(check(*port, 1))).collect()), true);
         for port in ports {
             until(port, "200").await;
         }

@@ -1,12 +1,9 @@
 //! Computes this node's responses on Services' health check node ports. External load balancers probe these ports to
 //! find the nodes that have endpoints of a Service with `externalTrafficPolicy: Local` (KEP-1669 and earlier).
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::{collections::BTreeSet, net::IpAddr};
 
-use crate::state::{ClusterState, ObjectName, Resolver, TrafficPolicy};
+use crate::state::{ObjectName, TrafficPolicy, VipServices};
 
 /// The response of one health check node port.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,43 +17,34 @@ pub struct HealthCheck {
     pub local_endpoints: usize,
 }
 
-/// Returns the health check node ports to serve, for Services that have an announcer VIP. The map is empty if Cilium
-/// replaces kube-proxy, because Cilium then serves these ports.
-#[must_use]
-pub fn plan(state: &ClusterState) -> BTreeMap<u16, HealthCheck> {
+/// Returns the health check node ports of a VIP's Services, each with its response. There are none if Cilium replaces
+/// kube-proxy, because Cilium then serves these ports.
+pub(crate) fn health_checks(on_vip: &VipServices<'_>) -> Vec<(u16, HealthCheck)> {
+    let (state, mut checks) = (on_vip.state(), Vec::new());
     if state.objects.cilium.replaces_kube_proxy {
-        return BTreeMap::new();
+        return checks;
     }
-    let with_port: BTreeSet<&ObjectName> = state
-        .objects
-        .services
-        .iter()
-        .filter(|(_, service)| service.health_check_node_port.is_some())
-        .map(|(name, _)| name)
-        .collect();
-    let leased = state.served_vip_leases_of(&with_port).into_values().flat_map(|lease| &lease.services);
-    let names: BTreeSet<&ObjectName> = leased.collect();
-    names
-        .into_iter()
-        .filter_map(|name| {
-            let service = state.objects.services.get(name).filter(|service| service.load_balancer)?;
-            let port = service.health_check_node_port.filter(|_| service.traffic_policy == TrafficPolicy::Local)?;
-            // Draining endpoints do not count, so that the external load balancer stops using the node.
-            let mut ready = Resolver::new(state).endpoints(name);
-            ready.retain(|endpoint| endpoint.is_ready());
-            let local = ready.iter().filter(|endpoint| endpoint.node == Some(&state.node_name));
-            let pods: BTreeSet<IpAddr> = local.map(|endpoint| endpoint.ip).collect();
-            let has_pods = ready.iter().any(|endpoint| endpoint.node.is_some());
-            let local_endpoints = if service.is_cilium_proxy() && !has_pods { 1 } else { pods.len() };
-            Some((port, HealthCheck { service: name.clone(), local_endpoints }))
-        })
-        .collect()
+    for service in &on_vip.services {
+        let Some(port) = service.spec.health_check_node_port else { continue };
+        if !service.spec.load_balancer || service.spec.traffic_policy != TrafficPolicy::Local {
+            continue;
+        }
+        // Draining endpoints do not count, so that the external load balancer stops using the node.
+        let mut ready = on_vip.resolver.endpoints(service.name);
+        ready.retain(|endpoint| endpoint.is_ready());
+        let local = ready.iter().filter(|endpoint| endpoint.node == Some(&state.node_name));
+        let pods: BTreeSet<IpAddr> = local.map(|endpoint| endpoint.ip).collect();
+        let has_pods = ready.iter().any(|endpoint| endpoint.node.is_some());
+        let local_endpoints = if service.spec.is_cilium_proxy() && !has_pods { 1 } else { pods.len() };
+        checks.push((port, HealthCheck { service: service.name.clone(), local_endpoints }));
+    }
+    checks
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{Endpoint, Protocol, Service, VipLease};
+    use crate::state::{ClusterState, Endpoint, Moment, Protocol, Service, VipLease};
 
     fn endpoint(ip: &str, port: u16, node: &str, ready: bool) -> Endpoint {
         Endpoint {
@@ -98,6 +86,8 @@ mod tests {
             endpoint("10.0.0.3", 80, "n2", true),
         ];
         state.objects.endpoints.insert(name("web"), endpoints.into());
-        assert_eq!(plan(&state), BTreeMap::from([(31_000, HealthCheck { service: name("web"), local_endpoints: 1 })]));
+        let plan = crate::plan::tests::plan(&state, Moment::default());
+        let expected = HealthCheck { service: name("web"), local_endpoints: 1 };
+        assert_eq!(*plan.forwarding().unions.health_checks, [(31_000, expected)].into());
     }
 }

@@ -3,12 +3,13 @@
 use std::{collections::BTreeSet, fs, path::Path};
 
 /// The crate's top-level modules, in dependency order. A module may import only modules that are listed after it.
-const ORDER: [&str; 17] = [
+const ORDER: [&str; 18] = [
     "explain",
     "ipam",
     "status",
     "api_writes",
     "health",
+    "plan",
     "bgp",
     "forwarding",
     "election",
@@ -48,7 +49,7 @@ fn imports<'c>(code: &'c str, root: &str) -> BTreeSet<&'c str> {
 /// path from that code to the crate root, such as `super::super::`.
 fn check(path: &Path, root: &str, forbidden: &[&str]) {
     let name = path.file_stem().unwrap().to_str().unwrap();
-    if ["tests", "fixtures"].contains(&name) {
+    if ["tests", "fixtures", "cluster_fixture"].contains(&name) {
         return;
     }
     if path.is_dir() {

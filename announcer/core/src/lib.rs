@@ -2,10 +2,11 @@
 //!
 //! The input is an agent's view of the cluster ([`state`]). From it, this crate computes each Service's addresses
 //! ([`ipam`]), each VIP's leader ([`election`]), the contents of the datapath's maps ([`forwarding`]), and the routes
-//! to advertise ([`bgp`]). The crate `announcer-node` decides when and in which order they run.
+//! to advertise ([`bgp`]). [`plan`] combines the last three for each VIP. The crate `announcer-node` decides when that
+//! runs, and applies the result.
 //!
-//! Imports go one way: `ipam`, `status`, `health`, `bgp`, `forwarding`, `election`, `state`. A test enforces the
-//! order.
+//! Imports go one way: `ipam`, `status`, `health`, `plan`, `bgp`, `forwarding`, `election`, `state`. A test enforces
+//! the order.
 //!
 //! The crate has no clock, I/O or randomness; time is an argument. The same state gives the same plan on every node, so
 //! nodes agree without coordination. It does not depend on tokio, kube or aya.
@@ -24,6 +25,7 @@ pub mod health_check_node_port;
 pub mod hook_selection;
 pub mod ipam;
 pub mod names;
+pub mod plan;
 pub mod problem;
 pub mod stable_hash;
 pub mod state;

@@ -116,6 +116,6 @@ mod tests {
             !from_events(&[event("web", &record)]).is_empty()
         };
         assert!([Reason::LeaderDead, Reason::LeaderIneligible, Reason::LeaderPartitioned].into_iter().all(is_listed));
-        assert!(![Reason::LocalEndpoint, Reason::LeaderOverloaded, Reason::FailBack].into_iter().any(is_listed));
+        assert!(![Reason::LocalEndpoint, Reason::FailBack].into_iter().any(is_listed));
     }
 }

@@ -112,12 +112,10 @@ impl Speaker {
             let replacement = plan.session_to(&session.settings).map(|replacement| &replacement.routes);
             let wanted = plan.routes(name).or(replacement).map(|routes| &routes.prefixes);
             session.routes.send_if_modified(|routes| {
-                let is_wanted = |prefix| wanted.is_some_and(|wanted| wanted.contains_key(prefix));
-                let kept: BTreeMap<_, _> = routes.prefixes.iter().filter(|(prefix, _)| is_wanted(*prefix)).collect();
-                let is_changed = kept.len() < routes.prefixes.len();
+                let is_wanted = |prefix: &IpNet| wanted.is_some_and(|wanted| wanted.contains_key(prefix));
+                let is_changed = wanted != Some(&routes.prefixes) && !routes.prefixes.keys().all(is_wanted);
                 if is_changed {
-                    let prefixes = kept.into_iter().map(|(prefix, attributes)| (*prefix, attributes.clone())).collect();
-                    *routes = Arc::new(Routes { prefixes, ..(**routes).clone() });
+                    Arc::make_mut(&mut Arc::make_mut(routes).prefixes).retain(|prefix, _| is_wanted(prefix));
                 }
                 is_changed
             });
@@ -126,9 +124,12 @@ impl Speaker {
             let next = plan.host_link.as_ref().map(|link| &link.addresses);
             wanted.send_if_modified(|wanted| {
                 let Some(HostLinkPlan { addresses, .. }) = wanted else { return false };
-                let before = addresses.len();
-                addresses.retain(|ip| next.is_some_and(|next| next.contains(ip)));
-                addresses.len() < before
+                let is_wanted = |ip: &IpAddr| next.is_some_and(|next| next.contains(ip));
+                let is_changed = next != Some(addresses) && !addresses.iter().all(is_wanted);
+                if is_changed {
+                    Arc::make_mut(addresses).retain(is_wanted);
+                }
+                is_changed
             });
         }
     }

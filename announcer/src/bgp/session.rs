@@ -418,7 +418,7 @@ mod tests {
                 let mut connection = Framed::new(listener.accept().await.unwrap().0, Codec::new());
                 assert!(matches!(connection.next().await, Some(Ok(Received::Open(_)))));
                 let cidr = "10.244.1.0/24".parse().unwrap();
-                let (prefixes, pod_cidrs) = ([(cidr, Default::default())].into(), [cidr].into());
+                let (prefixes, pod_cidrs) = (Arc::new([(cidr, Default::default())].into()), [cidr].into());
                 sender.send_replace(Arc::new(Routes { prefixes, pod_cidrs, restart_time: Some(120), links: vec![] }));
                 let peer = SessionSettings { local_asn: 64_512, ..settings(0) };
                 connection.send(open::message(&peer, peer_restart_time, false)).await.unwrap();

@@ -213,7 +213,7 @@ fn attribute(value: PathAttributeValue) -> PathAttribute {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use std::{sync::Arc, time::Duration};
 
     use netgauze_bgp_pkt::codec::BgpCodec;
     use proptest::prelude::*;
@@ -238,7 +238,7 @@ mod tests {
 
     fn routes(prefixes: impl IntoIterator<Item = (IpNet, RouteAttributes)>) -> Routes {
         let link = ["192.0.2.1/24", "fe80::2/64", "2001:db8::2/64"].map(|net| net.parse().unwrap());
-        Routes { prefixes: prefixes.into_iter().collect(), links: vec![link.into()], ..Routes::default() }
+        Routes { prefixes: Arc::new(prefixes.into_iter().collect()), links: vec![link.into()], ..Routes::default() }
     }
 
     /// Encodes and decodes `messages`, and applies them to a simulated peer's table.

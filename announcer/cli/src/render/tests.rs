@@ -172,7 +172,7 @@ fn agent_and_plugin_print_same_json_except_local_details() {
 #[test]
 fn agent_view_has_mode_that_cilium_forces_on_its_node() {
     let mut state = cluster(ClusterState::new("n1"));
-    state.set_cilium_first(true);
+    state.host.cilium_first = true;
     let now = watch::list::set_lease_ages(&mut state, READ_AT);
     let view = ClusterView::on_agent(&state, &details(), now, READ_AT);
     assert_eq!(view.services[0].forwarding.mode, Some(ForwardingMode::Passthrough));

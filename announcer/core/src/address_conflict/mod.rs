@@ -148,12 +148,6 @@ impl Conflicts {
         over
     }
 
-    /// Whether no address is being probed or in conflict.
-    #[must_use]
-    pub fn is_idle(&self) -> bool {
-        self.checks.is_empty()
-    }
-
     /// Returns the probes that are due. The caller must send them immediately.
     pub fn next_probes(&mut self, now: Moment) -> Vec<AddressQuery> {
         let mut queries = Vec::new();
@@ -191,9 +185,16 @@ impl Conflicts {
         is_new
     }
 
-    /// Returns the VIPs that must not be announced because conflict detection is pending or has found a conflict.
-    pub fn withheld(&self) -> impl Iterator<Item = IpAddr> {
-        self.checks.iter().filter(|(_, check)| check.withheld && check.phase != Phase::Free).map(|(vip, _)| *vip)
+    /// Returns whether `vip` must not be announced because conflict detection is pending or has found a conflict, or `None`
+    /// if it is not being checked.
+    #[must_use]
+    pub fn withholds(&self, vip: IpAddr) -> Option<bool> {
+        self.checks.get(&vip).map(|check| check.withheld && check.phase != Phase::Free)
+    }
+
+    /// Returns the VIPs that are being checked.
+    pub fn checked(&self) -> impl Iterator<Item = IpAddr> {
+        self.checks.keys().copied()
     }
 
     /// Returns each address that is in conflict, with the conflicting host.

@@ -43,7 +43,7 @@ impl Lan {
         for (_, host) in self.conflicts.update(&candidates, |_| true, &probing, now) {
             self.events.push(format!("over {}", host.mac.0[5]));
         }
-        self.announced = self.conflicts.withheld().next().is_none();
+        self.announced = self.conflicts.withholds(VIP) != Some(true);
         for (_, record) in self.conflicts.records() {
             self.record = match record {
                 ConflictRecord::Set(host) => Some(host),

@@ -6,18 +6,15 @@
 //! its pods off from hosts inside the aggregate that the router reaches through a more specific route, so only transit
 //! traffic is dropped.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 
-use super::{clusters_of, routes::prefix};
-use crate::{
-    forwarding::Forwarding,
-    state::{BgpPeerConfig, ClusterState, Mac, bgp_selection::entries},
+use super::{
+    own_peers,
+    routes::{is_aggregate, prefix},
 };
+use crate::state::{BgpPeerConfig, ClusterState, Counted, Mac, ResolvedService, VipServices, bgp_selection::entries};
 
 /// The packets to drop: those for `aggregates` or `passthrough_vips` that the kernel forwards from one of `inbound` to
 /// one of `outbound`.
@@ -50,12 +47,12 @@ impl AggregateFilter {
     ///
     /// The filter does not depend on whether the node currently advertises an aggregate, so it is in place before the
     /// route is advertised and after it is withdrawn.
-    #[must_use]
-    pub fn of(state: &ClusterState, forwarding: &Forwarding) -> Option<Self> {
+    pub(crate) fn of(state: &ClusterState, attracted: &Counted<IpNet>) -> Option<Self> {
         if !state.objects.knows_bgp() || !state.is_complete() {
             return None;
         }
-        let [aggregates, passthrough_vips] = attracted(state, forwarding).map(|nets| IpNet::aggregate(&nets));
+        let (aggregates, passthrough_vips) = attracted.iter().partition(|net| is_aggregate(**net));
+        let [aggregates, passthrough_vips] = [aggregates, passthrough_vips].map(|nets| IpNet::aggregate(&nets));
         if aggregates.is_empty() && passthrough_vips.is_empty() {
             return Some(Self::default());
         }
@@ -75,37 +72,34 @@ impl AggregateFilter {
     }
 }
 
-/// Returns the aggregate routes and the passthrough VIPs that an advertisement selects for one of this node's peers.
-fn attracted(state: &ClusterState, forwarding: &Forwarding) -> [Vec<IpNet>; 2] {
-    let mut all_entries = state.objects.bgp.advertisements.values().flat_map(|object| &object.services);
-    let is_aggregating = all_entries.any(|entry| !entry.aggregation.is_empty());
-    let Some(node) = state.objects.nodes.get(&state.node_name) else { return Default::default() };
-    let default = BgpPeerConfig::default();
-    let clusters = clusters_of(state, node);
-    let peers = clusters.flat_map(|(name, cluster)| cluster.peers.iter().map(move |peer| (name, peer)));
-    let configs: Vec<_> =
-        peers.filter_map(|(name, peer)| state.objects.bgp_peer_config(name, peer, &default).ok()).collect();
-    let (mut aggregates, mut passthrough_vips) = (BTreeSet::new(), Vec::new());
-    let is_passthrough = |vip: &IpAddr| forwarding.vips.get(vip).is_some_and(|planned| planned.passthrough);
-    if configs.is_empty() || !is_aggregating && !forwarding.vips.values().any(|planned| planned.passthrough) {
-        return Default::default();
+/// Finds the prefixes that the VIPs contribute to the [`AggregateFilter`]. Holds the settings of this node's peers.
+#[derive(Debug)]
+pub(crate) struct Attraction(Vec<BgpPeerConfig>);
+
+impl Attraction {
+    pub(crate) fn new(state: &ClusterState) -> Self {
+        Self(own_peers(state).into_iter().map(|peer| peer.config).collect())
     }
-    for (vip, lease) in state.objects.served_vip_leases().filter(|(vip, _)| is_aggregating || is_passthrough(vip)) {
-        let services: Vec<_> = lease.services.iter().filter_map(|name| state.objects.named_service(name)).collect();
-        let selecting = configs.iter().flat_map(|config| entries(state, config, *vip, &services));
-        let prefixes: Vec<_> = selecting.map(|(entry, _)| prefix(*vip, entry)).collect();
-        passthrough_vips.extend((is_passthrough(vip) && !prefixes.is_empty()).then(|| IpNet::from(*vip)));
-        aggregates.extend(prefixes.into_iter().filter(|net| net.prefix_len() < net.max_prefix_len()));
+
+    /// Returns the aggregate routes that an advertisement selects for a VIP and one of this node's peers. For a selected
+    /// VIP in passthrough mode, the result also has its host prefix.
+    pub(crate) fn prefixes(&self, on_vip: &VipServices<'_>, is_passthrough: bool) -> Vec<IpNet> {
+        let services: Vec<_> = on_vip.services.iter().map(ResolvedService::named).collect();
+        let mut prefixes = Vec::new();
+        for (entry, _) in self.0.iter().flat_map(|config| entries(on_vip.state(), config, on_vip.vip, &services)) {
+            prefixes.extend(Some(prefix(on_vip.vip, entry)).filter(|net| is_aggregate(*net)));
+            prefixes.extend(is_passthrough.then(|| IpNet::from(on_vip.vip)));
+        }
+        prefixes
     }
-    [aggregates.into_iter().collect(), passthrough_vips]
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{
-        bgp::tests::{cluster, labels, service, vip},
-        forwarding::Vip,
+        bgp::tests::{NOW, cluster, labels, service, vip},
+        names,
         state::{Family, Kind, Link, VipLease},
     };
 
@@ -120,7 +114,7 @@ mod tests {
     }
 
     fn filter(state: &ClusterState) -> Option<AggregateFilter> {
-        AggregateFilter::of(state, &Forwarding::default())
+        crate::plan::tests::plan(state, NOW).aggregate_filter(state)
     }
 
     fn net(text: &str) -> IpNet {
@@ -163,11 +157,12 @@ mod tests {
 
     #[test]
     fn filter_lists_only_passthrough_vips_that_are_advertised() {
-        let (mut state, mut forwarding) = (state(None), Forwarding::default());
-        state.objects.vip_leases.insert(vip(2), state.objects.vip_leases[&vip(1)].clone());
-        forwarding.vips = [(vip(1), Vip { passthrough: true, ..Vip::default() }), (vip(2), Vip::default())].into();
-        assert_eq!(AggregateFilter::of(&state, &forwarding).unwrap().passthrough_vips, [net("10.9.0.1/32")]);
+        let (mut state, _) = cluster("n1", 2);
+        state.objects.listed_kinds.extend(Kind::REQUIRED);
+        let annotations = &mut state.objects.services.get_mut(&service("s1")).unwrap().annotations;
+        annotations.insert(names::FORWARDING_ANNOTATION.to_owned(), "passthrough".to_owned());
+        assert_eq!(filter(&state).unwrap().passthrough_vips, [net("10.9.0.1/32")]);
         state.objects.bgp.advertisements.clear();
-        assert!(AggregateFilter::of(&state, &forwarding).unwrap().is_empty());
+        assert!(filter(&state).unwrap().is_empty());
     }
 }

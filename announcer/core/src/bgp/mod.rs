@@ -2,8 +2,9 @@
 //!
 //! All nodes forward identically, so a router may use any of them as an ECMP next hop, and connections survive route
 //! changes. A node advertises a VIP when its datapath serves the VIP and an endpoint exists on any node.
-//! `advertisers` selects the nodes that advertise a VIP, `med` orders them, and `epoch` turns that order into a
-//! failover. None of that applies to the routes to a node's own pods, which come from `pod_cidrs`.
+//! `served` and `routes` plan one VIP, and `table` combines the VIPs. `advertisers` selects the nodes that advertise a
+//! VIP, `med` orders them, and `epoch` turns that order into a failover. None of that applies to the routes to a
+//! node's own pods, which come from `pod_cidrs`.
 
 mod advertisers;
 mod aggregates;
@@ -11,34 +12,42 @@ mod epoch;
 mod med;
 mod pod_cidrs;
 mod routes;
+mod served;
 mod status;
+mod table;
 #[cfg(test)]
 pub(crate) mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
     net::{IpAddr, Ipv4Addr},
+    sync::Arc,
 };
 
 use ipnet::IpNet;
 
 pub use self::status::{RouteCheck, RouteStatus, missing_family};
-pub(crate) use self::status::{backend_nodes, staying_reports};
-use self::{advertisers::Advertisers, routes::ServedAddresses};
 pub use self::{
     aggregates::AggregateFilter,
     epoch::RouteEpoch,
     med::Standing,
     pod_cidrs::{PodCidrError, pod_cidrs},
+    table::Prefixes,
+};
+pub(crate) use self::{
+    aggregates::Attraction,
+    routes::{RoutePlanner, VipRoutes},
+    served::ServedAddress,
+    status::{backend_nodes, staying_reports},
+    table::RouteTable,
 };
 use crate::{
     election::eligibility::{Ineligible, is_last_resort, may_lead},
-    forwarding::Forwarding,
     names,
     stable_hash::{FNV_OFFSET_BASIS, finalise, fnv1a},
     state::{
         BgpClusterConfig, BgpPeer, BgpPeerConfig, CiliumXdp, ClusterState, Family, GracefulRestart, Moment, Node,
-        Resolver, RouteAttributes, bgp_peers, bgp_selection::active_clusters,
+        RouteAttributes, bgp_peers, bgp_selection::active_clusters,
     },
 };
 
@@ -80,7 +89,7 @@ pub struct HostLinkPlan {
     /// The names under which the interface's status is reported, as if it were a BGP session. There is one name, of the
     /// form `object/announcer0`, for each BGPClusterConfig that sets `addressesOnLink`.
     pub names: BTreeSet<String>,
-    pub addresses: BTreeSet<IpAddr>,
+    pub addresses: Arc<BTreeSet<IpAddr>>,
 }
 
 /// A BGP session and the routes to advertise on it.
@@ -122,7 +131,7 @@ impl SessionSettings {
 /// The routes to advertise to a peer, and their candidate next hops.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Routes {
-    pub prefixes: BTreeMap<IpNet, RouteAttributes>,
+    pub prefixes: Prefixes,
     /// The `prefixes` that are this node's pod CIDRs. The others are VIPs and their aggregates.
     pub pod_cidrs: BTreeSet<IpNet>,
     /// The addresses of each interface that announcer serves. Next hops are taken from the interface that the session
@@ -146,10 +155,9 @@ impl BgpPlan {
     }
 }
 
-/// Computes this node's BGP sessions and routes. Returns `None` until the initial sync of all BGP objects has
-/// completed; the caller must then leave the sessions unchanged.
-#[must_use]
-pub fn plan(state: &ClusterState, forwarding: &Forwarding, standing: Standing, now: Moment) -> Option<BgpPlan> {
+/// Computes this node's BGP sessions, with the routes in `table`. Returns `None` until the initial sync of all BGP objects
+/// has completed; the caller must then leave the sessions unchanged.
+pub(crate) fn plan(state: &ClusterState, table: &RouteTable, now: Moment) -> Option<BgpPlan> {
     let has_ciliums = state.objects.bgp.clusters.keys().any(|name| names::cilium_name(name).is_some());
     if !state.objects.knows_bgp() || has_ciliums && state.objects.cilium.xdp == CiliumXdp::Unknown {
         return None;
@@ -173,9 +181,7 @@ pub fn plan(state: &ClusterState, forwarding: &Forwarding, standing: Standing, n
     let is_counted = |other: &&Node| is_excluded(node) || !is_excluded(other);
     let mut planner = Planner {
         state,
-        now,
-        standing,
-        served: ServedAddresses::new(Resolver::on_node(state), forwarding, now),
+        table,
         links: state.host.links.values().map(|link| link.addresses.clone()).collect(),
         nodes: state.objects.nodes.values().filter(is_selected).filter(is_counted).count(),
         routers: BTreeMap::new(),
@@ -195,6 +201,25 @@ fn clusters_of<'s>(state: &'s ClusterState, node: &Node) -> impl Iterator<Item =
     active_clusters(state).filter(|(_, cluster)| cluster.node_selector.matches(&node.labels))
 }
 
+/// A peer of this node whose BGPPeerConfig exists.
+struct OwnPeer<'s> {
+    session: String,
+    cluster: &'s BgpClusterConfig,
+    config: BgpPeerConfig,
+}
+
+fn own_peers(state: &ClusterState) -> Vec<OwnPeer<'_>> {
+    let (default, mut peers) = (BgpPeerConfig::default(), Vec::new());
+    let Some(node) = state.objects.nodes.get(&state.node_name) else { return peers };
+    for (object, cluster) in clusters_of(state, node) {
+        for peer in &cluster.peers {
+            let Ok(config) = state.objects.bgp_peer_config(object, peer, &default) else { continue };
+            peers.push(OwnPeer { session: format!("{object}/{}", peer.name), cluster, config: config.clone() });
+        }
+    }
+    peers
+}
+
 /// Returns the names of the BGPClusterConfigs that make `node` assign the VIPs to [`HOST_LINK`].
 fn host_link_clusters<'s>(state: &'s ClusterState, node: &str) -> Vec<&'s String> {
     let Some(node) = state.objects.nodes.get(node) else { return Vec::new() };
@@ -204,9 +229,7 @@ fn host_link_clusters<'s>(state: &'s ClusterState, node: &str) -> Vec<&'s String
 /// Builds a [`BgpPlan`] from the inputs that all of this node's sessions share.
 struct Planner<'s> {
     state: &'s ClusterState,
-    now: Moment,
-    standing: Standing,
-    served: ServedAddresses<'s>,
+    table: &'s RouteTable,
     /// The addresses of each interface that announcer serves. See [`Routes::links`].
     links: Vec<Vec<IpNet>>,
     /// Number of nodes that a BGPClusterConfig selects, including nodes that cannot serve traffic yet.
@@ -234,7 +257,7 @@ impl Planner<'_> {
             let name = format!("{object}/{}", peer.name);
             let default = BgpPeerConfig::default();
             let session = self.state.objects.bgp_peer_config(object, peer, &default).and_then(|config| {
-                let routes = self.routes(&name, cluster, config);
+                let routes = self.routes(&name, config);
                 self.session(&name, peer, config, routes)
             });
             match session {
@@ -253,20 +276,24 @@ impl Planner<'_> {
         if clusters.is_empty() {
             return;
         }
-        let addresses = self.served.addresses(&Advertisers::of_host_link(self.state, &clusters, self.now));
+        let addresses = Arc::clone(&self.table.host_link);
         let names = clusters.iter().map(|name| format!("{name}/{HOST_LINK}")).collect();
         self.plan.host_link = Some(HostLinkPlan { names, addresses });
     }
 
-    fn routes(&mut self, session: &str, cluster: &BgpClusterConfig, config: &BgpPeerConfig) -> Routes {
-        let advertisers = Advertisers::of_session(self.state, cluster, session, self.now);
-        let mut prefixes = self.served.routes(config, &advertisers, self.standing, self.now);
+    fn routes(&mut self, session: &str, config: &BgpPeerConfig) -> Routes {
+        let mut prefixes = self.table.prefixes(session);
         let pod_routes = self.pod_routes(config);
         let pod_cidrs: BTreeSet<IpNet> = pod_routes.keys().copied().collect();
-        prefixes.extend(pod_routes);
+        if !pod_routes.is_empty() {
+            Arc::make_mut(&mut prefixes).extend(pod_routes);
+        }
+        let mut entries = served::all_entries(self.state).filter(|(object, _)| config.selects_in_any_family(object));
+        // The result changes when pods move, but the peer receives the new restart time only in the next OPEN message.
         let is_alone = self.nodes <= 1
             || !pod_cidrs.is_empty()
-            || self.served.has_lone_advertiser(config, &advertisers.expected());
+            || entries.any(|(_, entry)| entry.max_nodes == Some(1))
+            || self.table.lone_sessions.contains(&session.into());
         Routes { prefixes, pod_cidrs, links: self.links.clone(), restart_time: restart_time(config, is_alone) }
     }
 

@@ -7,17 +7,17 @@ use std::{
     cell::OnceCell,
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    sync::Arc,
 };
 
-use super::{
-    HOST_LINK,
-    advertisers::Advertisers,
-    host_link_clusters,
-    routes::{ServedAddresses, host_link_config},
-};
+use super::{HOST_LINK, advertisers::Advertisers, host_link_clusters, routes::host_link_config, served::ServedAddress};
 use crate::{
-    election::exposure::exposed_nodes,
-    forwarding::single_vip::VipPlanner,
+    election::{
+        ElectionSettings, Verdicts,
+        announceable::{AnnounceableCheck, ProbeVerdict},
+        exposure::exposed_nodes,
+    },
+    forwarding::FrontendResolver,
     state::{
         AdvertisedServices, BgpPeerConfig, ClusterState, Family, Moment, NodeReport, ObjectName, ReportedSession,
         Resolver,
@@ -55,27 +55,28 @@ pub struct RouteCheck<'s> {
     state: &'s ClusterState,
     now: Moment,
     sessions: Vec<SharedSession<'s>>,
-    planner: OnceCell<VipPlanner>,
+    frontends: OnceCell<FrontendResolver>,
+    announceable: OnceCell<AnnounceableCheck<'s>>,
 }
 
 impl<'s> RouteCheck<'s> {
     #[must_use]
     pub fn new(state: &'s ClusterState, now: Moment) -> Self {
         let default = BgpPeerConfig::default();
-        let mut sessions = Vec::new();
+        let (verdicts, mut sessions) = (Arc::new(Verdicts::of(state, &ElectionSettings::default(), now)), Vec::new());
         for (object, cluster) in active_clusters(state) {
             if cluster.addresses_on_link {
-                sessions.push(host_link_session(state, object, now));
+                sessions.push(host_link_session(state, &verdicts, object, now));
             }
             for peer in &cluster.peers {
                 let Ok(config) = state.objects.bgp_peer_config(object, peer, &default) else { continue };
                 let name = format!("{object}/{}", peer.name);
                 let nodes = current_reports(state, now).filter(|(_, report)| report.bgp_sessions.contains_key(&name));
-                let groups = vec![(nodes.collect(), Advertisers::of_session(state, cluster, &name, now))];
+                let groups = vec![(nodes.collect(), Advertisers::of_session(state, &verdicts, cluster, &name))];
                 sessions.push(SharedSession { name, config: config.clone(), groups });
             }
         }
-        Self { state, now, sessions, planner: OnceCell::new() }
+        Self { state, now, sessions, frontends: OnceCell::new(), announceable: OnceCell::new() }
     }
 
     /// Returns the nodes that advertise `vip`.
@@ -95,16 +96,15 @@ impl<'s> RouteCheck<'s> {
             return RouteStatus::Unwanted;
         }
         let (state, resolver) = (self.state, Resolver::new(self.state));
-        let forwarding = self.planner.get_or_init(|| VipPlanner::new(state)).plan(state, vip);
-        let served = ServedAddresses::new(resolver, &forwarding, self.now);
+        let served = self.served(vip);
         let (mut connected, mut selected, mut error) = (Vec::new(), BTreeSet::new(), None);
         let (mut routable, mut has_capable_node) = (BTreeSet::new(), false);
         for (session, entries) in sessions {
             for (nodes, advertisers) in &session.groups {
                 let up = connected_nodes(&session.name, nodes, Family::of(vip), &mut error);
                 for (entry, service) in &entries {
-                    let mut offered = served.all.iter().filter(|address| address.is_offered_to(&session.config));
-                    let Some(address) = offered.find(|address| address.name == *service) else { continue };
+                    let mut offered = served.iter().filter(|address| address.is_offered_to(&session.config));
+                    let Some(address) = offered.find(|address| address.name == **service) else { continue };
                     selected.extend(advertisers.select(up.iter().copied(), address, entry));
                     has_capable_node |= up.iter().any(|node| address.has_required_endpoints(node, entry));
                     routable.insert(*service);
@@ -136,6 +136,22 @@ impl<'s> RouteCheck<'s> {
         RouteStatus::AdvertisedBy(selected.into_iter().map(str::to_owned).collect())
     }
 
+    /// Returns the Services for which the nodes plan a route to `vip`.
+    fn served(&self, vip: IpAddr) -> Vec<ServedAddress> {
+        let Some(lease) = self.state.objects.served_vip_lease(vip) else { return Vec::new() };
+        let resolver = Resolver::new(self.state);
+        let on_vip = resolver.services_on(vip, lease);
+        let frontends = self.frontends.get_or_init(|| FrontendResolver::new(self.state, BTreeSet::new()));
+        let mut served = ServedAddress::all(&on_vip, &frontends.resolve(&on_vip));
+        let new_check = || AnnounceableCheck::new(resolver, self.now, &ElectionSettings::default());
+        served.retain(|address| {
+            address.is_published
+                || self.announceable.get_or_init(new_check).probe_verdict(&address.name, vip, true)
+                    == ProbeVerdict::Free
+        });
+        served
+    }
+
     /// Returns the names of the sessions over which `vip` is to be advertised.
     pub(crate) fn session_names(&self, vip: IpAddr, services: &BTreeSet<ObjectName>) -> Vec<&str> {
         self.sessions_for(vip, services).into_iter().map(|(session, _)| session.name.as_str()).collect()
@@ -159,14 +175,19 @@ impl<'s> RouteCheck<'s> {
     }
 }
 
-fn host_link_session<'s>(state: &'s ClusterState, object: &str, now: Moment) -> SharedSession<'s> {
+fn host_link_session<'s>(
+    state: &'s ClusterState,
+    verdicts: &Arc<Verdicts>,
+    object: &str,
+    now: Moment,
+) -> SharedSession<'s> {
     let name = format!("{object}/{HOST_LINK}");
     let mut by_clusters = BTreeMap::<_, Vec<_>>::new();
     for (node, report) in current_reports(state, now).filter(|(_, report)| report.bgp_sessions.contains_key(&name)) {
         by_clusters.entry(host_link_clusters(state, node)).or_default().push((node, report));
     }
     let groups =
-        by_clusters.into_iter().map(|(clusters, nodes)| (nodes, Advertisers::of_host_link(state, &clusters, now)));
+        by_clusters.into_iter().map(|(clusters, nodes)| (nodes, Advertisers::of_host_link(state, verdicts, &clusters)));
     SharedSession { name, config: host_link_config(), groups: groups.collect() }
 }
 

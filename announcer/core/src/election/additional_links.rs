@@ -5,9 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{ElectionSettings, candidates::CandidateIndex};
+use super::{PolicyIndex, VipProfile};
 use crate::state::{
-    BgpPeerAddress, ClusterState, Link, LinkReport, Liveness, Moment, Resolver, bgp_peers,
+    BgpPeerAddress, ClusterState, Link, LinkReport, Liveness, bgp_peers,
     bgp_selection::active_clusters,
     link_pattern::LinkPattern,
     segments::{anycast, is_in_subnet, is_link_local},
@@ -21,40 +21,40 @@ use crate::state::{
 /// | selectable interfaces | Those, unless the VIP's policies allow the default interface instead. |
 /// | no interface | Those that a policy of the VIP names with a pattern that does not match the default interface. |
 ///
-/// A BGP peer selects the interface that connects to it. The node selectors of policies and BGPClusterConfigs are
-/// ignored, because backend nodes need the interface too.
+/// The policies' node selectors are ignored, because backend nodes need the interface too.
+pub(crate) fn needed_by_vip(profile: &VipProfile, index: &PolicyIndex<'_>) -> Vec<String> {
+    let (state, vip) = (index.state, profile.vip);
+    let table = &state.host.link_table;
+    // The allocator revokes a reported interface's Subnet-Router anycast address. That would release the interface, and
+    // the address would be allocated again.
+    let is_anycast = table.selectable.values().flat_map(|link| &link.addresses).any(|net| anycast(net) == Some(vip));
+    if is_anycast || table.links.values().any(|link| state.is_on_link(link, vip)) {
+        return Vec::new();
+    }
+    let policies = profile.selection.iter().flat_map(|selection| index.of_vip(selection));
+    let policies: Vec<_> = policies.map(|policy| policy.interfaces.as_slice()).collect();
+    let has_subnet = table.selectable.values().any(|link| state.is_on_link(link, vip));
+    let is_needed = |link: &&Link| {
+        if has_subnet {
+            state.is_on_link(link, vip) && policies_allow(state, &policies, link)
+        } else {
+            is_connected(link, state.membership.links_of(&state.node_name)) && policies_name(state, &policies, link)
+        }
+    };
+    table.selectable.values().filter(is_needed).map(|link| link.name.clone()).collect()
+}
+
+/// Returns the names of the selectable interfaces that BGP sessions and peers need.
 ///
-/// The interface of the kernel's route to a peer is selected as well, unless the default interface leads to that peer.
-#[must_use]
-pub fn additional_links(state: &ClusterState, now: Moment, settings: &ElectionSettings) -> BTreeSet<String> {
+/// A BGP peer selects the interface that connects to it, whichever nodes its BGPClusterConfig selects. The interface of
+/// the kernel's route to another node is selected as well, unless the default interface leads to that node.
+pub(crate) fn needed_by_peers(state: &ClusterState) -> BTreeSet<String> {
     let table = &state.host.link_table;
     if table.selectable.is_empty() {
         return BTreeSet::new();
     }
-    let index = CandidateIndex::new(Resolver::on_node(state), now, settings);
     let reported = state.membership.links_of(&state.node_name);
     let mut selected = BTreeSet::new();
-    for (vip, lease) in state.objects.served_vip_leases() {
-        // The allocator revokes a reported interface's Subnet-Router anycast address. That would release the interface,
-        // and the address would be allocated again.
-        let mut subnets = table.selectable.values().flat_map(|link| &link.addresses);
-        let is_anycast = subnets.any(|net| anycast(net) == Some(*vip));
-        if is_anycast || table.links.values().any(|link| state.is_on_link(link, *vip)) {
-            continue;
-        }
-        let policies = index.link_patterns(*vip, lease);
-        let has_subnet = table.selectable.values().any(|link| state.is_on_link(link, *vip));
-        for link in table.selectable.values() {
-            let is_needed = if has_subnet {
-                state.is_on_link(link, *vip) && policies_allow(state, &policies, link)
-            } else {
-                is_connected(link, reported) && policies_name(state, &policies, link)
-            };
-            if is_needed {
-                selected.insert(&link.name);
-            }
-        }
-    }
     for peer in active_clusters(state).flat_map(|(_, cluster)| &cluster.peers) {
         if !table.links.values().any(|link| connects_to(state, link, &peer.address)) {
             let links = table.selectable.values().filter(|link| connects_to(state, link, &peer.address));
@@ -194,7 +194,7 @@ mod tests {
     }
 
     fn selected(state: &ClusterState) -> Vec<String> {
-        Vec::from_iter(additional_links(state, at(1), &ElectionSettings::default()))
+        Vec::from_iter(crate::plan::tests::plan(state, at(1)).additional_links(state))
     }
 
     #[test]

@@ -2,46 +2,42 @@
 //!
 //! kube-proxy or Cilium forwards the traffic, so the VIP works until its Service changes or the hold time ends.
 
-use std::{net::IpAddr, time::Duration};
+use std::time::Duration;
 
 use super::{
-    ElectionSettings,
+    ElectionSettings, VipProfile,
     eligibility::{Ineligible, may_lead},
+    verdicts::Verdicts,
 };
-use crate::state::{AgentAbsence, ClusterState, Moment, Resolver, VipLease};
+use crate::state::{ClusterState, Moment, NodeName};
 
 /// Returns the VIP's leader if it remains a candidate although its agent is absent.
-pub(super) fn kept<'a>(
-    resolver: Resolver<'a>,
-    (vip, lease): (IpAddr, &VipLease),
+pub(super) fn kept<'p>(profile: &'p VipProfile, verdicts: &Verdicts) -> Option<&'p NodeName> {
+    let leader = profile.leader.as_ref().filter(|_| profile.placement.is_passthrough)?;
+    let absent_since = verdicts.node(leader).agentless_since?;
+    // The leader's datapath does not know of a change that came after its agent had stopped.
+    profile.changed_at.is_none_or(|changed_at| changed_at < absent_since).then_some(leader)
+}
+
+/// Returns since when the agent of `node` has been absent, if the node may still keep its passthrough VIPs.
+pub(super) fn absent_since(
+    state: &ClusterState,
+    node: &str,
     settings: &ElectionSettings,
     now: Moment,
-) -> Option<&'a str> {
-    let state = resolver.state();
-    let leader = state.leader(vip).node?;
-    let absence = state.membership.datapath_of(leader).agent_absence?;
-    if now >= deadline(absence, settings) || may_lead(state, leader, now) != Err(Ineligible::AgentAbsent) {
+) -> Option<Moment> {
+    if now >= deadline(state, node, settings)? || may_lead(state, node, now) != Err(Ineligible::AgentAbsent) {
         return None;
     }
-    let report = state.membership.report_of(leader)?;
+    let report = state.membership.report_of(node)?;
     if !report.ready || report.leaving {
         return None;
     }
-    // The leader's datapath does not know of a change that came after its agent had stopped.
-    let mut changes = lease.services.iter().filter_map(|name| state.revisions.versions.changed_at(name));
-    if changes.any(|changed_at| changed_at >= absence.after(Duration::ZERO)) {
-        return None;
-    }
-    resolver.is_passthrough_vip(vip, lease).then_some(leader)
+    Some(state.membership.datapath_of(node).agent_absence?.after(Duration::ZERO))
 }
 
-/// Returns the next time at which a node without an agent must give up its VIPs.
-pub(super) fn next_deadline(state: &ClusterState, settings: &ElectionSettings, now: Moment) -> Option<Moment> {
-    let absences = state.membership.datapaths().values().filter_map(|datapath| datapath.agent_absence);
-    absences.map(|absence| deadline(absence, settings)).filter(|at| now < *at).min()
-}
-
-/// The agent may have restarted the hold timer a tenth of the hold time before it crashed.
-fn deadline(absence: AgentAbsence, settings: &ElectionSettings) -> Moment {
-    absence.after(settings.hold_time * 3 / 4)
+/// Returns when `node` must give up its VIPs, or `None` if its agent is not absent.
+pub(super) fn deadline(state: &ClusterState, node: &str, settings: &ElectionSettings) -> Option<Moment> {
+    // The agent may have restarted the hold timer a tenth of the hold time before it crashed.
+    Some(state.membership.datapath_of(node).agent_absence?.after(settings.hold_time * 3 / 4))
 }

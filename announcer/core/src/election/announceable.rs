@@ -1,23 +1,16 @@
 //! Checks whether any node can announce a VIP, so that the Service's status shows when none can.
 
-use std::{
-    cell::{Cell, RefCell},
-    collections::BTreeSet,
-    net::IpAddr,
-    time::Duration,
-};
+use std::{cell::Cell, collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use super::{
-    ElectionSettings, Reason,
+    ElectionSettings, Reason, VipProfile,
     candidates::{CandidateIndex, Obstacle},
-    eligibility::{Ineligible, may_lead},
+    eligibility::Ineligible,
+    policies::PolicyIndex,
+    verdicts::Verdicts,
 };
-use crate::state::{ClusterState, Moment, ObjectName, Policy, Resolver, VipLease};
+use crate::state::{ClusterState, Moment, ObjectName, Policy, Resolver, VipLease, VipServices};
 
-/// How long a node may be starting before its state is reported as the reason why a VIP is not announced.
-const GRACE_PERIOD: Duration = Duration::from_secs(30);
-/// How long a node may be Suspect before that is reported as the reason why a VIP is not announced.
-const SUSPECT_GRACE_PERIOD: Duration = Duration::from_secs(4);
 /// Maximum number of nodes listed by name in a message. Further nodes are only counted.
 const MAX_NAMED: usize = 10;
 
@@ -75,8 +68,9 @@ impl Unannounceable {
 /// Checks whether VIPs can be announced. Candidate nodes are cached across checks.
 pub struct AnnounceableCheck<'a> {
     state: &'a ClusterState,
+    resolver: Resolver<'a>,
     now: Moment,
-    index: RefCell<CandidateIndex<'a>>,
+    index: CandidateIndex<'a>,
     has_unknown: Cell<bool>,
 }
 
@@ -89,12 +83,9 @@ impl std::fmt::Debug for AnnounceableCheck<'_> {
 impl<'a> AnnounceableCheck<'a> {
     #[must_use]
     pub fn new(resolver: Resolver<'a>, now: Moment, settings: &ElectionSettings) -> Self {
-        Self {
-            state: resolver.state(),
-            now,
-            index: RefCell::new(CandidateIndex::new(resolver, now, settings)),
-            has_unknown: Cell::new(false),
-        }
+        let state = resolver.state();
+        let index = CandidateIndex::new(PolicyIndex::new(state), Arc::new(Verdicts::of(state, settings, now)));
+        Self { state, resolver, now, index, has_unknown: Cell::new(false) }
     }
 
     /// Whether any check has returned [`Announceable::Unknown`]. If so, the caller should repeat the checks in a few
@@ -113,7 +104,7 @@ impl<'a> AnnounceableCheck<'a> {
     /// Returns the leader of `vip`, or `None` if there is none or it is about to be replaced.
     #[must_use]
     pub fn leader(&self, vip: IpAddr) -> Option<&'a str> {
-        self.state.leader(vip).node.filter(|leader| may_lead(self.state, leader, self.now).is_ok())
+        self.state.leader(vip).node.filter(|leader| self.index.verdicts.node(leader).eligibility.is_ok())
     }
 
     /// Returns the name of a policy that selects one of the Services but enables neither `loadBalancerIPs` nor
@@ -134,23 +125,20 @@ impl<'a> AnnounceableCheck<'a> {
     #[must_use]
     pub fn check(&self, vip: IpAddr, services: &BTreeSet<ObjectName>) -> Announceable {
         let lease = VipLease { services: services.clone(), ..VipLease::default() };
-        let mut index = self.index.borrow_mut();
-        match index.candidates(vip, &lease) {
-            Ok(candidates) if !candidates.nodes.is_empty() => Announceable::Yes,
+        let on_vip = self.resolver.services_on(vip, &lease);
+        match self.check_candidates(&on_vip) {
+            Ok(()) => Announceable::Yes,
             Err(Reason::NoPolicy) => Announceable::No(match self.silent_policy(services) {
                 Some(policy) => Unannounceable::SilentPolicy(policy.clone()),
                 None => Unannounceable::NoPolicy,
             }),
+            Err(Reason::NoCandidate) if self.index.verdicts.is_settling => {
+                self.has_unknown.set(true);
+                Announceable::Unknown
+            }
+            Err(Reason::NoCandidate) => Announceable::No(self.no_candidate(&on_vip)),
             // The Service has just been deleted.
             Err(_) => Announceable::Unknown,
-            Ok(_) => {
-                let obstacles = index.obstacles(vip, &lease, self.now);
-                if obstacles.iter().any(|(node, obstacle)| self.may_pass_soon(node, *obstacle)) {
-                    self.has_unknown.set(true);
-                    return Announceable::Unknown;
-                }
-                Announceable::No(Unannounceable::NoCandidate(describe(self.state, &obstacles)))
-            }
         }
     }
 
@@ -177,29 +165,16 @@ impl<'a> AnnounceableCheck<'a> {
     #[must_use]
     pub fn obstacles_now(&self, vip: IpAddr, services: &BTreeSet<ObjectName>) -> Option<String> {
         let lease = VipLease { services: services.clone(), ..VipLease::default() };
-        let mut index = self.index.borrow_mut();
-        let has_none = index.candidates(vip, &lease).is_ok_and(|candidates| candidates.nodes.is_empty());
-        has_none.then(|| {
-            let obstacles = index.obstacles(vip, &lease, self.now);
-            Unannounceable::NoCandidate(describe(self.state, &obstacles)).describe(vip)
-        })
+        let on_vip = self.resolver.services_on(vip, &lease);
+        (self.check_candidates(&on_vip) == Err(Reason::NoCandidate)).then(|| self.no_candidate(&on_vip).describe(vip))
     }
 
-    fn may_pass_soon(&self, node: &str, obstacle: Obstacle) -> bool {
-        let heartbeat = self.state.membership.heartbeats().get(node);
-        match obstacle {
-            Obstacle::Ineligible(Ineligible::NotReady) => {
-                heartbeat.is_none_or(|heartbeat| self.now.since(heartbeat.first_seen) < GRACE_PERIOD)
-            }
-            Obstacle::Ineligible(Ineligible::Leaving) => true,
-            // The node may recover from a link flap. Its Lease is no evidence, because it may use another interface.
-            Obstacle::Ineligible(Ineligible::Dead) => self
-                .state
-                .membership
-                .suspected_since(node)
-                .is_some_and(|since| self.now.since(since) < SUSPECT_GRACE_PERIOD),
-            _ => false,
-        }
+    fn check_candidates(&self, on_vip: &VipServices<'_>) -> Result<(), Reason> {
+        self.index.candidates(&VipProfile::of(on_vip, &self.index.policies)).map(drop)
+    }
+
+    fn no_candidate(&self, on_vip: &VipServices<'_>) -> Unannounceable {
+        Unannounceable::NoCandidate(describe(self.state, &self.index.obstacles(on_vip)))
     }
 }
 

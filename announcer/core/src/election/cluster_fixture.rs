@@ -6,10 +6,11 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use super::{
-    Election, ElectionCache, ElectionSettings, Reason,
+    Election, Reason,
     fixtures::{at, become_node, node, place_pods, report, state, vip},
     tests::NOW,
 };
+use crate::plan::Plan;
 use crate::state::{
     ClusterState, DatapathHealth, Liveness, Moment, NodeReport, Peer, Peering, StateEvent, WatchUpdate, event::Lease,
 };
@@ -29,7 +30,7 @@ pub(super) struct Failover {
 pub(super) struct Cluster {
     pub(super) states: Vec<ClusterState>,
     pub(super) elections: Vec<Election>,
-    caches: Vec<ElectionCache>,
+    plans: Vec<Plan>,
     /// Pairs of (observer, peer) in which the observer considers the peer dead.
     pub(super) unreachable: BTreeSet<(usize, usize)>,
     /// Nodes that are powered off.
@@ -56,7 +57,7 @@ impl Cluster {
         Self {
             states: (0..nodes).map(view_of).collect(),
             elections: vec![Election::default(); nodes],
-            caches: (0..nodes).map(|_| ElectionCache::default()).collect(),
+            plans: (0..nodes).map(|_| Plan::default()).collect(),
             unreachable: BTreeSet::new(),
             off: BTreeSet::new(),
             without_carrier: BTreeSet::new(),
@@ -68,7 +69,10 @@ impl Cluster {
 
     /// Applies a change of Kubernetes objects to every node's state.
     pub(super) fn edit(&mut self, change: impl Fn(&mut ClusterState, Moment)) {
-        self.states.iter_mut().for_each(|state| change(state, self.now));
+        for state in &mut self.states {
+            change(state, self.now);
+            state.mark_all();
+        }
     }
 
     pub(super) fn place_pods(&mut self, service: usize, nodes: &[usize]) {
@@ -151,7 +155,8 @@ impl Cluster {
     /// Runs the election on node `n`, claims the VIPs that it takes over, and returns them.
     fn elect(&mut self, n: usize) -> Vec<(usize, Reason)> {
         let (state, election) = (&mut self.states[n], &mut self.elections[n]);
-        self.caches[n].update(election, state, self.now, &ElectionSettings::default());
+        self.plans[n].reconcile(state, self.now);
+        election.clone_from(self.plans[n].election());
         let mut report = NodeReport { reachability: election.reachability.clone(), ..report(n) };
         report.links[0].up = !self.without_carrier.contains(&n);
         if self.with_unplugged_nic.contains(&n) {

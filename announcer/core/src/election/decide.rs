@@ -1,109 +1,149 @@
-//! Turns leader assignments into this node's actions for each VIP.
+//! Elects the leader of one VIP, and decides what this node does about it.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
-    ElectionSettings, Reason, Refusal, VipDecision,
-    assign::Assignment,
+    Reason, Refusal, VipDecision, VipProfile,
+    assign::{Assignment, assign},
     candidates::CandidateIndex,
-    delays::{RateLimit, Role},
-    eligibility::{Ineligible, may_lead},
-    placement::Placement,
-    vip_inputs::VipInputs,
+    delays::VipTimers,
+    eligibility::Ineligible,
+    policies::PolicyIndex,
+    verdicts::Verdicts,
+    vip_inputs::{VipInputs, VipInputsBuilder},
 };
-use crate::state::{ClusterState, Leadership, Moment, NodeState, VipLease};
+use crate::state::{ClusterState, Leadership, Moment, NodeState};
 
-pub(super) struct Decisions<'d, 'a> {
-    state: &'a ClusterState,
+/// Holds the elections of one reconcile.
+pub(crate) struct Elector<'a> {
+    configuration: &'a ClusterState,
+    own_name: &'a str,
+    verdicts: &'a Verdicts,
     now: Moment,
-    index: &'d CandidateIndex<'a>,
-    rate_limit: &'d mut RateLimit,
-    is_isolated: bool,
-    /// Whether this node's watches may have missed changes.
-    may_be_outdated: bool,
-    /// Whether this node may start a failback. Only one VIP fails back at a time, so this is true only if the VIP
-    /// Leases already record all of this node's earlier failovers.
-    may_fail_back: bool,
+    index: CandidateIndex<'a>,
+    inputs: VipInputsBuilder<'a>,
 }
 
-impl<'d, 'a> Decisions<'d, 'a> {
-    pub(super) fn new(
-        state: &'a ClusterState,
-        now: Moment,
-        settings: &ElectionSettings,
-        index: &'d CandidateIndex<'a>,
-        rate_limit: &'d mut RateLimit,
-    ) -> Self {
-        let mut own_claims = state.claims.unrecorded().iter().filter(|(_, claim)| claim.node == state.node_name);
-        let leases = &state.objects.vip_leases;
+impl<'a> Elector<'a> {
+    pub(crate) fn new(configuration: &'a ClusterState, verdicts: &'a Arc<Verdicts>, now: Moment) -> Self {
         Self {
-            state,
+            configuration,
+            own_name: &configuration.node_name,
+            verdicts,
             now,
-            index,
-            rate_limit,
-            is_isolated: state.membership.is_isolated(now),
-            may_be_outdated: settings.may_be_outdated || !state.membership.is_view_current_at(now),
-            may_fail_back: own_claims.all(|(vip, claim)| leases.get(vip).is_none_or(|lease| lease.term >= claim.term)),
+            index: CandidateIndex::new(PolicyIndex::new(configuration), Arc::clone(verdicts)),
+            inputs: VipInputsBuilder::new(configuration, verdicts, now),
+        }
+    }
+
+    /// Elects the leader of a VIP, and advances its `timers`. Nodes with the same inputs get the same leader.
+    ///
+    /// VIPs fail back one at a time, so `may_fail_back` is true only if the Leases record all of this node's claims.
+    pub(crate) fn elect(&self, profile: &VipProfile, timers: &mut VipTimers, may_fail_back: bool) -> VipDecision {
+        timers.rate_limit.observe(profile.term, self.now);
+        let is_sole_survivor = self.is_sole_survivor(profile);
+        let mut decision = match self.index.candidates(profile) {
+            Ok(candidates) => {
+                let inputs = self.inputs.of(profile, candidates, is_sole_survivor, timers);
+                match (inputs.grace_period, assign(&inputs)) {
+                    (Some(refusal), _) => with_suspect_leader(profile, refusal),
+                    (None, Some(assignment)) => self.with_assignment(&inputs, assignment, timers, may_fail_back),
+                    (None, None) => self.without_successor(profile, Reason::NoCandidate),
+                }
+            }
+            Err(reason) => {
+                // The delays restart when the VIP has a candidate again.
+                timers.cancel_delays();
+                self.without_successor(profile, reason)
+            }
+        };
+        if is_sole_survivor && decision.take_over.is_err() {
+            decision.leader = Some(self.own_name.to_owned());
+            decision.leader_links = self.own_links(profile, true);
+            // The datapath yields only to a term above its own.
+            decision.term = profile.term.saturating_sub(1);
+            decision.reason = Reason::SoleSurvivor;
+        }
+        if self.leads_without_carrier(profile, &decision) {
+            decision.unplugged_links = self.own_links(profile, false);
+        }
+        if profile.vip.is_ipv6() && self.selects_node(profile, self.own_name) {
+            decision.solicitation_links = self.own_links(profile, true);
+        }
+        decision
+    }
+
+    /// Whether a new VIP may still turn out to belong to another host. If conflict detection is disabled, the wait ends
+    /// with the election.
+    pub(crate) fn awaits_probe(&self, profile: &VipProfile) -> bool {
+        if profile.leader.is_some() {
+            return false;
+        }
+        match self.index.candidates(profile) {
+            _ if profile.has_conflict => true,
+            Ok(_) => true,
+            Err(reason) => reason == Reason::NoCandidate && self.verdicts.is_settling,
         }
     }
 
     /// Returns the decision for a VIP that is assigned to `assignment.leader`.
-    pub(super) fn with_candidates(
-        &mut self,
-        vip: &VipInputs<'_>,
+    fn with_assignment(
+        &self,
+        inputs: &VipInputs<'_>,
         assignment: Assignment<'_>,
-        lease: &VipLease,
+        timers: &mut VipTimers,
+        may_fail_back: bool,
     ) -> VipDecision {
-        debug_assert!(vip.candidates.nodes.contains_key(assignment.leader));
-        let Leadership { node: current_leader, mut term } = self.state.leader(vip.vip);
-        let own_name = self.state.node_name.as_str();
-        let reason = self.reason(vip, assignment, current_leader);
+        let Leadership { node: current_leader, mut term } = inputs.profile.leadership();
+        let reason = self.reason(inputs, assignment);
         // A live leader keeps answering until its successor takes over, so that there is no gap. It also still records
         // its claim, because the successor may be waiting for that.
         let live_leader = current_leader.filter(|_| reason != Reason::LeaderDead);
         let mut leader = live_leader.unwrap_or(assignment.leader);
-        let take_over = self.take_over(vip, assignment.leader, live_leader, reason);
+        let take_over = self
+            .check_take_over(inputs, assignment.leader, live_leader, reason)
+            .and_then(|()| self.take_token(inputs.profile, timers, reason != Reason::FailBack || may_fail_back));
         if take_over.is_ok() {
-            leader = own_name;
+            leader = self.own_name;
             term = term.saturating_add(1);
         }
-        let announces = take_over.is_ok() || live_leader == Some(own_name);
+        let announces = take_over.is_ok() || live_leader == Some(self.own_name);
         let leader_links = if !announces {
             BTreeSet::new()
-        } else if assignment.leader == own_name {
-            let links = vip.candidates.nodes.get(own_name).into_iter().flat_map(|candidate| &candidate.links);
-            links.map(|link| (*link).to_owned()).collect()
+        } else if assignment.leader == self.own_name {
+            inputs.candidates.nodes[self.own_name].links.iter().map(|link| (*link).to_owned()).collect()
         } else {
-            self.index.own_links(vip.vip, lease)
+            self.own_links(inputs.profile, true)
         };
         VipDecision {
             leader: Some(leader.to_owned()),
             term,
             leader_links,
             take_over,
-            record: announces && !is_recorded(lease, own_name, term),
-            release: false,
+            record: announces && inputs.profile.own_recorded_term < Some(term),
             reason,
+            ..VipDecision::default()
         }
     }
 
-    /// Returns why the VIP stays on `current_leader`, or moves to the assigned node.
-    fn reason(&self, vip: &VipInputs<'_>, assignment: Assignment<'_>, current_leader: Option<&str>) -> Reason {
-        match current_leader {
+    /// Returns why the VIP stays on its leader, or moves to the assigned node.
+    fn reason(&self, inputs: &VipInputs<'_>, assignment: Assignment<'_>) -> Reason {
+        if let Some(reason) = assignment.preemption {
+            return reason;
+        }
+        match inputs.profile.leader.as_deref() {
             None => Reason::Vacant,
             Some(node) if node == assignment.leader => Reason::LeaderStays,
-            Some(_) if vip.current_leader.is_some() => assignment.preemption.unwrap_or(Reason::LeaderOverloaded),
-            Some(node) if vip.partitioned.contains(node) => Reason::LeaderPartitioned,
-            Some(node) if self.state.membership.may_be_alive(node, self.now) => Reason::LeaderIneligible,
+            Some(node) if inputs.partitioned.contains(node) => Reason::LeaderPartitioned,
+            Some(node) if self.verdicts.node(node).may_be_alive => Reason::LeaderIneligible,
             Some(_) => Reason::LeaderDead,
         }
     }
 
-    /// Decides whether this node takes over a VIP that is assigned to `assigned`. If it does, that counts against the
-    /// limits on failbacks and failovers.
-    fn take_over(
-        &mut self,
-        vip: &VipInputs<'_>,
+    /// Checks whether this node has a reason to take over a VIP that is assigned to `assigned`, and none to wait.
+    fn check_take_over(
+        &self,
+        inputs: &VipInputs<'_>,
         assigned: &str,
         live_leader: Option<&str>,
         reason: Reason,
@@ -111,137 +151,149 @@ impl<'d, 'a> Decisions<'d, 'a> {
         if reason == Reason::LeaderStays {
             return Err(Refusal::LeaderStays);
         }
-        if assigned != self.state.node_name {
-            return Err(self.why_not_assigned(vip));
+        if assigned != self.own_name {
+            return Err(self.why_not_assigned(inputs));
         }
-        if self.is_isolated {
+        if self.verdicts.is_isolated {
             return Err(Refusal::Isolated);
         }
-        if let Some(refusal) = vip.wait {
+        if let Some(refusal) = inputs.wait {
             return Err(refusal);
         }
-        // The agents report a partition directly to each other, so a stalled watch cannot be its cause.
-        if let Some(leader) = live_leader
-            && reason != Reason::LeaderPartitioned
-        {
-            self.check_preemption(leader, vip.vip)?;
+        match live_leader {
+            // The agents report a partition directly to each other, so a stalled watch cannot be its cause.
+            Some(leader) if reason != Reason::LeaderPartitioned => self.check_preemption(leader, inputs.profile),
+            _ => Ok(()),
         }
-        if reason == Reason::FailBack {
-            if !self.may_fail_back {
-                return Err(Refusal::FailBackInProgress);
-            }
-            self.may_fail_back = false;
-        }
-        self.rate_limit.try_claim(self.state, Role::Leader(vip.vip), self.now)
     }
 
-    fn why_not_assigned(&self, vip: &VipInputs<'_>) -> Refusal {
-        let own_name = self.state.node_name.as_str();
-        if vip.candidates.nodes.contains_key(own_name) {
-            return if vip.partitioned.contains(own_name) {
-                Refusal::ReachesTooFewEndpoints
-            } else {
-                Refusal::NotItsTurn
-            };
+    /// Counts a claim against the VIP's rate limit, unless it has to wait for a token or for another VIP's failback.
+    fn take_token(&self, profile: &VipProfile, timers: &mut VipTimers, is_next: bool) -> Result<(), Refusal> {
+        let suspected_since = profile.leader.as_ref().and_then(|leader| self.verdicts.node(leader).suspected_since);
+        let rate_limit = timers.rate_limit.after_claim(profile.term, suspected_since, self.now)?;
+        if !is_next {
+            return Err(Refusal::FailBackInProgress);
         }
-        match may_lead(self.state, own_name, self.now) {
-            Ok(_) => Refusal::NotCandidate,
+        timers.rate_limit = rate_limit;
+        Ok(())
+    }
+
+    fn why_not_assigned(&self, inputs: &VipInputs<'_>) -> Refusal {
+        if inputs.partitioned.contains(self.own_name) {
+            return Refusal::ReachesTooFewEndpoints;
+        }
+        if inputs.candidates.nodes.contains_key(self.own_name) {
+            return Refusal::NotItsTurn;
+        }
+        match self.verdicts.node(self.own_name).eligibility {
+            Ok(()) => Refusal::NotCandidate,
             Err(reason) => Refusal::Ineligible(reason),
         }
     }
 
-    /// Checks whether this node may take `vip` from `leader`, which is alive.
+    /// Checks whether this node may take a VIP from `leader`, which is alive.
     ///
     /// The leader may hold the VIP because of a change that this node has not seen yet. It would then take the VIP
     /// back, and the VIP would flap until the nodes converge.
-    fn check_preemption(&self, leader: &str, vip: IpAddr) -> Result<(), Refusal> {
-        let membership = &self.state.membership;
-        let own_name = &self.state.node_name;
+    fn check_preemption(&self, leader: &str, profile: &VipProfile) -> Result<(), Refusal> {
         // A leader that reports a fault of its own is waiting to be replaced.
-        if !self.index.reports_it_can_lead(leader, vip) {
+        if !self.reports_it_can_lead(leader, profile) {
             return Ok(());
         }
-        if self.may_be_outdated {
+        if self.verdicts.may_be_outdated {
             return Err(Refusal::MayBeOutdated);
         }
-        if self.state.claims.has_recent_failover(vip) {
+        if profile.has_recent_failover {
             return Err(Refusal::RecentFailover);
         }
-        if !self.index.reports_it_can_lead(own_name, vip) {
+        if !self.reports_it_can_lead(self.own_name, profile) {
             return Err(Refusal::OwnFault);
         }
         // After this node has rebooted, it reaches the leader before the leader's probes have noticed its return.
-        if membership.agent_state(leader).is_running()
-            && membership.report_of(leader).is_some_and(|report| report.reachability.suspects.contains(own_name))
-        {
+        let leader = self.verdicts.node(leader);
+        if leader.agent.is_running() && leader.reachability.suspects.contains(self.own_name) {
             return Err(Refusal::SuspectedByLeader);
         }
         Ok(())
     }
 
-    /// Returns the decision for a VIP whose leader is Suspect but is not replaced yet.
-    pub(super) fn with_suspect_leader(&self, vip: IpAddr, refusal: Refusal) -> VipDecision {
-        let Leadership { node: current_leader, term } = self.state.leader(vip);
-        VipDecision {
-            leader: current_leader.map(str::to_owned),
-            term,
-            leader_links: BTreeSet::new(),
-            take_over: Err(refusal),
-            record: false,
-            release: false,
-            reason: Reason::LeaderSuspect,
+    /// Whether `node` reports that it can announce a VIP. If the node has no heartbeat Lease, and therefore no report,
+    /// returns true: its claim to be the leader is accepted as evidence.
+    fn reports_it_can_lead(&self, node: &str, profile: &VipProfile) -> bool {
+        let Some(report) = self.configuration.membership.report_of(node) else { return true };
+        let verdict = self.verdicts.node(node);
+        if !report.ready || report.leaving || verdict.is_impaired || verdict.agent.is_absent() {
+            return false;
         }
+        let is_off_link = profile.selection.as_ref().is_ok_and(|selection| selection.is_off_link());
+        report.links.iter().any(|link| report.is_working(link) && (is_off_link || link.is_on_link(profile.vip)))
     }
 
-    /// Makes this node announce `vip` if it has an endpoint of it, and the leader does not respond.
+    /// Whether this node announces a VIP because it has an endpoint of it, and reaches neither the leader nor anything else.
     ///
     /// The leader may never have failed, so this node claims no term, and stops as soon as any peer answers. That is
     /// harmless only in `dsr` mode.
-    pub(super) fn announce_as_sole_survivor(&self, vip: IpAddr, decision: &mut VipDecision) {
-        let state = self.state;
-        let own_name = state.node_name.as_str();
-        let Leadership { node: Some(leader), term } = state.leader(vip) else { return };
-        let Some(lease) = state.objects.served_vip_lease(vip) else { return };
-        if decision.take_over.is_ok() || state.node_state(leader, self.now).is_none_or(NodeState::is_responding) {
-            return;
+    fn is_sole_survivor(&self, profile: &VipProfile) -> bool {
+        let Some(leader) = profile.leader.as_ref().filter(|_| self.verdicts.may_be_sole_survivor) else { return false };
+        if self.verdicts.node(leader).state.is_none_or(NodeState::is_responding) {
+            return false;
         }
-        let placement = Placement::of(state, vip, lease);
-        if !placement.is_passthrough && placement.active.contains(own_name) && self.may_stay(own_name, vip, lease) {
-            decision.leader = Some(own_name.to_owned());
-            decision.leader_links = self.index.own_links(vip, lease);
-            // The datapath yields only to a term above its own.
-            decision.term = term.saturating_sub(1);
-            decision.reason = Reason::SoleSurvivor;
-        }
+        let placement = &profile.placement;
+        !placement.is_passthrough && placement.active.contains(self.own_name) && self.may_stay(self.own_name, profile)
     }
 
-    /// Whether `node` keeps `vip` although it is no candidate. A leader that is shutting down, or whose datapath is not
+    /// Whether a VIP needs [`VipDecision::unplugged_links`].
+    fn leads_without_carrier(&self, profile: &VipProfile, decision: &VipDecision) -> bool {
+        // A node that is only assigned the VIP has not claimed it.
+        let own_name = Some(self.own_name);
+        if decision.leader.as_deref() != own_name || profile.leader.as_deref() != own_name {
+            return false;
+        }
+        decision.leader_links.is_empty() && !profile.has_conflict && !profile.placement.is_passthrough
+    }
+
+    /// Whether `node` keeps a VIP although it is no candidate. A leader that is shutting down, or whose datapath is not
     /// ready, is better than no leader.
-    fn may_stay(&self, node: &str, vip: IpAddr, lease: &VipLease) -> bool {
-        self.state.membership.may_be_alive(node, self.now)
-            && self.index.selects_node(vip, lease, node)
-            && !may_lead(self.state, node, self.now).is_err_and(Ineligible::must_stop)
+    fn may_stay(&self, node: &str, profile: &VipProfile) -> bool {
+        let verdict = self.verdicts.node(node);
+        verdict.may_be_alive
+            && self.selects_node(profile, node)
+            && !verdict.eligibility.is_err_and(Ineligible::must_stop)
     }
 
     /// Returns the decision for a VIP that no node can take over.
-    pub(super) fn without_successor(&self, vip: IpAddr, lease: &VipLease, reason: Reason) -> VipDecision {
-        let Leadership { node: current_leader, term } = self.state.leader(vip);
-        let leader = current_leader.filter(|node| reason == Reason::NoCandidate && self.may_stay(node, vip, lease));
-        let own_name = self.state.node_name.as_str();
-        let leads = leader == Some(own_name);
+    fn without_successor(&self, profile: &VipProfile, reason: Reason) -> VipDecision {
+        let Leadership { node: current_leader, term } = profile.leadership();
+        let leader = current_leader.filter(|node| reason == Reason::NoCandidate && self.may_stay(node, profile));
+        let leads = leader == Some(self.own_name);
         VipDecision {
             leader: leader.map(str::to_owned),
             term,
-            leader_links: if leads { self.index.own_links(vip, lease) } else { BTreeSet::new() },
-            take_over: Err(Refusal::NoSuccessor),
-            record: leads && !is_recorded(lease, own_name, term),
-            release: current_leader == Some(own_name) && !leads,
+            leader_links: if leads { self.own_links(profile, true) } else { BTreeSet::new() },
+            record: leads && profile.own_recorded_term < Some(term),
+            release: current_leader == Some(self.own_name) && !leads,
             reason,
+            ..VipDecision::default()
         }
+    }
+
+    fn selects_node(&self, profile: &VipProfile, node: &str) -> bool {
+        profile.selection.as_ref().is_ok_and(|selection| self.index.policies.of_node(selection, node).next().is_some())
+    }
+
+    fn own_links(&self, profile: &VipProfile, has_carrier: bool) -> BTreeSet<String> {
+        let Ok(selection) = &profile.selection else { return BTreeSet::new() };
+        self.index.policies.own_links(profile.vip, selection, has_carrier)
     }
 }
 
-/// Whether the Lease records `node` as the leader, with an election term of at least `term`.
-fn is_recorded(lease: &VipLease, node: &str, term: u64) -> bool {
-    lease.holder.as_deref() == Some(node) && lease.term >= term
+/// Returns the decision for a VIP whose leader is Suspect but is not replaced yet.
+fn with_suspect_leader(profile: &VipProfile, refusal: Refusal) -> VipDecision {
+    VipDecision {
+        leader: profile.leader.as_deref().map(str::to_owned),
+        term: profile.term,
+        take_over: Err(refusal),
+        reason: Reason::LeaderSuspect,
+        ..VipDecision::default()
+    }
 }

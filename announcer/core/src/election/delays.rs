@@ -2,40 +2,40 @@
 //!
 //! | Situation | Rule | Type |
 //! | --- | --- | --- |
-//! | The leader of a passthrough VIP has a fault that may end by itself. | No node takes over for 3 s. | [`FailoverDelays`] |
+//! | The leader of a passthrough VIP has a fault that may end by itself. | No node takes over for 3 s. | [`FailoverDelay`] |
 //! | The expected successor does not take over. | The next candidate gets a turn after 1, 3, 7, … s. | [`FailoverBackoff`] |
-//! | A healthy leader has none of the VIP's pods. | The VIP moves once the pods have stayed in place for 30 s. | [`RelocationDelays`] |
+//! | A healthy leader has none of the VIP's pods. | The VIP moves once the pods have stayed in place for 30 s. | [`RelocationDelay`] |
 //! | Two nodes keep taking a VIP from each other. | Each does so four times, and then once every 10 s. | [`RateLimit`] |
 //!
 //! The durations are in [`timers`](crate::state::timers).
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
-use super::{Reason, Refusal, VipDecision, reachability::ReachabilityTimers};
+use super::Refusal;
 use crate::state::{
-    ClusterState, Leadership, Moment, NodeState,
+    Moment, NodeName,
     timers::{FAILOVER_TOKEN_INTERVAL, FIRST_TURN, PARTITION_DELAY, PASSTHROUGH_FAILOVER_DELAY, RELOCATION_DELAY},
 };
 
-/// The timers that carry over from one election to the next.
-#[derive(Debug, Clone, Default)]
-pub struct ElectionTimers {
+/// The timers of one VIP, which carry over from one election to the next.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct VipTimers {
     pub(super) backoff: FailoverBackoff,
-    pub(super) delays: FailoverDelays,
+    pub(super) delay: FailoverDelay,
     pub(super) rate_limit: RateLimit,
-    pub(super) relocations: RelocationDelays,
-    pub(super) reachability: ReachabilityTimers,
+    pub(super) relocation: RelocationDelay,
 }
 
-impl ElectionTimers {
-    /// Ends the delays of the VIPs that have no candidate, so that they restart if there is one again.
-    pub(super) fn retain(&mut self, has_candidates: impl Fn(&IpAddr) -> bool) {
-        self.relocations.0.retain(|vip, _| has_candidates(vip));
-        self.delays.0.retain(|vip, _| has_candidates(vip));
+impl VipTimers {
+    /// Stops all timers but the rate limit, which also applies to a VIP that is deleted and created again.
+    pub(crate) fn cancel_delays(&mut self) {
+        *self = Self { rate_limit: self.rate_limit.clone(), ..Self::default() };
+    }
+
+    /// Returns the first time after `now` at which a timer can change the VIP's election.
+    pub(crate) fn next_end(&self, now: Moment) -> Option<Moment> {
+        let ends = [self.backoff.turn_end(now), self.delay.end(), self.relocation.end(), self.rate_limit.next_end(now)];
+        ends.into_iter().flatten().filter(|end| now < *end).min()
     }
 }
 
@@ -51,15 +51,6 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    /// Returns the fault of `node` if it is Suspect because it does not answer probes. An expired heartbeat does not
-    /// count, because it takes much longer than the delay.
-    pub(super) fn silence_of(state: &ClusterState, node: &str, now: Moment) -> Option<Self> {
-        if !state.membership.has_dead_verdict(node) || state.node_state(node, now) != Some(NodeState::Suspect) {
-            return None;
-        }
-        state.membership.suspected_since(node).map(Self::Silent)
-    }
-
     /// Returns when the delay ends, if this node first sees the fault at `now`.
     fn delay_end(self, now: Moment) -> Moment {
         match self {
@@ -70,53 +61,37 @@ impl Fault {
     }
 }
 
-/// Returns the nodes that have been Suspect for less than the failover delay, each with the end of that delay.
-pub(crate) fn brief_suspicions(state: &ClusterState, now: Moment) -> impl Iterator<Item = (&str, Moment)> {
-    state.membership.datapaths().keys().filter_map(move |node| {
-        let end = Fault::silence_of(state, node, now)?.delay_end(now);
-        (now < end).then_some((node.as_str(), end))
-    })
-}
-
 /// Delays the failover of a VIP in passthrough mode, which resets all of the VIP's connections. Waiting lets them
 /// survive a short outage, because TCP retransmits.
 ///
-/// One timer per VIP runs for as long as its leader has any [`Fault`], even if the kind of fault changes.
-#[derive(Debug, Clone, Default)]
-pub(super) struct FailoverDelays(BTreeMap<IpAddr, Delay>);
+/// The timer runs for as long as the leader has any [`Fault`], even if the kind of fault changes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct FailoverDelay(Option<Delay>);
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Delay {
     /// The term of the leader that has the fault.
     term: u64,
     end: Moment,
 }
 
-impl FailoverDelays {
-    /// Records the current fault of the node that leads `vip` in `term`. `None` resets the timer.
-    pub(super) fn observe(&mut self, vip: IpAddr, term: u64, fault: Option<Fault>, now: Moment) {
-        let Some(fault) = fault else {
-            self.0.remove(&vip);
-            return;
-        };
-        if self.0.get(&vip).is_none_or(|delay| delay.term != term) {
-            self.0.insert(vip, Delay { term, end: fault.delay_end(now) });
-        }
+impl FailoverDelay {
+    /// Records the current fault of the leader in `term`. `None` resets the timer.
+    pub(super) fn observe(&mut self, term: u64, fault: Option<Fault>, now: Moment) {
+        let running = self.0.filter(|delay| delay.term == term);
+        self.0 = fault.map(|fault| running.unwrap_or(Delay { term, end: fault.delay_end(now) }));
     }
 
     /// Makes a running timer count from `start` at the earliest.
-    pub(super) fn postpone(&mut self, vip: IpAddr, start: Moment) {
-        self.0.entry(vip).and_modify(|delay| delay.end = delay.end.max(start + PASSTHROUGH_FAILOVER_DELAY));
+    pub(super) fn postpone(&mut self, start: Moment) {
+        if let Some(delay) = &mut self.0 {
+            delay.end = delay.end.max(start + PASSTHROUGH_FAILOVER_DELAY);
+        }
     }
 
-    /// Whether no node may take over `vip` yet.
-    pub(super) fn is_running(&self, vip: IpAddr, now: Moment) -> bool {
-        self.0.get(&vip).is_some_and(|delay| now < delay.end)
-    }
-
-    /// Returns the next time at which a delay ends.
-    pub(super) fn next_end(&self, now: Moment) -> Option<Moment> {
-        self.0.values().map(|delay| delay.end).filter(|end| now < *end).min()
+    /// Returns the time before which no node may take over, or `None` if the leader has no fault.
+    pub(super) fn end(&self) -> Option<Moment> {
+        self.0.map(|delay| delay.end)
     }
 }
 
@@ -126,39 +101,21 @@ impl FailoverDelays {
 /// over. Each candidate therefore gets a time slot (a turn). The first slot lasts one second, and each subsequent slot
 /// is twice as long. After the last candidate, the order wraps around.
 ///
-/// The VIPs that are waiting for a failover, each with the time at which the wait began.
-#[derive(Debug, Clone, Default)]
-pub(super) struct FailoverBackoff(BTreeMap<IpAddr, Moment>);
+/// The value is the time since which the VIP has been waiting for a failover.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct FailoverBackoff(Option<Moment>);
 
 impl FailoverBackoff {
-    /// Returns the number of candidates that had their turn to take over `vip`, but did not do so in time.
-    pub(super) fn turns_passed(&self, vip: IpAddr, now: Moment) -> usize {
-        self.0.get(&vip).map_or(0, |since| turns_within(now.since(*since)) as usize)
+    /// Records whether the VIP is waiting for a failover. Returns the number of candidates that had their turn to take
+    /// over, but did not do so in time.
+    pub(super) fn observe(&mut self, is_waiting: bool, now: Moment) -> usize {
+        self.0 = is_waiting.then(|| self.0.unwrap_or(now));
+        self.0.map_or(0, |since| turns_within(now.since(since)) as usize)
     }
 
-    pub(super) fn update(
-        &mut self,
-        vips: &BTreeMap<IpAddr, VipDecision>,
-        delays: &FailoverDelays,
-        state: &ClusterState,
-        now: Moment,
-    ) {
-        let before = std::mem::take(&mut self.0);
-        for (vip, decision) in vips {
-            if !needs_failover(decision) || delays.is_running(*vip, now) {
-                continue;
-            }
-            // No node takes over a VIP with an address conflict. The first candidate withholds it and keeps probing.
-            if state.objects.vip_leases.get(vip).is_none_or(|lease| lease.conflict.is_none()) {
-                self.0.insert(*vip, before.get(vip).copied().unwrap_or(now));
-            }
-        }
-    }
-
-    /// Returns the next time at which a candidate's turn to take over a VIP ends, and the next candidate's turn begins.
-    /// Returns `None` if no VIP is waiting for a failover.
-    pub(super) fn next_end(&self, now: Moment) -> Option<Moment> {
-        self.0.values().map(|&since| since + FIRST_TURN * ((2 << turns_within(now.since(since))) - 1)).min()
+    /// Returns when the current candidate's turn ends, and the next candidate's turn begins.
+    fn turn_end(&self, now: Moment) -> Option<Moment> {
+        self.0.map(|since| since + FIRST_TURN * ((2 << turns_within(now.since(since))) - 1))
     }
 }
 
@@ -168,26 +125,17 @@ fn turns_within(waited: Duration) -> u32 {
     (waited.as_secs() / FIRST_TURN.as_secs() + 1).ilog2().min(30)
 }
 
-fn needs_failover(decision: &VipDecision) -> bool {
-    matches!(
-        decision.reason,
-        Reason::Vacant | Reason::LeaderDead | Reason::LeaderIneligible | Reason::LeaderPartitioned
-    )
-}
-
 /// Delays moving a VIP from a healthy leader to a node that hosts one of its pods. Without the delay, the VIP would
 /// move at each step of a rollout, and move back as soon as a suspected node recovers.
 ///
-/// The timers that delay moving each VIP to a node that hosts one of its pods (see
-/// [`super::vip_inputs::VipInputs::pod_nodes`]).
-///
-/// A VIP has a timer while at least one such node exists, and for [`RELOCATION_DELAY`] afterwards.
-#[derive(Debug, Clone, Default)]
-pub(super) struct RelocationDelays(BTreeMap<IpAddr, Timer>);
+/// A VIP has a timer while there is [such a node](super::vip_inputs::VipInputs::pod_nodes), and for
+/// [`RELOCATION_DELAY`] afterwards.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct RelocationDelay(Option<Timer>);
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct Timer {
-    pod_nodes: BTreeSet<String>,
+    pod_nodes: Vec<NodeName>,
     /// The election term of the leader that is to be replaced, if any.
     term: Option<u64>,
     ends: Moment,
@@ -196,37 +144,31 @@ struct Timer {
 /// Whether the placement of a VIP's pods keeps the VIP on its current leader or moves it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Affinity {
-    /// Pod placement does not favor any candidate node, so the VIP may move to balance the load.
+    /// Pod placement does not favor any candidate node, so a failback may follow the rendezvous hash.
     None,
-    /// The VIP stays on its current leader, and is not moved to balance the load.
+    /// The VIP stays on its current leader, unless it fails back to a node with a higher preference.
     Stay,
     /// The VIP moves to a node that hosts one of its pods.
     Move,
 }
 
-impl RelocationDelays {
+impl RelocationDelay {
     /// Records the nodes that host a VIP's pods, and returns whether the VIP should move to one of them.
     ///
     /// `term` is the election term of a leader that should be replaced by one of those nodes, or `None` if the leader
     /// should stay. A change of `pod_nodes` or `term` restarts the timer.
-    pub(super) fn observe(
-        &mut self,
-        vip: IpAddr,
-        pod_nodes: &BTreeSet<&str>,
-        term: Option<u64>,
-        now: Moment,
-    ) -> Affinity {
-        let is_unchanged = self.0.get(&vip).map_or(pod_nodes.is_empty(), |timer| {
-            timer.term == term && timer.pod_nodes.iter().eq(pod_nodes.iter().copied())
+    pub(super) fn observe(&mut self, pod_nodes: &BTreeSet<&str>, term: Option<u64>, now: Moment) -> Affinity {
+        let is_unchanged = self.0.as_ref().map_or(pod_nodes.is_empty(), |timer| {
+            timer.term == term && timer.pod_nodes.iter().map(|node| &**node).eq(pod_nodes.iter().copied())
         });
         if !is_unchanged {
-            let pod_nodes = pod_nodes.iter().map(|node| (*node).to_owned()).collect();
-            self.0.insert(vip, Timer { pod_nodes, term, ends: now + RELOCATION_DELAY });
+            let pod_nodes = pod_nodes.iter().copied().map(NodeName::from).collect();
+            self.0 = Some(Timer { pod_nodes, term, ends: now + RELOCATION_DELAY });
         }
-        if self.0.get(&vip).is_some_and(|timer| now < timer.ends) {
+        if self.0.as_ref().is_some_and(|timer| now < timer.ends) {
             Affinity::Stay
         } else if pod_nodes.is_empty() {
-            self.0.remove(&vip);
+            self.0 = None;
             Affinity::None
         } else if term.is_some() {
             Affinity::Move
@@ -235,52 +177,29 @@ impl RelocationDelays {
         }
     }
 
-    /// Returns the next time at which a VIP's [`Affinity`] changes.
-    pub(super) fn next_end(&self, now: Moment) -> Option<Moment> {
-        let pending = self.0.values().filter(|timer| timer.term.is_some() || timer.pod_nodes.is_empty());
-        pending.map(|timer| timer.ends).filter(|ends| *ends > now).min()
+    /// Returns when the VIP's [`Affinity`] changes, which may be in the past.
+    fn end(&self) -> Option<Moment> {
+        self.0.as_ref().filter(|timer| timer.term.is_some() || timer.pod_nodes.is_empty()).map(|timer| timer.ends)
     }
 }
 
-/// Number of times that this node may take over a role without waiting.
+/// Number of times that this node may take over without waiting.
 const BURST: u32 = 4;
-
-/// A role that one node has at a time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Role {
-    Leader(IpAddr),
-    Allocator,
-}
-
-impl Role {
-    /// Returns the node that has the role, and its term.
-    pub(super) fn holder(self, state: &ClusterState) -> Leadership<'_> {
-        match self {
-            Self::Leader(vip) => state.leader(vip),
-            Self::Allocator => {
-                let Some(lease) = &state.objects.allocator_lease else { return Leadership::default() };
-                Leadership { node: lease.holder.as_deref(), term: lease.term }
-            }
-        }
-    }
-}
 
 /// Limits how often this node takes over a VIP or the allocator, so that no disagreement can make them flap quickly.
 ///
 /// The limit is a token bucket. It does not apply if the leader has stopped answering probes since its claim, because
 /// that is a new failure. The failure detector's flap damping limits the rate of those.
-///
-/// The bucket of each role that this node has recently taken over.
-#[derive(Debug, Clone, Default)]
-pub(super) struct RateLimit(BTreeMap<Role, Bucket>);
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct RateLimit(Option<Bucket>);
 
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Bucket {
     /// When the bucket has all of its tokens again.
     full_at: Moment,
     /// The term of this node's latest claim.
     claimed_term: u64,
-    /// The role's current term.
+    /// The current term.
     term: u64,
     /// When this node first saw `term`.
     term_seen_at: Moment,
@@ -293,30 +212,27 @@ impl Bucket {
 }
 
 impl RateLimit {
-    /// Records the current terms, at the start of an election.
-    pub(super) fn observe(&mut self, state: &ClusterState, now: Moment) {
-        self.0.retain(|_, bucket| now < bucket.full_at);
-        for (role, bucket) in &mut self.0 {
-            let term = role.holder(state).term;
-            if bucket.term != term {
-                bucket.term = term;
-                bucket.term_seen_at = now;
-            }
+    /// Records the current term, at the start of an election.
+    pub(super) fn observe(&mut self, term: u64, now: Moment) {
+        self.0 = self.0.filter(|bucket| now < bucket.full_at);
+        if let Some(bucket) = self.0.as_mut().filter(|bucket| bucket.term != term) {
+            (bucket.term, bucket.term_seen_at) = (term, now);
         }
     }
 
-    /// Takes a token for a claim of `role` in the next term.
-    pub(super) fn try_claim(&mut self, state: &ClusterState, role: Role, now: Moment) -> Result<(), Refusal> {
-        let Leadership { node: leader, term } = role.holder(state);
-        let bucket = self.0.entry(role).or_default();
-        let suspected_since = leader.and_then(|leader| state.membership.suspected_since(leader));
-        let is_new_failure = suspected_since.is_some_and(|since| bucket.term_seen_at < since && since <= now);
+    /// Returns the limit after a claim in the term that follows `term`. `suspected_since` is when the leader failed, if
+    /// it has.
+    ///
+    /// # Errors
+    /// Fails if the claim needs a token, and there is none.
+    pub(super) fn after_claim(&self, term: u64, suspected_since: Option<Moment>, now: Moment) -> Result<Self, Refusal> {
+        let mut bucket = self.0.unwrap_or(Bucket { term, ..Bucket::default() });
+        debug_assert!(bucket.term == term, "each election begins with `observe`");
         // A claim is planned repeatedly until its Lease is written or duplicate address detection has ended.
         if bucket.claimed_term > term {
-            return Ok(());
+            return Ok(self.clone());
         }
-        debug_assert!(bucket.claimed_term == 0 || bucket.term == term, "each election begins with `observe`");
-        if is_new_failure {
+        if suspected_since.is_some_and(|since| bucket.term_seen_at < since) {
             // The bucket must remain, to show when the next leader's claim arrives.
             bucket.full_at = bucket.full_at.max(now + FAILOVER_TOKEN_INTERVAL);
         } else if now < bucket.next_token_at() {
@@ -325,12 +241,13 @@ impl RateLimit {
             bucket.full_at = bucket.full_at.max(now) + FAILOVER_TOKEN_INTERVAL;
         }
         bucket.claimed_term = term.saturating_add(1);
-        Ok(())
+        Ok(Self(Some(bucket)))
     }
 
-    /// Returns the next time at which an empty bucket gets a token.
+    /// Returns the next time at which the bucket gets its first token or its last.
     pub(super) fn next_end(&self, now: Moment) -> Option<Moment> {
-        self.0.values().map(Bucket::next_token_at).filter(|at| now < *at).min()
+        let bucket = self.0?;
+        [bucket.next_token_at(), bucket.full_at].into_iter().find(|at| now < *at)
     }
 }
 
@@ -344,10 +261,8 @@ mod tests {
 
     #[test]
     fn vip_failover_delay_doubles_for_each_successive_candidate() {
-        let vip = vip(1);
-        let backoff = FailoverBackoff([(vip, at(10))].into());
-        let seen =
-            |seconds| (backoff.turns_passed(vip, at(seconds)), backoff.next_end(at(seconds)).unwrap().0.as_secs());
+        let mut backoff = FailoverBackoff::default();
+        let seen = |seconds| (backoff.observe(true, at(seconds)), backoff.turn_end(at(seconds)).unwrap().0.as_secs());
         assert_eq!(
             [10, 11, 12, 13, 16, 17, 25].map(seen),
             [(0, 11), (1, 13), (1, 13), (2, 17), (2, 17), (3, 25), (4, 41)]
@@ -364,14 +279,14 @@ mod tests {
                     StateEvent::Datapaths([(node(1), DatapathHealth { liveness, ..Default::default() })].into()),
                     now,
                 );
-                limit.observe(&state, now);
+                limit.observe(state.leader(vip(0)).term, now);
             }
             let now = at(second + 1);
-            if limit.try_claim(&state, Role::Leader(vip(0)), now).is_ok() {
-                assert!(
-                    limit.try_claim(&state, Role::Leader(vip(0)), now).is_ok(),
-                    "planning the same claim again needs no token"
-                );
+            let (term, suspected_since) = (state.leader(vip(0)).term, state.membership.suspected_since(&node(1)));
+            if let Ok(after) = limit.after_claim(term, suspected_since, now) {
+                limit = after;
+                let again = limit.after_claim(term, suspected_since, now);
+                assert_eq!(again.as_ref(), Ok(&limit), "planning the same claim again needs no token");
                 state.observe_claim(vip(0), &node(1), state.leader(vip(0)).term + 2, now);
                 times.push(second - 100);
             } else {

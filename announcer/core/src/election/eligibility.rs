@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::candidates::CompiledPolicy;
+use super::policies::CompiledPolicy;
 use crate::state::{ClusterState, Moment, Node, NodeReport, Policy, Selector, node_state::OUT_OF_SERVICE_TAINT};
 
 /// The label that excludes a node from load balancing (KEP-1143).

@@ -40,13 +40,14 @@ mod tests {
             local_endpoints::serving_nodes,
         },
         names,
-        state::{ClusterState, Resolver},
+        state::{ClusterState, NodeName, Resolver},
     };
 
     const KEY: &str = "service.cilium.io/node";
 
-    fn serving(state: &ClusterState) -> Option<Vec<&str>> {
-        serving_nodes(Resolver::on_node(state), vip(0), &state.objects.vip_leases[&vip(0)]).map(Vec::from_iter)
+    fn serving(state: &ClusterState) -> Option<Vec<NodeName>> {
+        serving_nodes(&Resolver::on_node(state).services_on(vip(0), &state.objects.vip_leases[&vip(0)]))
+            .map(Vec::from_iter)
     }
 
     #[test]
@@ -63,7 +64,7 @@ mod tests {
         state.objects.vip_leases.get_mut(&vip(0)).unwrap().services.insert(service(1));
         assert_eq!(serving(&state), None, "the other Service on the VIP must stay reachable");
         state.objects.nodes.get_mut(&node(1)).unwrap().labels.insert(KEY.into(), "edge".into());
-        assert_eq!(serving(&state), Some(vec!["n1"]));
+        assert_eq!(serving(&state), Some(vec!["n1".into()]));
 
         let annotations = &mut state.objects.services.get_mut(&service(0)).unwrap().annotations;
         annotations.insert(names::FORWARDING_ANNOTATION.into(), "dsr".into());

@@ -11,27 +11,27 @@ use crate::state::{
     Protocol, Service, ServicePort, SliceEndpoints, StateEvent, VipLease, WatchUpdate,
 };
 
-pub(super) fn at(seconds: u64) -> Moment {
+pub(crate) fn at(seconds: u64) -> Moment {
     Moment(Duration::from_secs(seconds))
 }
 
-pub(super) fn node(n: usize) -> String {
+pub(crate) fn node(n: usize) -> String {
     format!("n{n}")
 }
 
-pub(super) fn vip(n: usize) -> IpAddr {
+pub(crate) fn vip(n: usize) -> IpAddr {
     IpAddr::from([192, 0, 2, u8::try_from(n).unwrap()])
 }
 
-pub(super) fn service(n: usize) -> ObjectName {
+pub(crate) fn service(n: usize) -> ObjectName {
     ObjectName { namespace: "shop".to_owned(), name: format!("s{n}") }
 }
 
-pub(super) fn port(protocol: Protocol) -> ServicePort {
+pub(crate) fn port(protocol: Protocol) -> ServicePort {
     ServicePort { name: String::new(), protocol, port: 80, node_port: None }
 }
 
-pub(super) fn report(n: usize) -> NodeReport {
+pub(crate) fn report(n: usize) -> NodeReport {
     let links = vec![LinkReport {
         mtu: 1_500,
         name: "eth0".to_owned(),
@@ -43,14 +43,14 @@ pub(super) fn report(n: usize) -> NodeReport {
     NodeReport { ready: true, links, ..NodeReport::default() }
 }
 
-pub(super) fn vip_lease(n: usize, holder: Option<usize>, term: u64) -> VipLease {
+pub(crate) fn vip_lease(n: usize, holder: Option<usize>, term: u64) -> VipLease {
     let services = BTreeSet::from([service(n)]);
     VipLease { resource_version: "1".to_owned(), services, holder: holder.map(node), term, ..VipLease::default() }
 }
 
 /// Builds the cluster state as seen by node 0. It has `nodes` nodes, each with a heartbeat at `now`, and one VIP for
 /// each entry in `holders`.
-pub(super) fn state(nodes: usize, holders: &[Option<usize>], now: Moment) -> ClusterState {
+pub(crate) fn state(nodes: usize, holders: &[Option<usize>], now: Moment) -> ClusterState {
     let mut state = ClusterState::new(&node(0));
     for n in 0..nodes {
         let heartbeat = Heartbeat {
@@ -105,7 +105,7 @@ pub(super) fn become_node(state: &mut ClusterState, n: usize) {
 }
 
 /// Gives Service `n` one ready endpoint on each of `nodes`, as the EndpointSlice watch would.
-pub(super) fn place_pods(state: &mut ClusterState, n: usize, nodes: &[usize], now: Moment) {
+pub(crate) fn place_pods(state: &mut ClusterState, n: usize, nodes: &[usize], now: Moment) {
     let pod = |(index, on): (usize, &usize)| Endpoint { ip: vip(100 + index), ..endpoint(Some(*on), true) };
     set_endpoints(state, n, nodes.iter().enumerate().map(pod).collect(), now);
 }
@@ -115,7 +115,7 @@ pub(super) fn set_endpoints(state: &mut ClusterState, n: usize, endpoints: Vec<E
     state.apply(StateEvent::EndpointSlices(WatchUpdate::Apply(service(n), slice)), now);
 }
 
-pub(super) fn endpoint(on_node: Option<usize>, serving: bool) -> Endpoint {
+pub(crate) fn endpoint(on_node: Option<usize>, serving: bool) -> Endpoint {
     Endpoint {
         port_name: String::new(),
         protocol: Protocol::Tcp,

@@ -23,10 +23,12 @@ impl KeylessFailovers {
     /// Returns the VIPs whose gratuitous ARP or Neighbor Advertisement must be repeated.
     ///
     /// Call this method before the failovers in `election` are applied to `state`, while `state` still lists the former
-    /// leaders. `hold_time` is how long a datapath keeps forwarding without its agent.
+    /// leaders. `vips` are those that have just been planned. `hold_time` is how long a datapath keeps forwarding
+    /// without its agent.
     pub fn update(
         &mut self,
         election: &Election,
+        vips: &BTreeSet<IpAddr>,
         state: &ClusterState,
         hold_time: Duration,
         now: Moment,
@@ -35,7 +37,7 @@ impl KeylessFailovers {
             self.0.clear();
             return BTreeSet::new();
         }
-        for (vip, decision) in &election.vips {
+        for (vip, decision) in election.of(vips) {
             if decision.take_over.is_ok()
                 && decision.reason == Reason::LeaderDead
                 && let Some(leader) = state.leader(*vip).node
@@ -83,8 +85,8 @@ mod tests {
             leader_links: ["eth0".to_owned()].into(),
             take_over: Ok(()),
             record: true,
-            release: false,
             reason: Reason::LeaderDead,
+            ..VipDecision::default()
         };
         (state, Election { vips: [(VIP, decision)].into(), ..Election::default() })
     }
@@ -101,26 +103,32 @@ mod tests {
     fn gratuitous_arp_is_repeated_if_old_leader_cannot_be_notified() {
         let (mut state, mut election) = failover();
         let mut failovers = KeylessFailovers::default();
-        assert_eq!(failovers.update(&election, &state, HOLD_TIME, at(30)), [VIP].into());
+        assert_eq!(failovers.update(&election, &[VIP].into(), &state, HOLD_TIME, at(30)), [VIP].into());
         record(&mut state, &mut election);
-        assert_eq!(failovers.update(&election, &state, HOLD_TIME, at(600)), [VIP].into());
-        assert_eq!(failovers.update(&election, &state, HOLD_TIME, at(630)), BTreeSet::new());
+        assert_eq!(failovers.update(&election, &[VIP].into(), &state, HOLD_TIME, at(600)), [VIP].into());
+        assert_eq!(failovers.update(&election, &[VIP].into(), &state, HOLD_TIME, at(630)), BTreeSet::new());
 
         let (mut state, mut election) = failover();
-        failovers.update(&election, &state, HOLD_TIME, at(30));
+        failovers.update(&election, &[VIP].into(), &state, HOLD_TIME, at(30));
         record(&mut state, &mut election);
         state.membership.insert_heartbeat("n2".to_owned(), Heartbeat { observed: at(40), ..Heartbeat::default() });
-        assert_eq!(failovers.update(&election, &state, HOLD_TIME, at(41)), BTreeSet::new());
+        assert_eq!(failovers.update(&election, &[VIP].into(), &state, HOLD_TIME, at(41)), BTreeSet::new());
     }
 
     #[test]
     fn gratuitous_arp_is_not_repeated_if_old_leader_can_be_notified() {
         let (mut state, mut election) = failover();
         state.membership.peering_mut().error = None;
-        assert_eq!(KeylessFailovers::default().update(&election, &state, HOLD_TIME, at(30)), BTreeSet::new());
+        assert_eq!(
+            KeylessFailovers::default().update(&election, &[VIP].into(), &state, HOLD_TIME, at(30)),
+            BTreeSet::new()
+        );
         state.membership.peering_mut().error = Some("no key".to_owned());
         election.vips.values_mut().for_each(|decision| decision.reason = Reason::LeaderIneligible);
-        assert_eq!(KeylessFailovers::default().update(&election, &state, HOLD_TIME, at(30)), BTreeSet::new());
+        assert_eq!(
+            KeylessFailovers::default().update(&election, &[VIP].into(), &state, HOLD_TIME, at(30)),
+            BTreeSet::new()
+        );
         assert_eq!(state.membership.datapath_of("n2").liveness, Liveness::Unknown);
     }
 }

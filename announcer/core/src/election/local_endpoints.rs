@@ -1,11 +1,11 @@
 //! Restricts a VIP to nodes with local endpoints, where `externalTrafficPolicy: Local` requires it.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::collections::BTreeSet;
 
 use super::exposure::exposed_nodes;
-use crate::state::{Resolver, TrafficPolicy, VipLease};
+use crate::state::{NodeName, TrafficPolicy, VipServices};
 
-/// Returns the nodes that can serve `vip`, or `None` if any node can.
+/// Returns the nodes that can serve a VIP, or `None` if any node can.
 ///
 /// If kube-proxy or Cilium forwards a Service with `externalTrafficPolicy: Local`, they drop its packets on nodes that
 /// have no local endpoint. A node can therefore serve the VIP only if it has a serving endpoint for each such Service.
@@ -15,16 +15,19 @@ use crate::state::{Resolver, TrafficPolicy, VipLease};
 /// serving, any node can serve the Gateway's other listeners.
 ///
 /// Cilium's node annotations restrict the nodes further. See [`exposed_nodes`].
-pub(crate) fn serving_nodes<'a>(resolver: Resolver<'a>, vip: IpAddr, lease: &VipLease) -> Option<BTreeSet<&'a str>> {
-    let state = resolver.state();
-    let exposed = exposed_nodes(resolver, lease);
-    let mut services = lease.services.iter().filter_map(|name| state.objects.services.get(name));
-    if services.all(|service| service.traffic_policy != TrafficPolicy::Local) {
-        return exposed;
-    }
+pub(crate) fn serving_nodes(on_vip: &VipServices<'_>) -> Option<BTreeSet<NodeName>> {
+    let exposed = exposed_nodes(on_vip.resolver, on_vip.lease);
+    let nodes = match (with_local_endpoints(on_vip), exposed) {
+        (Some(nodes), Some(exposed)) => &nodes & &exposed,
+        (nodes, exposed) => nodes.or(exposed)?,
+    };
+    Some(nodes.into_iter().map(NodeName::from).collect())
+}
+
+fn with_local_endpoints<'s>(on_vip: &VipServices<'s>) -> Option<BTreeSet<&'s str>> {
     let mut nodes = BTreeSet::new();
-    let mut is_one_served_anywhere = false;
-    for service in resolver.services_on(vip, lease) {
+    let mut is_one_served_anywhere = on_vip.services.is_empty();
+    for service in &on_vip.services {
         // Endpoints outside the cluster are equally reachable from all nodes.
         let is_outside = service.endpoints().next().is_some() && service.endpoints().all(|one| one.node.is_none());
         if service.spec.traffic_policy != TrafficPolicy::Local || is_outside || !service.needs_service_proxy() {
@@ -37,10 +40,7 @@ pub(crate) fn serving_nodes<'a>(resolver: Resolver<'a>, vip: IpAddr, lease: &Vip
         nodes = narrow(nodes, usable.filter_map(|endpoint| endpoint.agent_node).collect());
     }
     if nodes.is_empty() && is_one_served_anywhere {
-        return exposed;
-    }
-    if let Some(exposed) = exposed {
-        nodes.retain(|node| exposed.contains(node));
+        return None;
     }
     Some(nodes)
 }

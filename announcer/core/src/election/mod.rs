@@ -3,7 +3,7 @@
 //! # The idea
 //!
 //! A vote needs a majority, and a Lease needs the API server. Both are slow, and either may be missing just when a node
-//! fails. There is therefore no vote: every node runs [`plan`] on its own copy of the cluster state, and nodes with the
+//! fails. There is therefore no vote: every node runs `Elector::elect` on its own copy of the cluster state, and nodes with the
 //! same state pick the same successor. That node acts first, and informs the others afterwards.
 //!
 //! The price is that nodes with different states may pick different successors. In `dsr` mode, two leaders are
@@ -38,29 +38,29 @@
 //!    (`ProbedPeer::update` in the node crate) reports n1 as dead, and `Membership::apply_datapaths` stores that
 //!    verdict. It counts as a loss, so the driver reconciles immediately.
 //! 2. `Membership::node_state` makes n1 Suspect, so that new flows avoid it. Nothing shows that n1 is only partitioned,
-//!    so `Membership::may_be_alive` is false, and [`eligibility::may_lead`] rejects it.
+//!    so `Membership::may_be_alive` is false, and [`eligibility::may_lead`] rejects it. The `Verdicts` have changed, so
+//!    each VIP is [planned](crate::plan) again.
 //! 3. `CandidateIndex::candidates` finds the candidates n2 and n3.
 //! 4. `VipInputsBuilder::of` looks for a reason to wait. There would be one if n1 had the only pod, or in passthrough
 //!    mode.
-//! 5. `LoadGroup::best` orders the candidates by preference, pods, load and rendezvous hash. Suppose that n2 is first.
-//! 6. On n3, `Decisions::take_over` returns [`Refusal::NotItsTurn`], and `FailoverBackoff::update` starts n2's turn of
+//! 5. `assign` orders the candidates by preference, pods and rendezvous hash. Suppose that n2 is first.
+//! 6. On n3, `Elector::check_take_over` returns [`Refusal::NotItsTurn`], and `FailoverBackoff` times n2's turn of
 //!    1 s. On n2, it passes every check, and the [`VipDecision`] has term 5.
-//! 7. On n2, the driver's `Failovers::claim` enters the claim in the local state. `Driver::reconcile` then writes the
+//! 7. On n2, the driver's `Leadership::claim` enters the claim in the local state. `Driver::reconcile` then writes the
 //!    maps and sends gratuitous ARP, which restores the traffic. After that, it passes the claim to the peers and
 //!    to the VIP Lease.
 //! 8. On n3, `Claims::adopt` accepts term 5 from n2's message or `Claims::leader` reads it from the Lease, whichever
 //!    arrives first. The next election finds that the leader stays. Without either, n3 would claim the VIP after 1 s.
 //!
 //! Had n1 only lost its cable, it would return as the leader of term 4. n2 therefore keeps sending yield requests to
-//! n1's datapath, which stops answering when it sees term 5, even without an agent. The VIP stays on n2, unless n2 is
-//! overloaded or a policy asks for failback.
+//! n1's datapath, which stops answering when it sees term 5, even without an agent. The VIP stays on n2, unless a policy
+//! asks for failback.
 //!
 //! To find out why a node did not take over, set `ANNOUNCER_LOG=debug`, and look for its [`Refusal`] in the log.
 //!
 //! # Other situations
 //!
-//! A leader stays while it is a candidate and within the load bound. Faults and the placement of a VIP's endpoints
-//! modify that rule:
+//! A leader stays while it is a candidate. Faults and the placement of a VIP's endpoints modify that rule:
 //!
 //! | Situation | Rule | Module |
 //! | --- | --- | --- |
@@ -74,28 +74,30 @@
 //! | A partition separates a node from endpoints | It is not a candidate if another reaches more of them. | `reachability` |
 //! | The traffic policy is `Local`, or one node has all ready endpoints | A node with a ready endpoint is preferred, and replaces a healthy leader after 30 s. | `placement`, `delays` |
 
-pub mod additional_links;
+pub(crate) mod additional_links;
 mod agentless_leader;
 pub mod announceable;
 mod assign;
-mod cache;
 mod candidates;
 #[cfg(test)]
 mod cluster_fixture;
 mod decide;
-pub(crate) mod delays;
+mod delays;
 pub mod eligibility;
 pub(crate) mod exposure;
 #[cfg(test)]
-mod fixtures;
+pub(crate) mod fixtures;
 pub mod keyless_failover;
 pub(crate) mod local_endpoints;
 mod placement;
+mod policies;
+mod profile;
 pub(crate) mod ranking;
 mod reachability;
 pub(crate) mod rendezvous;
 #[cfg(test)]
 mod tests;
+mod verdicts;
 mod vip_inputs;
 
 use std::{
@@ -105,36 +107,22 @@ use std::{
     time::Duration,
 };
 
-use self::{
-    assign::assign,
-    candidates::CandidateIndex,
-    decide::Decisions,
-    delays::{RateLimit, Role},
-    eligibility::Ineligible,
-    placement::PlacedVip,
-    vip_inputs::VipInputsBuilder,
+pub use self::verdicts::next_verdict_timeout;
+pub(crate) use self::{
+    decide::Elector, delays::VipTimers, policies::PolicyIndex, profile::VipProfile, verdicts::Verdicts,
 };
-pub use self::{cache::ElectionCache, delays::ElectionTimers};
-use crate::state::{ClusterState, Leadership, Moment, NodeState, Resolver, UnreachablePeers};
+use self::{delays::RateLimit, eligibility::Ineligible, reachability::ReachabilityTimers};
+use crate::state::{ClusterState, Moment, NodeState, UnreachablePeers};
 
 /// Leader election settings. They must be the same on every node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ElectionSettings {
-    /// Maximum number of VIPs per node, as a percentage of the average number of VIPs per node. The resulting limit is
-    /// rounded up.
-    pub load_percent: u32,
     /// How long a node must be silent before it is Suspect.
     pub detection_time: Duration,
     /// How long a datapath keeps forwarding without its agent.
     pub hold_time: Duration,
     /// Whether peers have other Services or endpoints than this node. Unlike the other fields, it differs between nodes.
     pub may_be_outdated: bool,
-}
-
-impl Default for ElectionSettings {
-    fn default() -> Self {
-        Self { load_percent: 125, detection_time: Duration::ZERO, hold_time: Duration::ZERO, may_be_outdated: false }
-    }
 }
 
 /// The result of an election, as seen by one node.
@@ -152,16 +140,46 @@ pub struct Election {
     pub allocator_turns: usize,
     /// One decision for each VIP that has a Lease.
     pub vips: BTreeMap<IpAddr, VipDecision>,
-    /// For each IPv6 VIP that this node may have to announce, the local interfaces that must receive its Neighbor
-    /// Solicitations.
-    pub solicitation_links: BTreeMap<IpAddr, BTreeSet<String>>,
-    /// For each `dsr` VIP that this node leads without carrier, the interfaces on which the datapath stays the leader.
-    /// The peers may not know of the outage, and the agent may be absent when it ends.
-    pub unplugged_links: BTreeMap<IpAddr, BTreeSet<String>>,
     /// The peers that this node cannot reach. The caller must publish them in the node's heartbeat report.
     pub reachability: UnreachablePeers,
-    /// When to rerun the election even if its inputs do not change.
-    pub next_check: Option<Moment>,
+}
+
+/// The timers of the decisions that concern no VIP.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct NodeTimers {
+    allocator: RateLimit,
+    reachability: ReachabilityTimers,
+}
+
+impl NodeTimers {
+    /// Returns the first time after `now` at which a timer can change one of those decisions.
+    pub(crate) fn next_end(&self, now: Moment) -> Option<Moment> {
+        self.allocator.next_end(now).into_iter().chain(self.reachability.next_end(now)).min()
+    }
+}
+
+impl Election {
+    /// Returns the decisions of those of `vips` that have a Lease.
+    pub fn of(&self, vips: &BTreeSet<IpAddr>) -> impl Iterator<Item = (&IpAddr, &VipDecision)> {
+        vips.iter().filter_map(|vip| self.vips.get_key_value(vip))
+    }
+
+    /// Updates everything but the VIPs' decisions, and advances `timers`.
+    pub(crate) fn update_nodes(
+        &mut self,
+        state: &ClusterState,
+        settings: &ElectionSettings,
+        timers: &mut NodeTimers,
+        now: Moment,
+    ) {
+        let holder = state.objects.allocator_lease.as_ref().and_then(|lease| lease.holder.as_ref());
+        self.node_states = state.node_states(now);
+        // An allocator that is leaving continues until another node takes over.
+        self.is_allocator = holder == Some(&state.node_name) && is_member(state, &state.node_name, now);
+        self.allocator_turns = state.allocator_turns(now);
+        self.take_allocator = claim_allocator(state, self.allocator_turns, &mut timers.allocator, now);
+        self.reachability = timers.reachability.update(state, settings.detection_time, now);
+    }
 }
 
 /// The election result for one VIP, and this node's resulting actions.
@@ -173,6 +191,13 @@ pub struct VipDecision {
     pub term: u64,
     /// The local interfaces on which this node announces the VIP. Empty if another node is the leader.
     pub leader_links: BTreeSet<String>,
+    /// The interfaces on which the datapath stays the leader for a `dsr` VIP, although none of them has carrier. The peers
+    /// may not know of the outage, and the agent may be absent when it ends.
+    pub unplugged_links: BTreeSet<String>,
+    /// The interfaces on which this node would announce the VIP if it were not [withheld](Self::withhold).
+    pub withheld_links: BTreeSet<String>,
+    /// The interfaces that must receive the Neighbor Solicitations for an IPv6 VIP that this node may have to announce.
+    pub solicitation_links: BTreeSet<String>,
     /// `Ok` if this node takes over the VIP, and otherwise the reason that it does not. A node that takes over programs
     /// its datapath, sends gratuitous ARP, sends its claim to the other agents, and updates the Lease, in that order.
     pub take_over: Result<(), Refusal>,
@@ -183,7 +208,44 @@ pub struct VipDecision {
     pub reason: Reason,
 }
 
+impl Default for VipDecision {
+    /// Returns the decision for a VIP that no Service uses.
+    fn default() -> Self {
+        Self {
+            leader: None,
+            term: 0,
+            leader_links: BTreeSet::new(),
+            unplugged_links: BTreeSet::new(),
+            withheld_links: BTreeSet::new(),
+            solicitation_links: BTreeSet::new(),
+            take_over: Err(Refusal::NoSuccessor),
+            record: false,
+            release: false,
+            reason: Reason::NoService,
+        }
+    }
+}
+
 impl VipDecision {
+    /// Leaves a VIP that this node would announce without a leader, because another host may be using the address.
+    pub(crate) fn withhold(&mut self, profile: &VipProfile) {
+        self.withheld_links = std::mem::take(&mut self.leader_links);
+        (self.leader, self.term) = (None, profile.term);
+        (self.take_over, self.record) = (Err(Refusal::AddressConflict), false);
+    }
+
+    /// Whether this node is elected to announce the VIP, but does not because of a possible address conflict.
+    #[must_use]
+    pub fn is_withheld(&self) -> bool {
+        !self.withheld_links.is_empty()
+    }
+
+    /// Returns the interfaces on which this node is elected to announce the VIP, even if it withholds it.
+    #[must_use]
+    pub fn elected_links(&self) -> &BTreeSet<String> {
+        if self.is_withheld() { &self.withheld_links } else { &self.leader_links }
+    }
+
     /// Whether the VIP has no active leader, as far as this node knows.
     #[must_use]
     pub fn is_vacant(&self) -> bool {
@@ -197,7 +259,7 @@ impl VipDecision {
 /// about this node alone. The agent logs each change of it at debug level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
-    /// Another host may be using the VIP. The driver decides this after the election.
+    /// Another host may be using the VIP.
     AddressConflict,
     /// No node can take over. The decision's [`Reason`] says why.
     NoSuccessor,
@@ -261,8 +323,6 @@ pub enum Reason {
     LeaderIneligible,
     /// The former leader is alive, but another node reaches more of the VIP's endpoints.
     LeaderPartitioned,
-    /// The former leader exceeded the per-node VIP limit.
-    LeaderOverloaded,
     /// The VIP fails back to a node that its policy prefers.
     FailBack,
     /// The VIP moves to a node that has a ready endpoint.
@@ -297,7 +357,6 @@ impl fmt::Display for Reason {
             Self::LeaderDead => "the former leader stopped responding",
             Self::LeaderIneligible => "the former leader is no longer eligible to announce the VIP",
             Self::LeaderPartitioned => "the former leader cannot reach the nodes that host the Service's endpoints",
-            Self::LeaderOverloaded => "the former leader had more than its share of VIPs",
             Self::FailBack => "the VIP failed back to a preferred node",
             Self::LocalEndpoint => "the former leader hosts no ready endpoint of the Service",
             Self::SoleSurvivor => "no other node is reachable, so this node serves the VIP from its own endpoints",
@@ -306,135 +365,6 @@ impl fmt::Display for Reason {
             Self::NoCandidate => "no node can announce the VIP; see the Service's Announced condition",
         })
     }
-}
-
-/// Elects the leader of each VIP, and updates `timers`. Deterministic: nodes with the same state and timers get the
-/// same result. `state` must be [complete](ClusterState::is_complete).
-#[must_use]
-pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, timers: &mut ElectionTimers) -> Election {
-    elect(state, &PlacedVip::all(state), now, settings, timers)
-}
-
-/// Implements [`plan`]. `served` is the result of [`PlacedVip::all`].
-fn elect<'a>(
-    state: &'a ClusterState,
-    served: &[PlacedVip<'a>],
-    now: Moment,
-    settings: &ElectionSettings,
-    timers: &mut ElectionTimers,
-) -> Election {
-    let mut index = CandidateIndex::new(Resolver::on_node(state), now, settings);
-    let builder = VipInputsBuilder::new(state, now);
-    let mut with_candidates = Vec::new();
-    let mut without_candidates = BTreeMap::new();
-    for PlacedVip { vip, lease, placement } in served {
-        match index.candidates(*vip, lease) {
-            Ok(candidates) if candidates.nodes.is_empty() => {
-                without_candidates.insert(*vip, Reason::NoCandidate);
-            }
-            Err(reason) => {
-                without_candidates.insert(*vip, reason);
-            }
-            Ok(candidates) => with_candidates.push(builder.of(*vip, candidates, placement, timers)),
-        }
-    }
-    timers.retain(|vip| state.objects.served_vip_lease(*vip).is_some() && !without_candidates.contains_key(vip));
-    let assignments = assign(&with_candidates, settings.load_percent);
-    timers.rate_limit.observe(state, now);
-    let mut decisions = Decisions::new(state, now, settings, &index, &mut timers.rate_limit);
-    let mut vips = BTreeMap::new();
-    for inputs in &with_candidates {
-        let vip = inputs.vip;
-        if let Some(refusal) = inputs.grace_period {
-            vips.insert(vip, decisions.with_suspect_leader(vip, refusal));
-        } else if let Some(lease) = state.objects.served_vip_lease(vip)
-            && let Some(assignment) = assignments.get(&vip)
-        {
-            vips.insert(vip, decisions.with_candidates(inputs, *assignment, lease));
-        } else {
-            without_candidates.insert(vip, Reason::NoCandidate);
-        }
-    }
-    for (vip, reason) in without_candidates {
-        if let Some(lease) = state.objects.served_vip_lease(vip) {
-            vips.insert(vip, decisions.without_successor(vip, lease, reason));
-        }
-    }
-    if state.membership.may_be_sole_survivor(now) {
-        for (vip, decision) in &mut vips {
-            decisions.announce_as_sole_survivor(*vip, decision);
-        }
-    }
-    let node_states = state.node_states(now);
-    let allocator_turns = state.allocator_turns(now);
-    let holds_lease = Role::Allocator.holder(state).node == Some(state.node_name.as_str());
-    // An allocator that is leaving continues until another node takes over.
-    let is_allocator = holds_lease && is_member(state, &state.node_name, now);
-    let take_allocator = claim_allocator(state, allocator_turns, &mut timers.rate_limit, now);
-    let solicitation_links = state
-        .objects
-        .served_vip_leases()
-        .filter(|(vip, lease)| vip.is_ipv6() && index.selects_node(**vip, lease, &state.node_name))
-        .map(|(vip, lease)| (*vip, index.own_links(*vip, lease)))
-        .filter(|(_, links)| !links.is_empty())
-        .collect();
-    let unplugged_links = unplugged_links(state, &index, &vips);
-    let reachability = timers.reachability.update(state, settings.detection_time, now);
-    timers.backoff.update(&vips, &timers.delays, state, now);
-    let next_check = next_check(state, settings, timers, now);
-    Election {
-        node_states,
-        is_allocator,
-        take_allocator,
-        allocator_turns,
-        vips,
-        solicitation_links,
-        unplugged_links,
-        reachability,
-        next_check,
-    }
-}
-
-/// Returns [`Election::unplugged_links`].
-fn unplugged_links(
-    state: &ClusterState,
-    index: &CandidateIndex<'_>,
-    decisions: &BTreeMap<IpAddr, VipDecision>,
-) -> BTreeMap<IpAddr, BTreeSet<String>> {
-    let own_name = Some(state.node_name.as_str());
-    let mut links = BTreeMap::new();
-    for (&vip, decision) in decisions.iter().filter(|(_, decision)| decision.leader_links.is_empty()) {
-        // A node that is only assigned the VIP has not claimed it.
-        if decision.leader.as_deref() != own_name || state.leader(vip).node != own_name {
-            continue;
-        }
-        let Some(lease) = state.objects.served_vip_lease(vip) else { continue };
-        if lease.conflict.is_none() && !Resolver::on_node(state).is_passthrough_vip(vip, lease) {
-            links.insert(vip, index.unplugged_links(vip, lease));
-        }
-    }
-    links
-}
-
-/// Returns the first time after `now` at which a timeout can change the result of an election that ran at `now`.
-fn next_check(
-    state: &ClusterState,
-    settings: &ElectionSettings,
-    timers: &ElectionTimers,
-    now: Moment,
-) -> Option<Moment> {
-    let timer_ends = [
-        timers.backoff.next_end(now),
-        agentless_leader::next_deadline(state, settings, now),
-        timers.delays.next_end(now),
-        timers.rate_limit.next_end(now),
-        timers.relocations.next_end(now),
-        timers.reachability.next_end(now),
-        state.next_liveness_timeout(now),
-    ];
-    // BGP routes are planned after each election, and change when a suspicion is no longer brief.
-    let suspicion_ends = delays::brief_suspicions(state, now).map(|(_, end)| end);
-    timer_ends.into_iter().flatten().chain(suspicion_ends).min()
 }
 
 /// Whether `node` may be alive and has a Node object that is not being deleted.
@@ -451,7 +381,9 @@ fn may_allocate(state: &ClusterState, node: &str, now: Moment) -> bool {
 
 /// Decides whether this node takes over as the allocator. `turns` is the result of [`ClusterState::allocator_turns`].
 fn claim_allocator(state: &ClusterState, turns: usize, rate_limit: &mut RateLimit, now: Moment) -> AllocatorClaim {
-    let Leadership { node: holder, term } = Role::Allocator.holder(state);
+    let lease = state.objects.allocator_lease.as_ref();
+    let (holder, term) = (lease.and_then(|lease| lease.holder.as_deref()), lease.map_or(0, |lease| lease.term));
+    rate_limit.observe(term, now);
     if turns == 0 && holder.is_some_and(|holder| may_allocate(state, holder, now)) {
         return AllocatorClaim::Refused(Refusal::LeaderStays);
     }
@@ -463,8 +395,11 @@ fn claim_allocator(state: &ClusterState, turns: usize, rate_limit: &mut RateLimi
     if !candidates.contains(&state.node_name.as_str()) {
         return AllocatorClaim::Refused(Refusal::NotItsTurn);
     }
-    match rate_limit.try_claim(state, Role::Allocator, now) {
-        Ok(()) => AllocatorClaim::Term(term.saturating_add(1)),
-        Err(refusal) => AllocatorClaim::Refused(refusal),
+    let suspected_since =
+        holder.and_then(|holder| state.membership.suspected_since(holder)).filter(|since| *since <= now);
+    match rate_limit.after_claim(term, suspected_since, now) {
+        Ok(after) => *rate_limit = after,
+        Err(refusal) => return AllocatorClaim::Refused(refusal),
     }
+    AllocatorClaim::Term(term.saturating_add(1))
 }

@@ -12,10 +12,11 @@
 
 use std::net::IpAddr;
 
-use crate::state::{ClusterState, Connectivity, ProxyState};
+use super::verdicts::NodeVerdict;
+use crate::state::{Connectivity, NodeReport, ProxyState};
 
 /// What a VIP's traffic needs from a node.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Needs {
     pub(crate) vip: IpAddr,
     /// Whether any Service on the VIP is in passthrough mode.
@@ -40,19 +41,19 @@ pub(crate) struct Fitness {
 }
 
 impl Fitness {
-    pub(crate) fn of(state: &ClusterState, node: &str, needs: Needs, is_last_resort: bool) -> Self {
+    pub(crate) fn of(report: &NodeReport, verdict: &NodeVerdict, needs: Needs, is_last_resort: bool) -> Self {
         let proxy = if !needs.is_passthrough && !needs.is_gateway {
             ProxyState::Ready
-        } else if state.membership.report_of(node).is_some_and(|report| report.lacks_cilium_for(needs.vip)) {
+        } else if report.lacks_cilium_for(needs.vip) {
             ProxyState::Starting
         } else {
-            state.proxy_of(node)
+            verdict.proxy
         };
-        let has_agent = state.membership.agent_state(node).is_running();
+        let has_agent = verdict.agent.is_running();
         Self {
             proxy,
             connectivity: Connectivity::Unknown,
-            is_impaired: state.membership.is_impaired(node),
+            is_impaired: verdict.is_impaired,
             is_last_resort,
             is_available: has_agent,
             is_dependable: has_agent,

@@ -15,13 +15,14 @@ use std::{
     time::Duration,
 };
 
+use super::verdicts::Verdicts;
 use crate::state::{
-    ClusterState, Moment, NodeState, UnreachablePeers,
+    ClusterState, Moment, NodeName, NodeState, UnreachablePeers,
     timers::{PARTITION_DELAY, REPORT_DELAY},
 };
 
 /// Timers that delay listing each unreachable peer in this node's heartbeat report.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ReachabilityTimers {
     suspects: BTreeMap<String, Moment>,
     partitioned_from: BTreeMap<String, Moment>,
@@ -76,7 +77,7 @@ fn has_witness(state: &ClusterState, peer: &str, now: Moment) -> bool {
 
 /// The partial network partitions (pairs of nodes that cannot reach each other) listed in the nodes' heartbeat reports.
 pub(super) struct Partitions<'a> {
-    state: &'a ClusterState,
+    verdicts: &'a Verdicts,
     /// Pairs of nodes that cannot reach each other. Each pair is stored in both orders.
     ///
     /// It is enough for one of the two nodes to report the partition. If the API server is unavailable, neither node
@@ -85,16 +86,14 @@ pub(super) struct Partitions<'a> {
 }
 
 impl<'a> Partitions<'a> {
-    pub(super) fn new(state: &'a ClusterState) -> Self {
+    pub(super) fn new(verdicts: &'a Verdicts) -> Self {
         let mut pairs = BTreeSet::new();
-        for (node, heartbeat) in
-            state.membership.heartbeats().iter().filter(|(node, _)| state.membership.agent_state(node).is_running())
-        {
-            for peer in &heartbeat.report.reachability.partitioned_from {
+        for (node, verdict) in verdicts.nodes.iter().filter(|(_, verdict)| verdict.agent.is_running()) {
+            for peer in &verdict.reachability.partitioned_from {
                 pairs.extend([(node.as_str(), peer.as_str()), (peer.as_str(), node.as_str())]);
             }
         }
-        Self { state, pairs }
+        Self { verdicts, pairs }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -102,20 +101,15 @@ impl<'a> Partitions<'a> {
     }
 
     /// Whether a partition separates `node` from at least one of `targets`.
-    pub(super) fn separate(&self, node: &str, targets: &BTreeSet<&str>) -> bool {
-        targets.iter().any(|target| self.pairs.contains(&(node, *target)))
+    pub(super) fn separate(&self, node: &str, targets: &BTreeSet<NodeName>) -> bool {
+        targets.iter().any(|target| self.pairs.contains(&(node, &**target)))
     }
 
     /// Counts the nodes in `targets` that `node` may be able to reach, according to the heartbeat reports.
-    pub(super) fn count_reached(&self, node: &str, targets: &BTreeSet<&str>) -> usize {
-        let report = self.state.membership.report_of(node);
-        let mut count = 0;
-        for &target in targets {
-            let is_reported = report.is_some_and(|report| report.reachability.may_reach(target));
-            if target == node || is_reported && !self.pairs.contains(&(node, target)) {
-                count += 1;
-            }
-        }
-        count
+    pub(super) fn count_reached(&self, node: &str, targets: &BTreeSet<NodeName>) -> usize {
+        let reachability = &self.verdicts.node(node).reachability;
+        let is_reached =
+            |target: &str| target == node || reachability.may_reach(target) && !self.pairs.contains(&(node, target));
+        targets.iter().filter(|target| is_reached(target)).count()
     }
 }

@@ -3,17 +3,18 @@
 use std::{collections::BTreeSet, net::IpAddr, rc::Rc};
 
 use super::{
-    ElectionTimers, Refusal,
+    Refusal, VipProfile,
     candidates::Candidates,
-    delays::{Affinity, Fault},
+    delays::{Affinity, Fault, VipTimers},
     placement::Placement,
     reachability::Partitions,
+    verdicts::Verdicts,
 };
-use crate::state::{ClusterState, Leadership, Liveness, Moment, NodeState};
+use crate::state::{ClusterState, Moment, NodeState};
 
 /// The inputs to the choice of one VIP's leader.
 pub(super) struct VipInputs<'a> {
-    pub(super) vip: IpAddr,
+    pub(super) profile: &'a VipProfile,
     /// The nodes that are eligible to be the leader. Never empty.
     pub(super) candidates: Rc<Candidates<'a>>,
     /// The candidates that are excluded because of a network partition. Each of them cannot reach some of the VIP's
@@ -27,8 +28,6 @@ pub(super) struct VipInputs<'a> {
     /// The current leader, if it is a candidate and not excluded.
     pub(super) current_leader: Option<&'a str>,
     pub(super) affinity: Affinity,
-    /// See [`Placement::is_passthrough`].
-    pub(super) is_passthrough: bool,
     /// The reason that the current leader keeps the VIP although it is Suspect, if it does. No node is assigned then.
     pub(super) grace_period: Option<Refusal>,
     /// Number of candidates that had their turn to take over the VIP, but did not do so in time.
@@ -37,97 +36,88 @@ pub(super) struct VipInputs<'a> {
     pub(super) wait: Option<Refusal>,
 }
 
-/// Builds the inputs to the choice of each VIP's leader (a [`VipInputs`]) during one election.
+/// Builds the inputs to the choice of each VIP's leader (a [`VipInputs`]) during one reconcile.
 pub(super) struct VipInputsBuilder<'a> {
-    state: &'a ClusterState,
+    configuration: &'a ClusterState,
+    verdicts: &'a Verdicts,
     now: Moment,
     partitions: Partitions<'a>,
-    /// Whether this node is connected to its peers and the API server, and therefore learns of changes in pod
-    /// placement.
-    sees_pod_changes: bool,
 }
 
 impl<'a> VipInputsBuilder<'a> {
-    pub(super) fn new(state: &'a ClusterState, now: Moment) -> Self {
-        let sees_pod_changes = !state.membership.is_isolated(now) && state.membership.is_view_current_at(now);
-        Self { state, now, partitions: Partitions::new(state), sees_pod_changes }
+    pub(super) fn new(configuration: &'a ClusterState, verdicts: &'a Verdicts, now: Moment) -> Self {
+        Self { configuration, verdicts, now, partitions: Partitions::new(verdicts) }
     }
 
-    /// Whether the choice of a leader for `vip` depends on which nodes host its active endpoints
-    /// ([`Placement::active`]).
-    pub(super) fn depends_on_active_nodes(&self, vip: IpAddr) -> bool {
-        !self.partitions.is_empty()
-            || self.state.leader(vip).node.is_some_and(|leader| !self.state.membership.may_be_alive(leader, self.now))
-            || self.state.membership.may_be_sole_survivor(self.now)
-    }
-
-    pub(super) fn of(
+    /// Returns the inputs for a VIP, and advances its timers. `is_sole_survivor` is whether this node announces the VIP
+    /// without a claim.
+    pub(super) fn of<'p>(
         &self,
-        vip: IpAddr,
-        candidates: Rc<Candidates<'a>>,
-        placement: &Placement<'a>,
-        timers: &mut ElectionTimers,
-    ) -> VipInputs<'a> {
-        let Leadership { node: leader, term } = self.state.leader(vip);
+        profile: &'p VipProfile,
+        candidates: Rc<Candidates<'p>>,
+        is_sole_survivor: bool,
+        timers: &mut VipTimers,
+    ) -> VipInputs<'p> {
+        let (leader, placement) = (profile.leader.as_deref(), &profile.placement);
         let partitioned = self.partitioned(&candidates, placement);
         let pod_nodes = pod_nodes(&candidates, &partitioned, placement);
         let current_leader = leader.filter(|node| candidates.nodes.contains_key(node) && !partitioned.contains(node));
         let should_move = current_leader.is_some_and(|leader| self.should_move(leader, &pod_nodes, placement));
-        let affinity = timers.relocations.observe(vip, &pod_nodes, should_move.then_some(term), self.now);
-        let turns_passed = timers.backoff.turns_passed(vip, self.now);
+        let affinity = timers.relocation.observe(&pod_nodes, should_move.then_some(profile.term), self.now);
         let mut inputs = VipInputs {
-            vip,
+            profile,
             candidates,
             partitioned,
             pod_nodes,
             current_leader,
             affinity,
-            is_passthrough: placement.is_passthrough,
             grace_period: None,
-            turns_passed,
+            turns_passed: 0,
             wait: None,
         };
-        let Some(leader) = leader else {
-            timers.delays.observe(vip, term, None, self.now);
-            return inputs;
-        };
-        let has_failed = !self.state.membership.may_be_alive(leader, self.now);
-        let fault = if placement.is_passthrough { self.fault_of(leader, has_failed, &inputs) } else { None };
-        timers.delays.observe(vip, term, fault, self.now);
-        if has_failed {
-            // While this node was isolated, the leader may have recovered, or another node may have taken over.
-            timers.delays.postpone(vip, self.last_cut_off_at());
+        match leader {
+            Some(leader) => self.add_waits(leader, &mut inputs, timers),
+            None => timers.delay.observe(profile.term, None, self.now),
         }
-        let is_delayed = timers.delays.is_running(vip, self.now);
+        let has_successor = inputs.candidates.successors().any(|node| !inputs.partitioned.contains(node));
+        let is_delayed = inputs.grace_period.is_some() || inputs.wait == Some(Refusal::PassthroughDelay);
+        // No node takes over a VIP with an address conflict. The first candidate withholds it and keeps probing.
+        let takes_turns =
+            current_leader.is_none() && has_successor && !is_delayed && !is_sole_survivor && !profile.has_conflict;
+        inputs.turns_passed = timers.backoff.observe(takes_turns, self.now);
+        inputs
+    }
+
+    /// Looks for a reason not to replace `leader` yet.
+    fn add_waits(&self, leader: &str, inputs: &mut VipInputs<'_>, timers: &mut VipTimers) {
+        let placement = &inputs.profile.placement;
+        let has_failed = !self.verdicts.node(leader).may_be_alive;
+        let fault = if placement.is_passthrough { self.fault_of(leader, has_failed, inputs) } else { None };
+        timers.delay.observe(inputs.profile.term, fault, self.now);
+        if has_failed {
+            // While this node was cut off, the leader may have recovered, or another node may have taken over.
+            timers.delay.postpone(self.verdicts.rejoined_at);
+        }
+        let is_delayed = timers.delay.end().is_some_and(|end| self.now < end || has_failed && self.verdicts.is_cut_off);
         if has_failed && self.has_all_endpoints(leader, placement) {
             inputs.grace_period = Some(Refusal::LeaderHasAllEndpoints);
         } else if has_failed && is_delayed {
             inputs.grace_period = Some(Refusal::PassthroughDelay);
         } else if is_delayed {
             inputs.wait = Some(Refusal::PassthroughDelay);
-        } else if self.reaches_too_few_endpoints(leader, has_failed, &inputs, placement) {
+        } else if self.reaches_too_few_endpoints(leader, has_failed, inputs, placement) {
             inputs.wait = Some(Refusal::ReachesTooFewEndpoints);
         }
-        inputs
-    }
-
-    /// Returns the last time at which this node reached no other host.
-    ///
-    /// Only a reply ends a Dead verdict. A node that loses the network just after its peers have fallen silent therefore
-    /// keeps its verdicts, and notices the loss only because its gateways stop answering too.
-    fn last_cut_off_at(&self) -> Moment {
-        if self.state.membership.may_be_isolated(self.now) && self.state.host.has_lost_gateway() {
-            return self.now;
-        }
-        self.state.membership.rejoined_at()
     }
 
     /// Whether the VIP should move from `leader`, a candidate, to one of the `pod_nodes`.
-    fn should_move(&self, leader: &str, pod_nodes: &BTreeSet<&str>, placement: &Placement<'_>) -> bool {
+    fn should_move(&self, leader: &str, pod_nodes: &BTreeSet<&str>, placement: &Placement) -> bool {
         if pod_nodes.is_empty() || pod_nodes.contains(leader) || placement.is_passthrough {
             return false;
         }
-        self.sees_pod_changes && self.state.membership.is_alive(leader, self.now)
+        // Otherwise, this node may not learn of changes in the pods' placement.
+        let is_connected = !self.verdicts.is_isolated && self.verdicts.is_view_current;
+        is_connected && self.verdicts.node(leader).is_alive
     }
 
     /// Returns this node's loss of all peers as the fault of a `leader` that is Suspect without a verdict.
@@ -135,34 +125,33 @@ impl<'a> VipInputsBuilder<'a> {
     /// The leader's Lease may have expired only because its agent is down, while its datapath answered until this node
     /// was cut off. If that never happened, or long ago, the delay has already ended.
     fn own_silence(&self, leader: &str) -> Option<Fault> {
-        if self.state.node_state(leader, self.now) != Some(NodeState::Suspect) {
+        if self.verdicts.node(leader).state != Some(NodeState::Suspect) {
             return None;
         }
-        let membership = &self.state.membership;
-        Some(Fault::Silent(membership.lost_all_peers_at().unwrap_or(membership.rejoined_at())))
+        Some(Fault::Silent(self.verdicts.lost_all_peers_at.unwrap_or(self.verdicts.rejoined_at)))
     }
 
     /// Returns the fault of `leader` that may end by itself, if it has one.
     fn fault_of(&self, leader: &str, has_failed: bool, inputs: &VipInputs<'_>) -> Option<Fault> {
         if has_failed {
-            let silence = Fault::silence_of(self.state, leader, self.now).or_else(|| self.own_silence(leader))?;
+            let silence =
+                self.verdicts.node(leader).silent_since.map(Fault::Silent).or_else(|| self.own_silence(leader))?;
             // A node that has just claimed the VIP was alive then, even if this node has suspected it for longer.
-            let has_just_claimed = self.state.claims.has_recent_failover(inputs.vip);
-            return Some(if has_just_claimed { Fault::Silent(self.now) } else { silence });
+            return Some(if inputs.profile.has_recent_failover { Fault::Silent(self.now) } else { silence });
         }
         if inputs.partitioned.contains(leader) {
             return Some(Fault::Partitioned);
         }
         // A leader that is still a candidate has another interface. Its unplugged one must not use up the delay.
-        if inputs.current_leader.is_none() && self.has_lost_carrier(leader, inputs.vip) {
+        if inputs.current_leader.is_none() && self.has_lost_carrier(leader, inputs.profile.vip) {
             return Some(Fault::NoCarrier);
         }
         None
     }
 
     /// Whether no other node than the failed `leader` could serve the VIP, and the leader may still return.
-    fn has_all_endpoints(&self, leader: &str, placement: &Placement<'_>) -> bool {
-        placement.only_node == Some(leader) && self.state.node_state(leader, self.now) == Some(NodeState::Suspect)
+    fn has_all_endpoints(&self, leader: &str, placement: &Placement) -> bool {
+        placement.only_node.as_deref() == Some(leader) && self.verdicts.node(leader).state == Some(NodeState::Suspect)
     }
 
     /// Whether this node would be a poor replacement for a `leader` that has failed or is partitioned.
@@ -171,7 +160,7 @@ impl<'a> VipInputsBuilder<'a> {
         leader: &str,
         has_failed: bool,
         inputs: &VipInputs<'_>,
-        placement: &Placement<'_>,
+        placement: &Placement,
     ) -> bool {
         if has_failed {
             return self.reaches_no_endpoint_unlike_others(&inputs.candidates, placement);
@@ -180,15 +169,13 @@ impl<'a> VipInputsBuilder<'a> {
             return false;
         }
         // Reports lag behind the probes, so this node's own probes must confirm that it would do better.
-        let membership = &self.state.membership;
-        let nodes = placement.active.iter();
         let reached =
-            nodes.filter(|node| self.is_own(node) || membership.datapath_of(node).liveness == Liveness::Alive);
+            placement.active.iter().filter(|node| self.is_own(node) || self.verdicts.node(node).answers_probes);
         reached.count() <= self.partitions.count_reached(leader, &placement.active)
     }
 
     fn is_own(&self, node: &str) -> bool {
-        node == self.state.node_name
+        node == self.configuration.node_name
     }
 
     /// Whether `node` reports that all of its interfaces, or one in the subnet of `vip`, are down or isolated.
@@ -196,14 +183,14 @@ impl<'a> VipInputsBuilder<'a> {
     /// Such a report can still reach this node, either through another interface or after a brief loss of carrier has
     /// ended.
     fn has_lost_carrier(&self, node: &str, vip: IpAddr) -> bool {
-        let Some(report) = self.state.membership.report_of(node) else { return true };
+        let Some(report) = self.configuration.membership.report_of(node) else { return true };
         report.links.iter().all(|link| !report.is_working(link))
             || report.links.iter().any(|link| !report.is_working(link) && link.is_on_link(vip))
     }
 
     /// Whether this node reaches none of the VIP's endpoints, while another candidate may reach one.
-    fn reaches_no_endpoint_unlike_others(&self, candidates: &Candidates<'_>, placement: &Placement<'_>) -> bool {
-        if placement.active.iter().any(|node| self.is_own(node) || self.state.membership.is_alive(node, self.now)) {
+    fn reaches_no_endpoint_unlike_others(&self, candidates: &Candidates<'_>, placement: &Placement) -> bool {
+        if placement.active.iter().any(|node| self.is_own(node) || self.verdicts.node(node).is_alive) {
             return false;
         }
         candidates
@@ -211,7 +198,7 @@ impl<'a> VipInputsBuilder<'a> {
             .any(|node| !self.is_own(node) && self.partitions.count_reached(node, &placement.active) > 0)
     }
 
-    fn partitioned(&self, candidates: &Candidates<'a>, placement: &Placement<'_>) -> BTreeSet<&'a str> {
+    fn partitioned<'p>(&self, candidates: &Candidates<'p>, placement: &Placement) -> BTreeSet<&'p str> {
         if self.partitions.is_empty() {
             return BTreeSet::new();
         }
@@ -227,7 +214,7 @@ impl<'a> VipInputsBuilder<'a> {
 fn pod_nodes<'a>(
     candidates: &Candidates<'a>,
     partitioned: &BTreeSet<&str>,
-    placement: &Placement<'a>,
+    placement: &Placement,
 ) -> BTreeSet<&'a str> {
     if placement.preferred.is_empty() {
         return BTreeSet::new();
@@ -235,5 +222,5 @@ fn pod_nodes<'a>(
     let remaining = candidates.nodes.iter().filter(|(node, _)| !partitioned.contains(*node));
     let highest = remaining.clone().map(|(_, candidate)| candidate.preference).max();
     let most_preferred = remaining.filter(|(_, candidate)| Some(candidate.preference) == highest);
-    most_preferred.map(|(node, _)| *node).filter(|node| placement.preferred.contains(node)).collect()
+    most_preferred.map(|(node, _)| *node).filter(|node| placement.preferred.contains(*node)).collect()
 }

@@ -5,131 +5,68 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
+    net::SocketAddr,
 };
 
-use super::{Backend, Frontend, addresses::PodRanges, local_proxy::ProxyNodes, maglev::Weights};
+use super::{Backend, Frontend, local_proxy, maglev::Weights};
 use crate::state::{
-    ClusterState, Family, Forwarder, ForwardingSettings, NamedService, NodeName, ObjectName, Passthrough, PortGroup,
-    Protocol, ResolvedEndpoint, Resolver, source_ranges::SourceRangeError,
+    ClusterState, Family, Forwarder, NodeName, Passthrough, PortGroup, Protocol, ResolvedEndpoint, ResolvedService,
+    VipServices, source_ranges::SourceRangeError,
 };
 
-/// Everything that a Service's backends depend on, apart from the Service and its endpoints. If it changes, all cached
-/// backends are discarded.
-#[derive(Debug, Default, PartialEq)]
-pub(super) struct NodeRoles {
-    pub(super) me: String,
-    /// The nodes that run announcer (those with a heartbeat Lease), whatever their state.
-    with_announcer: BTreeSet<NodeName>,
-    /// The names of all cluster nodes.
-    nodes: BTreeSet<String>,
-    pub(super) pod_ranges: PodRanges,
-    /// Whether Cilium's XDP program runs before announcer. See [`Resolver::is_cilium_first`].
-    pub(super) cilium_first: bool,
-    forwarding: ForwardingSettings,
-    cilium_proxy_name: Option<String>,
-    envoys: ProxyNodes,
-}
+/// The nodes that run announcer (those with a heartbeat Lease), whatever their state. All backends share these names.
+#[derive(Debug)]
+pub(super) struct Agents(BTreeSet<NodeName>);
 
-impl NodeRoles {
-    pub(super) fn new(resolver: Resolver<'_>) -> Self {
-        let state = resolver.state();
-        Self {
-            me: state.node_name.clone(),
-            with_announcer: state.membership.heartbeats().keys().map(|name| NodeName::from(name.as_str())).collect(),
-            nodes: state.objects.nodes.keys().cloned().collect(),
-            pod_ranges: PodRanges::of(state),
-            cilium_first: resolver.is_cilium_first(),
-            forwarding: state.forwarding_settings(),
-            cilium_proxy_name: state.objects.cilium.proxy_name.clone(),
-            envoys: ProxyNodes::of(state),
-        }
+impl Agents {
+    pub(super) fn of(state: &ClusterState) -> Self {
+        Self(state.membership.heartbeats().keys().map(|name| NodeName::from(name.as_str())).collect())
     }
 
     /// Counts the endpoints on each node that runs announcer.
     pub(super) fn weights<'e>(&self, endpoints: impl Iterator<Item = &'e ResolvedEndpoint<'e>>) -> Weights {
-        let nodes = endpoints.filter_map(|endpoint| self.with_announcer.get(endpoint.node?));
+        let nodes = endpoints.filter_map(|endpoint| self.0.get(endpoint.node?));
         nodes.map(|node| (node.clone(), 1)).collect()
     }
 }
 
-/// The protocol, number and backend of a Service port.
-type PortBackend = (Protocol, u16, Arc<Backend>);
-
-/// Cached backends derived from one Service and its endpoints.
-#[derive(Debug, Default)]
-pub(super) struct CachedBackends {
-    /// The Service revision from which the backends were computed.
-    pub(super) revision: Option<u64>,
-    /// Pod IPs that are outside every node's pod CIDR.
-    pub(super) pods_outside_ranges: Vec<IpAddr>,
-    /// For each address family, one backend for each Service port. The key includes the VIP only if that is the
-    /// endpoint of a node-local proxy.
-    families: BTreeMap<(Family, Option<IpAddr>), Vec<PortBackend>>,
-}
-
-impl CachedBackends {
-    pub(super) fn new(revision: Option<u64>, roles: &NodeRoles, state: &ClusterState, name: &ObjectName) -> Self {
-        let is_pod = |(_, node): &(IpAddr, Option<&String>)| node.is_some_and(|node| roles.nodes.contains(node));
-        let pods = state.objects.endpoint_addresses(name).filter(is_pod).map(|(ip, _)| ip);
-        Self {
-            revision,
-            pods_outside_ranges: pods.filter(|address| !roles.pod_ranges.contains(*address)).collect(),
-            families: BTreeMap::new(),
-        }
-    }
-
-    /// Returns the frontend and the backend of each Service port on `vip`.
-    pub(super) fn backends(
-        &mut self,
-        roles: &NodeRoles,
-        state: &ClusterState,
-        named: NamedService<'_>,
-        vip: IpAddr,
-    ) -> impl Iterator<Item = (Frontend, &Arc<Backend>)> {
-        let key = (Family::of(vip), named.service.is_cilium_proxy().then_some(vip));
-        let ports = self.families.entry(key).or_insert_with(|| backends(roles, state, named, vip));
-        ports.iter().map(move |(protocol, port, backend)| (Frontend { vip, protocol: *protocol, port: *port }, backend))
-    }
-}
-
-fn backends(
-    roles: &NodeRoles,
-    state: &ClusterState,
-    NamedService { name, service }: NamedService<'_>,
-    vip: IpAddr,
-) -> Vec<PortBackend> {
+/// Returns the frontend and the backend of each port of a Service.
+pub(super) fn of_ports(
+    agents: &Agents,
+    on_vip: &VipServices<'_>,
+    resolved: &ResolvedService<'_>,
+) -> Vec<(Frontend, Backend)> {
+    let (state, vip, service) = (on_vip.state(), on_vip.vip, resolved.spec);
     let ranges = service.source_filter(Family::of(vip));
     let denies_all = service.source_range_errors().iter().any(SourceRangeError::denies_all);
     // In passthrough mode, an allow list in the spec is left to the proxy. kube-proxy admits more clients than the
     // datapath would: all those of an IP family without ranges, and all those of an external IP.
     let may_proxy_misread = service.may_proxy_misread_ranges();
     let mut backends = Vec::with_capacity(service.ports.len());
-    for group in Resolver::assuming(state, roles.cilium_first).resolve(name, service, Some(vip)).groups {
+    for group in &resolved.groups {
         let passthrough = group.passthrough_in_datapath(denies_all);
         let is_envoy = passthrough.is_none() && group.is_envoy;
         let weights: Weights = if is_envoy {
-            roles.envoys.serving(vip).map(|node| (node.clone(), 1)).collect()
+            local_proxy::serving_nodes(state, vip).into_iter().map(|node| (NodeName::from(node), 1)).collect()
         } else {
-            roles.weights(group.accepting(Forwarder::Datapath))
+            agents.weights(group.accepting(Forwarder::Datapath))
         };
         let has_endpoints = is_envoy || group.endpoints.iter().any(ResolvedEndpoint::is_usable);
         let own = match passthrough {
             // This node seems not to run announcer while its heartbeat Lease is missing. Removing its endpoints would
             // remove their flows.
-            None | Some(Passthrough::NoAnnouncer) => own_endpoints(&group, &roles.me),
+            None | Some(Passthrough::NoAnnouncer) => own_endpoints(group, &state.node_name),
             Some(_) => Vec::new(),
         };
         for port in &group.ports {
             let (local, node_port) = if is_envoy {
                 // Replies from Envoy's node port have the node's address, so they cannot be confused with a flow's.
-                ([((vip, port.spec.port).into(), weights.get(&roles.me) > 0)].into(), None)
+                ([((vip, port.spec.port).into(), weights.get(&state.node_name) > 0)].into(), None)
             } else {
                 (local_addresses(port.spec.protocol, &own, |endpoint| port.address_of(endpoint)), port.spec.node_port)
             };
             let backend = Backend {
-                service: name.clone(),
+                service: resolved.name.clone(),
                 weights: weights.clone(),
                 has_endpoints,
                 local,
@@ -139,7 +76,7 @@ fn backends(
                 passthrough,
                 whole_ip: None,
             };
-            backends.push((port.spec.protocol, port.spec.port, Arc::new(backend)));
+            backends.push((Frontend { vip, protocol: port.spec.protocol, port: port.spec.port }, backend));
         }
     }
     backends
@@ -164,16 +101,10 @@ pub(super) fn local_addresses(
 }
 
 /// Returns the backend that stands for all ports of a Service that is passed through because it is not admitted.
-pub(super) fn without_entries(
-    roles: &NodeRoles,
-    state: &ClusterState,
-    NamedService { name, service }: NamedService<'_>,
-    vip: IpAddr,
-) -> Backend {
-    let resolved = Resolver::assuming(state, roles.cilium_first).resolve(name, service, Some(vip));
+pub(super) fn without_entries(agents: &Agents, resolved: &ResolvedService<'_>) -> Backend {
     Backend {
-        service: name.clone(),
-        weights: roles.weights(resolved.groups.iter().flat_map(|group| group.accepting(Forwarder::Datapath))),
+        service: resolved.name.clone(),
+        weights: agents.weights(resolved.groups.iter().flat_map(|group| group.accepting(Forwarder::Datapath))),
         has_endpoints: resolved.endpoints().any(ResolvedEndpoint::is_usable),
         local: BTreeMap::new(),
         affinity: None,

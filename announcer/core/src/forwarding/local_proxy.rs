@@ -3,9 +3,9 @@
 //! Cilium runs their proxy, Envoy, on every node, as a *node-local proxy*. Each node therefore counts as having one
 //! endpoint, whose address is the VIP itself, and Maglev tables, flows and handovers apply as they do for pods.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::net::IpAddr;
 
-use crate::state::{ClusterState, NodeName, NodeReport, ProxyState};
+use crate::state::{ClusterState, NodeReport, ProxyState};
 
 /// The state of a node's proxy. A better state sorts first, and earlier fields take precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -16,22 +16,6 @@ struct Rank {
     is_envoy_down: bool,
     cilium: ProxyState,
     is_leaving: bool,
-}
-
-/// The [`serving_nodes`] of each VIP that has a node-local proxy.
-#[derive(Debug, Default, PartialEq)]
-pub(super) struct ProxyNodes(BTreeMap<IpAddr, Vec<NodeName>>);
-
-impl ProxyNodes {
-    pub(super) fn of(state: &ClusterState) -> Self {
-        let gateways = state.objects.services.iter().filter(|(_, service)| service.is_cilium_proxy());
-        let vips = state.served_vip_leases_of(&gateways.map(|(name, _)| name).collect()).into_keys();
-        Self(vips.map(|vip| (vip, serving_nodes(state, vip).into_iter().map(NodeName::from).collect())).collect())
-    }
-
-    pub(super) fn serving(&self, vip: IpAddr) -> impl Iterator<Item = &NodeName> {
-        self.0.get(&vip).into_iter().flatten()
-    }
 }
 
 /// Returns the nodes that take new connections to `vip`: those whose proxy is in the best state.

@@ -5,49 +5,45 @@ mod addresses;
 mod backends;
 mod candidate_paths;
 pub mod connectivity;
-mod incremental;
+mod frontends;
 pub(crate) mod local_proxy;
 pub mod maglev;
 pub mod next_tables;
 pub mod node_services;
 mod nodes;
 pub mod reply_links;
-pub(crate) mod single_vip;
+mod sources;
 pub mod table_history;
 pub mod table_sync;
 pub mod tunnels;
+mod unions;
 pub mod whole_ip;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
+    ops::RangeInclusive,
     sync::Arc,
     time::Duration,
 };
 
-use announcer_ebpf::abi::{ANY_PORT, MAX_SOURCES, SourceKind, Ticks, ticks_of_ms};
+use announcer_ebpf::abi::{ANY_PORT, SourceKind, Ticks, ticks_of_ms};
 use ipnet::IpNet;
 
-pub use self::incremental::{PlanChanges, mark_unsynced};
-pub(crate) use self::nodes::may_receive;
-pub use self::nodes::{ForwardingNode, entry_links};
-use self::{
-    addresses::{may_serve_at, reserved_addresses},
-    backends::{CachedBackends, NodeRoles},
-    incremental::PlanInputs,
-    maglev::Weights,
-    table_sync::PeerTableView,
+pub(crate) use self::{
+    frontends::{FrontendResolver, VipFrontends},
+    nodes::may_receive,
+    sources::Sources,
+};
+use self::{maglev::Weights, table_sync::PeerTableView};
+pub use self::{
+    nodes::{ForwardingNode, entry_links},
+    unions::Unions,
 };
 use crate::{
-    election::{Election, VipDecision},
-    state::{
-        ClusterState, Mac, NamedService, NodeName, ObjectName, Passthrough, Protocol, Resolver, Sharing, SourceFilter,
-        VipLease, admission::Fallback,
-    },
+    election::Election,
+    state::{ClusterState, Counted, Mac, NodeName, ObjectName, Passthrough, Protocol, SourceFilter},
 };
-
-/// Maximum number of one namespace's pod IPs outside the pod CIDRs that the datapath recognizes.
-const MAX_POD_SOURCES_PER_NAMESPACE: usize = MAX_SOURCES as usize / 4;
 
 /// The desired state of one node's datapath.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -55,7 +51,7 @@ pub struct Forwarding {
     /// The cluster UID, from which the flow hash key is derived. `None` until the UID is known.
     pub cluster_uid: Option<String>,
     pub vips: BTreeMap<IpAddr, Vip>,
-    /// The backend for each frontend. Unchanged backends are shared between successive forwarding plans.
+    /// The backend for each frontend. A backend keeps its allocation until it changes.
     pub services: BTreeMap<Frontend, Arc<Backend>>,
     /// The Services that are passed through without map entries because they are not admitted, by VIP. One backend
     /// stands for all ports of a Service.
@@ -91,10 +87,8 @@ pub struct Forwarding {
     /// See [`NodeReport::is_outdated`](crate::state::NodeReport::is_outdated).
     pub is_outdated: bool,
     /// Service settings that were rejected and are not programmed into the datapath.
-    pub refused: BTreeSet<ServiceRefusal>,
-    /// What has changed since the plan of the previous reconcile. Code that skips work because of this value must see
-    /// the plan of every reconcile.
-    pub changes: PlanChanges,
+    pub refused: Counted<ServiceRefusal>,
+    pub unions: Unions,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -132,6 +126,12 @@ pub struct Frontend {
 }
 
 impl Frontend {
+    /// Returns the range of keys that covers all frontends of `vip`.
+    #[must_use]
+    pub fn all_of(vip: IpAddr) -> RangeInclusive<Self> {
+        Self { vip, protocol: Protocol::Tcp, port: 0 }..=Self { vip, protocol: Protocol::Sctp, port: u16::MAX }
+    }
+
     /// Whether the frontend stands for the VIP's undeclared ports. Its endpoints have no port either.
     #[must_use]
     pub fn is_wildcard(&self) -> bool {
@@ -140,7 +140,7 @@ impl Frontend {
 }
 
 /// The endpoints that serve a frontend. All have the VIP's address family.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backend {
     pub service: ObjectName,
     /// For each node, the number of endpoints that accept new flows.
@@ -230,15 +230,10 @@ pub enum ServiceRefusal {
 }
 
 impl Forwarding {
-    /// Returns the backends of all Services that are served, with or without map entries, each with its VIP.
-    pub fn backends(&self) -> impl Iterator<Item = (IpAddr, &Arc<Backend>)> {
-        let over_limit = self.over_limit.iter().flat_map(|(vip, all)| all.iter().map(|backend| (*vip, backend)));
-        self.services.iter().map(|(frontend, backend)| (frontend.vip, backend)).chain(over_limit)
-    }
-
-    /// Returns the frontends whose packets the datapath [translates](Backend::is_translated).
-    pub fn translated_services(&self) -> impl Iterator<Item = (&Frontend, &Arc<Backend>)> {
-        self.services.iter().filter(|(frontend, backend)| backend.is_translated(frontend))
+    /// Returns the backends of the Services that are served on `vip`, with or without map entries.
+    pub fn backends_of(&self, vip: IpAddr) -> impl Iterator<Item = &Arc<Backend>> {
+        let with_entries = self.services.range(Frontend::all_of(vip)).map(|(_, backend)| backend);
+        with_entries.chain(self.over_limit.get(&vip).into_iter().flatten())
     }
 
     /// Returns the prefixes of the nodes and pods. Egress applies neither to a destination nor to a next hop in them.
@@ -246,12 +241,48 @@ impl Forwarding {
         self.sources.iter().filter(|(_, source)| source.kind != SourceKind::Router).map(|(net, _)| *net)
     }
 
-    /// Returns the frontends that have endpoints on this node. In a large cluster these are few, so callers that need
-    /// them repeatedly should keep the result.
+    /// Returns the frontends that have endpoints on this node. This visits all frontends.
     #[must_use]
     pub fn local_services(&self) -> Vec<(&Frontend, &Backend)> {
         let all = self.services.iter().map(|(frontend, backend)| (frontend, backend.as_ref()));
         all.filter(|(_, backend)| !backend.local.is_empty()).collect()
+    }
+
+    /// Replaces the frontends of `vip`, which were `old`.
+    pub(crate) fn replace_frontends(&mut self, vip: IpAddr, old: &VipFrontends, new: &VipFrontends) {
+        for frontend in old.services.keys() {
+            self.services.remove(frontend);
+            self.unsynced_frontends.remove(frontend);
+        }
+        self.services.extend(new.services.clone());
+        self.unsynced_frontends.extend(&new.unsynced);
+        if new.over_limit.is_empty() {
+            self.over_limit.remove(&vip);
+        } else {
+            self.over_limit.insert(vip, new.over_limit.clone());
+        }
+        self.refused.replace(old.refused.iter().cloned(), new.refused.iter().cloned());
+        self.unions.replace(old, new);
+    }
+
+    /// Updates the fields that belong to no VIP, except for `sources`. Returns whether that can change the VIPs' map
+    /// entries.
+    pub(crate) fn update_nodes(&mut self, state: &ClusterState, election: &Election, options: DatapathOptions) -> bool {
+        let links = state.host.links.values();
+        let entry_links: Vec<_> = links.clone().filter(|link| self.unions.entry_links.contains(&link.name)).collect();
+        let nodes = nodes::nodes(state, election, &entry_links);
+        let concerns_vips = nodes != self.nodes || options.uses_tunnels != self.uses_tunnels;
+        self.nodes = nodes;
+        self.cluster_uid.clone_from(&state.objects.cluster_uid);
+        self.links = links.map(|link| (link.name.clone(), OwnLink::from(link))).collect();
+        self.bfd_routers = state.bfd_routers();
+        self.silent = options.silent;
+        self.reply_by_leader = options.reply_by_leader;
+        self.tunnel_port = options.tunnel_port;
+        self.uses_tunnels = options.uses_tunnels;
+        self.tunnels_all_requests = tunnels::are_needed_for_datagrams(state);
+        self.is_outdated = options.is_outdated;
+        concerns_vips
     }
 }
 
@@ -266,202 +297,8 @@ pub struct DatapathOptions {
     pub tunnel_port: u16,
     /// Whether packets to nodes on the same L2 segment are tunneled. See [`Forwarding::uses_tunnels`].
     pub uses_tunnels: bool,
-}
-
-/// Computes forwarding plans (the desired contents of the datapath's maps). It reuses the unchanged parts of the
-/// previous plan, but the result always equals that of a full recomputation.
-#[derive(Debug, Default)]
-pub struct Planner {
-    roles: Arc<NodeRoles>,
-    backends: BTreeMap<ObjectName, CachedBackends>,
-    previous: Option<PlanInputs>,
-}
-
-impl Planner {
-    /// Computes this node's forwarding plan. Nodes with the same cluster state compute the same Maglev weights, and
-    /// leave the same Services to kube-proxy or Cilium.
-    #[must_use]
-    pub fn plan(&mut self, state: &ClusterState, election: &Election, options: DatapathOptions) -> Forwarding {
-        self.previous = Some(PlanInputs::new(state, election, options));
-        self.plan_all(state, election, options)
-    }
-
-    /// Computes the forwarding plan from scratch.
-    fn plan_all(&mut self, state: &ClusterState, election: &Election, options: DatapathOptions) -> Forwarding {
-        let nodes = nodes::nodes(state, election);
-        let roles = NodeRoles::new(Resolver::on_node(state));
-        if roles != *self.roles {
-            self.backends.clear();
-            self.roles = Arc::new(roles);
-        }
-        let mut plan = Forwarding {
-            cluster_uid: state.objects.cluster_uid.clone(),
-            links: state.host.links.iter().map(|(name, link)| (name.clone(), OwnLink::from(link))).collect(),
-            nodes,
-            bfd_routers: state.bfd_routers(),
-            silent: options.silent,
-            reply_by_leader: options.reply_by_leader,
-            tunnel_port: options.tunnel_port,
-            uses_tunnels: options.uses_tunnels,
-            tunnels_all_requests: tunnels::are_needed_for_datagrams(state),
-            ..Forwarding::default()
-        };
-        let reserved = reserved_addresses(state);
-        for (vip, lease) in state.objects.served_vip_leases() {
-            self.add_vip(&mut plan, state, election, &reserved, (*vip, lease));
-        }
-        plan.sources = self.sources(state, &plan);
-        self.backends.retain(|name, _| {
-            state.objects.services.contains_key(name) || state.objects.slices.by_service.contains_key(name)
-        });
-        plan
-    }
-
-    /// Adds a VIP and its Services to the forwarding plan.
-    fn add_vip(
-        &mut self,
-        plan: &mut Forwarding,
-        state: &ClusterState,
-        election: &Election,
-        reserved: &BTreeMap<IpAddr, String>,
-        (vip, lease): (IpAddr, &VipLease),
-    ) {
-        let mut services: Vec<NamedService<'_>> = lease
-            .services
-            .iter()
-            .filter_map(|name| state.objects.named_service(name))
-            .filter(|named| may_serve_at(state, named.name, named.service, vip))
-            .collect();
-        if services.is_empty() {
-            return;
-        }
-        if let Some(owner) = reserved.get(&vip) {
-            plan.refused.extend(services.iter().map(|named| ServiceRefusal::NotForServices {
-                vip,
-                owner: owner.clone(),
-                service: named.name.clone(),
-            }));
-            return;
-        }
-        // If two Services on the VIP use the same port, the Service that was modified after allocation will lose the
-        // VIP. Until then, the other Service gets the port.
-        let has_changed = |NamedService { name, service }: NamedService<'_>| {
-            lease.services.len() > 1 && !Sharing::is_unchanged(lease, name, service)
-        };
-        services.sort_by_cached_key(|named| (has_changed(*named), named.service.created, named.name));
-        let decision = election.vips.get(&vip);
-        let leader_links = election.unplugged_links.get(&vip).or(decision.map(|decision| &decision.leader_links));
-        let on_link = state.on_link_interface(vip).filter(|link| connectivity::is_working(state, link));
-        let mut entry = Vip {
-            link: on_link.map(|link| link.name.clone()),
-            leader_links: leader_links.cloned().unwrap_or_default(),
-            term: decision.map_or(lease.term, |decision| decision.term),
-            leader: decision.and_then(|decision| decision.leader.as_deref()).map(NodeName::from),
-            passthrough: false,
-            is_taken: state.is_taken(vip),
-            check_conflict: false,
-            pass_requests: state.objects.cilium.announces && decision.is_none_or(VipDecision::is_vacant),
-        };
-        if entry.is_taken {
-            services.clear();
-        }
-        let mut is_closed = false;
-        for named in services {
-            match state.admission.over_limit_at(named.service, vip) {
-                None => entry.passthrough |= self.serve(plan, state, vip, named),
-                Some(over) if over.fallback == Fallback::Closed => is_closed = true,
-                Some(_) => {
-                    let backend = backends::without_entries(&self.roles, state, named, vip);
-                    plan.over_limit.entry(vip).or_default().push(Arc::new(backend));
-                    entry.passthrough = true;
-                }
-            }
-        }
-        // The closed Service's ports have no entries, so passing unknown ports to the kernel would open them.
-        entry.passthrough &= !is_closed;
-        plan.vips.insert(vip, entry);
-    }
-
-    /// Adds a Service's ports on `vip` to the forwarding plan. Returns whether kube-proxy or Cilium forwards any of
-    /// these ports.
-    fn serve(&mut self, plan: &mut Forwarding, state: &ClusterState, vip: IpAddr, named: NamedService<'_>) -> bool {
-        let NamedService { name, service } = named;
-        let errors = service.source_range_errors().into_iter();
-        plan.refused.extend(errors.map(|error| ServiceRefusal::SourceRanges { service: name.clone(), error }));
-        let cached = cached_backends(&mut self.backends, &self.roles, state, name);
-        let mut passthrough = false;
-        for (frontend, backend) in cached.backends(&self.roles, state, named, vip) {
-            passthrough |= backend.passthrough.is_some();
-            if let Some(first) = plan.services.get(&frontend) {
-                plan.refused.insert(ServiceRefusal::PortTaken {
-                    vip,
-                    port: frontend.port,
-                    protocol: frontend.protocol,
-                    service: name.clone(),
-                    first: first.service.clone(),
-                });
-                continue;
-            }
-            plan.services.insert(frontend, Arc::clone(backend));
-        }
-        whole_ip::add(plan, &self.roles, state, named, vip);
-        passthrough
-    }
-
-    /// Classifies source addresses as belonging to pods, BFD routers or nodes.
-    ///
-    /// If an address is in several classes, nodes take precedence over routers, and routers over pods. Pods come last
-    /// because any tenant can put any address into an EndpointSlice.
-    fn sources(&mut self, state: &ClusterState, plan: &Forwarding) -> BTreeMap<IpNet, Source> {
-        let pod = || Source { kind: SourceKind::Pod, node: None };
-        let mut sources = BTreeMap::new();
-        let mut by_namespace = BTreeMap::<&str, BTreeSet<IpAddr>>::new();
-        for name in state.objects.services_with_endpoints() {
-            let pods = &cached_backends(&mut self.backends, &self.roles, state, name).pods_outside_ranges;
-            by_namespace.entry(&name.namespace).or_default().extend(pods);
-        }
-        let pods = by_namespace.into_values().flat_map(|pods| pods.into_iter().take(MAX_POD_SOURCES_PER_NAMESPACE));
-        // A gateway that counted as a pod would end the egress of every namespace.
-        let pods = pods.filter(|address| !state.host.gateways.contains(address));
-        sources.extend(pods.map(|address| (IpNet::from(address), pod())));
-        sources.extend(self.roles.pod_ranges.iter().map(|range| (range, pod())));
-        let routers = plan.bfd_routers.iter().flatten();
-        sources.extend(routers.map(|router| (IpNet::from(*router), Source { kind: SourceKind::Router, node: None })));
-        let addresses =
-            state.objects.nodes.iter().flat_map(|(name, node)| node.addresses.iter().map(move |ip| (name, *ip)));
-        let addresses = addresses.map(|(name, ip)| (name, ip, SourceKind::Node));
-        let links = state.membership.heartbeats().iter().flat_map(|(name, heartbeat)| {
-            heartbeat.report.links.iter().flat_map(move |link| {
-                let is_routed = plan.nodes.get(name.as_str()).is_some_and(ForwardingNode::is_routed_neighbour);
-                let kind = if candidate_paths::is_neighbour(state, link) && !is_routed {
-                    SourceKind::Neighbour
-                } else {
-                    SourceKind::Node
-                };
-                link.addresses.iter().map(move |net| (name, net.addr(), kind))
-            })
-        });
-        for (name, address, kind) in addresses.chain(links) {
-            let node = plan.nodes.get_key_value(name.as_str()).map(|(name, _)| name.clone());
-            sources.insert(address.into(), Source { kind, node });
-        }
-        sources
-    }
-}
-
-/// Returns a Service's cached backends, resetting the cache entry if the Service or its endpoints have changed.
-fn cached_backends<'k>(
-    cache: &'k mut BTreeMap<ObjectName, CachedBackends>,
-    roles: &NodeRoles,
-    state: &ClusterState,
-    name: &ObjectName,
-) -> &'k mut CachedBackends {
-    let revision = state.revisions.of_service(name);
-    let cached = cache.entry(name.clone()).or_default();
-    if revision.is_none() || cached.revision != revision {
-        *cached = CachedBackends::new(revision, roles, state, name);
-    }
-    cached
+    /// See [`Forwarding::is_outdated`].
+    pub is_outdated: bool,
 }
 
 #[cfg(test)]

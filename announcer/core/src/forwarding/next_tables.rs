@@ -1,16 +1,16 @@
 //! Computes the next Maglev table history for each Service. All histories are computed before any is written to the
 //! datapath.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::time::Duration;
 
 use announcer_ebpf::abi::{
-    DISPLACED_FLOWS, DISPLACED_ON_SUSPECT, DISPLACED_ON_UNSYNCED, Ticks, UDP_TIMEOUT_MS, ticks_of_ms,
+    DISPLACED_FLOWS, DISPLACED_ON_SUSPECT, DISPLACED_ON_UNSYNCED, TICK_SHIFT, Ticks, UDP_TIMEOUT_MS, ticks_of_ms,
 };
 
 use super::{
     Backend, Forwarding, Frontend,
     table_history::{FlowCounts, History, Inputs, TableUse},
-    table_sync::{MERGE_AFTER, PeerTableView},
+    table_sync::PeerTableView,
 };
 use crate::state::{Moment, NodeState, Protocol};
 
@@ -45,52 +45,52 @@ pub struct NextTables {
 }
 
 impl Forwarding {
-    /// Returns the desired Maglev tables for each frontend that may need an update. `current` looks up a frontend's
-    /// current tables, and is called in ascending order of frontends. `ticks` is `now` in datapath ticks.
+    /// Returns the desired Maglev tables of one frontend, or `None` if it needs neither an update nor a timer. `ticks` is
+    /// `now` in datapath ticks.
     #[must_use]
-    pub fn next_tables<'c>(
+    pub fn next_tables(
         &self,
-        mut current: impl FnMut(&Frontend, &Arc<Backend>) -> Option<CurrentTables<'c>>,
+        frontend: &Frontend,
+        backend: &Backend,
+        current: Option<CurrentTables<'_>>,
         now: Moment,
         ticks: Ticks,
-    ) -> BTreeMap<Frontend, NextTables> {
-        let is_only_node = self.nodes.len() < 2;
-        let mut unsynced = self.unsynced_frontends.iter().peekable();
-        let next = |(frontend, backend): (&Frontend, &Arc<Backend>)| {
-            let current = current(frontend, backend);
-            let peers = self.peer_tables.get(frontend).filter(|_| !is_only_node);
-            let mut displaced_flows = self.displaced_flows(current, peers);
-            while unsynced.next_if(|other| *other < frontend).is_some() {}
-            if unsynced.peek() == Some(&frontend) {
-                displaced_flows |= DISPLACED_ON_UNSYNCED;
-            }
-            let written = current.filter(|current| current.is_written && current.displaced_flows == displaced_flows);
-            if peers.is_none() && written.is_some_and(|current| current.history.is_settled()) {
-                return None;
-            }
-            let inputs = Inputs {
-                weights: &backend.weights,
-                now,
-                ticks,
-                // Session affinity may last longer than the client's last flow.
-                timeout: (frontend.protocol == Protocol::Udp)
-                    .then(|| backend.affinity_ticks().max(ticks_of_ms(UDP_TIMEOUT_MS))),
-                table_use: TableUse { flows: &[], complete: is_only_node || peers.is_some_and(|peers| peers.complete) },
-            };
-            let mut next = NextTables { displaced_flows, ..NextTables::decide(current, peers, inputs) };
-            let had_none = current.is_none_or(|current| current.history.tables().all(|table| table.rows() == 0));
-            // A node that learns of a Service late does not know which nodes already have clients.
-            let is_late = had_none && backend.affinity.is_some() && next.history.earlier.is_empty();
-            // With affinity the ports are not hashed, so enabling or disabling it moves every open flow to another row.
-            let has_other_rows = current.is_some_and(|current| current.has_affinity != backend.affinity.is_some());
-            if is_late || has_other_rows {
-                next.changed |= next.history.assume_earlier_owners(ticks);
-            }
-            let is_same = written.is_some_and(|current| *current.history == next.history);
-            (!is_same || next.changed || next.recheck_at.is_some()).then_some((*frontend, next))
-        };
+    ) -> Option<NextTables> {
         // The datapath does not look up SCTP ports. It passes these packets to the kernel based on the VIP's flags.
-        self.services.iter().filter(|(frontend, _)| frontend.protocol != Protocol::Sctp).filter_map(next).collect()
+        if frontend.protocol == Protocol::Sctp {
+            return None;
+        }
+        let is_only_node = self.nodes.len() < 2;
+        let peers = self.peer_tables.get(frontend).filter(|_| !is_only_node);
+        let mut displaced_flows = self.displaced_flows(current, peers);
+        if self.unsynced_frontends.contains(frontend) {
+            displaced_flows |= DISPLACED_ON_UNSYNCED;
+        }
+        let written = current.filter(|current| current.is_written && current.displaced_flows == displaced_flows);
+        if peers.is_none() && written.is_some_and(|current| current.history.is_settled()) {
+            return None;
+        }
+        let inputs = Inputs {
+            weights: &backend.weights,
+            now,
+            ticks,
+            // Session affinity may last longer than the client's last flow.
+            timeout: (frontend.protocol == Protocol::Udp)
+                .then(|| backend.affinity_ticks().max(ticks_of_ms(UDP_TIMEOUT_MS))),
+            table_use: TableUse { flows: &[], complete: is_only_node || peers.is_some_and(|peers| peers.complete) },
+        };
+        let mut next = NextTables { displaced_flows, ..NextTables::decide(current, peers, inputs) };
+        let had_none = current.is_none_or(|current| current.history.tables().all(|table| table.rows() == 0));
+        // A node that learns of a Service late does not know which nodes already have clients.
+        let is_late = had_none && backend.affinity.is_some() && next.history.earlier.is_empty();
+        // With affinity the ports are not hashed, so enabling or disabling it moves every open flow to another row.
+        let has_other_rows = current.is_some_and(|current| current.has_affinity != backend.affinity.is_some());
+        if is_late || has_other_rows {
+            next.changed |= next.history.assume_earlier_owners(ticks);
+        }
+        next.recheck_at = next.recheck_at.into_iter().chain(next_timeout(&next.history, peers, &inputs)).min();
+        let is_same = written.is_some_and(|current| *current.history == next.history);
+        (!is_same || next.changed || next.recheck_at.is_some()).then_some(next)
     }
 
     fn displaced_flows(&self, current: Option<CurrentTables<'_>>, peers: Option<&PeerTableView>) -> u16 {
@@ -109,6 +109,18 @@ impl Forwarding {
     }
 }
 
+/// Returns the next time at which age alone makes a previous table in `history` unnecessary, or a peer's table ready to be
+/// merged.
+fn next_timeout(history: &History, peers: Option<&PeerTableView>, inputs: &Inputs<'_>) -> Option<Moment> {
+    let ends = history.earlier.iter().flat_map(|earlier| {
+        let timeout = inputs.timeout.map(|timeout| earlier.superseded.wrapping_add(timeout).wrapping_add(1));
+        peers.into_iter().flat_map(|peers| peers.kept_until(earlier)).chain(timeout)
+    });
+    let ends = ends.chain(peers.into_iter().flat_map(PeerTableView::merge_times));
+    let remaining = ends.map(|end| end.wrapping_sub(inputs.ticks)).filter(|ticks| ticks.cast_signed() > 0).min()?;
+    Some(inputs.now + Duration::from_nanos(u64::from(remaining) << TICK_SHIFT))
+}
+
 impl NextTables {
     /// Computes a frontend's next Maglev tables. It first merges the tables of other nodes into the table history, and
     /// then applies the current node weights.
@@ -125,21 +137,19 @@ impl NextTables {
         };
         let table_use = TableUse { flows: &flows, ..inputs.table_use };
         let step = history.advance(&Inputs { table_use, ..inputs });
-        let awaits_merge = peers.is_some_and(|peers| peers.has_recent_table(inputs.ticks));
-        let merge_at = awaits_merge.then_some(inputs.now + MERGE_AFTER);
         Self {
             history,
             changed: step.changed || merged,
             lost_flows: step.lost_flows,
             displaced_flows: 0,
-            recheck_at: step.recheck_at.into_iter().chain(merge_at).min(),
+            recheck_at: step.recheck_at,
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::{net::IpAddr, time::Duration};
+    use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
     use super::*;
     use crate::{
@@ -169,42 +179,53 @@ mod tests {
         (frontend, Forwarding { services: services.into_iter().collect(), ..Forwarding::default() })
     }
 
+    /// Returns the next tables of each frontend that needs an update or a timer.
+    fn next_tables(
+        plan: &Forwarding,
+        current: Option<CurrentTables<'_>>,
+        now: Moment,
+        ticks: Ticks,
+    ) -> BTreeMap<Frontend, NextTables> {
+        let all = plan.services.iter();
+        all.filter_map(|(frontend, backend)| {
+            Some((*frontend, plan.next_tables(frontend, backend, current, now, ticks)?))
+        })
+        .collect()
+    }
+
     #[test]
     fn maglev_table_is_not_recomputed_for_unchanged_service() {
         let at = |seconds| Moment(Duration::from_secs(seconds));
         let (frontend, one) = plan(&["a"]);
-        let first = one.next_tables(|_, _| None, at(0), 1);
+        let first = next_tables(&one, None, at(0), 1);
         assert_eq!(first.keys().collect::<Vec<_>>(), [&frontend], "SCTP has no tables");
         let NextTables { history, changed, .. } = &first[&frontend];
         assert!(*changed && history.newest == MaglevTable::of(&weights(&["a"]), 0));
 
         let flows = &FlowCounts::default();
-        let current = |is_written| {
-            move |_: &Frontend, _: &Arc<Backend>| {
-                Some(CurrentTables { history, flows, is_written, has_affinity: false, displaced_flows: 0 })
-            }
-        };
-        assert_eq!(one.next_tables(current(true), at(1), 2), BTreeMap::new());
-        assert!(!one.next_tables(current(false), at(1), 2)[&frontend].changed);
+        let current =
+            |is_written| Some(CurrentTables { history, flows, is_written, has_affinity: false, displaced_flows: 0 });
+        assert_eq!(next_tables(&one, current(true), at(1), 2), BTreeMap::new());
+        assert!(!next_tables(&one, current(false), at(1), 2)[&frontend].changed);
 
         let mut sticky = plan(&["a", "b"]).1;
         let backend = Backend { affinity: Some(Duration::from_secs(9)), ..(*sticky.services[&frontend]).clone() };
         sticky.services.insert(frontend, Arc::new(backend));
-        let next = &sticky.next_tables(|_, _| None, at(0), 1)[&frontend];
+        let next = &next_tables(&sticky, None, at(0), 1)[&frontend];
         let owners = ["a", "b"].map(|node| MaglevTable::single(node.into()));
         assert!(next.history.tables().skip(1).eq(&owners), "either may have clients already");
-        let both = &plan(&["a", "b"]).1.next_tables(|_, _| None, at(0), 1)[&frontend].history;
+        let both = &next_tables(&plan(&["a", "b"]).1, None, at(0), 1)[&frontend].history;
         let before = CurrentTables { history: both, flows, is_written: false, has_affinity: false, displaced_flows: 0 };
-        let switched = &sticky.next_tables(|_, _| Some(before), at(5), 6)[&frontend];
+        let switched = &next_tables(&sticky, Some(before), at(5), 6)[&frontend];
         assert!(
             switched.changed && switched.history.tables().skip(1).eq(&owners),
             "enabling affinity rehashes all flows"
         );
 
         let (_, other) = plan(&["b"]);
-        let next = &other.next_tables(current(false), at(1), 2)[&frontend];
+        let next = &next_tables(&other, current(false), at(1), 2)[&frontend];
         assert_eq!(next.history.tables().count(), 2, "flows may still need the previous table");
         let written = CurrentTables { history: &next.history, is_written: true, ..before };
-        assert_eq!(other.next_tables(|_, _| Some(written), at(2), 3), BTreeMap::new(), "keeping it needs no write");
+        assert_eq!(next_tables(&other, Some(written), at(2), 3), BTreeMap::new(), "keeping it needs no write");
     }
 }

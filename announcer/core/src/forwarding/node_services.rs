@@ -6,12 +6,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
+    sync::Arc,
 };
 
-use super::{Forwarding, Frontend};
+use super::{Backend, Frontend};
 use crate::{
     stable_hash::{FNV_OFFSET_BASIS, finalise, fnv1a},
-    state::{ClusterState, Forwarder, PortGroup, Protocol, ResolvedEndpoint, Resolver, SourceFilter},
+    state::{Forwarder, PortGroup, Protocol, ResolvedEndpoint, SourceFilter, VipServices},
 };
 
 /// Maximum number of endpoints per frontend in a node's nftables rules. Each node selects its own subset.
@@ -31,48 +32,39 @@ pub struct NodeService {
     pub ranges: Option<SourceFilter>,
 }
 
-/// Whether any Service may need nftables rules. The result does not depend on endpoints.
-#[must_use]
-pub fn may_need_node_services(state: &ClusterState) -> bool {
-    !state.host.tunnels.is_empty() || proxied_vips(state).next().is_some()
-}
-
-fn proxied_vips(state: &ClusterState) -> impl Iterator<Item = IpAddr> {
-    let ingress = state.objects.services.values().flat_map(|service| &service.ingress);
-    ingress.filter(|at| at.ip_mode.as_deref() == Some("Proxy")).map(|at| at.ip)
-}
-
-/// Returns the frontends that need nftables rules.
+/// Returns those of a VIP's `frontends` that need nftables rules.
 ///
 /// On a node with a tunnel interface, all Services need rules. On other nodes, only a VIP with `ipMode: Proxy` does,
 /// because kube-proxy ignores it.
-#[must_use]
-pub fn node_services(state: &ClusterState, plan: &Forwarding) -> BTreeMap<Frontend, NodeService> {
-    let proxied: BTreeSet<_> = proxied_vips(state).collect();
-    let mut by_service = BTreeMap::<_, BTreeMap<_, _>>::new();
-    for (frontend, backend) in plan.translated_services() {
-        if !state.host.tunnels.is_empty() || proxied.contains(&frontend.vip) {
-            by_service.entry((frontend.vip, &backend.service)).or_default().insert(frontend, backend);
-        }
+pub(super) fn node_services(
+    on_vip: &VipServices<'_>,
+    frontends: &BTreeMap<Frontend, Arc<Backend>>,
+) -> Vec<(Frontend, NodeService)> {
+    let (state, vip) = (on_vip.state(), on_vip.vip);
+    let mut ingress = on_vip.services.iter().flat_map(|service| &service.spec.ingress);
+    if state.host.tunnels.is_empty() && !ingress.any(|at| at.ip == vip && at.ip_mode.as_deref() == Some("Proxy")) {
+        return Vec::new();
     }
-    let mut rules = BTreeMap::new();
-    for ((vip, name), backends) in by_service {
-        let Some(service) = state.objects.services.get(name) else { continue };
-        for group in Resolver::new(state).resolve(name, service, Some(vip)).groups {
-            let subset = subset(&state.node_name, &group);
+    let mut rules = Vec::new();
+    for service in &on_vip.services {
+        for group in &service.groups {
+            let subset = subset(&state.node_name, group);
             if subset.is_empty() {
                 continue;
             }
             for port in &group.ports {
                 let frontend = Frontend { vip, protocol: port.spec.protocol, port: port.spec.port };
-                let Some(backend) = backends.get(&frontend) else { continue };
+                let Some(backend) = frontends.get(&frontend) else { continue };
+                if backend.service != *service.name || !backend.is_translated(&frontend) {
+                    continue;
+                }
                 let endpoints = subset.iter().filter_map(|endpoint| port.address_of(endpoint)).collect();
                 let mut serving = BTreeSet::new();
                 if frontend.protocol == Protocol::Udp {
                     let usable = group.endpoints.iter().filter(|endpoint| endpoint.is_usable());
                     serving = usable.filter_map(|endpoint| port.address_of(endpoint)).collect();
                 }
-                rules.insert(frontend, NodeService { endpoints, serving, ranges: backend.ranges.clone() });
+                rules.push((frontend, NodeService { endpoints, serving, ranges: backend.ranges.clone() }));
             }
         }
     }
@@ -96,7 +88,7 @@ mod tests {
     use super::*;
     use crate::{
         forwarding::tests::{VIP, cluster, endpoint, plan, web},
-        state::{Endpoint, Ingress, Service},
+        state::{ClusterState, Endpoint, Ingress, Service},
     };
 
     /// Builds a cluster in which shop/web has `pods` pods and this node has a tunnel interface.
@@ -113,7 +105,7 @@ mod tests {
 
     fn chosen(state: &ClusterState) -> Vec<SocketAddr> {
         let plan = plan(state, &cluster().1);
-        node_services(state, &plan).into_values().flat_map(|service| service.endpoints).collect()
+        plan.unions.node_services.values().flat_map(|service| service.endpoints.clone()).collect()
     }
 
     #[test]
@@ -149,8 +141,8 @@ mod tests {
         endpoints[0].serving = false;
         let serving = endpoints[1..].iter().map(|endpoint| SocketAddr::new(endpoint.ip, endpoint.port)).collect();
         state.objects.endpoints.insert(web(), endpoints.into());
-        let (_, service) = node_services(&state, &plan(&state, &cluster().1)).pop_first().unwrap();
-        assert_eq!(service.serving, serving);
+        let services = plan(&state, &cluster().1).unions.node_services;
+        assert_eq!(services.values().next().unwrap().serving, serving);
     }
 
     #[test]

@@ -160,13 +160,16 @@ fn best_path(paths: &[(Path, PathResult)], was_tunnelled: bool) -> Option<&(Path
 ///
 /// This node is included even if its heartbeat Lease is missing. The datapath searches for a flow by visiting nodes in
 /// rank order, and the search is only guaranteed to end if this node knows its own rank.
-pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeName, ForwardingNode> {
+pub(super) fn nodes(
+    state: &ClusterState,
+    election: &Election,
+    entry_links: &[&Link],
+) -> BTreeMap<NodeName, ForwardingNode> {
     let unreported = NodeReport::default();
     let reports = state.membership.reports();
     let is_alive = |name: &str| election.node_states.get(name).is_none_or(|state| state.is_responding());
     let living = reports.clone().filter(|(name, _)| is_alive(name));
     let routed: BTreeSet<Family> = living.flat_map(|(_, report)| families_with_router(report)).collect();
-    let entry_links = entry_links(state);
     let node = |name: &str, report: &NodeReport| {
         let me = name == state.node_name;
         let mut node = ForwardingNode {
@@ -183,7 +186,7 @@ pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeN
             node.links =
                 state.host.links.values().filter_map(|own| Some((own.name.clone(), own_reach(own)?))).collect();
         } else {
-            node.choose_paths(state, name, report, &entry_links);
+            node.choose_paths(state, name, report, entry_links);
         }
         // The search for a new UDP flow can end on the node itself, or on a peer that received the packet by a detour.
         // Neither sees a failed path on the packet's interface, so both must avoid the node on all interfaces.

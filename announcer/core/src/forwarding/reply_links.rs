@@ -3,17 +3,17 @@
 //!
 //! The egress program must run on them too; otherwise, clients receive replies from the pod's IP address.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use crate::state::{ClusterState, Link};
+use crate::state::{ClusterState, Counted, Link};
 
 /// Returns the interfaces that need the egress program although they accept no VIP traffic, because replies may leave
 /// through them.
 ///
 /// Interfaces that connect to pods are omitted. `endpoints` holds the addresses of the local pods.
-pub fn reply_links<'s>(state: &'s ClusterState, endpoints: &'s BTreeSet<IpAddr>) -> impl Iterator<Item = &'s Link> {
+pub fn reply_links<'s>(state: &'s ClusterState, endpoints: &'s Counted<IpAddr>) -> impl Iterator<Item = &'s Link> {
     let pod_cidrs = state.objects.nodes.get(&state.node_name).map(|node| node.pod_cidrs.as_slice()).unwrap_or_default();
     let is_to_pods = move |network: &IpNet| {
         pod_cidrs.iter().any(|pods| pods.contains(&network.addr()))
@@ -37,7 +37,8 @@ mod tests {
             state.host.other_links.insert(link.name.clone(), link);
         }
         state.objects.nodes.insert("n1".to_owned(), Node { pod_cidrs: net("10.244.1.0/24"), ..Node::default() });
-        let endpoints = BTreeSet::from(["10.1.2.3".parse().unwrap()]);
+        let mut endpoints = Counted::default();
+        endpoints.add("10.1.2.3".parse().unwrap());
         let names: Vec<&str> = reply_links(&state, &endpoints).map(|link| link.name.as_str()).collect();
         assert_eq!(names, ["eth1"]);
     }

@@ -13,13 +13,12 @@ use announcer_ebpf::abi::{ANY_PORT, MAX_OTHER_SUBNETS, MAX_POD_NODES};
 use ipnet::IpNet;
 
 use super::{
-    Backend, Forwarding, Frontend,
-    backends::{NodeRoles, local_addresses, own_endpoints},
-    incremental::frontends_of,
+    Backend, Frontend,
+    backends::{Agents, local_addresses, own_endpoints},
 };
 use crate::state::{
-    ClusterState, Family, Forwarder, NamedService, NodeName, ObjectName, PortRanges, ResolvedEndpoint, Resolver,
-    Service,
+    ClusterState, Family, Forwarder, NamedService, NodeName, ObjectName, PortRanges, ResolvedEndpoint, Service,
+    VipServices,
     segments::{is_link_local, is_subnet},
     whole_ip::{WholeIp, pod_nodes},
 };
@@ -76,30 +75,28 @@ pub fn egress_sources<'p>(local: &[(&Frontend, &'p Backend)]) -> BTreeMap<IpAddr
     sources
 }
 
-/// Adds a Service's wildcard frontends on `vip`, if it has any. The plan must already have its declared ports.
-///
-/// The result is not cached, because it depends on pools, Leases and node addresses.
+/// Adds a Service's wildcard frontends, if it has any, to the VIP's `frontends`, which must have its declared ports.
 pub(super) fn add(
-    plan: &mut Forwarding,
-    roles: &NodeRoles,
-    state: &ClusterState,
+    frontends: &mut BTreeMap<Frontend, Arc<Backend>>,
+    agents: &Agents,
+    on_vip: &VipServices<'_>,
     named @ NamedService { name, service }: NamedService<'_>,
-    vip: IpAddr,
 ) {
-    let whole = WholeIp::of(Resolver::assuming(state, roles.cilium_first), named, vip);
+    let (state, vip) = (on_vip.state(), on_vip.vip);
+    let whole = WholeIp::of(on_vip.resolver, named, vip);
     let Some(whole) = whole.filter(|whole| whole.has_egress() || whole.open_ranges().is_some()) else { return };
     let shared = Arc::new(WholeIpPlan::new(state, &whole, service, vip));
-    for (_, declared) in plan.services.range_mut(frontends_of(vip)) {
+    for declared in frontends.values_mut() {
         Arc::make_mut(declared).whole_ip = Some(Arc::clone(&shared));
     }
-    let own = own_endpoints(&whole.pods, &roles.me);
+    let own = own_endpoints(&whole.pods, &state.node_name);
     for protocol in PortRanges::PROTOCOLS {
         if !whole.has_egress() && shared.ranges.of(protocol).next().is_none() {
             continue;
         }
         let backend = Backend {
             service: name.clone(),
-            weights: roles.weights(whole.pods.accepting(Forwarder::Datapath)),
+            weights: agents.weights(whole.pods.accepting(Forwarder::Datapath)),
             has_endpoints: whole.pods.endpoints.iter().any(ResolvedEndpoint::is_usable),
             local: local_addresses(protocol, &own, |pod| Some(SocketAddr::new(pod.ip, ANY_PORT))),
             affinity: service.affinity.filter(|_| shared.shares_affinity),
@@ -108,7 +105,7 @@ pub(super) fn add(
             passthrough: None,
             whole_ip: Some(Arc::clone(&shared)),
         };
-        plan.services.insert(Frontend { vip, protocol, port: ANY_PORT }, Arc::new(backend));
+        frontends.insert(Frontend { vip, protocol, port: ANY_PORT }, Arc::new(backend));
     }
 }
 

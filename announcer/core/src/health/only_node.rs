@@ -11,7 +11,7 @@ use crate::{
 /// Kubernetes marks the pods of a NotReady node as not ready, so those count if no endpoint accepts connections.
 /// Endpoints outside the cluster depend on no node, and neither does Cilium's Envoy.
 #[must_use]
-pub fn only_node<'s>(state: &'s ClusterState, name: &ObjectName) -> Option<&'s str> {
+pub fn only_node<'s>(state: &'s ClusterState, name: &'s ObjectName) -> Option<&'s str> {
     let service = Resolver::new(state).resolve(name, state.objects.services.get(name)?, None);
     if service.groups.iter().any(|group| group.is_envoy) {
         return None;

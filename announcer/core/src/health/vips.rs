@@ -201,7 +201,7 @@ impl<'c, 's> VipCheck<'c, 's> {
             return (BgpResult::Lost, problems);
         }
         let lease = self.state.objects.served_vip_lease(vip);
-        let serving = lease.and_then(|lease| serving_nodes(Resolver::new(self.state), vip, lease));
+        let serving = lease.and_then(|lease| serving_nodes(&Resolver::new(self.state).services_on(vip, lease)));
         // The status visits every node, and can only be failing if some nodes cannot advertise the VIP.
         if serving.is_none() && !self.has_local_advertisement {
             return (BgpResult::Advertised, problems);
@@ -213,7 +213,7 @@ impl<'c, 's> VipCheck<'c, 's> {
         let has_session = backend_nodes(self.state, vip, services)
             .into_iter()
             .flatten()
-            .filter(|node| serving.as_ref().is_none_or(|serving| serving.contains(node)))
+            .filter(|node| serving.as_ref().is_none_or(|serving| serving.contains(*node)))
             .filter_map(|node| self.state.membership.report_of(node))
             .any(|report| names.iter().any(|name| report.bgp_sessions.contains_key(*name)));
         if has_session && !problems.is_empty() {

@@ -325,7 +325,7 @@ pub struct ChangeSet {
     pub own_heartbeat_lost: bool,
     pub allocator_lease: bool,
     pub links: bool,
-    /// A result of probes changed, such as a peer's liveness, a path or a gateway. Admission must not depend on these.
+    /// A result of probes changed, such as a peer's liveness, a path or a gateway.
     pub peers: bool,
     /// The cluster's UID or the API server's addresses changed.
     pub cluster: bool,
@@ -340,11 +340,6 @@ impl ChangeSet {
     #[must_use]
     pub fn any(self) -> bool {
         self != Self { watch_errors: self.watch_errors, ..Self::default() }
-    }
-
-    /// Whether anything other than endpoints changed.
-    pub(super) fn beyond_endpoints(self) -> bool {
-        self != Self { endpoints: self.endpoints, loss: self.loss, watch_errors: self.watch_errors, ..Self::default() }
     }
 }
 

@@ -9,6 +9,7 @@
 //! | [`Host`] | This node's interfaces, routes and service proxy. |
 //! | [`Membership`] | The nodes that run announcer, their reports and their states. |
 //! | [`Claims`] | The leadership claims that the VIP Leases may not record yet. |
+//! | [`Pending`] | The VIPs that the events since the last reconcile concern. |
 //!
 //! All times are [`Moment`]s of this agent's own monotonic clock. Timestamps of other machines are never compared with
 //! it. Only health reads [`ClusterState::unix_time`].
@@ -16,14 +17,16 @@
 mod api;
 mod claims;
 mod cluster;
+mod configuration;
+mod counted;
 pub mod event;
 #[cfg(test)]
 mod fixtures;
 pub mod membership;
 mod node;
 pub mod node_state;
+mod pending;
 pub(crate) mod reserved;
-mod revisions;
 mod service;
 mod shared_map;
 pub mod snapshot;
@@ -44,6 +47,7 @@ pub use self::{
     cilium::{CiliumSettings, CiliumXdp, PodCidrSource},
     claims::{Claims, Leadership},
     cluster::ClusterState,
+    counted::Counted,
     dhcp::{AllowedLeases, DhcpAnswer, DhcpClientId, DhcpLease, UnacceptableReply},
     endpoint_slices::SliceEndpoints,
     event::{ChangeSet, Kind, Lease, StateEvent, WatchUpdate},
@@ -60,6 +64,7 @@ pub use self::{
     },
     objects::{DeletedVipLease, Objects},
     paths::{Connectivity, FailedPath, Path, PathResult, PathState, PeerRoute, Reach},
+    pending::Pending,
     pool_selection::PoolSelection,
     pools::{
         AllowedPrefixes, Block, DhcpServer, Operator, Policy, Pool, PoolCounts, Preferred, Requirement, Selector,
@@ -68,8 +73,7 @@ pub use self::{
     port_ranges::PortRanges,
     prefixes::AdvertisedPrefix,
     readiness::{EndpointConditions, Readiness},
-    resolver::{Forwarder, PortGroup, ResolvedEndpoint, ResolvedPort, ResolvedService, Resolver},
-    revisions::Revisions,
+    resolver::{Forwarder, PortGroup, ResolvedEndpoint, ResolvedPort, ResolvedService, Resolver, VipServices},
     service_endpoints::ServiceEndpoints,
     service_proxy::{ProxyHealth, ProxyProbes, ProxyState},
     services::{

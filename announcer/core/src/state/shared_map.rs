@@ -72,6 +72,18 @@ impl<K: Ord + Clone, V> SharedMap<K, V> {
         self.0.remove_cow(key)
     }
 
+    /// Returns a map that shares the entries for `keys` with this one, and has no others.
+    pub(super) fn only<'k>(&self, keys: impl Iterator<Item = &'k K>) -> Self
+    where
+        K: 'k,
+    {
+        let mut subset = Self::default();
+        for (key, value) in keys.filter_map(|key| self.0.get_full(key)) {
+            subset.0.insert_cow(key.clone(), Arc::clone(value));
+        }
+        subset
+    }
+
     pub fn clear(&mut self) {
         *self = Self::default();
     }

@@ -48,12 +48,13 @@ pub struct L2AnnouncementPolicySpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_selector: Option<LabelSelector>,
     /// Weighted node preferences. A node's weight is the sum of all matching entries, across all policies that select
-    /// the Service. An IP is announced by an eligible node with the highest weight. IPs are balanced only among nodes
-    /// of equal weight, so that none has more than 125% of an even share.
+    /// the Service. An IP is announced by an eligible node with the highest weight. A hash of the IP chooses among nodes
+    /// of equal weight.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     pub preferred_nodes: Vec<PreferredNodes>,
-    /// Whether an IP moves back to a more preferred node when that node recovers.
+    /// Whether an IP moves back to a more preferred node when that node recovers. `Auto` also spreads the IPs
+    /// again among nodes of equal weight.
     #[serde(default)]
     pub failback: Failback,
     /// Regular expressions for the interfaces on which IPs are announced. Each must match the whole interface name. If

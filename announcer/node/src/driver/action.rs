@@ -83,7 +83,7 @@ pub enum Action {
     /// Send Router Solicitations on the interfaces with these indexes, and accept the prefixes that `filter` allows.
     SolicitRouters { filter: PrefixFilter, links: Vec<u32> },
     /// Set the responses of the health check node ports.
-    ServeHealthChecks { ports: BTreeMap<u16, HealthCheck>, is_healthy: bool },
+    ServeHealthChecks { ports: Arc<BTreeMap<u16, HealthCheck>>, is_healthy: bool },
     /// Set the nftables rules.
     SetNatRules(Box<NatPlan>),
     /// Compute this run, possibly on another thread, and return it in [`Input::Allocated`](super::Input::Allocated).

@@ -10,8 +10,8 @@ use announcer_core::{
 };
 use announcer_ebpf::abi::Outcome;
 
-use super::{Platform, controller::Controller, maps::Maps};
-use crate::map_sync::{FlowScan, MapSync, Store};
+use super::{Agent, Platform};
+use crate::map_sync::{FlowScan, MapSync};
 
 /// Grace period after startup during which unanswered probes are not reported.
 const PROBE_GRACE_PERIOD: Duration = Duration::from_secs(30);
@@ -33,28 +33,22 @@ pub(super) struct PeriodicChecks {
 
 impl PeriodicChecks {
     /// Runs all checks, and replaces the previous results.
-    pub(super) fn run<P: Platform>(
-        &mut self,
-        controller: &Controller,
-        maps: &Maps<P::Store>,
-        platform: &P,
-        now: Moment,
-    ) {
-        let state = controller.state();
+    pub(super) fn run(&mut self, agent: &Agent<impl Platform>, now: Moment) {
+        let Agent { state, maps, platform, .. } = agent;
         let node = ObjectKind::Node.named(&state.node_name);
         let mut problems = platform.task_problems();
         problems.extend(platform.bgp_sessions().problems());
-        problems.extend(map_problems(controller, maps, &node));
-        problems.extend(local::peer_problems(state, controller.forwarding(), controller.settings().tunnel_port, now));
-        problems.extend(filter_problems(controller, platform));
+        problems.extend(map_problems(agent, &node));
+        problems.extend(local::peer_problems(state, agent.forwarding(), agent.settings.tunnel_port, now));
+        problems.extend(filter_problems(agent));
         // Most nodes have no such pod, and need not visit their Services.
         if maps.sync.egress_pods().next().is_some() {
-            problems.extend(egress_problems(state, controller.forwarding(), now));
+            problems.extend(egress_problems(state, agent.forwarding(), now));
         }
-        if maps.probe_keys() != [[0; 2]; 2] && are_probes_unanswered(controller, now) {
+        if maps.probe_keys() != [[0; 2]; 2] && are_probes_unanswered(agent, now) {
             problems.push(local::unanswered_probes(&node));
         }
-        if controller.election().is_allocator {
+        if agent.election().is_allocator {
             problems.extend(local::competing_allocator(state, now));
         }
         if let Some(replies) = platform.packets(Outcome::ReplyByOtherLink, maps.sync.store())
@@ -85,12 +79,12 @@ impl PeriodicChecks {
 }
 
 /// Returns the problems that the usage of the maps and the last flow table scan show.
-fn map_problems(controller: &Controller, maps: &Maps<impl Store>, node: &Object) -> Vec<Problem> {
-    let FlowScan { flows, udp_flows, affinities, udp_affinities, breaks_at_failover, .. } = *maps.flow_scan();
-    let max_flows = controller.settings().max_flows;
-    let [slots, max_slots] = maps.sync.slots();
+fn map_problems(agent: &Agent<impl Platform>, node: &Object) -> Vec<Problem> {
+    let FlowScan { flows, udp_flows, affinities, udp_affinities, breaks_at_failover, .. } = *agent.maps.flow_scan();
+    let max_flows = agent.settings.max_flows;
+    let [slots, max_slots] = agent.maps.sync.slots();
     let usage = local::TableUsage { flows, udp_flows, max_flows, affinities, udp_affinities, slots, max_slots };
-    let mut problems = local::table_problems(node, controller.forwarding(), &usage);
+    let mut problems = local::table_problems(node, agent.forwarding(), &usage);
     if breaks_at_failover {
         problems.push(local::broken_failover(node));
     }
@@ -98,15 +92,15 @@ fn map_problems(controller: &Controller, maps: &Maps<impl Store>, node: &Object)
 }
 
 /// Whether no other node answers liveness probes, although the datapath has been running for a while.
-fn are_probes_unanswered(controller: &Controller, now: Moment) -> bool {
-    let is_overdue = controller.programmed_at().is_some_and(|at| now.since(at) > PROBE_GRACE_PERIOD);
-    let is_on_segment = |node: &str| controller.forwarding().is_on_segment(node);
-    is_overdue && controller.state().membership.reaches_no_datapath(now, is_on_segment)
+fn are_probes_unanswered(agent: &Agent<impl Platform>, now: Moment) -> bool {
+    let is_overdue = agent.maps.programmed_at.is_some_and(|at| now.since(at) > PROBE_GRACE_PERIOD);
+    let is_on_segment = |node: &str| agent.forwarding().is_on_segment(node);
+    is_overdue && agent.state.membership.reaches_no_datapath(now, is_on_segment)
 }
 
 /// Returns the problems of this node's reverse path filters and firewall rules.
-fn filter_problems(controller: &Controller, platform: &impl Platform) -> Vec<Problem> {
-    let (state, forwarding) = (controller.state(), controller.forwarding());
+fn filter_problems(agent: &Agent<impl Platform>) -> Vec<Problem> {
+    let (state, platform, forwarding) = (&agent.state, &agent.platform, agent.forwarding());
     // A VIP is announced on an interface without an IPv4 address only if it is in no other interface's subnet.
     let has_outside_vip = forwarding.vips.keys().any(|vip| vip.is_ipv4() && state.on_link_interface(*vip).is_none());
     let mut problems = Vec::new();

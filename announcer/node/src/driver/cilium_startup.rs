@@ -23,17 +23,12 @@ pub(super) struct CiliumStartup {
     links_without_program: BTreeSet<String>,
     probing_since: Option<Moment>,
     is_verified: bool,
-    /// The Gateway ports to probe, and the cluster revision for which they were chosen.
-    targets: (Vec<SocketAddr>, u64),
 }
 
 impl CiliumStartup {
     /// Checks the interfaces and the probe. Returns whether the result needs a reconcile.
     pub(super) fn update(&mut self, state: &ClusterState, platform: &mut impl Platform, now: Moment) -> bool {
-        let (cilium, revision) = (&state.objects.cilium, state.revisions.cluster_revision());
-        if self.targets.1 != revision {
-            self.targets = (targets(state), revision);
-        }
+        let (cilium, all_targets) = (&state.objects.cilium, targets(state));
         let links = state.host.links.values().filter(|link| cilium.replaces_kube_proxy && link.attached.is_some());
         let (with, without): (BTreeSet<_>, _) =
             links.map(|link| link.name.clone()).partition(|link| platform.has_cilium_program(link));
@@ -43,11 +38,11 @@ impl CiliumStartup {
             && platform.proxy_health(cilium.health_port).cilium == ProxyHealth::Healthy;
         self.probing_since = is_probing.then(|| self.probing_since.unwrap_or(now));
 
-        let targets = if is_probing || !cilium.embeds_envoy { self.targets.0.clone() } else { Vec::new() };
+        let targets = if is_probing || !cilium.embeds_envoy { all_targets.clone() } else { Vec::new() };
         let is_served = platform.probe_gateways(GatewayProbe { targets, is_cilium_starting: is_probing });
         let is_verified = self
             .probing_since
-            .is_some_and(|since| is_served || self.targets.0.is_empty() || now.since(since) >= PROBE_TIMEOUT);
+            .is_some_and(|since| is_served || all_targets.is_empty() || now.since(since) >= PROBE_TIMEOUT);
         let is_changed = (is_verified && !self.is_verified) || without != self.links_without_program;
         (self.is_verified, self.links_without_program) = (is_verified, without);
         is_changed
@@ -64,7 +59,8 @@ impl CiliumStartup {
 
 /// Returns the TCP ports of the oldest Gateways. A tenant cannot displace them with Services that copy their labels.
 fn targets(state: &ClusterState) -> Vec<SocketAddr> {
-    let mut gateways: Vec<_> = state.objects.services.values().filter(|service| service.is_cilium_proxy()).collect();
+    let mut gateways: Vec<_> =
+        state.objects.cilium_proxies.iter().filter_map(|name| state.objects.services.get(name)).collect();
     gateways.sort_by_key(|service| service.created);
     let targets = gateways.into_iter().flat_map(|service| {
         let ports = service.ports.iter().filter(|port| port.protocol == Protocol::Tcp);

@@ -9,7 +9,7 @@ use announcer_core::{
 };
 use tracing::{info, warn};
 
-use super::{controller::Controller, idle_timer::IdleTimer};
+use super::{Agent, Platform, idle_timer::IdleTimer};
 
 /// Time without client packets after which routers are assumed to have processed the route withdrawal.
 const DRAIN_IDLE_TIME: Duration = Duration::from_secs(1);
@@ -45,13 +45,13 @@ impl Drain {
     /// moved, or the drain has timed out. `client_packets` counts the packets that arrived from outside the cluster.
     pub(super) fn is_finished(
         &mut self,
-        controller: &Controller,
+        agent: &Agent<impl Platform>,
         has_routes: bool,
         client_packets: u64,
         now: Moment,
     ) -> bool {
         let has_timed_out = now.since(self.since) >= DRAIN_TIMEOUT;
-        let still_led = controller.election().vips.values().filter(|decision| !decision.leader_links.is_empty());
+        let still_led = agent.election().vips.values().filter(|decision| !decision.leader_links.is_empty());
         let waiting = still_led.filter(|decision| decision.reason != Reason::NoCandidate).count();
         if waiting > 0 && has_timed_out {
             warn!(
@@ -67,7 +67,7 @@ impl Drain {
             return has_timed_out;
         }
         // The reconcile that reports this node as leaving must have run.
-        waiting == 0 && !controller.is_reconcile_pending(now)
+        waiting == 0 && !agent.debounce.is_due(now)
     }
 }
 

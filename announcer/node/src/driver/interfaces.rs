@@ -6,12 +6,12 @@ use announcer_core::{
     health::local::cilium_xdp,
     hook_selection::Constraints,
     problem::{ObjectKind, Problem, ProblemKind},
-    state::{BgpPeerAddress, ClusterState, Link, Moment, prefixes::PrefixFilter},
+    state::{AttachMode, BgpPeerAddress, ClusterState, Link, Moment, prefixes::PrefixFilter},
 };
 use tracing::warn;
 
-use super::{Action, Attachment, Platform, controller::Controller};
-use crate::{attach_schedule, map_sync::MapSync};
+use super::{Action, Agent, Attachment, Platform};
+use crate::attach_schedule;
 
 /// The state of the datapath on each interface, by name.
 #[derive(Debug, Default)]
@@ -27,27 +27,21 @@ struct Interface {
 
 impl Interfaces {
     /// Attaches the datapath to interfaces where it is missing or its attach mode must change.
-    pub(super) fn attach<P: Platform>(
-        &mut self,
-        controller: &mut Controller,
-        maps: &mut MapSync<P::Store>,
-        platform: &mut P,
-        now: Moment,
-    ) {
+    pub(super) fn attach(&mut self, agent: &mut Agent<impl Platform>, now: Moment) {
         // The number of interfaces is limited, so the default interface comes first.
-        let links: Vec<Link> = controller.state().host.links_by_preference().cloned().collect();
+        let links: Vec<Link> = agent.state.host.links_by_preference().cloned().collect();
         for link in links {
-            let constraints = constraints(controller.state(), &link, platform);
-            match platform.attach(&link, constraints, maps) {
+            let constraints = constraints(&agent.state, &link, &agent.platform);
+            match agent.platform.attach(&link, constraints, &mut agent.maps.sync) {
                 Ok(None) => {}
                 Ok(Some(attachment)) => {
-                    controller.set_attached(&link.name, Some(attachment.mode), now);
+                    set_attached(agent, &link.name, Some(attachment.mode), now);
                     self.0.insert(link.name, Interface { attachment: Some(attachment), error: None });
                 }
                 Err(error) => {
                     // This node can no longer announce VIPs on this interface.
-                    if !platform.is_in_place(&link.name) {
-                        controller.set_attached(&link.name, None, now);
+                    if !agent.platform.is_in_place(&link.name) {
+                        set_attached(agent, &link.name, None, now);
                     }
                     self.0.entry(link.name).or_default().error = Some(error);
                 }
@@ -56,12 +50,8 @@ impl Interfaces {
     }
 
     /// Detaches the datapath from interfaces that were removed or are no longer selected.
-    pub(super) fn detach_unused<P: Platform>(
-        &mut self,
-        state: &ClusterState,
-        maps: &mut MapSync<P::Store>,
-        platform: &mut P,
-    ) {
+    pub(super) fn detach_unused(&mut self, agent: &mut Agent<impl Platform>) {
+        let (state, maps, platform) = (&agent.state, &mut agent.maps.sync, &mut agent.platform);
         self.0.retain(|name, _| state.host.links.contains_key(name));
         for name in maps.registered_links().into_iter().filter(|name| !state.host.links.contains_key(name)) {
             // Replies of other VIPs may still leave through the interface, and must be translated without a gap.
@@ -77,26 +67,19 @@ impl Interfaces {
     }
 
     /// Reattaches the datapath where another process has detached it. If that fails, the next election moves the
-    /// interface's VIPs to other nodes.
-    pub(super) fn repair<P: Platform>(
-        &mut self,
-        controller: &mut Controller,
-        maps: &mut MapSync<P::Store>,
-        platform: &mut P,
-        now: Moment,
-    ) {
-        let served =
-            controller.state().host.links.values().filter(|link| link.attached.is_some()).map(|link| &link.name);
-        let detached: BTreeSet<String> = served.filter(|link| !platform.is_in_place(link)).cloned().collect();
+    /// interface's VIPs to other nodes. Returns the interfaces that were restored.
+    pub(super) fn repair(&mut self, agent: &mut Agent<impl Platform>, now: Moment) -> BTreeSet<String> {
+        let served = agent.state.host.links.values().filter(|link| link.attached.is_some()).map(|link| &link.name);
+        let mut detached: BTreeSet<String> = served.filter(|link| !agent.platform.is_in_place(link)).cloned().collect();
         if !detached.is_empty() {
             warn!(links = ?detached, "another process detached announcer's program or attached one ahead of it; reattaching");
-            self.attach(controller, maps, platform, now);
-            // ARP and NDP requests were not answered in the meantime.
-            controller.reannounce(|link| detached.contains(link) && platform.is_in_place(link), maps);
-        } else if self.attachments().any(|attachment| attachment.is_waiting_for_time_slot) {
-            // The periodic checks are too far apart to always fall into this node's time slot.
-            self.attach(controller, maps, platform, now);
         }
+        // The periodic checks are too far apart to always fall into this node's time slot.
+        if !detached.is_empty() || self.attachments().any(|attachment| attachment.is_waiting_for_time_slot) {
+            self.attach(agent, now);
+        }
+        detached.retain(|link| agent.platform.is_in_place(link));
+        detached
     }
 
     /// Whether Cilium's XDP program runs before the datapath on any interface.
@@ -124,6 +107,14 @@ impl Interfaces {
             }
         }
         problems
+    }
+}
+
+/// Records how the datapath is attached to a local interface. `None` means that it is not attached.
+fn set_attached(agent: &mut Agent<impl Platform>, link: &str, mode: Option<AttachMode>, now: Moment) {
+    if let Some(link) = agent.state.host.links.get_mut(link).filter(|link| link.attached != mode) {
+        link.attached = mode;
+        agent.reconcile_now(now);
     }
 }
 

@@ -1,6 +1,6 @@
 //! The driver's operations on the BPF maps, and the latest result of each.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use announcer_core::{
     forwarding::Forwarding,
@@ -8,32 +8,16 @@ use announcer_core::{
     state::Moment,
 };
 use announcer_ebpf::abi::{TICK_SHIFT, Ticks};
-use tracing::{error, warn};
+use tracing::{error, info, warn};
 
 use crate::map_sync::{Applied, CapacityError, Error, FlowScan, MapSync, Store};
-
-/// The BPF maps at a point in time. The datapath also writes to them, so they may differ from the last plan.
-pub(super) struct MapsAt<'m, S> {
-    pub(super) sync: &'m MapSync<S>,
-    /// CLOCK_MONOTONIC.
-    pub(super) uptime: Duration,
-}
-
-impl<S: Store> MapsAt<'_, S> {
-    /// Whether the hold time has ended, or its timer was never started.
-    pub(super) fn has_expired(&self) -> bool {
-        self.sync.deadline() <= nanos(self.uptime)
-    }
-
-    pub(super) fn ticks(&self) -> Ticks {
-        ticks(self.uptime)
-    }
-}
 
 /// The map sync, and the results of its latest operations. Each `uptime` argument is CLOCK_MONOTONIC.
 #[derive(Debug)]
 pub(super) struct Maps<S> {
     pub(super) sync: MapSync<S>,
+    /// When a plan was first written.
+    pub(super) programmed_at: Option<Moment>,
     probe_keys: [[u64; 2]; 2],
     /// The entries that did not fit at the last successful write of a plan.
     refused: BTreeSet<CapacityError>,
@@ -55,6 +39,7 @@ impl<S: Store> Maps<S> {
     pub(super) fn new(sync: MapSync<S>) -> Self {
         Self {
             sync,
+            programmed_at: None,
             probe_keys: [[0; 2]; 2],
             refused: BTreeSet::new(),
             flow_scan: FlowScan::default(),
@@ -62,17 +47,34 @@ impl<S: Store> Maps<S> {
         }
     }
 
-    pub(super) fn at(&self, uptime: Duration) -> MapsAt<'_, S> {
-        MapsAt { sync: &self.sync, uptime }
+    /// Whether the maps match the last plan.
+    pub(super) fn is_programmed(&self) -> bool {
+        self.programmed_at.is_some() && self.errors.plan.is_none()
     }
 
-    /// Writes a forwarding plan. Returns `None` if a write has failed.
-    pub(super) fn apply(&mut self, plan: &Forwarding, uptime: Duration, now: Moment) -> Option<Applied> {
-        let result = self
-            .sync
-            .apply(plan, now, ticks(uptime))
-            .inspect_err(|error| error!("cannot update the BPF maps: {error}"));
+    /// Whether the hold time has ended, or its timer was never started.
+    pub(super) fn has_expired(&self, uptime: Duration) -> bool {
+        self.sync.deadline() <= nanos(uptime)
+    }
+
+    /// Writes the `vips` of a forwarding plan, or all of it if the maps may differ elsewhere too. Returns `None` if a write
+    /// has failed.
+    pub(super) fn apply(
+        &mut self,
+        plan: &Forwarding,
+        vips: &BTreeSet<IpAddr>,
+        uptime: Duration,
+        now: Moment,
+    ) -> Option<Applied> {
+        let result = if self.is_programmed() {
+            self.sync.apply_vips(plan, vips, now, ticks(uptime))
+        } else {
+            let result = self.sync.apply(plan, now, ticks(uptime));
+            result.inspect(|applied| info!(writes = applied.writes, "BPF maps programmed"))
+        };
+        let result = result.inspect_err(|error| error!("cannot update the BPF maps: {error}"));
         let applied = keep_error(result, &mut self.errors.plan)?;
+        self.programmed_at.get_or_insert(now);
         for dropped in &applied.dropped {
             warn!(
                 ?dropped,
@@ -146,6 +148,6 @@ fn nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
-fn ticks(uptime: Duration) -> Ticks {
+pub(super) fn ticks(uptime: Duration) -> Ticks {
     (uptime.as_nanos() >> TICK_SHIFT) as Ticks
 }

@@ -3,50 +3,64 @@
 //! The caller passes each event to [`Driver::handle`]. It calls [`Driver::poll`] after a batch of events and at
 //! [`Driver::next_wakeup`], until [`Driver::exit`] has a value. The driver reaches its node only through the traits
 //! [`Platform`] and [`Store`](crate::map_sync::Store).
+//!
+//! This file handles the events and the timers. `reconcile` has the steps that apply a change, and is the place to start
+//! reading. Most other files each own the state of one step.
 
 mod action;
+mod agent;
+mod allocation;
+mod announced_vips;
+mod announcement_holds;
 mod bgp_sessions;
 mod checks;
 mod cilium_startup;
 mod classless_events;
-mod controller;
+mod conflicts;
+mod datapath_timers;
+mod debounce;
 mod drain;
 mod handshakes;
 mod idle_timer;
 mod input;
 mod interfaces;
+mod leadership;
 mod maps;
+mod node_states;
+mod peer_tables;
 mod platform;
 mod problems;
+mod reconcile;
+mod refusal_log;
 mod reply_rules;
+mod report;
 mod service_events;
 mod service_modes;
 mod settings;
+mod snapshot;
 #[cfg(test)]
 mod tests;
+#[cfg(debug_assertions)]
+#[path = "tests/verify.rs"]
+mod verify;
+mod watch_monitor;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, fmt, net::IpAddr, sync::Arc, time::Duration};
 
 use announcer_core::{
-    bgp::{self, BgpPlan, RouteEpoch, Standing},
-    election::Election,
+    bgp::{RouteEpoch, Standing},
+    election::{Election, VipDecision, next_verdict_timeout},
     forwarding::Forwarding,
-    health, health_check_node_port,
-    problem::{ObjectKind, Problem, ProblemKind},
-    state::{CiliumXdp, ClusterState, ConflictingHost, Moment, NodeReport, ProxyProbes, StateEvent},
+    problem::Problem,
+    state::{ClusterState, ConflictingHost, Mac, Moment, NodeUpdate, StateEvent, timers::MAX_IDLE},
 };
 use announcer_ebpf::abi::{CaptureFilter, Outcome};
 use tracing::{debug, info, warn};
 
 pub use self::{
     action::{Action, AddressProbe, HolderWrite, Stage, VipDevices},
+    allocation::{AllocationResult, AllocationRun},
     bgp_sessions::{BgpSessions, SessionState},
-    controller::{AllocationResult, AllocationRun},
     input::Input,
     platform::{Attachment, DatapathEvent, GatewayProbe, Platform},
     reply_rules::{NatPlan, WholeIpNat},
@@ -55,24 +69,38 @@ pub use self::{
     settings::Settings,
 };
 use self::{
+    agent::Agent,
+    allocation::Allocation,
+    announced_vips::AnnouncedVips,
+    announcement_holds::AnnouncementHolds,
     bgp_sessions::BfdMonitor,
     checks::PeriodicChecks,
     cilium_startup::CiliumStartup,
     classless_events::ClasslessEvents,
-    controller::{Controller, Effect, HostInputs},
+    conflicts::{AddressConflicts, node_by_mac},
+    datapath_timers::DatapathTimers,
     drain::Drain,
     handshakes::Handshakes,
     interfaces::Interfaces,
-    maps::Maps,
+    leadership::Leadership,
+    node_states::NodeStates,
+    peer_tables::PeerTables,
     problems::ProblemLog,
+    refusal_log::RefusalLog,
     reply_rules::ReplyRules,
     service_events::{CapacityRefusals, LeaderEvents},
+    snapshot::SnapshotSchedule,
+    watch_monitor::WatchMonitor,
 };
 use crate::{
     map_sync::{self, FlowScan, MapSync},
     peers::probe::ProbeTargets,
 };
 
+/// Interval between flow table scans, which find the Maglev tables that no flow needs any more.
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between flow table scans while flows expire faster than one scan can remove them.
+const BUSY_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between datapath integrity checks. If another process detaches the datapath on a VIP's leader node, this
 /// interval limits how long the VIP's traffic is dropped.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
@@ -94,14 +122,22 @@ enum Phase {
 }
 
 /// The control loop of one agent. It decides the order in which decisions take effect.
-#[derive(Debug)]
 pub struct Driver<P: Platform> {
-    platform: P,
+    agent: Agent<P>,
     phase: Phase,
-    controller: Controller,
-    maps: Maps<P::Store>,
     interfaces: Interfaces,
+    node_states: NodeStates,
+    peer_tables: PeerTables,
+    conflicts: AddressConflicts,
+    leadership: Leadership,
+    holds: AnnouncementHolds,
+    announced: AnnouncedVips,
+    timers: DatapathTimers,
     reply_rules: ReplyRules,
+    allocation: Allocation,
+    snapshots: SnapshotSchedule,
+    watches: WatchMonitor,
+    refusals: RefusalLog,
     /// The configuration problems of the BGP plan that was last advertised.
     bgp_problems: Vec<String>,
     route_epoch: RouteEpoch,
@@ -116,9 +152,16 @@ pub struct Driver<P: Platform> {
     service_modes: ServiceModes,
     /// Number of times that another API client has deleted this node's heartbeat Lease.
     heartbeats_lost: u64,
+    next_scan: Moment,
     next_repair: Moment,
-    /// See [`NodeReport::started_at_ms`].
+    /// See [`NodeReport::started_at_ms`](announcer_core::state::NodeReport::started_at_ms).
     started_at_ms: u64,
+}
+
+impl<P: Platform> fmt::Debug for Driver<P> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Driver").field("phase", &self.phase).finish_non_exhaustive()
+    }
 }
 
 impl<P: Platform> Driver<P> {
@@ -127,11 +170,20 @@ impl<P: Platform> Driver<P> {
         let now = platform.now();
         Self {
             started_at_ms: platform.unix_time().as_millis() as u64,
-            platform,
+            conflicts: AddressConflicts::new(settings.conflict_detection),
+            agent: Agent::new(settings, map_sync, platform),
             phase: Phase::Running,
-            controller: Controller::new(settings, now),
-            maps: Maps::new(map_sync),
             interfaces: Interfaces::default(),
+            node_states: NodeStates::default(),
+            peer_tables: PeerTables::default(),
+            leadership: Leadership::default(),
+            holds: AnnouncementHolds::default(),
+            announced: AnnouncedVips::default(),
+            timers: DatapathTimers::default(),
+            allocation: Allocation::default(),
+            snapshots: SnapshotSchedule::default(),
+            watches: WatchMonitor::default(),
+            refusals: RefusalLog::default(),
             reply_rules: ReplyRules::default(),
             bgp_problems: Vec::new(),
             route_epoch: RouteEpoch::default(),
@@ -145,6 +197,7 @@ impl<P: Platform> Driver<P> {
             leader_events: LeaderEvents::default(),
             service_modes: ServiceModes::default(),
             heartbeats_lost: 0,
+            next_scan: now + SCAN_INTERVAL,
             next_repair: now,
         }
     }
@@ -153,19 +206,18 @@ impl<P: Platform> Driver<P> {
     pub fn handle(&mut self, input: Input, now: Moment) {
         match input {
             Input::State(event) => self.on_state_event(event, now),
-            Input::PeerTables(tables) => self.controller.on_peer_tables(tables, now),
+            Input::PeerTables(tables) => self.peer_tables.receive(&mut self.agent, tables, now),
             Input::DatapathEvents => self.read_datapath_events(),
             Input::ProgramsLoaded => {
                 self.attach(now);
-                self.controller.reconcile_now(now);
+                self.agent.reconcile_now(now);
             }
             Input::ProxyHealthChanged => {
                 self.check_cilium(now);
-                self.controller.reconcile_now(now);
+                self.agent.reconcile_now(now);
             }
             Input::Allocated { result, started, took } => {
-                self.controller.on_allocated(result, started, took, now);
-                self.run_effects();
+                self.allocation.on_allocated(&mut self.agent, result, started, took, now);
             }
             Input::Shutdown { is_uninstalled } => self.begin_shutdown(is_uninstalled, now),
         }
@@ -176,35 +228,42 @@ impl<P: Platform> Driver<P> {
         if self.exit().is_some() {
             return false;
         }
-        if self.maps.set_probe_keys(self.platform.probe_keys()) {
+        self.agent.state.unix_time = Some(self.agent.unix_seconds());
+        if self.agent.maps.set_probe_keys(self.agent.platform.probe_keys()) {
             self.update_probe_targets();
         }
-        let is_reconcile_due = self.controller.tick(&self.maps.at(self.platform.uptime()), self.unix_seconds(), now);
+        self.check_timeouts(now);
+        // With incomplete lists, a plan would remove Services that an earlier run programmed.
+        let is_reconcile_due = self.state().is_complete() && self.agent.debounce.take_due(now);
         if is_reconcile_due {
             self.reconcile(now);
-        } else if self.controller.is_allocation_due(now) {
-            self.allocate();
+        } else if self.allocation.schedule.next_check().is_some_and(|at| at <= now) {
+            let settings = self.election_settings();
+            self.allocation.poll(&mut self.agent, settings);
         }
-        self.run_effects();
-        let now = self.platform.now();
-        if self.is_drain_finished(now) {
-            self.finish_shutdown(now);
-        } else if self.next_repair <= now {
-            self.repair_datapath(now);
-            self.check_cilium(now);
-            self.check_bgp_sessions(now);
-        }
+        #[cfg(all(debug_assertions, not(feature = "test-doubles")))]
+        self.verify_occasionally(now);
+        self.run_periodic_work(now);
+        self.schedule_remaining_work(now);
         is_reconcile_due
     }
 
     /// Returns when [`Self::poll`] must run next, even if no event arrives. The time may be in the past.
     pub fn next_wakeup(&self) -> Moment {
-        let now = self.platform.now();
-        let wakeup = self.controller.next_wakeup(now);
-        match self.phase {
-            Phase::Draining(_) => wakeup.min(now + drain::CHECK_INTERVAL),
-            Phase::Running | Phase::Exited(_) => wakeup,
+        let (state, now) = (self.state(), self.agent.platform.now());
+        let max_idle = if matches!(self.phase, Phase::Draining(_)) { drain::CHECK_INTERVAL } else { MAX_IDLE };
+        let periodic = (now + max_idle).min(self.next_scan).min(self.timers.next_hold_timer_restart);
+        if !state.is_complete() {
+            return periodic;
         }
+        let times = [
+            self.agent.debounce.due(),
+            self.watches.next_check,
+            self.allocation.schedule.next_check(),
+            self.snapshots.due(state),
+            next_verdict_timeout(state, &self.election_settings(), now),
+        ];
+        times.into_iter().flatten().fold(periodic, Moment::min)
     }
 
     /// Makes the datapath capture the packets that match `filter`. `None` stops the capture.
@@ -212,326 +271,272 @@ impl<P: Platform> Driver<P> {
     /// # Errors
     /// Fails if the map cannot be written.
     pub fn set_capture(&mut self, filter: Option<CaptureFilter>) -> Result<(), map_sync::Error> {
-        self.maps.sync.set_capture(filter)
+        self.agent.maps.sync.set_capture(filter)
     }
 
     /// Returns the platform, so that the caller can wait for its events.
     pub fn platform_mut(&mut self) -> &mut P {
-        &mut self.platform
+        &mut self.agent.platform
     }
 
+    /// Applies one event to the cluster state, which marks the VIPs concerned, and schedules a reconcile.
     fn on_state_event(&mut self, event: StateEvent, now: Moment) {
         if let StateEvent::WatchError(kind, Some(text)) = &event {
             debug!(%kind, text, "watch failed");
         }
-        let change = self.controller.on_event(event, now);
+        let listed = event.listed_kind();
+        let is_from_peer = matches!(event, StateEvent::Peers(_) | StateEvent::LeaderClaimed { .. });
+        let mut change = self.agent.state.apply(event, now);
+        // The cooldown after a large batch would otherwise let two nodes announce the VIP for seconds.
+        change.loss |= is_from_peer && change.vip_leases && self.has_lost_vip();
+        if let Some(kind) = listed {
+            self.watches.on_listed(kind, self.agent.state.versions.digests(), now);
+            // The withheld releases need a new allocation run, even if the list has changed nothing.
+            change.specs |= self.allocation.release_guard.on_listed(kind, now);
+        }
+        self.agent.debounce.changed(change, now);
+        self.allocation.schedule.changed(change);
+        self.snapshots.changed(change);
+        self.heartbeats_lost += u64::from(change.own_heartbeat_lost);
         if change.completed {
             info!("initial sync with the API server complete");
-        }
-        if change.own_heartbeat_lost {
-            self.heartbeats_lost += 1;
         }
         if change.links {
             self.attach(now);
         }
     }
 
+    /// Whether another node has claimed a VIP that this node still announces.
+    fn has_lost_vip(&self) -> bool {
+        let (state, planned) = (self.state(), &self.forwarding().vips);
+        let is_announced = |vip: &&IpAddr| planned.get(vip).is_some_and(|entry| !entry.leader_links.is_empty());
+        let mut announced = state.pending.vips.iter().filter(is_announced);
+        announced.any(|vip| state.leader(*vip).node.is_some_and(|leader| leader != state.node_name))
+    }
+
     fn read_datapath_events(&mut self) {
-        while let Some(event) = self.platform.next_datapath_event(self.maps.sync.store_mut()) {
-            let (maps, now) = (&self.maps.sync, self.platform.now());
+        while let Some(event) = self.agent.platform.next_datapath_event(self.agent.maps.sync.store_mut()) {
+            let now = self.agent.platform.now();
             match event {
-                DatapathEvent::ForeignClaim { vip, mac, link_slot } => {
-                    let link = maps.link_of(link_slot).map_or("", String::as_str);
-                    self.controller.on_foreign_claim(vip, mac, link, maps, now);
-                }
-                DatapathEvent::Yielded { vip, mac } => {
-                    if let Some(term) = maps.term_of(vip)
-                        && let Some(node) = self.controller.on_yielded(vip, mac, term, now)
-                    {
-                        info!(%vip, to = node, term, "another node took over this VIP");
-                    }
-                }
+                DatapathEvent::ForeignClaim { vip, mac, link_slot } => self.on_foreign_claim(vip, mac, link_slot, now),
+                DatapathEvent::Yielded { vip, mac } => self.on_yielded(vip, mac, now),
             }
         }
     }
 
+    fn on_foreign_claim(&mut self, vip: IpAddr, mac: Mac, link_slot: u32, now: Moment) {
+        let Agent { state, plan, maps, .. } = &self.agent;
+        if node_by_mac(state, mac).is_some_and(|node| node != state.node_name) {
+            // The sender may be a new leader whose claim has not arrived yet.
+            if self.holds.is_held(vip, state) {
+                return;
+            }
+            if self.holds.hold(vip, state, plan.forwarding(), now) {
+                return self.agent.reconcile_now(now);
+            }
+        }
+        let link = maps.sync.link_of(link_slot).cloned().unwrap_or_default();
+        let host = ConflictingHost { mac, node: state.node_name.clone(), link };
+        self.conflicts.on_foreign_claim(&mut self.agent, vip, &host, now);
+    }
+
+    /// Handles a notification that the datapath has given up `vip` to the node with the MAC address `to`.
+    fn on_yielded(&mut self, vip: IpAddr, to: Mac, now: Moment) {
+        let Some(term) = self.maps().term_of(vip) else { return };
+        // The gratuitous ARPs must stop even if the new leader is unknown.
+        self.agent.mark_urgent(vip, now);
+        let Some(node) = node_by_mac(self.state(), to).map(str::to_owned) else { return };
+        info!(%vip, to = node, term, "another node took over this VIP");
+        self.on_state_event(StateEvent::LeaderClaimed { vip, node, term }, now);
+    }
+
     fn attach(&mut self, now: Moment) {
-        self.interfaces.attach(&mut self.controller, &mut self.maps.sync, &mut self.platform, now);
+        self.interfaces.attach(&mut self.agent, now);
         self.check_cilium(now);
         self.problem_log.update(self.problems());
     }
 
     fn check_cilium(&mut self, now: Moment) {
-        if self.cilium.update(self.controller.state(), &mut self.platform, now) {
-            self.controller.reconcile_now(now);
+        if self.cilium.update(&self.agent.state, &mut self.agent.platform, now) {
+            self.agent.reconcile_now(now);
         }
     }
 
-    /// Reconciles this node and its API objects with the cluster state. Idempotent.
-    ///
-    /// A VIP is first claimed, then forwarded, and only then announced, recorded in its Lease and advertised over BGP.
-    /// Its route is withdrawn before the datapath stops forwarding it.
-    fn reconcile(&mut self, mut now: Moment) {
-        // Without the routes, a restarted agent would replace the paths of an adopted datapath with guesses.
-        if !self.watch_routes() && self.controller.programmed_at().is_none() {
+    /// Schedules a reconcile for the urgent changes that no event reports.
+    fn check_timeouts(&mut self, now: Moment) {
+        self.check_for_stall(now);
+        self.holds.expire(now).into_iter().for_each(|vip| self.agent.mark_urgent(vip, now));
+        if self.has_timeout_expired(now) {
+            self.agent.reconcile_now(now);
+        }
+        if self.agent.maps.programmed_at.is_none() {
             return;
         }
-        if self.controller.select_links(now) {
-            self.attach(now);
-            now = self.platform.now();
+        let before = self.watches.health;
+        if self.watches.update(&self.agent.state, now) {
+            self.agent.perform(Action::RestartWatches);
         }
-        if self.is_starting() {
-            return;
+        if self.watches.health != before {
+            self.agent.reconcile_now(now);
         }
-        self.interfaces.detach_unused(self.controller.state(), &mut self.maps.sync, &mut self.platform);
-        if let Some(action) = interfaces::router_solicitations(self.state()) {
-            self.perform(action);
+        if self.watches.take_due_digests(&self.agent.state, now) {
+            self.publish_to_peers();
         }
-        let routes = self.plan(now);
-        if let Some(routes) = &routes {
-            self.perform(Action::WithdrawRoutes(Arc::clone(routes)));
-        }
-        self.write_maps(now);
-        self.run_effects();
+    }
 
-        // Health checks and peer probes must continue even if the map update failed.
-        let is_programmed = self.is_programmed();
-        let is_only_endpoints = self.forwarding().changes.is_only_endpoints();
-        self.perform(Action::ServeHealthChecks {
-            ports: health_check_node_port::plan(self.state()),
-            is_healthy: is_programmed,
-        });
-        if !is_only_endpoints || !is_programmed {
-            self.update_probe_targets();
+    /// Whether a timeout has changed a node's state since the last election, or has shown that the allocator is
+    /// unresponsive.
+    fn has_timeout_expired(&self, now: Moment) -> bool {
+        let (state, election) = (self.state(), self.election());
+        election.node_states != state.node_states(now) || election.allocator_turns != state.allocator_turns(now)
+    }
+
+    /// Holds back the announcements if this agent has not run for so long that other nodes may have taken over.
+    fn check_for_stall(&mut self, now: Moment) {
+        if self.is_programmed() && self.timers.was_stalled(now) {
+            self.holds.hold_all(&self.agent.state, self.agent.plan.forwarding(), now);
+            self.agent.reconcile_now(now);
         }
-        if is_programmed && !is_only_endpoints {
-            for leadership in self.leader_events.take_new(&self.controller, &self.maps.sync, now) {
-                self.perform(Action::ReportLeadership(leadership));
+    }
+
+    /// Schedules a reconcile for the VIPs that were marked without one, and for verdicts that have changed without an event.
+    fn schedule_remaining_work(&mut self, now: Moment) {
+        let Agent { state, plan, maps, debounce, .. } = &self.agent;
+        if maps.programmed_at.is_none() || debounce.has_change() {
+            return;
+        }
+        if !state.pending.is_empty() || plan.has_outdated_verdicts(state, &self.election_settings(), now) {
+            self.agent.debounce.soon(now);
+        }
+    }
+
+    fn run_periodic_work(&mut self, now: Moment) {
+        if self.timers.is_heartbeat_due(now) {
+            let is_disturbed = self.node_states.may_lack_tables(self.state(), &self.peer_tables, now);
+            self.timers.write_heartbeat(&mut self.agent, is_disturbed, now);
+        }
+        if self.timers.next_hold_timer_restart <= now {
+            self.restart_hold_timer(now);
+        }
+        if self.snapshots.take_due(&self.agent.state, now) {
+            self.agent.perform(Action::SaveSnapshot);
+        }
+        if self.next_scan <= now {
+            self.scan_flows(now);
+            self.run_periodic_checks();
+        }
+        let now = self.agent.platform.now();
+        if self.is_drain_finished(now) {
+            self.finish_shutdown(now);
+        } else if self.next_repair <= now {
+            self.repair_datapath(now);
+            self.check_cilium(now);
+            if self.agent.platform.bgp_sessions().is_report_outdated(self.state(), &self.bfd) {
+                self.agent.reconcile_now(now);
             }
         }
-        if is_programmed {
-            // These writes carry the records of the failovers that have just been reported.
-            self.controller.write_holders(&self.maps.sync, now);
-            self.run_effects();
-        }
-        self.reply_rules.update(&self.controller, &self.maps.sync, &mut self.platform);
-        if is_programmed && let Some(routes) = routes {
-            self.bgp_problems.clone_from(&routes.problems);
-            self.perform(Action::AdvertiseRoutes(routes));
-        }
-        self.publish_report(now);
-        self.allocate();
-        if !is_only_endpoints {
-            self.publish_mode_changes();
-        }
-
-        let took = self.record_duration(Stage::Total, now);
-        self.controller.on_reconciled(took, now + took);
     }
 
-    /// Requests the kernel's routes to all peers, and returns whether none is outstanding.
-    fn watch_routes(&mut self) -> bool {
-        let state = self.controller.state();
-        let peers = state.membership.heartbeats().keys().filter(|node| **node != state.node_name);
-        let destinations: BTreeSet<IpAddr> = peers.flat_map(|node| state.addresses_of_node(node)).collect();
-        let are_known = destinations.iter().all(|ip| state.host.link_table.peer_routes.contains_key(ip));
-        !self.platform.watch_routes(destinations) || are_known
-    }
-
-    /// Whether the first reconcile must wait. Without its programs, the agent would report the interfaces of an adopted
-    /// datapath as unusable and give up its VIPs. Without Cilium's settings, it would plan as if Cilium were absent.
-    fn is_starting(&self) -> bool {
-        self.controller.programmed_at().is_none()
-            && (self.platform.is_loading() || self.controller.state().objects.cilium.xdp == CiliumXdp::Unknown)
-    }
-
-    /// Elects the leaders and plans forwarding. Returns the BGP plan, or `None` until the BGP objects have been listed.
-    fn plan(&mut self, now: Moment) -> Option<Arc<BgpPlan>> {
-        let started = self.platform.now();
-        self.read_datapath_events();
-        let inputs = HostInputs {
-            cilium_first: self.interfaces.is_cilium_first(),
-            probing: self.platform.probed_vips(),
-            proxies: ProxyProbes {
-                is_cilium_unverified: self.cilium.is_unverified(self.state()),
-                ..self.platform.proxy_health(self.controller.state().objects.cilium.health_port)
-            },
-        };
-        self.controller.reconcile(&inputs, &self.maps.at(self.platform.uptime()), now);
-        self.route_epoch.update(self.controller.state(), now);
-        let routes = self.plan_routes(Standing { epoch: self.route_epoch.get(), is_exiting: false }, now);
-        self.record_duration(Stage::Plan, started);
-        routes
-    }
-
-    fn plan_routes(&self, standing: Standing, now: Moment) -> Option<Arc<BgpPlan>> {
-        bgp::plan(self.state(), self.forwarding(), standing, now).map(Arc::new)
-    }
-
-    fn write_maps(&mut self, now: Moment) {
-        let started = self.platform.now();
-        let applied = self.maps.apply(self.controller.forwarding(), self.platform.uptime(), now);
-        self.record_duration(Stage::WriteMaps { writes: applied.as_ref().map(|applied| applied.writes) }, started);
-        let Some(applied) = applied else { return self.controller.on_programming_failed(&self.maps.sync, now) };
-        for event in self.capacity_refusals.update(self.controller.state(), applied.refused) {
-            self.perform(Action::PublishEvent(event));
+    fn restart_hold_timer(&mut self, now: Moment) {
+        self.timers.restart_hold_timer(&mut self.agent, now);
+        // The masquerade exemption for egress expires together with the datapath.
+        if self.agent.maps.programmed_at.is_some() && self.maps().egress_pods().next().is_some() {
+            self.reply_rules.update(&mut self.agent);
         }
-        if !self.is_programmed() {
-            info!(writes = applied.writes, "BPF maps programmed");
-        }
-        self.controller.on_programmed(applied.recheck_at, &self.maps.at(self.platform.uptime()), now);
     }
 
     fn update_probe_targets(&mut self) {
         // A live leader must yield only to a node whose datapath is ready to replace it.
-        let failovers = if self.is_programmed() { self.controller.failovers().clone() } else { BTreeMap::new() };
-        let keys = self.maps.probe_keys();
-        let stalled = self.maps.flow_scan().stalled_handshake;
+        let failovers = if self.is_programmed() { self.leadership.failovers.clone() } else { Default::default() };
+        let (keys, stalled) = (self.agent.maps.probe_keys(), self.flow_scan().stalled_handshake);
         let targets = ProbeTargets::of(self.state(), self.forwarding(), failovers, keys, stalled);
-        self.perform(Action::SetProbeTargets(Box::new(targets)));
+        self.agent.perform(Action::SetProbeTargets(Box::new(targets)));
     }
 
-    /// Publishes this node's report, both directly to its peers and in its heartbeat Lease.
-    fn publish_report(&mut self, now: Moment) {
-        let (all_problems, sessions) = (self.problems(), self.platform.bgp_sessions());
-        let (problems, omitted_problems) = problems::for_report(&all_problems);
-        self.problem_log.update(all_problems);
-        let report = NodeReport {
-            started_at_ms: self.started_at_ms,
-            problems,
-            omitted_problems,
-            failing_handshakes: self.handshakes.for_report(),
-            lone_clients: self.handshakes.lone_clients.clone(),
-            lost_endpoints: self.state().lost_endpoints.for_report(&self.state().objects, self.election().is_allocator),
-            cilium_objects: self.controller.settings().reads_cilium_objects,
-            supports_ipv6_decap: self.controller.settings().supports_ipv6_decap,
-            bgp_sessions: sessions.for_report(self.state()),
-            is_bgp_connecting: sessions.is_connecting(),
-            bgp_missing_families: sessions.missing_families(),
-            is_envoy_ready: self.platform.is_envoy_ready().filter(|_| !self.state().objects.cilium.embeds_envoy),
-            links_without_cilium: self.cilium.links_without_program().clone(),
-            is_bfd_unused: self.bfd.is_unused(),
-            route_epoch: self.route_epoch.get(),
-            displaced_nodes: self.route_epoch.displaced_nodes(),
-            ..NodeReport::default()
-        };
-        let message = self.controller.update_report(report, self.unix_seconds(), now);
-        let report = Box::new(message.report.clone());
-        self.perform(Action::PublishToPeers(Box::new(message)));
-        // Until the maps are programmed, the Lease stays as the previous agent left it.
-        if self.controller.programmed_at().is_some() {
-            self.perform(Action::WriteHeartbeatLease { report, times_lost: self.heartbeats_lost });
-        }
+    /// Sends this node's last report, its claims and its digests to the other agents.
+    fn publish_to_peers(&mut self) {
+        let Some(report) = self.state().membership.own_report() else { return };
+        let message = NodeUpdate { digests: self.watches.published_digests(), ..self.state().node_update(report) };
+        self.agent.perform(Action::PublishToPeers(Box::new(message)));
     }
 
-    fn publish_mode_changes(&mut self) {
-        let modes = self.service_modes.of_interest(self.forwarding());
-        let events = self.service_modes.update(self.controller.state(), modes);
-        // All nodes see the same changes, so one of them publishes the Events.
-        if self.election().is_allocator {
-            for event in events {
-                self.perform(Action::PublishEvent(event));
-            }
+    /// Removes expired flows, and marks the VIPs whose previous Maglev tables may have become unnecessary.
+    fn scan_flows(&mut self, now: Moment) {
+        self.next_scan = now + SCAN_INTERVAL;
+        let stalled = self.flow_scan().stalled_handshake;
+        let Agent { state, plan, maps, platform, settings, debounce } = &mut self.agent;
+        let Some(scan) = maps.scan_flows(settings.max_flows, platform.uptime()) else { return };
+        let now = platform.now();
+        if scan.has_backlog {
+            self.next_scan = now + BUSY_SCAN_INTERVAL;
         }
-    }
-
-    fn allocate(&mut self) {
-        let is_writing = self.platform.is_writing_allocation();
-        if let Some(action) = self.controller.allocate(is_writing, self.unix_seconds(), self.platform.now()) {
-            self.perform(action);
+        state.pending.vips.extend(&scan.recounted_vips);
+        if self.handshakes.update(state, plan.forwarding(), scan, now) {
+            debounce.no_later_than(now);
         }
-    }
-
-    /// Carries out the controller's pending effects.
-    fn run_effects(&mut self) {
-        while let Some(effect) = self.controller.next_effect() {
-            let uptime = self.platform.uptime();
-            match effect {
-                Effect::WriteHeartbeat { is_disturbed } => self.maps.write_heartbeat(is_disturbed, uptime),
-                Effect::RestartHoldTimer => self.restart_hold_timer(uptime),
-                Effect::ScanFlows => {
-                    let stalled = self.maps.flow_scan().stalled_handshake;
-                    self.scan_flows();
-                    if self.maps.flow_scan().stalled_handshake != stalled {
-                        self.update_probe_targets();
-                    }
-                    self.run_periodic_checks();
-                }
-                Effect::Perform(action) => self.perform(action),
-            }
+        for event in self.handshakes.take_due_events(state, now) {
+            platform.perform(Action::PublishEvent(event), state);
         }
-    }
-
-    fn restart_hold_timer(&mut self, uptime: Duration) {
-        self.maps.restart_hold_timer(self.controller.settings().hold_time, uptime);
-        // The masquerade exemption for egress expires together with the datapath.
-        if self.controller.programmed_at().is_some() && self.maps.sync.egress_pods().next().is_some() {
-            self.reply_rules.update(&self.controller, &self.maps.sync, &mut self.platform);
+        if scan.stalled_handshake != stalled {
+            self.update_probe_targets();
         }
-    }
-
-    fn scan_flows(&mut self) {
-        let Some(scan) = self.maps.scan_flows(self.controller.settings().max_flows, self.platform.uptime()) else {
-            return;
-        };
-        let (state, now) = (self.controller.state(), self.platform.now());
-        if self.handshakes.update(state, self.controller.forwarding(), scan, now) {
-            self.controller.reconcile_now(now);
-        }
-        self.controller.on_flows_scanned(scan.has_backlog, &self.maps.at(self.platform.uptime()), now);
-        for event in self.handshakes.take_due_events(self.controller.state(), now) {
-            self.perform(Action::PublishEvent(event));
-        }
+        self.publish_tables(now);
     }
 
     fn run_periodic_checks(&mut self) {
-        let (state, now) = (self.controller.state(), self.platform.now());
+        let Agent { state, plan, maps, platform, .. } = &mut self.agent;
+        let now = platform.now();
         // The old Node object may still exist, and would otherwise be reported as a failed node.
         for node in state.former_names(now) {
             info!(node, "node was renamed; deleting the heartbeat Lease of its previous name");
-            self.platform.perform(Action::DeleteHeartbeatLease(node.clone()), state);
+            platform.perform(Action::DeleteHeartbeatLease(node.clone()), state);
         }
-        if self.controller.election().is_allocator {
+        if plan.election().is_allocator {
             for event in self.classless_events.take_due(state, now) {
-                self.platform.perform(Action::PublishEvent(event), state);
+                platform.perform(Action::PublishEvent(event), state);
             }
         }
-        self.bfd.sample(self.packets(Outcome::BfdAnswered), &self.platform.bgp_sessions(), state, now);
-        self.checks.run(&self.controller, &self.maps, &self.platform, now);
+        self.bfd.sample(
+            platform.packets(Outcome::BfdAnswered, maps.sync.store()),
+            &platform.bgp_sessions(),
+            state,
+            now,
+        );
+        self.checks.run(&self.agent, now);
         // Retry interfaces on which attaching failed.
         self.attach(now);
-    }
-
-    fn check_bgp_sessions(&mut self, now: Moment) {
-        if self.platform.bgp_sessions().is_report_outdated(self.state(), &self.bfd) {
-            self.controller.reconcile_now(now);
-        }
     }
 
     /// Reverts other processes' changes to the maps and the attached programs.
     fn repair_datapath(&mut self, now: Moment) {
         self.next_repair = now + REPAIR_INTERVAL;
-        if !self.platform.are_maps_pinned(&self.maps.sync) {
+        if !self.agent.platform.are_maps_pinned(self.maps()) {
             self.phase = Phase::Exited(Exit::MapsUnpinned);
             return;
         }
-        if self.maps.sync.was_modified_externally() {
+        if self.maps().was_modified_externally() {
             warn!("another process modified a VIP entry in the BPF maps; restoring it");
-            self.controller.reconcile_now(now);
+            self.agent.state.mark_all();
+            self.agent.reconcile_now(now);
         }
-        if !self.platform.are_reply_links_in_place() {
-            self.controller.reconcile_now(now);
+        if !self.agent.platform.are_reply_links_in_place() {
+            self.agent.reconcile_now(now);
         }
-        self.interfaces.repair(&mut self.controller, &mut self.maps.sync, &mut self.platform, now);
-        self.run_effects();
+        let restored = self.interfaces.repair(&mut self.agent, now);
+        if !restored.is_empty() {
+            // ARP and NDP requests were not answered in the meantime.
+            let vips = self.announced.all().into_iter().filter(|vip| restored.contains(&vip.link));
+            self.agent.perform(Action::Reannounce(vips.collect()));
+        }
     }
 
     fn begin_shutdown(&mut self, is_uninstalled: bool, now: Moment) {
-        let has_routes = self.platform.bgp_sessions().has_vip_routes();
+        let has_routes = self.agent.platform.bgp_sessions().has_vip_routes();
         match Drain::begin(self.state(), is_uninstalled, self.announced_vips().count(), has_routes, now) {
             Some(drain) => {
+                // The next report makes the other nodes take over.
                 self.phase = Phase::Draining(drain);
-                self.controller.leave(now);
+                self.agent.reconcile_now(now);
             }
             None => self.finish_shutdown(now),
         }
@@ -539,45 +544,27 @@ impl<P: Platform> Driver<P> {
 
     fn is_drain_finished(&mut self, now: Moment) -> bool {
         let Phase::Draining(drain) = &mut self.phase else { return false };
+        let Agent { platform, maps, .. } = &self.agent;
         // Packets from other nodes to local pods are never forwarded again, so these counters cover only external
         // traffic.
         let counters = [Outcome::Forwarded, Outcome::Tunnelled].into_iter();
-        let client_packets =
-            counters.filter_map(|outcome| self.platform.packets(outcome, self.maps.sync.store())).sum();
-        drain.is_finished(&self.controller, self.platform.bgp_sessions().has_vip_routes(), client_packets, now)
+        let client_packets = counters.filter_map(|outcome| platform.packets(outcome, maps.sync.store())).sum();
+        drain.is_finished(&self.agent, platform.bgp_sessions().has_vip_routes(), client_packets, now)
     }
 
     fn finish_shutdown(&mut self, now: Moment) {
         // The router will retain the routes, and cannot tell an agent restart from the beginning of a reboot. They
         // must not become worse than those of a failed peer, however.
-        let standing = Standing { epoch: self.route_epoch.get(), is_exiting: !self.route_epoch.has_unreachable_peer() };
-        if self.is_programmed()
-            && let Some(routes) = self.plan_routes(standing, now)
-        {
-            self.perform(Action::AdvertiseRoutes(routes));
+        let is_exiting = !self.route_epoch.has_unreachable_peer();
+        self.agent.plan.set_standing(Standing { epoch: self.route_epoch.get(), is_exiting });
+        if let Some(routes) = self.agent.plan.bgp(self.state(), now).filter(|_| self.is_programmed()) {
+            self.agent.perform(Action::AdvertiseRoutes(Arc::new(routes)));
         }
-        self.controller.on_exit(&self.maps.at(self.platform.uptime()), now);
-        self.run_effects();
-        self.perform(Action::SaveFinalSnapshot);
+        self.restart_hold_timer(now);
+        // Table changes will be missed from now on. After a crash, the datapath needs a few seconds to notice that.
+        self.timers.write_heartbeat(&mut self.agent, true, now);
+        self.agent.perform(Action::SaveFinalSnapshot);
         self.phase = Phase::Exited(Exit::Shutdown);
-    }
-
-    fn perform(&mut self, action: Action) {
-        self.platform.perform(action, self.controller.state());
-    }
-
-    fn record_duration(&mut self, stage: Stage, started: Moment) -> Duration {
-        let took = self.platform.now().since(started);
-        self.perform(Action::RecordDuration(stage, took));
-        took
-    }
-
-    fn packets(&self, outcome: Outcome) -> Option<u64> {
-        self.platform.packets(outcome, self.maps.sync.store())
-    }
-
-    fn unix_seconds(&self) -> i64 {
-        i64::try_from(self.platform.unix_time().as_secs()).unwrap_or(i64::MAX)
     }
 }
 
@@ -593,75 +580,58 @@ impl<P: Platform> Driver<P> {
 
     /// Derives this node's problems from the state of each part.
     pub fn problems(&self) -> BTreeSet<Problem> {
-        let node = ObjectKind::Node.named(&self.state().node_name);
-        let mut problems: BTreeSet<Problem> = self.checks.problems().collect();
-        problems.extend(self.maps.problems(&node));
-        problems.extend(self.interfaces.problems(self.state()));
-        problems.extend(self.reply_rules.problems(&node));
-        problems.extend(self.forwarding().refused.iter().map(health::local::refused_service));
-        problems.extend(Problem::each(ProblemKind::BGPConfigInvalid, &node, &self.bgp_problems));
-        problems.extend(Problem::each(ProblemKind::AllocatorFailed, &node, self.platform.allocation_error()));
-        problems.extend(Problem::each(ProblemKind::WatchStalled, &node, self.controller.watch_problem()));
-        problems.extend(health::missing_allocator(self.election()));
-        problems.extend(health::missing_pool(self.state()));
-        if self.state().host.has_packet_loss {
-            problems.insert(health::local::packet_loss(&node));
-        }
-        if self.bfd.is_unused() {
-            problems.insert(health::local::bfd_unused(&node));
-        }
-        problems
+        problems::of(self)
     }
 
     /// Returns the reason why this node is not ready for traffic, or `None` if it is ready.
     pub fn not_ready_reason(&self) -> Option<String> {
-        self.controller.not_ready_reason()
+        report::not_ready_reason(self.state(), self.is_programmed())
     }
 
     /// Returns the cluster state.
     pub fn state(&self) -> &ClusterState {
-        self.controller.state()
+        &self.agent.state
     }
 
     /// Returns the result of the last election. A VIP that this node [withholds](Self::withholds) has no leader.
     pub fn election(&self) -> &Election {
-        self.controller.election()
+        self.agent.election()
     }
 
     /// Returns the last forwarding plan.
     pub fn forwarding(&self) -> &Forwarding {
-        self.controller.forwarding()
+        self.agent.forwarding()
     }
 
     /// Whether the BPF maps match the last forwarding plan.
     pub fn is_programmed(&self) -> bool {
-        self.controller.is_programmed()
+        self.agent.maps.is_programmed()
     }
 
     /// Whether a change or an expired timeout is due to be reconciled at `now`.
     pub fn is_reconcile_due(&self, now: Moment) -> bool {
-        self.controller.is_reconcile_pending(now) || self.controller.has_timeout_expired(now)
+        self.agent.debounce.is_due(now) || self.has_timeout_expired(now)
     }
 
     /// Returns the VIPs for which this node's datapath currently answers ARP or NDP requests.
     pub fn announced_vips(&self) -> impl Iterator<Item = IpAddr> {
-        let plugged_in = self.election().vips.keys().filter(|vip| !self.election().unplugged_links.contains_key(vip));
-        plugged_in.copied().filter(|vip| self.maps.sync.is_answered(*vip))
+        let plugged_in = self.election().vips.iter().filter(|(_, decision)| decision.unplugged_links.is_empty());
+        plugged_in.map(|(vip, _)| *vip).filter(|vip| self.agent.maps.sync.is_answered(*vip))
     }
 
     /// Whether this node is elected to announce `vip`, but does not because another host may be using the address.
     pub fn withholds(&self, vip: IpAddr) -> bool {
-        self.controller.conflicts().withheld().contains(&vip)
+        self.election().vips.get(&vip).is_some_and(VipDecision::is_withheld)
     }
 
     /// Returns the hosts outside the cluster that use this node's VIPs.
     pub fn conflicting_hosts(&self) -> impl Iterator<Item = (IpAddr, &ConflictingHost)> {
-        self.controller.conflicts().hosts()
+        self.conflicts.hosts()
     }
 
     /// Returns the nodes whose Maglev tables have differed from this node's for more than 10 s.
     pub fn peers_out_of_sync(&self, now: Moment) -> BTreeSet<&str> {
-        self.controller.peers_out_of_sync(now)
+        self.peer_tables.out_of_sync(now)
     }
 
     /// Returns the forwarding mode of each Service, as of the last reconcile.
@@ -676,16 +646,16 @@ impl<P: Platform> Driver<P> {
 
     /// Returns the result of the last successful scan of the flow table.
     pub fn flow_scan(&self) -> &FlowScan {
-        self.maps.flow_scan()
+        self.agent.maps.flow_scan()
     }
 
     /// Returns the contents of the BPF maps.
     pub fn maps(&self) -> &MapSync<P::Store> {
-        &self.maps.sync
+        &self.agent.maps.sync
     }
 
     /// Returns the platform.
     pub fn platform(&self) -> &P {
-        &self.platform
+        &self.agent.platform
     }
 }

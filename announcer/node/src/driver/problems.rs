@@ -1,15 +1,41 @@
-//! Logs this node's problems, and selects those for its report. [`Driver::problems`](super::Driver::problems) derives
-//! them.
+//! Collects this node's problems, logs them, and selects those for its report.
 
 use std::collections::BTreeSet;
 
-use announcer_core::problem::{Object, Problem, ProblemKind, truncate};
+use announcer_core::{
+    health,
+    problem::{Object, ObjectKind, Problem, ProblemKind, truncate},
+};
 use tracing::{info, warn};
+
+use super::{Driver, Platform};
 
 /// Maximum number of problems in the node report.
 const MAX_REPORTED: usize = 4;
 /// Maximum length of a message in the node report, in characters.
 const MAX_REPORTED_CHARS: usize = 400;
+
+/// Derives this node's problems from the state of each part.
+pub(super) fn of(driver: &Driver<impl Platform>) -> BTreeSet<Problem> {
+    let node = ObjectKind::Node.named(&driver.state().node_name);
+    let mut problems: BTreeSet<Problem> = driver.checks.problems().collect();
+    problems.extend(driver.agent.maps.problems(&node));
+    problems.extend(driver.interfaces.problems(driver.state()));
+    problems.extend(driver.reply_rules.problems(&node));
+    problems.extend(driver.forwarding().refused.iter().map(health::local::refused_service));
+    problems.extend(Problem::each(ProblemKind::BGPConfigInvalid, &node, &driver.bgp_problems));
+    problems.extend(Problem::each(ProblemKind::AllocatorFailed, &node, driver.agent.platform.allocation_error()));
+    problems.extend(Problem::each(ProblemKind::WatchStalled, &node, driver.watches.health.problem()));
+    problems.extend(health::missing_allocator(driver.election()));
+    problems.extend(health::missing_pool(driver.state()));
+    if driver.state().host.has_packet_loss {
+        problems.insert(health::local::packet_loss(&node));
+    }
+    if driver.bfd.is_unused() {
+        problems.insert(health::local::bfd_unused(&node));
+    }
+    problems
+}
 
 /// The problems that have been logged and are not resolved yet.
 #[derive(Debug, Default)]

@@ -3,25 +3,20 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
+    sync::Arc,
     time::Duration,
 };
 
 use announcer_core::{
     bgp::AggregateFilter,
-    forwarding::{
-        Backend, Frontend,
-        node_services::{NodeService, may_need_node_services, node_services},
-        reply_links::reply_links,
-        whole_ip::egress_sources,
-    },
+    forwarding::{Frontend, node_services::NodeService, reply_links::reply_links, whole_ip::egress_sources},
     health::local::egress_attach_failed,
     problem::{Object, Problem},
     state::PortRanges,
 };
 use ipnet::IpNet;
 
-use super::{Action, Platform, controller::Controller};
-use crate::map_sync::{MapSync, Store};
+use super::{Action, Agent, Platform};
 
 /// The local endpoints and Services from which the nftables NAT rules are built.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -32,7 +27,7 @@ pub struct NatPlan {
     /// Indexes of the interfaces on which client traffic arrives. The datapath translates their packets.
     pub uplinks: BTreeSet<u32>,
     /// VIPs to translate for locally generated and routed packets.
-    pub services: BTreeMap<Frontend, NodeService>,
+    pub services: Arc<BTreeMap<Frontend, NodeService>>,
     /// The filter for aggregate routes. `None` leaves the installed filter unchanged.
     pub aggregates: Option<AggregateFilter>,
     pub whole_ip: WholeIpNat,
@@ -62,20 +57,22 @@ pub struct WholeIpNat {
 }
 
 impl WholeIpNat {
-    fn new(controller: &Controller, local: &[(&Frontend, &Backend)], maps: &MapSync<impl Store>) -> Self {
-        let (state, forwarding) = (controller.state(), controller.forwarding());
+    fn new(agent: &Agent<impl Platform>) -> Self {
+        let (state, forwarding, maps) = (&agent.state, agent.forwarding(), &agent.maps.sync);
+        let wildcards = forwarding.unions.wildcards.iter().map(|(frontend, backend)| (frontend, backend.as_ref()));
+        let local: Vec<_> = wildcards.filter(|(_, backend)| !backend.local.is_empty()).collect();
         let mut plan = Self {
             egress: maps.egress_pods().collect(),
             ending: maps.ending_egress_pods().collect(),
             ..Self::default()
         };
-        for (_, backend) in local.iter().filter(|(frontend, _)| frontend.is_wildcard()) {
+        for (_, backend) in &local {
             if let Some(whole) = backend.whole_ip.as_ref().filter(|whole| !whole.ranges.is_empty()) {
                 plan.ranged.extend(backend.local.keys().map(SocketAddr::ip));
                 plan.ranges.merge(&whole.ranges);
             }
         }
-        for (pod, source) in egress_sources(local) {
+        for (pod, source) in egress_sources(&local) {
             for net in &source.settings.other_subnets {
                 plan.other_subnets.entry(*net).or_default().insert(pod);
             }
@@ -92,8 +89,6 @@ impl WholeIpNat {
 
 #[derive(Debug, Default)]
 pub(super) struct ReplyRules {
-    /// Whether any Service may need nftables rules, as of the last full reconcile.
-    may_need_node_services: bool,
     /// The errors of the last attempt to attach the egress programs.
     errors: Vec<String>,
 }
@@ -101,48 +96,23 @@ pub(super) struct ReplyRules {
 impl ReplyRules {
     /// Applies the latest forwarding plan. The NAT rules are updated even if the maps could not be written, because
     /// they enforce source ranges too.
-    pub(super) fn update<P: Platform>(&mut self, controller: &Controller, maps: &MapSync<P::Store>, platform: &mut P) {
-        let (state, forwarding) = (controller.state(), controller.forwarding());
-        if !forwarding.changes.is_only_endpoints() || !controller.is_programmed() {
-            self.may_need_node_services = may_need_node_services(state);
-        }
-        let local = forwarding.local_services();
-        if controller.is_programmed() {
-            self.errors = platform.set_reply_links(&Vec::from_iter(reply_links(state, &pod_ips(&local))), maps);
+    pub(super) fn update(&mut self, agent: &mut Agent<impl Platform>) {
+        let (state, unions) = (&agent.state, &agent.plan.forwarding().unions);
+        if agent.maps.is_programmed() {
+            let links = Vec::from_iter(reply_links(state, &unions.local_pods));
+            self.errors = agent.platform.set_reply_links(&links, &agent.maps.sync);
         }
         let plan = NatPlan {
-            endpoints: translated_endpoints(&local),
-            whole_ip: WholeIpNat::new(controller, &local, maps),
+            endpoints: unions.translated_endpoints.iter().copied().collect(),
+            whole_ip: WholeIpNat::new(agent),
             uplinks: state.host.links.values().map(|link| link.index).collect(),
-            aggregates: AggregateFilter::of(state, forwarding),
-            services: if self.may_need_node_services { node_services(state, forwarding) } else { BTreeMap::new() },
+            aggregates: agent.plan.aggregate_filter(state),
+            services: Arc::clone(&unions.node_services),
         };
-        platform.perform(Action::SetNatRules(Box::new(plan)), state);
+        agent.perform(Action::SetNatRules(Box::new(plan)));
     }
 
     pub(super) fn problems(&self, node: &Object) -> Vec<Problem> {
         self.errors.iter().map(|error| egress_attach_failed(node, error)).collect()
     }
-}
-
-/// Returns the IP addresses of the pods of the `local` frontends.
-fn pod_ips(local: &[(&Frontend, &Backend)]) -> BTreeSet<IpAddr> {
-    // There are few pods. `collect` would sort all of their ports before it removes the duplicates.
-    let mut ips = BTreeSet::new();
-    for (_, backend) in local.iter().filter(|(frontend, backend)| !backend.is_local_proxy(frontend)) {
-        ips.extend(backend.local.keys().map(SocketAddr::ip));
-    }
-    ips
-}
-
-/// Returns [`NatPlan::endpoints`] for the `local` frontends.
-fn translated_endpoints(local: &[(&Frontend, &Backend)]) -> BTreeSet<(IpAddr, u8, u16)> {
-    let translated =
-        local.iter().filter(|(frontend, backend)| backend.is_translated(frontend) && !frontend.is_wildcard());
-    let mut endpoints = BTreeSet::new();
-    for (frontend, backend) in translated {
-        let protocol = frontend.protocol.number();
-        endpoints.extend(backend.local.keys().map(|endpoint| (endpoint.ip(), protocol, endpoint.port())));
-    }
-    endpoints
 }

@@ -13,8 +13,8 @@ use announcer_core::{
     status_reason::StatusReason,
 };
 
-use super::controller::Controller;
-use crate::map_sync::{CapacityError, MapSync, Store};
+use super::{Agent, Platform, leadership::Leadership};
+use crate::map_sync::CapacityError;
 
 /// A VIP whose leader this node has just become.
 #[derive(Debug)]
@@ -78,27 +78,39 @@ pub(super) struct LeaderEvents {
 }
 
 impl LeaderEvents {
-    /// Returns the VIPs that this node has begun to announce since the last call.
+    /// Returns those of `vips` that this node has begun to announce.
     pub(super) fn take_new(
         &mut self,
-        controller: &Controller,
-        maps: &MapSync<impl Store>,
+        agent: &Agent<impl Platform>,
+        leadership: &Leadership,
+        vips: &BTreeSet<IpAddr>,
         elected_at: Moment,
     ) -> Vec<NewLeadership> {
-        let (state, vips) = (controller.state(), &controller.election().vips);
+        let (state, election) = (&agent.state, agent.election());
         let needs_move = |reason| !matches!(reason, Reason::LeaderStays | Reason::Vacant | Reason::NoPolicy);
-        let moving = vips.iter().filter(|(_, decision)| needs_move(decision.reason)).map(|(vip, _)| *vip);
-        self.unserved =
-            moving.filter(|vip| self.unserved.contains(vip) || !is_served(state, *vip, elected_at)).collect();
-        let claimed = vips.iter().filter(|(vip, decision)| decision.record && maps.is_answered(**vip));
+        for (vip, decision) in agent.decisions(vips) {
+            if decision.is_none() {
+                self.terms.remove(&vip);
+            }
+            if !decision.is_some_and(|decision| needs_move(decision.reason)) {
+                self.unserved.remove(&vip);
+            } else if !is_served(state, vip, elected_at) {
+                self.unserved.insert(vip);
+            }
+        }
+        let claimed = election.of(vips).filter(|(vip, decision)| decision.record && agent.maps.sync.is_answered(**vip));
         let new = self.update(state, claimed).into_iter().map(|(vip, reason, events)| NewLeadership {
             vip,
-            term: vips.get(&vip).map_or(0, |decision| decision.term),
+            term: election.vips.get(&vip).map_or(0, |decision| decision.term),
             reason,
             is_failover: !matches!(reason, Reason::Vacant | Reason::LeaderStays),
             was_served: !self.unserved.contains(&vip),
-            from: controller.failovers().get(&vip).map(|failover| failover.from.clone()),
-            silent_since: if reason == Reason::LeaderDead { controller.former_leader_silent_since(vip) } else { None },
+            from: leadership.failovers.get(&vip).map(|failover| failover.from.clone()),
+            silent_since: if reason == Reason::LeaderDead {
+                leadership.former_leader_silent_since(state, vip)
+            } else {
+                None
+            },
             elected_at,
             events,
         });
@@ -138,7 +150,6 @@ impl LeaderEvents {
             });
             begun.push((*vip, decision.reason, events.collect()));
         }
-        self.terms.retain(|vip, _| state.objects.vip_leases.contains_key(vip));
         begun
     }
 }
@@ -149,6 +160,8 @@ fn is_served(state: &ClusterState, vip: IpAddr, now: Moment) -> bool {
     let works = |one: &ResolvedEndpoint<'_>| one.agent_node.is_none_or(|node| state.membership.may_be_alive(node, now));
     Resolver::new(state)
         .services_on(vip, lease)
+        .services
+        .iter()
         .any(|service| service.spec.is_cilium_proxy() || service.accepting().any(works))
 }
 
@@ -171,11 +184,9 @@ mod tests {
         let decision = |term, reason| VipDecision {
             leader: Some("n1".to_owned()),
             term,
-            leader_links: BTreeSet::new(),
-            take_over: Err(announcer_core::election::Refusal::LeaderStays),
             record: true,
-            release: false,
             reason,
+            ..VipDecision::default()
         };
         let mut leaders = LeaderEvents::default();
         let mut notes = |decision: VipDecision| -> Vec<String> {

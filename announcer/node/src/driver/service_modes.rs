@@ -1,44 +1,48 @@
 //! Generates Kubernetes Events on Services when the forwarding mode changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use announcer_core::{
     forwarding::Forwarding,
     ipam::{EventSeverity, EventSubject, ObjectEvent},
-    state::{ClusterState, ForwardingMode, ObjectName, Passthrough, ServiceForwarding},
+    state::{ClusterState, ForwardingMode, ObjectName, ServiceForwarding},
     status_reason::StatusReason,
 };
 
-/// The forwarding modes at the last update, of the Services that may get an Event.
+/// The Services whose ports are all in passthrough mode.
 #[derive(Debug, Default)]
-pub struct ServiceModes(BTreeMap<ObjectName, ServiceForwarding>);
+pub struct ServiceModes(BTreeSet<ObjectName>);
+
+/// Returns the forwarding mode of each of `services`.
+pub(super) fn of(
+    state: &ClusterState,
+    forwarding: &Forwarding,
+    services: BTreeSet<ObjectName>,
+) -> BTreeMap<ObjectName, ServiceForwarding> {
+    let with_mode = |name: ObjectName| {
+        let backends = state.admission.vips_of(&name).iter().flat_map(|vip| forwarding.backends_of(*vip));
+        let ports: Vec<_> =
+            backends.filter(|backend| backend.service == name).map(|backend| backend.passthrough).collect();
+        (name, ServiceForwarding::of_ports(&ports))
+    };
+    services.into_iter().map(with_mode).collect()
+}
 
 impl ServiceModes {
-    /// Returns the forwarding mode of each Service that has a port in passthrough mode, or was in that mode at the last
-    /// update. No other Service can get an Event.
-    pub(super) fn of_interest(&self, forwarding: &Forwarding) -> BTreeMap<ObjectName, ServiceForwarding> {
-        let passed_through = forwarding.backends().filter(|(_, backend)| backend.passthrough.is_some());
-        let names = passed_through.map(|(_, backend)| &backend.service).chain(self.in_passthrough());
-        let mut ports: BTreeMap<&ObjectName, Vec<Option<Passthrough>>> = names.map(|name| (name, Vec::new())).collect();
-        for (_, backend) in forwarding.backends() {
-            if let Some(modes) = ports.get_mut(&backend.service) {
-                modes.push(backend.passthrough);
-            }
-        }
-        ports.into_iter().map(|(name, modes)| (name.clone(), ServiceForwarding::of_ports(&modes))).collect()
-    }
-
-    /// Stores the current forwarding modes and returns an Event for each change. A new Service gets an Event only if it
-    /// uses passthrough mode.
+    /// Stores the forwarding modes of some Services, and returns an Event for each change. A new Service gets an Event only
+    /// if it uses passthrough mode.
     pub(super) fn update(
         &mut self,
         state: &ClusterState,
-        now: BTreeMap<ObjectName, ServiceForwarding>,
+        modes: BTreeMap<ObjectName, ServiceForwarding>,
     ) -> Vec<ObjectEvent> {
-        let changed = now.iter().filter_map(|(name, status)| {
-            let before = self.0.get(name).and_then(|status| status.mode);
-            let (severity, reason, note) = match (before, status.mode) {
-                (before, Some(ForwardingMode::Passthrough)) if before != Some(ForwardingMode::Passthrough) => {
+        let changed = modes.into_iter().filter_map(|(name, status)| {
+            let was_passthrough = self.0.remove(&name);
+            if status.mode == Some(ForwardingMode::Passthrough) {
+                self.0.insert(name.clone());
+            }
+            let (severity, reason, note) = match (was_passthrough, status.mode) {
+                (false, Some(ForwardingMode::Passthrough)) => {
                     let note = format!(
                         "Service traffic is forwarded by kube-proxy or Cilium instead of announcer: {}",
                         status.reason
@@ -46,24 +50,22 @@ impl ServiceModes {
                     let severity = if status.is_expected { EventSeverity::Normal } else { EventSeverity::Warning };
                     (severity, StatusReason::Passthrough, note)
                 }
-                (Some(ForwardingMode::Passthrough), Some(ForwardingMode::Dsr)) => (
+                (true, Some(ForwardingMode::Dsr)) => (
                     EventSeverity::Normal,
                     StatusReason::DirectServerReturn,
                     "Service traffic is forwarded by announcer again".to_owned(),
                 ),
                 _ => return None,
             };
-            let uid = state.objects.services.get(name)?.uid.clone();
-            Some(ObjectEvent { subject: EventSubject::Service { name: name.clone(), uid }, severity, reason, note })
+            let uid = state.objects.services.get(&name)?.uid.clone();
+            Some(ObjectEvent { subject: EventSubject::Service { name, uid }, severity, reason, note })
         });
-        let events = changed.collect();
-        self.0 = now;
-        events
+        changed.collect()
     }
 
     /// Returns the Services whose ports are all in passthrough mode.
     pub fn in_passthrough(&self) -> impl Iterator<Item = &ObjectName> {
-        self.0.iter().filter(|(_, status)| status.mode == Some(ForwardingMode::Passthrough)).map(|(name, _)| name)
+        self.0.iter()
     }
 }
 

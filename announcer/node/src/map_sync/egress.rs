@@ -49,7 +49,7 @@ impl EgressPods {
     pub(super) fn plan_removals(
         &mut self,
         sources: &BTreeMap<IpAddr, EgressSource<'_>>,
-        pass: &mut SyncPass,
+        pass: &mut SyncPass<'_>,
     ) -> BTreeMap<Addr, EgressPod> {
         let (scheduled, mut staying) = (std::mem::take(&mut self.removals), BTreeMap::new());
         for (pod, entry) in &self.written.pods {
@@ -59,7 +59,7 @@ impl EgressPods {
             let at = scheduled.get(pod).copied().unwrap_or(pass.now + REMOVAL_DELAY);
             self.removals.insert(*pod, at);
             if pass.now < at {
-                pass.recheck_at(Some(at));
+                pass.recheck_at(at);
                 staying.insert(*pod, *entry);
             }
         }
@@ -124,10 +124,9 @@ impl<S: Store> MapSync<S> {
     /// written.
     pub(super) fn write_egress(
         &mut self,
-        local: &[(&Frontend, &Backend)],
         sources: &BTreeMap<IpAddr, EgressSource<'_>>,
         staying: BTreeMap<Addr, EgressPod>,
-        pass: &mut SyncPass,
+        pass: &mut SyncPass<'_>,
     ) -> Result<(), Error> {
         let mut wanted = EgressMaps { pods: staying, ..EgressMaps::default() };
         // If the map is full, a new pod must not replace one that has egress.
@@ -149,7 +148,10 @@ impl<S: Store> MapSync<S> {
                 service: Some(source.service.clone()),
             });
         }
-        wanted.node_ports.extend(node_ports(local, sources).take(MAX_NODE_PORTS as usize));
+        // Few nodes have such pods, and the others need not visit their frontends.
+        if !sources.is_empty() {
+            wanted.node_ports.extend(node_ports(self.demand.local(), sources).take(MAX_NODE_PORTS as usize));
+        }
         if wanted != self.egress.written {
             // What the pods have spent since the last scan stays counted. Otherwise, each change would renew the
             // budgets.
@@ -181,11 +183,11 @@ impl<S: Store> MapSync<S> {
 }
 
 /// Returns the entries of the `NODE_PORTS` map.
-fn node_ports(
-    local: &[(&Frontend, &Backend)],
+fn node_ports<'p>(
+    local: impl Iterator<Item = (&'p Frontend, &'p Backend)>,
     sources: &BTreeMap<IpAddr, EgressSource<'_>>,
 ) -> impl Iterator<Item = (u32, u32)> {
-    let udp = local.iter().filter(|(frontend, _)| frontend.protocol == Protocol::Udp);
+    let udp = local.filter(|(frontend, _)| frontend.protocol == Protocol::Udp);
     udp.filter_map(|(_, backend)| {
         let mut pods = backend.local.keys().filter_map(|pod| Some((sources.get(&pod.ip())?, pod.port())));
         let (source, target) = pods.find(|(source, _)| source.settings.sees_node_port_replies)?;

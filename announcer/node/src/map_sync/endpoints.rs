@@ -9,15 +9,15 @@ use std::{
 };
 
 use announcer_core::{
-    forwarding::{Backend, Frontend, whole_ip::EgressSource},
+    forwarding::{Backend, Frontend},
     state::{ObjectName, Protocol},
 };
 use announcer_ebpf::abi::{
-    ANY_PORT, Addr, ENDPOINT_EGRESS, ENDPOINT_PRESENT, ENDPOINT_READY, ENDPOINT_SERVICE, EgressPod, EndpointEntry,
-    MAX_ENDPOINTS, Ticks, hash_addr,
+    ANY_PORT, Addr, ENDPOINT_EGRESS, ENDPOINT_PRESENT, ENDPOINT_READY, ENDPOINT_SERVICE, EndpointEntry, MAX_ENDPOINTS,
+    Ticks, hash_addr,
 };
 
-use super::{CapacityError, SyncPass, reserve::Reserve};
+use super::{CapacityError, SyncPass, demand::Demand, reserve::Reserve};
 use crate::map_sync::{Contents, Error, IndexPool, Store};
 
 /// The endpoints programmed in the maps.
@@ -27,31 +27,22 @@ pub(super) struct Endpoints {
     indices: IndexPool,
     reserve: Reserve,
     entries: Vec<EndpointEntry>,
+    /// The endpoints that may no longer be needed, because they were adopted or have lost a reference.
+    pub(super) released: BTreeSet<EndpointKey>,
 }
 
 /// Identifies an endpoint by the pod's address and port, and by the hash of the Service name and protocol ([`tag`]).
 pub(super) type EndpointKey = (SocketAddr, u16);
 
-/// The desired endpoints. Each value holds whether the endpoint accepts new flows, and the name of its Service.
-pub(super) type WantedEndpoints<'p> = BTreeMap<EndpointKey, (bool, &'p ObjectName)>;
+/// The endpoints that a pass must allocate if they are missing, each with a VIP and a Service that need it.
+pub(super) type WantedEndpoints<'p> = BTreeMap<EndpointKey, (IpAddr, &'p ObjectName)>;
 
-/// Collects the endpoints of the `local` frontends, of the pods with `egress`, and of those `staying` after their egress
-/// has ended. An endpoint that serves several ports of a Service accepts new flows if it does so on any port.
-pub(super) fn wanted<'p>(
-    local: &[(&Frontend, &'p Backend)],
-    egress: &BTreeMap<IpAddr, EgressSource<'p>>,
-    staying: &BTreeMap<Addr, EgressPod>,
-) -> WantedEndpoints<'p> {
-    // The name is needed only to allocate an entry, and these exist already.
-    static NO_SERVICE: ObjectName = ObjectName { namespace: String::new(), name: String::new() };
-    let mut wanted: WantedEndpoints<'_> =
-        egress.iter().map(|(pod, source)| (egress_key(*pod, source.vip), (false, source.service))).collect();
-    wanted.extend(staying.iter().map(|(pod, entry)| (egress_key(pod.ip(), entry.vip.ip()), (false, &NO_SERVICE))));
-    for (frontend, backend) in local {
+/// Returns the endpoints of `frontends`.
+pub(super) fn of_frontends<'p>(frontends: impl Iterator<Item = (&'p Frontend, &'p Backend)>) -> WantedEndpoints<'p> {
+    let mut wanted = WantedEndpoints::new();
+    for (frontend, backend) in frontends {
         let tag = tag(&backend.service, frontend);
-        for (address, takes_new) in &backend.local {
-            wanted.entry((*address, tag)).or_insert((false, &backend.service)).0 |= takes_new;
-        }
+        wanted.extend(backend.local.keys().map(|address| ((*address, tag), (frontend.vip, &backend.service))));
     }
     wanted
 }
@@ -93,7 +84,7 @@ impl Endpoints {
         let mut entries = contents.endpoints.clone();
         entries.resize(MAX_ENDPOINTS as usize, EndpointEntry::default());
         let (indices, reserve) = (IndexPool::new(MAX_ENDPOINTS), Reserve::new(MAX_ENDPOINTS));
-        let mut endpoints = Self { index_of: BTreeMap::new(), indices, reserve, entries };
+        let mut endpoints = Self { index_of: BTreeMap::new(), indices, reserve, entries, released: BTreeSet::new() };
         for (index, entry) in endpoints.entries.iter().enumerate() {
             if entry.flags & ENDPOINT_PRESENT != 0 {
                 endpoints.indices.reserve(index as u32, 1);
@@ -101,30 +92,12 @@ impl Endpoints {
                 endpoints.index_of.insert((address, entry.flags & ENDPOINT_SERVICE), index as u16);
             }
         }
+        endpoints.released = endpoints.index_of.keys().copied().collect();
         endpoints
     }
 
     pub(super) fn index(&self, key: &EndpointKey) -> Option<u16> {
         self.index_of.get(key).copied()
-    }
-
-    /// Returns the index of each wanted endpoint, in order. One pass over both maps is much faster than a lookup for
-    /// each endpoint.
-    pub(super) fn indices_of(&self, wanted: &WantedEndpoints<'_>) -> Vec<Option<u16>> {
-        let mut programmed = self.index_of.iter().peekable();
-        let index = |key| {
-            while programmed.next_if(|(other, _)| *other < key).is_some() {}
-            programmed.next_if(|(other, _)| *other == key).map(|(_, index)| *index)
-        };
-        wanted.keys().map(index).collect()
-    }
-
-    /// Returns the programmed endpoints that are not wanted, with their indices.
-    fn unwanted(&self, wanted: &WantedEndpoints<'_>) -> Vec<(EndpointKey, u16)> {
-        let mut is_wanted = vec![false; self.entries.len()];
-        self.indices_of(wanted).into_iter().flatten().for_each(|index| is_wanted[usize::from(index)] = true);
-        let programmed = self.index_of.iter().map(|(key, index)| (*key, *index));
-        programmed.filter(|(_, index)| !is_wanted[usize::from(*index)]).collect()
     }
 
     /// Frees the endpoint indices whose grace period has expired.
@@ -153,75 +126,90 @@ impl Endpoints {
         }
     }
 
-    /// Writes endpoints that are new or whose readiness has changed. Must be called before any Service refers to them.
+    /// Writes the `wanted` endpoints that are new, and the readiness of those and of the released ones. Must be called
+    /// before any Service refers to them.
     pub(super) fn write(
         &mut self,
         wanted: &WantedEndpoints<'_>,
+        demand: &Demand,
         store: &mut impl Store,
-        pass: &mut SyncPass,
+        pass: &mut SyncPass<'_>,
     ) -> Result<(), Error> {
         let mut held = BTreeMap::<&str, usize>::new();
         if self.reserve.is_reached(self.indices.used() as usize + wanted.len()) {
-            wanted.values().for_each(|(_, service)| *held.entry(&service.namespace).or_default() += 1);
+            of_frontends(demand.local())
+                .values()
+                .for_each(|(_, service)| *held.entry(&service.namespace).or_default() += 1);
         }
-        let mut refused = BTreeSet::new();
-        for ((key, (takes_new, service)), known) in wanted.iter().zip(self.indices_of(wanted)) {
-            let (address, tag) = key;
-            let flags = ENDPOINT_PRESENT | if *takes_new { ENDPOINT_READY } else { 0 } | tag;
-            let take = || {
-                let (namespace, used) = (service.namespace.as_str(), self.indices.used() as usize);
-                let is_granted = self.reserve.grant(namespace, 1, used, held.get(namespace).copied().unwrap_or(0));
-                is_granted.then(|| self.indices.take(1)).flatten().map(|index| index as u16)
-            };
-            let Some(index) = known.or_else(take) else {
-                refused.insert(*service);
+        let keys: BTreeSet<EndpointKey> = wanted.keys().chain(&self.released).copied().collect();
+        for key @ (address, tag) in keys {
+            let Some(is_ready) = demand.readiness(&key) else { continue };
+            let flags = ENDPOINT_PRESENT | if is_ready { ENDPOINT_READY } else { 0 } | tag;
+            if let Some(index) = self.index(&key) {
+                self.set(index, EndpointEntry { flags, ..self.entries[usize::from(index)] }, store, pass)?;
+                continue;
+            }
+            let Some((vip, service)) = wanted.get(&key) else { continue };
+            let Some(index) = self.allocate(&service.namespace, &held) else {
+                pass.refuse(*vip, refusal(service));
                 continue;
             };
-            let current = self.entries[usize::from(index)];
-            let entry = if known.is_some() {
-                EndpointEntry { flags, ..current }
-            } else {
-                let generation = current.generation.wrapping_add(1);
-                let port = address.port().to_be();
-                EndpointEntry { addr: address.ip().into(), port, flags, generation }
-            };
-            if entry != current {
-                store.set_endpoint(index.into(), &entry)?;
-                self.entries[usize::from(index)] = entry;
-                pass.writes += 1;
-            }
-            if known.is_none() {
-                self.index_of.insert(*key, index);
-            }
-        }
-        for service in refused {
-            pass.retry_soon();
-            pass.refused.insert(CapacityError::Full {
-                of: "endpoints",
-                most: MAX_ENDPOINTS,
-                what: format!("some endpoints of Service {service}"),
-                remedy: "reduce the number of LoadBalancer Service endpoints on this node",
-                service: Some(service.clone()),
-            });
+            let generation = self.entries[usize::from(index)].generation.wrapping_add(1);
+            let entry = EndpointEntry { addr: address.ip().into(), port: address.port().to_be(), flags, generation };
+            self.set(index, entry, store, pass)?;
+            self.index_of.insert(key, index);
         }
         Ok(())
     }
 
-    /// Invalidates endpoints that are not in the forwarding plan. Call this only once no Service refers to them.
-    pub(super) fn remove(
+    /// Returns a free index. `held` is the number of endpoints in each namespace, or empty while there is plenty of room.
+    fn allocate(&mut self, namespace: &str, held: &BTreeMap<&str, usize>) -> Option<u16> {
+        if !self.reserve.grant(namespace, 1, self.indices.used() as usize, held.get(namespace).copied().unwrap_or(0)) {
+            return None;
+        }
+        self.indices.take(1).map(|index| index as u16)
+    }
+
+    fn set(
         &mut self,
-        wanted: &WantedEndpoints<'_>,
+        index: u16,
+        entry: EndpointEntry,
         store: &mut impl Store,
-        pass: &mut SyncPass,
+        pass: &mut SyncPass<'_>,
     ) -> Result<(), Error> {
-        for (key, index) in self.unwanted(wanted) {
-            let entry = EndpointEntry { flags: 0, ..self.entries[usize::from(index)] };
+        if entry != self.entries[usize::from(index)] {
             store.set_endpoint(index.into(), &entry)?;
             self.entries[usize::from(index)] = entry;
-            self.index_of.remove(&key);
-            self.indices.retire(index.into(), 1, pass.ticks);
             pass.writes += 1;
         }
         Ok(())
+    }
+
+    /// Invalidates the released endpoints that are no longer in demand. Call this only once no Service refers to them.
+    pub(super) fn remove(
+        &mut self,
+        demand: &Demand,
+        store: &mut impl Store,
+        pass: &mut SyncPass<'_>,
+    ) -> Result<(), Error> {
+        while let Some(key) = self.released.first().copied() {
+            if let Some(index) = self.index(&key).filter(|_| demand.readiness(&key).is_none()) {
+                self.set(index, EndpointEntry { flags: 0, ..self.entries[usize::from(index)] }, store, pass)?;
+                self.index_of.remove(&key);
+                self.indices.retire(index.into(), 1, pass.ticks);
+            }
+            self.released.remove(&key);
+        }
+        Ok(())
+    }
+}
+
+fn refusal(service: &ObjectName) -> CapacityError {
+    CapacityError::Full {
+        of: "endpoints",
+        most: MAX_ENDPOINTS,
+        what: format!("some endpoints of Service {service}"),
+        remedy: "reduce the number of LoadBalancer Service endpoints on this node",
+        service: Some(service.clone()),
     }
 }

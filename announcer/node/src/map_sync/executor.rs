@@ -7,18 +7,23 @@
 //! 4. the filter without the bits of removed entries, then the removal of Services, VIPs, endpoints and nodes;
 //! 5. the reuse of removed indices, after a grace period.
 //!
-//! [`MapSync`] keeps a copy of the maps, so that a pass writes only the differences and need not read them back.
+//! A pass visits only a batch of VIPs, and finishes each phase for all of them. [`MapSync`] keeps a copy of the maps, so
+//! that it writes only the differences and need not read them back.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::Duration,
+};
 
 use announcer_core::{
-    forwarding::{Backend, Forwarding, Frontend, table_history::MaglevTable, whole_ip::egress_sources},
+    forwarding::{Forwarding, Frontend, table_history::MaglevTable, table_sync::OwnTables, whole_ip::egress_sources},
     state::Moment,
 };
 use announcer_ebpf::abi::{
     Addr, BloomFilter, CaptureFilter, MAX_VIPS, POLICY_BY_UDP, POLICY_DETOURS, POLICY_EGRESS, POLICY_OUTDATED,
     POLICY_REPLY_BY_LEADER, POLICY_SILENT, POLICY_TUNNEL_ALL_REPLIES, POLICY_TUNNEL_ALL_REQUESTS, POLICY_V6_IN_UDP,
-    RUNTIME_CAPTURING, RUNTIME_EXPIRED, Runtime, TICK_SHIFT, Ticks, VipEntry, addr_bit, hash_addr, mac_bit,
+    RUNTIME_CAPTURING, RUNTIME_EXPIRED, Runtime, TICK_SHIFT, Ticks, VipEntry, mac_bit,
 };
 use announcer_ebpf::{
     liveness::{PEER_STATES_AFTER, agent_silence},
@@ -27,9 +32,10 @@ use announcer_ebpf::{
 use tracing::warn;
 
 use super::{
-    Applied, adopt,
+    Applied, CapacityError, SyncPass, adopt,
+    demand::{Demand, set_bit},
     egress::EgressPods,
-    endpoints::{self, Endpoints},
+    endpoints::{self, Endpoints, egress_key},
     flow_key,
     flow_scan::LastScan,
     journal::{IndexJournal, JournalStorage, Names},
@@ -44,40 +50,6 @@ use super::{
 };
 use crate::map_sync::{Contents, Error, IndexPool, Store};
 
-/// The state of one pass that syncs the BPF maps with the forwarding plan: the time of the pass and its result so far.
-#[derive(Debug)]
-pub(super) struct SyncPass {
-    pub(super) now: Moment,
-    pub(super) ticks: Ticks,
-    pub(super) applied: Applied,
-}
-
-impl SyncPass {
-    /// Schedules another sync pass at `at`, unless an earlier one is already scheduled.
-    pub(super) fn recheck_at(&mut self, at: Option<Moment>) {
-        self.applied.recheck_at = self.applied.recheck_at.into_iter().chain(at).min();
-    }
-
-    /// Schedules another sync pass for when the entries that were replaced until now are free again.
-    pub(super) fn retry_soon(&mut self) {
-        self.recheck_at(Some(self.now + Duration::from_secs(1)));
-    }
-}
-
-impl std::ops::Deref for SyncPass {
-    type Target = Applied;
-
-    fn deref(&self) -> &Applied {
-        &self.applied
-    }
-}
-
-impl std::ops::DerefMut for SyncPass {
-    fn deref_mut(&mut self) -> &mut Applied {
-        &mut self.applied
-    }
-}
-
 /// Synchronizes the BPF maps with the forwarding plan, using a cached copy of their contents.
 #[derive(Debug)]
 pub struct MapSync<S> {
@@ -88,6 +60,8 @@ pub struct MapSync<S> {
     /// The index and BPF map entry of each programmed VIP, by address.
     pub(super) vips: BTreeMap<Addr, (u32, VipEntry)>,
     pub(super) services: BTreeMap<Frontend, ProgrammedService>,
+    pub(super) tables: OwnTables,
+    pub(super) demand: Demand,
     service_reserve: Reserve,
     pub(super) arena: TableArena,
     pub(super) nodes: Nodes,
@@ -101,8 +75,8 @@ pub struct MapSync<S> {
     pub(super) last_scan: LastScan,
     pub(super) leader_change: LeaderChange,
     warned_of_key: bool,
-    /// Whether all of the last plan is in the maps: no write has failed, and no entry was refused.
-    is_fully_written: bool,
+    /// What did not fit when each VIP was last written.
+    refused: BTreeSet<(IpAddr, CapacityError)>,
 }
 
 impl<S: Store> MapSync<S> {
@@ -124,6 +98,11 @@ impl<S: Store> MapSync<S> {
         let nodes = Nodes::adopt(&contents, &names.nodes);
         let mut arena = TableArena::new(contents.slots);
         let services = adopt::services(&contents, &names, &nodes, &mut arena, &store);
+        let (mut tables, mut ranges) = (OwnTables::default(), Ranges::adopt(&contents));
+        for (frontend, service) in &services {
+            tables.insert(*frontend, &service.history, &service.flows);
+            ranges.in_use.add(service.entry.range_group());
+        }
         let mut vip_indices = IndexPool::new(MAX_VIPS);
         // Index 0 is never used.
         vip_indices.reserve(0, 1);
@@ -136,12 +115,14 @@ impl<S: Store> MapSync<S> {
             links: Links::adopt(&contents, &names.links),
             vips: vips.iter().map(|(index, entry)| (entry.addr, (*index, *entry))).collect(),
             services,
+            tables,
+            demand: Demand::default(),
             service_reserve: Reserve::new(store.max_services()),
             arena,
             nodes,
             endpoints: Endpoints::adopt(&contents),
             egress: EgressPods::adopt(contents.egress.clone()),
-            ranges: Ranges::adopt(&contents),
+            ranges,
             filter: *filter,
             vip_indices,
             sources: Sources::adopt(&contents),
@@ -149,40 +130,63 @@ impl<S: Store> MapSync<S> {
             last_scan: LastScan::default(),
             leader_change: LeaderChange::default(),
             warned_of_key: false,
-            is_fully_written: false,
+            refused: BTreeSet::new(),
             store,
         })
     }
 
-    /// Updates the BPF maps to match the forwarding plan. [`Forwarding::changes`] must be relative to the plan of the
-    /// previous call.
+    /// Updates the BPF maps to match the whole forwarding plan, whatever they contain.
     ///
     /// # Errors
     /// Fails if a map cannot be written. The next call resumes where this one stopped.
     pub fn apply(&mut self, plan: &Forwarding, now: Moment, ticks: Ticks) -> Result<Applied, Error> {
-        let mut pass = SyncPass { now, ticks, applied: Applied::default() };
-        let has_same_vips = self.is_fully_written && plan.changes.is_only_endpoints();
-        let written = self.write(plan, has_same_vips, &mut pass);
-        self.is_fully_written = written.is_ok() && pass.refused.is_empty();
-        if !has_same_vips {
-            services::fail_closed(&mut self.services, plan, &self.ranges, &mut self.store, &mut pass);
-        }
-        written.map(|()| pass.applied)
+        let frontends = plan.services.keys().chain(self.services.keys()).map(|frontend| frontend.vip);
+        let vips = plan.vips.keys().chain(&self.demand.vips).copied().chain(self.vips.keys().map(|addr| addr.ip()));
+        self.apply_vips(plan, &vips.chain(frontends).collect(), now, ticks)
     }
 
-    /// `has_same_vips` means that the maps already have exactly the plan's VIPs, leaders, frontends and source
-    /// ranges.
-    fn write(&mut self, plan: &Forwarding, has_same_vips: bool, pass: &mut SyncPass) -> Result<(), Error> {
+    /// Updates the entries of `vips`, and those that belong to no VIP. The plan's other VIPs must be unchanged since they
+    /// were last written.
+    ///
+    /// # Errors
+    /// Fails if a map cannot be written. The next call must be to [`Self::apply`].
+    pub fn apply_vips(
+        &mut self,
+        plan: &Forwarding,
+        vips: &BTreeSet<IpAddr>,
+        now: Moment,
+        ticks: Ticks,
+    ) -> Result<Applied, Error> {
+        let mut refused_vips = std::mem::take(&mut self.refused);
+        refused_vips.retain(|(vip, _)| !vips.contains(vip));
+        let mut pass = SyncPass { vips, now, ticks, applied: Applied::default(), refused_vips };
+        let groups_before = self.range_groups(&pass);
+        let written = self.write(plan, &mut pass);
+        services::fail_closed(&mut self.services, plan, &self.ranges, &mut self.store, &mut pass);
+        let groups = self.range_groups(&pass);
+        self.ranges.in_use.replace(groups_before, groups);
+        self.refused = pass.refused_vips;
+        written?;
+        self.ranges.remove(ticks);
+        pass.applied.refused.extend(self.refused.iter().map(|(_, error)| error.clone()));
+        Ok(pass.applied)
+    }
+
+    fn range_groups(&self, pass: &SyncPass<'_>) -> Vec<u32> {
+        pass.frontends(&self.services).map(|(_, service)| service.entry.range_group()).collect()
+    }
+
+    fn write(&mut self, plan: &Forwarding, pass: &mut SyncPass<'_>) -> Result<(), Error> {
         let ticks = pass.ticks;
         let slots = self.links.slots();
         self.arena.reclaim(ticks);
         self.endpoints.reclaim(ticks);
         self.vip_indices.reclaim(ticks);
+        pass.vips.iter().for_each(|vip| self.demand.update(plan, *vip, &mut self.endpoints.released));
         self.nodes.assign(plan, &mut self.journal, pass);
         self.journal.flush();
         pass.applied.writes += self.links.update(plan, &mut self.store)?;
-        let local = plan.local_services();
-        let egress = egress_sources(&local);
+        let egress = egress_sources(&self.demand.wildcards(plan));
         let staying = self.egress.plan_removals(&egress, pass);
         self.set_runtime(plan, !egress.is_empty() || !staying.is_empty(), pass)?;
         self.nodes.write(plan, &slots, &mut self.store, pass)?;
@@ -192,13 +196,19 @@ impl<S: Store> MapSync<S> {
             // is derived, comes with the first list of namespaces.
             return Ok(());
         }
-        let endpoints = endpoints::wanted(&local, &egress, &staying);
+        let with_egress =
+            egress.iter().map(|(pod, source)| (egress_key(*pod, source.vip), (source.vip, source.service)));
+        let ending = staying.iter().map(|(pod, entry)| egress_key(pod.ip(), entry.vip.ip()));
+        let egress_keys = with_egress.clone().map(|(key, _)| key).chain(ending).collect();
+        self.demand.set_egress(egress_keys, &mut self.endpoints.released);
+        let mut endpoints =
+            endpoints::of_frontends(pass.frontends(&plan.services).map(|(frontend, backend)| (frontend, &**backend)));
+        // A change of one VIP can move a pod's egress to another.
+        endpoints.extend(with_egress);
         self.ranges.reclaim(&mut self.store, pass)?;
-        if !has_same_vips {
-            self.ranges.write(plan, &mut self.store, pass)?;
-            self.add_vips(plan, pass)?;
-        }
-        self.endpoints.write(&endpoints, &mut self.store, pass)?;
+        self.ranges.write(plan, &mut self.store, pass)?;
+        self.add_vips(plan, pass)?;
+        self.endpoints.write(&endpoints, &self.demand, &mut self.store, pass)?;
         let vips = &self.vips;
         let access = ArenaAccess {
             nodes: &self.nodes,
@@ -209,21 +219,16 @@ impl<S: Store> MapSync<S> {
             ranges: &self.ranges,
             vips: &|addr| vips.get(&addr).map(|(index, _)| *index),
         };
-        services::write(&mut self.services, plan, access, &mut self.service_reserve, pass)?;
-        if !has_same_vips {
-            self.write_leadership(plan, &slots, pass)?;
-        }
+        services::write(&mut self.services, &mut self.tables, plan, access, &mut self.service_reserve, pass)?;
+        self.write_leadership(plan, &slots, pass)?;
 
-        let exact = self.with_peers(self.wanted_filter(plan, has_same_vips, &local, &endpoints));
+        let exact = self.with_peers(self.demand.filter());
         self.set_filter(union(&self.filter, &exact), pass)?;
-        self.write_egress(&local, &egress, staying, pass)?;
+        self.write_egress(&egress, staying, pass)?;
         self.set_filter(exact, pass)?;
-        if !has_same_vips {
-            services::remove(&mut self.services, plan, &mut self.arena, &mut self.store, pass)?;
-            self.ranges.remove(self.services.values().map(|service| &service.entry), pass);
-            self.remove_vips(plan, pass)?;
-        }
-        self.endpoints.remove(&endpoints, &mut self.store, pass)?;
+        services::remove(&mut self.services, &mut self.tables, plan, &mut self.arena, &mut self.store, pass)?;
+        self.remove_vips(plan, pass)?;
+        self.endpoints.remove(&self.demand, &mut self.store, pass)?;
         self.release_nodes(plan, ticks);
         self.nodes.remove(plan, &slots, &mut self.store, pass)?;
         self.sources.remove(plan, &mut self.store, pass)?;
@@ -233,7 +238,7 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    fn set_runtime(&mut self, plan: &Forwarding, has_egress: bool, pass: &mut SyncPass) -> Result<(), Error> {
+    fn set_runtime(&mut self, plan: &Forwarding, has_egress: bool, pass: &mut SyncPass<'_>) -> Result<(), Error> {
         let mut runtime = self.runtime;
         if let Some(uid) = &plan.cluster_uid {
             let key = flow_key(uid);
@@ -349,34 +354,16 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Computes the Bloom filter from the VIPs and endpoints in the forwarding plan.
-    fn wanted_filter(
-        &self,
-        plan: &Forwarding,
-        has_same_vips: bool,
-        local: &[(&Frontend, &Backend)],
-        endpoints: &endpoints::WantedEndpoints<'_>,
-    ) -> BloomFilter {
-        let mut filter = BloomFilter::default();
-        let is_planned = |vip: &&Addr| has_same_vips || plan.vips.contains_key(&vip.ip());
-        self.vips.keys().filter(is_planned).for_each(|vip| set(&mut filter.vips, addr_bit(hash_addr(*vip))));
-        let present = endpoints.keys().zip(self.endpoints.indices_of(endpoints)).filter(|(_, index)| index.is_some());
-        present.for_each(|((address, _), _)| set(&mut filter.endpoints, addr_bit(hash_addr(address.ip().into()))));
-        let node_ports = local.iter().filter_map(|(_, backend)| backend.node_port);
-        node_ports.for_each(|port| set(&mut filter.endpoints, port.to_be().into()));
-        filter
-    }
-
     /// Replaces the peers in `filter` with those in the BPF maps.
     fn with_peers(&self, mut filter: BloomFilter) -> BloomFilter {
         filter.peers.fill(0);
         self.nodes.peer_macs().for_each(|[a, b, c, d, e, f]| {
-            set(&mut filter.peers, mac_bit(u64::from_le_bytes([a, b, c, d, e, f, 0, 0])));
+            set_bit(&mut filter.peers, mac_bit(u64::from_le_bytes([a, b, c, d, e, f, 0, 0])));
         });
         filter
     }
 
-    fn set_filter(&mut self, filter: BloomFilter, pass: &mut SyncPass) -> Result<(), Error> {
+    fn set_filter(&mut self, filter: BloomFilter, pass: &mut SyncPass<'_>) -> Result<(), Error> {
         if self.filter != filter {
             self.store.set_filter(&filter)?;
             self.filter = filter;
@@ -413,10 +400,6 @@ impl<S: Store> MapSync<S> {
         };
         self.journal.rewrite(self.id, &names);
     }
-}
-
-fn set(bits: &mut [u64], bit: u32) {
-    bits[(bit / 64) as usize] |= 1 << (bit % 64);
 }
 
 fn union(a: &BloomFilter, b: &BloomFilter) -> BloomFilter {

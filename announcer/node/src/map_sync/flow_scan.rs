@@ -10,7 +10,7 @@ use std::{
 };
 
 use announcer_core::{
-    forwarding::Frontend,
+    forwarding::{Frontend, table_history::FlowCounts},
     health::handshakes::{Connection, Sample},
     state::{PortRanges, Progress},
 };
@@ -141,14 +141,14 @@ impl<S: Store> MapSync<S> {
         for (key, service) in &mut self.services {
             let Counts { by_position, displaced } = needed.remove(key).unwrap_or_default();
             let flows = |position: usize| by_position.get(&position).copied().unwrap_or(0);
-            service.flows.displaced = displaced;
-            service.flows.by_table = service
-                .history
-                .earlier
-                .iter()
-                .enumerate()
-                .map(|(at, earlier)| (earlier.table.clone(), flows(at + 1)))
-                .collect();
+            let earlier = service.history.earlier.iter().enumerate();
+            let by_table = earlier.map(|(at, earlier)| (earlier.table.clone(), flows(at + 1))).collect();
+            let counts = FlowCounts { by_table, displaced };
+            if counts != service.flows {
+                service.flows = counts;
+                self.tables.insert(*key, &service.history, &service.flows);
+                scan.recounted_vips.insert(key.vip);
+            }
         }
         Ok(scan)
     }

@@ -1,6 +1,7 @@
 //! Applies a forwarding plan to a node's BPF maps, which are accessed through the [`Store`] trait.
 
 mod adopt;
+mod demand;
 mod egress;
 mod endpoints;
 mod executor;
@@ -15,6 +16,7 @@ mod links;
 #[path = "tests/memory.rs"]
 mod memory;
 mod nodes;
+mod pass;
 mod queries;
 mod reserve;
 mod service_tables;
@@ -40,4 +42,4 @@ pub use self::{
     store::{Contents, Error, Store},
     types::{Applied, CapacityError, DroppedTable, FlowScan},
 };
-use self::{executor::SyncPass, free_ranges::FreeRanges};
+use self::{free_ranges::FreeRanges, pass::SyncPass};

@@ -68,7 +68,7 @@ impl Nodes {
     }
 
     /// Assigns a BPF map index to every node in the forwarding plan that does not have one yet.
-    pub(super) fn assign(&mut self, plan: &Forwarding, journal: &mut IndexJournal, pass: &mut SyncPass) {
+    pub(super) fn assign(&mut self, plan: &Forwarding, journal: &mut IndexJournal, pass: &mut SyncPass<'_>) {
         for name in named_by(plan) {
             if self.index_of.contains_key(name) {
                 continue;
@@ -104,7 +104,7 @@ impl Nodes {
         plan: &Forwarding,
         links: &BTreeMap<String, u32>,
         store: &mut impl Store,
-        pass: &mut SyncPass,
+        pass: &mut SyncPass<'_>,
     ) -> Result<(), Error> {
         for (link, slot) in links {
             for (index, name) in &self.name_of {
@@ -148,7 +148,7 @@ impl Nodes {
         plan: &Forwarding,
         links: &BTreeMap<String, u32>,
         store: &mut impl Store,
-        pass: &mut SyncPass,
+        pass: &mut SyncPass<'_>,
     ) -> Result<(), Error> {
         let is_unused = |position: &u32| {
             !self.name_of.contains_key(&((position % MAX_NODES) as u16))

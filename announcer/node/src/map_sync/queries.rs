@@ -1,10 +1,11 @@
 //! Read access to what a [`MapSync`] has programmed.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, sync::Arc};
 
 use announcer_core::forwarding::{
     Frontend,
     table_history::{FlowCounts, History},
+    table_sync::NodeTables,
 };
 
 use super::{MapSync, Store};
@@ -67,6 +68,11 @@ impl<S: Store> MapSync<S> {
     /// Returns each frontend's Maglev table history, with the local flow counts from the last flow table scan.
     pub fn histories(&self) -> impl Iterator<Item = (Frontend, &History, &FlowCounts)> {
         self.services.iter().map(|(frontend, service)| (*frontend, &service.history, &service.flows))
+    }
+
+    /// Returns the table histories and digests that this node publishes to its peers.
+    pub fn published_tables(&self) -> &Arc<NodeTables> {
+        self.tables.get()
     }
 
     /// Returns the number of current and previous Maglev tables for `frontend`, or 0 if the frontend is not programmed.

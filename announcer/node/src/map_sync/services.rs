@@ -1,13 +1,14 @@
 //! Manages the Service entries in the maps. Each entry holds a Maglev table history, local endpoints and flags, and is
 //! updated atomically.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use announcer_core::{
     forwarding::{
         Backend, Forwarding, Frontend,
         next_tables::{CurrentTables, NextTables},
         table_history::{FlowCounts, History, MaglevTable},
+        table_sync::OwnTables,
         whole_ip::WholeIpPlan,
     },
     state::{ObjectName, Protocol},
@@ -93,35 +94,24 @@ pub(super) fn frontend(key: &ServiceKey) -> Frontend {
     Frontend { vip: key.addr.ip(), protocol, port: u16::from_be(key.port) }
 }
 
-/// Updates the Service entries to match the forwarding plan. Writes the Maglev and endpoint tables first, then the
+/// Updates the Service entries of the pass's VIPs. Writes the Maglev and endpoint tables first, then the
 /// index journal, then the entries. [`remove`] deletes obsolete entries.
 pub(super) fn write<S: Store>(
     services: &mut BTreeMap<Frontend, ProgrammedService>,
+    published: &mut OwnTables,
     plan: &Forwarding,
     mut access: ArenaAccess<'_, S>,
     reserve: &mut Reserve,
-    pass: &mut SyncPass,
+    pass: &mut SyncPass<'_>,
 ) -> Result<(), Error> {
-    // Both maps have the same order, and one pass over them is much faster than a lookup for each frontend.
-    let mut programmed = services.iter().peekable();
-    let current = |frontend: &Frontend, backend: &Arc<Backend>| {
-        while programmed.next_if(|(other, _)| *other < frontend).is_some() {}
-        programmed.next_if(|(other, _)| *other == frontend).map(|(_, service)| CurrentTables {
-            history: &service.history,
-            flows: &service.flows,
-            is_written: service.backend.as_ref().is_some_and(|written| Arc::ptr_eq(written, backend)),
-            has_affinity: service.entry.flags & SERVICE_AFFINITY != 0,
-            displaced_flows: service.entry.displaced_flows,
-        })
-    };
-    let next_tables = plan.next_tables(current, pass.now, pass.ticks);
     let mut staged = Vec::new();
     let held = if access.arena.is_nearly_full() { held_slots(services, plan) } else { BTreeMap::new() };
-    for (frontend, tables) in next_tables {
-        let Some(backend) = plan.services.get(&frontend) else { continue };
+    for (&frontend, backend) in pass.frontends(&plan.services) {
+        let current = services.get_mut(&frontend);
+        let tables = current.as_deref().map(|current| current.tables(backend));
+        let Some(tables) = plan.next_tables(&frontend, backend, tables, pass.now, pass.ticks) else { continue };
         let Some(vip) = (access.vips)(frontend.vip.into()) else { continue };
         let held_slots = held.get(backend.service.namespace.as_str()).copied().unwrap_or(0);
-        let current = services.get_mut(&frontend);
         let wanted = Wanted { plan, frontend: &frontend, vip, backend, held_slots };
         match stage(current.as_deref(), wanted, tables, &mut access, pass) {
             Staged::Entry(next) => staged.push(StagedService { frontend, name: &backend.service, service: *next }),
@@ -144,7 +134,7 @@ pub(super) fn write<S: Store>(
                 Some(Ok(())) => pass.writes += 1,
                 None | Some(Err(Error::Full { .. })) => {
                     done = false;
-                    refuse(of_services(access.store.max_services()), name, pass);
+                    refuse(of_services(access.store.max_services()), frontend.vip, name, pass);
                 }
                 Some(Err(error)) => (done, written) = (false, Err(error)),
             }
@@ -153,7 +143,10 @@ pub(super) fn write<S: Store>(
         // after a failure those of the entry that was not written.
         if !done {
             release(&next, services.get(&frontend), access.arena, pass);
-        } else if let Some(replaced) = services.insert(frontend, next) {
+            continue;
+        }
+        published.insert(frontend, &next.history, &next.flows);
+        if let Some(replaced) = services.insert(frontend, next) {
             release(&replaced, services.get(&frontend), access.arena, pass);
         }
     }
@@ -167,23 +160,25 @@ pub(super) fn fail_closed(
     plan: &Forwarding,
     ranges: &Ranges,
     store: &mut impl Store,
-    pass: &mut SyncPass,
+    pass: &mut SyncPass<'_>,
 ) {
-    for (frontend, service) in services {
-        let is_safe = |backend: &Arc<Backend>| {
-            backend.ranges.as_ref().is_none_or(|wanted| ranges.admits_only(&service.entry, wanted))
-        };
-        if !plan.services.get(frontend).is_some_and(is_safe) {
-            store.deny_all_clients(&service.entry.key);
-            (service.entry, service.backend) = (service.entry.denying_all_clients(), None);
-            pass.writes += 1;
+    for vip in pass.vips {
+        for (frontend, service) in services.range_mut(Frontend::all_of(*vip)) {
+            let is_safe = |backend: &Arc<Backend>| {
+                backend.ranges.as_ref().is_none_or(|wanted| ranges.admits_only(&service.entry, wanted))
+            };
+            if !plan.services.get(frontend).is_some_and(is_safe) {
+                store.deny_all_clients(&service.entry.key);
+                (service.entry, service.backend) = (service.entry.denying_all_clients(), None);
+                pass.writes += 1;
+            }
         }
     }
 }
 
 /// Releases the Maglev tables of the Service entry `unused`. Also releases its endpoint table, unless the entry `kept`
 /// uses the same table.
-fn release(unused: &ProgrammedService, kept: Option<&ProgrammedService>, arena: &mut TableArena, pass: &SyncPass) {
+fn release(unused: &ProgrammedService, kept: Option<&ProgrammedService>, arena: &mut TableArena, pass: &SyncPass<'_>) {
     unused.history.tables().for_each(|table| arena.release(table, pass.ticks));
     if kept.is_none_or(|kept| kept.entry.local_endpoints != unused.entry.local_endpoints) {
         arena.retire_slice(unused.entry.local_endpoints, pass.ticks);
@@ -205,7 +200,7 @@ fn stage<S: Store>(
     Wanted { plan, frontend, vip, backend, held_slots }: Wanted<'_>,
     tables: NextTables,
     access: &mut ArenaAccess<'_, S>,
-    pass: &mut SyncPass,
+    pass: &mut SyncPass<'_>,
 ) -> Staged {
     let group = backend.ranges.as_ref().map_or(Some(0), |set| access.ranges.group(set));
     // If the new source range group is missing, the entry keeps the old one where that is safe. Otherwise, it gets
@@ -216,14 +211,16 @@ fn stage<S: Store>(
     });
     let mut next = ProgrammedService { history: tables.history, ..current.cloned().unwrap_or_default() };
     let mut complete = group.is_some();
-    pass.recheck_at(tables.recheck_at);
+    if let Some(at) = tables.recheck_at {
+        pass.recheck_vip_at(frontend.vip, at);
+    }
     let has_users = tables.changed || current.is_none();
     if has_users {
         let ((newest, earlier_len, earlier), fits) =
             place_history(&mut next.history, (plan, backend), held_slots, access);
         if !fits {
             complete = false;
-            arena_full(backend, access, pass);
+            arena_full(frontend.vip, backend, access, pass);
             // A table that could not be added is no reason to write the entry again.
             let unchanged = current.filter(|current| current.history.newest == next.history.newest);
             next.history.added = unchanged.map_or(next.history.added, |current| current.history.added);
@@ -236,11 +233,15 @@ fn stage<S: Store>(
         let count = local.len();
         next.entry.local_endpoints = place_local(&mut local, &backend.service.namespace, access);
         if local.len() < count {
-            arena_full(backend, access, pass);
+            arena_full(frontend.vip, backend, access, pass);
         }
         next.local = local;
     }
     complete &= next.local.len() == backend.local.values().filter(|takes_new| **takes_new).count();
+    if !complete {
+        // The refusal of a shared endpoint names only one of its VIPs.
+        pass.retry(frontend.vip);
+    }
     let flag = |set: bool, flag: u16| if set { flag } else { 0 };
     next.entry.key = key(frontend);
     next.entry.vip = vip;
@@ -303,10 +304,10 @@ fn local_indices(backend: &Backend, frontend: &Frontend, endpoints: &Endpoints) 
     takes_new.filter_map(|(address, _)| endpoints.index(&(*address, tag))).collect()
 }
 
-fn arena_full<S: Store>(backend: &Backend, access: &ArenaAccess<'_, S>, pass: &mut SyncPass) {
+fn arena_full<S: Store>(vip: IpAddr, backend: &Backend, access: &ArenaAccess<'_, S>, pass: &mut SyncPass<'_>) {
     let [_, most] = access.arena.slots();
     let remedy = "new connections may all go to one node or pod; use a node with more memory, or fewer Services";
-    refuse(("Maglev table rows", most, remedy), &backend.service, pass);
+    refuse(("Maglev table rows", most, remedy), vip, &backend.service, pass);
 }
 
 /// A capacity limit for use in error messages, as (resource name, capacity, suggested remedy).
@@ -317,25 +318,26 @@ fn of_services(most: u32) -> Limit {
 }
 
 /// Reports that a Service is not fully programmed, and retries once replaced entries are free again.
-fn refuse((of, most, remedy): Limit, service: &ObjectName, pass: &mut SyncPass) {
+fn refuse((of, most, remedy): Limit, vip: IpAddr, service: &ObjectName, pass: &mut SyncPass<'_>) {
     let what = format!("Service {service}");
-    pass.refused.insert(CapacityError::Full { of, most, what, remedy, service: Some(service.clone()) });
-    pass.retry_soon();
+    pass.refuse(vip, CapacityError::Full { of, most, what, remedy, service: Some(service.clone()) });
 }
 
-/// Removes the Service entries that are not in the forwarding plan.
+/// Removes those Service entries of the pass's VIPs that are not in the forwarding plan.
 pub(super) fn remove(
     services: &mut BTreeMap<Frontend, ProgrammedService>,
+    published: &mut OwnTables,
     plan: &Forwarding,
     arena: &mut TableArena,
     store: &mut impl Store,
-    pass: &mut SyncPass,
+    pass: &mut SyncPass<'_>,
 ) -> Result<(), Error> {
-    let gone = services.iter().filter(|(frontend, _)| !plan.services.contains_key(frontend));
+    let gone = pass.frontends(services).filter(|(frontend, _)| !plan.services.contains_key(frontend));
     let gone: Vec<(Frontend, ServiceKey)> = gone.map(|(frontend, service)| (*frontend, service.entry.key)).collect();
     for (frontend, key) in gone {
         store.remove_service(&key, pass.ticks)?;
         pass.writes += 1;
+        published.remove(frontend);
         if let Some(removed) = services.remove(&frontend) {
             release(&removed, None, arena, pass);
         }
@@ -344,6 +346,17 @@ pub(super) fn remove(
 }
 
 impl ProgrammedService {
+    /// Returns the programmed tables. `wanted` is the frontend's backend in the plan.
+    fn tables(&self, wanted: &Arc<Backend>) -> CurrentTables<'_> {
+        CurrentTables {
+            history: &self.history,
+            flows: &self.flows,
+            is_written: self.backend.as_ref().is_some_and(|written| Arc::ptr_eq(written, wanted)),
+            has_affinity: self.entry.flags & SERVICE_AFFINITY != 0,
+            displaced_flows: self.entry.displaced_flows,
+        }
+    }
+
     /// Wraps a Service entry that a previous agent run left in the map.
     pub(super) fn adopted(entry: ServiceEntry, history: History, local: Vec<u16>) -> Self {
         // The displaced flows may be on this node, and only the first flow table scan can tell.

@@ -7,13 +7,12 @@
 
 use std::{
     cell::RefCell,
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    time::Duration,
+    collections::{BTreeMap, VecDeque},
 };
 
 use announcer_core::{
     forwarding::Forwarding,
-    state::{PrefixList, SourceFilter},
+    state::{Counted, PrefixList, SourceFilter},
 };
 use announcer_ebpf::abi::{
     MAX_RANGES, MAX_SERVICES, RANGES_DENY, SERVICE_SOURCE_RANGES, ServiceEntry, Ticks, ticks_of_ms,
@@ -26,9 +25,6 @@ use crate::map_sync::{Contents, Error, IndexPool, Store};
 /// Time to keep a source range group after the last Service stops using it, because the datapath may still be looking
 /// it up.
 const GRACE: Ticks = ticks_of_ms(1_000);
-/// Delay before retrying when the source range map is full but unused groups are about to be removed. Must be longer
-/// than [`GRACE`].
-const RETRY_DELAY: Duration = Duration::from_millis(1_100);
 
 /// The prefixes of one group.
 #[derive(Debug)]
@@ -54,8 +50,8 @@ pub(super) struct Ranges {
     used: usize,
     /// Unused groups in their grace period, as (time retired, group index, ranges).
     retired: VecDeque<(Ticks, u32, Vec<IpNet>)>,
-    /// Whether the last [`Self::write`] skipped a group because the map was full.
-    is_full: bool,
+    /// The group of each Service entry.
+    pub(super) in_use: Counted<u32>,
 }
 
 impl Ranges {
@@ -82,7 +78,7 @@ impl Ranges {
             reserve: Reserve::new(MAX_RANGES),
             used: contents.ranges.len(),
             retired: VecDeque::new(),
-            is_full: false,
+            in_use: Counted::default(),
         }
     }
 
@@ -108,26 +104,27 @@ impl Ranges {
         &mut self,
         plan: &Forwarding,
         store: &mut impl Store,
-        pass: &mut SyncPass,
+        pass: &mut SyncPass<'_>,
     ) -> Result<(), Error> {
-        self.is_full = false;
-        for backend in plan.services.values() {
+        for (frontend, backend) in pass.frontends(&plan.services) {
             let Some(filter) = backend.ranges.as_ref().filter(|filter| self.group(filter).is_none()) else { continue };
             let set = &filter.prefixes;
             let room = self.used + set.len() <= MAX_RANGES as usize
                 && self.reserve.grant(&backend.service.namespace, set.len(), self.used, 0);
             let Some(group) = room.then(|| self.indices.take(1)).flatten() else {
-                self.is_full = true;
-                pass.refused.insert(CapacityError::Full {
-                    of: "source ranges",
-                    most: MAX_RANGES,
-                    what: format!(
-                        "the source ranges of Service {} (traffic from allowed clients may be dropped)",
-                        backend.service
-                    ),
-                    remedy: "reduce the number of loadBalancerSourceRanges in this or other Services",
-                    service: Some(backend.service.clone()),
-                });
+                pass.refuse(
+                    frontend.vip,
+                    CapacityError::Full {
+                        of: "source ranges",
+                        most: MAX_RANGES,
+                        what: format!(
+                            "the source ranges of Service {} (traffic from allowed clients may be dropped)",
+                            backend.service
+                        ),
+                        remedy: "reduce the number of loadBalancerSourceRanges in this or other Services",
+                        service: Some(backend.service.clone()),
+                    },
+                );
                 continue;
             };
             self.used += set.len();
@@ -144,21 +141,18 @@ impl Ranges {
         Ok(())
     }
 
-    /// Retires the source range groups that no Service entry in `entries` uses. Schedules another sync pass if a
-    /// Service is waiting for free space in the source range map.
-    pub(super) fn remove<'e>(&mut self, entries: impl Iterator<Item = &'e ServiceEntry>, pass: &mut SyncPass) {
-        let used: BTreeSet<u32> = entries.map(ServiceEntry::range_group).collect();
-        self.by_list.retain(|_, index| used.contains(index));
-        for (index, group) in self.groups.extract_if(.., |index, _| !used.contains(index)) {
-            self.retired.push_back((pass.ticks, index, group.keys));
-        }
-        if self.is_full && !self.retired.is_empty() {
-            pass.recheck_at(Some(pass.now + RETRY_DELAY));
+    /// Retires the source range groups that no Service entry uses.
+    pub(super) fn remove(&mut self, now: Ticks) {
+        for (index, group) in self.groups.extract_if(.., |index, _| !self.in_use.contains(index)) {
+            if self.by_list.get(&group.list) == Some(&index) {
+                self.by_list.remove(&group.list);
+            }
+            self.retired.push_back((now, index, group.keys));
         }
     }
 
     /// Removes unused source range groups from the BPF map once their grace period has expired.
-    pub(super) fn reclaim(&mut self, store: &mut impl Store, pass: &mut SyncPass) -> Result<(), Error> {
+    pub(super) fn reclaim(&mut self, store: &mut impl Store, pass: &mut SyncPass<'_>) -> Result<(), Error> {
         self.compared.get_mut().clear();
         self.indices.reclaim(pass.ticks);
         self.reserve.advance(pass.ticks);

@@ -38,7 +38,7 @@ impl Sources {
         plan: &Forwarding,
         nodes: &Nodes,
         store: &mut impl Store,
-        pass: &mut SyncPass,
+        pass: &mut SyncPass<'_>,
     ) -> Result<(), Error> {
         for (net, source) in &plan.sources {
             let node = source.node.as_ref().and_then(|name| nodes.index(name));
@@ -67,7 +67,7 @@ impl Sources {
     }
 
     /// Evicts one entry for a single pod IP to free space in the map. Returns false if there is no such entry.
-    fn evict_pod(&mut self, store: &mut impl Store, pass: &mut SyncPass) -> Result<bool, Error> {
+    fn evict_pod(&mut self, store: &mut impl Store, pass: &mut SyncPass<'_>) -> Result<bool, Error> {
         let Some((&net, _)) = self.0.iter().rfind(|(net, entry)| is_single_pod(net, entry)) else { return Ok(false) };
         self.remove_entry(net, store, pass).map(|()| true)
     }
@@ -77,7 +77,7 @@ impl Sources {
         &mut self,
         plan: &Forwarding,
         store: &mut impl Store,
-        pass: &mut SyncPass,
+        pass: &mut SyncPass<'_>,
     ) -> Result<(), Error> {
         let gone =
             self.0.iter().filter(|(net, entry)| !plan.sources.contains_key(net) && !is_adopted_router(plan, entry));
@@ -85,7 +85,7 @@ impl Sources {
         gone.into_iter().try_for_each(|net| self.remove_entry(net, store, pass))
     }
 
-    fn remove_entry(&mut self, net: IpNet, store: &mut impl Store, pass: &mut SyncPass) -> Result<(), Error> {
+    fn remove_entry(&mut self, net: IpNet, store: &mut impl Store, pass: &mut SyncPass<'_>) -> Result<(), Error> {
         store.remove_source(net)?;
         self.0.remove(&net);
         pass.writes += 1;

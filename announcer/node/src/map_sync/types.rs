@@ -1,4 +1,7 @@
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use announcer_core::{
     forwarding::Frontend,
@@ -13,7 +16,9 @@ pub struct Applied {
     pub writes: usize,
     /// When to apply the forwarding plan again, even if it has not changed.
     pub recheck_at: Option<Moment>,
-    /// Entries that could not be programmed because a BPF map is full. The rest of the forwarding plan was applied.
+    /// The VIPs that such a pass must include, each with the time at which it is due.
+    pub vip_deadlines: Vec<(IpAddr, Moment)>,
+    /// The entries of all VIPs that are missing because a BPF map is full. The rest of the forwarding plan was applied.
     pub refused: BTreeSet<CapacityError>,
     /// Previous Maglev tables that were evicted while flows still depended on them.
     pub dropped: Vec<DroppedTable>,
@@ -56,6 +61,8 @@ pub struct FlowScan {
     pub by_frontend: BTreeMap<Frontend, u64>,
     /// The recent TCP connections of each frontend that has any.
     pub handshakes: BTreeMap<Frontend, Sample>,
+    /// The VIPs with another number of flows on a previous Maglev table or a fallback node than in the last scan.
+    pub recounted_vips: BTreeSet<IpAddr>,
     /// Whether expired entries remain because the scan reached its removal limit.
     pub has_backlog: bool,
 }

@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
 };
 
-use announcer_core::forwarding::{Forwarding, Vip};
+use announcer_core::forwarding::{Forwarding, Frontend, Vip};
 use announcer_ebpf::abi::{
     Addr, MAX_VIPS, VIP_CONFLICT_CHECK, VIP_HAS_LEADER, VIP_PASS_REQUESTS, VIP_PASSTHROUGH, VipEntry,
 };
@@ -15,8 +15,8 @@ use super::{CapacityError, Error, MapSync, Store, SyncPass};
 impl<S: Store> MapSync<S> {
     /// Allocates an index for each new VIP and writes its entry, without marking this node as the leader yet. The
     /// datapath ignores these VIPs until they are added to the Bloom filter.
-    pub(super) fn add_vips(&mut self, plan: &Forwarding, pass: &mut SyncPass) -> Result<(), Error> {
-        for (vip, wanted) in &plan.vips {
+    pub(super) fn add_vips(&mut self, plan: &Forwarding, pass: &mut SyncPass<'_>) -> Result<(), Error> {
+        for (vip, wanted) in pass.vips.iter().filter_map(|vip| plan.vips.get_key_value(vip)) {
             let addr = Addr::from(*vip);
             if self.vips.contains_key(&addr) {
                 continue;
@@ -45,9 +45,9 @@ impl<S: Store> MapSync<S> {
         &mut self,
         plan: &Forwarding,
         slots: &BTreeMap<String, u32>,
-        pass: &mut SyncPass,
+        pass: &mut SyncPass<'_>,
     ) -> Result<(), Error> {
-        for (vip, wanted) in &plan.vips {
+        for (vip, wanted) in pass.vips.iter().filter_map(|vip| plan.vips.get_key_value(vip)) {
             let addr = Addr::from(*vip);
             let Some((index, written)) = self.vips.get_mut(&addr) else { continue };
             let leader = wanted.leader.as_ref().and_then(|name| Some((name, plan.nodes.get(name)?)));
@@ -83,28 +83,30 @@ impl<S: Store> MapSync<S> {
         })
     }
 
-    pub(super) fn remove_vips(&mut self, plan: &Forwarding, pass: &mut SyncPass) -> Result<(), Error> {
-        let gone: Vec<Addr> = self.vips.keys().filter(|addr| !plan.vips.contains_key(&addr.ip())).copied().collect();
-        for addr in gone {
+    pub(super) fn remove_vips(&mut self, plan: &Forwarding, pass: &mut SyncPass<'_>) -> Result<(), Error> {
+        for addr in pass.vips.iter().filter(|vip| !plan.vips.contains_key(vip)).map(|vip| Addr::from(*vip)) {
+            let Some(&(index, _)) = self.vips.get(&addr) else { continue };
             self.store.remove_vip(addr)?;
-            if let Some((index, _)) = self.vips.remove(&addr) {
-                self.vip_indices.retire(index, 1, pass.ticks);
-            }
+            self.vips.remove(&addr);
+            self.vip_indices.retire(index, 1, pass.ticks);
             pass.writes += 1;
         }
         Ok(())
     }
 }
 
-fn refuse_vip(vip: IpAddr, plan: &Forwarding, pass: &mut SyncPass) {
-    let service = plan.services.iter().find(|(frontend, _)| frontend.vip == vip);
-    pass.refused.insert(CapacityError::Full {
-        of: "VIPs",
-        most: MAX_VIPS - 1,
-        what: vip.to_string(),
-        remedy: "use fewer VIPs by sharing IP addresses between Services",
-        service: service.map(|(_, backend)| backend.service.clone()),
-    });
+fn refuse_vip(vip: IpAddr, plan: &Forwarding, pass: &mut SyncPass<'_>) {
+    let service = plan.services.range(Frontend::all_of(vip)).next();
+    pass.refuse(
+        vip,
+        CapacityError::Full {
+            of: "VIPs",
+            most: MAX_VIPS - 1,
+            what: vip.to_string(),
+            remedy: "use fewer VIPs by sharing IP addresses between Services",
+            service: service.map(|(_, backend)| backend.service.clone()),
+        },
+    );
 }
 
 fn entry(addr: Addr, vip: &Vip, slots: &BTreeMap<String, u32>) -> VipEntry {

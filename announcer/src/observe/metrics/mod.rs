@@ -156,7 +156,6 @@ impl Default for Metrics {
             Reason::LeaderDead,
             Reason::LeaderIneligible,
             Reason::LeaderPartitioned,
-            Reason::LeaderOverloaded,
             Reason::FailBack,
             Reason::LocalEndpoint,
         ] {

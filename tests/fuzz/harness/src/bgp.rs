@@ -9,6 +9,8 @@ mod open;
 #[path = "../../../../announcer/src/bgp/updates.rs"]
 mod updates;
 
+use std::sync::Arc;
+
 use announcer_core::{
     bgp::{Routes, SessionSettings},
     state::{Family, RouteAttributes},
@@ -67,7 +69,7 @@ fn run(input: &[u8]) -> bool {
 /// Advertises and withdraws routes. No OPEN that was accepted may make this fail.
 fn advertise(codec: &mut Codec, context: &Context) {
     let prefixes = ["192.0.2.200/32", "2001:db8::101/128"].map(|prefix| (net(prefix), RouteAttributes::default()));
-    let (none, routes) = (AdjRibOut::new(), Routes { prefixes: prefixes.into(), ..Routes::default() });
+    let (none, routes) = (AdjRibOut::new(), Routes { prefixes: Arc::new(prefixes.into()), ..Routes::default() });
     let wanted = updates::wanted(context, &routes);
     let changes = [updates::messages(context, &none, &wanted), updates::messages(context, &wanted, &none)];
     let markers = context.negotiated.families.iter().copied().map(updates::end_of_rib);

@@ -36,7 +36,8 @@ impl Speaker {
     pub(super) fn withdraw(&mut self, plan: &BgpPlan) {
         for (name, session) in &mut Arc::make_mut(&mut self.plan).sessions {
             let wanted = plan.routes(name);
-            session.routes.prefixes.retain(|net, _| wanted.is_some_and(|routes| routes.prefixes.contains_key(net)));
+            Arc::make_mut(&mut session.routes.prefixes)
+                .retain(|net, _| wanted.is_some_and(|routes| routes.prefixes.contains_key(net)));
         }
     }
 

@@ -179,5 +179,5 @@ fn route_without_med_is_withdrawn_while_no_pod_is_ready() {
 
     unready.objects.bgp.clusters.get_mut("home").unwrap().addresses_on_link = true;
     let host_link = plan(&unready, &forwarding_plan(&unready), NOW).unwrap().host_link.unwrap();
-    assert_eq!(host_link.addresses, BTreeSet::new());
+    assert_eq!(*host_link.addresses, BTreeSet::new());
 }

@@ -5,24 +5,29 @@ mod pod_cidrs;
 mod properties;
 mod selection;
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use super::*;
 use crate::{
-    election::Election,
-    forwarding::{DatapathOptions, Planner},
+    election::{Election, ElectionSettings},
+    forwarding::Forwarding,
+    plan::{Plan, PlanOptions, tests::options},
     state::{
         AdvertisedServices, AttachMode, BgpAdvertisement, BgpClusterConfig, BgpPeerAddress, DatapathHealth, Endpoint,
-        Heartbeat, Ingress, Kind, Link, Liveness, Node, NodeReport, ObjectName, Passthrough, Protocol, ReportedSession,
-        Selector, Service, ServicePort, VipLease,
+        Heartbeat, Ingress, Kind, Link, Liveness, Node, NodeReport, ObjectName, Protocol, ReportedSession, Selector,
+        Service, ServicePort, VipLease,
     },
 };
 
 pub(super) const NOW: Moment = Moment(Duration::from_secs(100));
 
-/// Plans the routes of a node in epoch 0.
-fn plan(state: &ClusterState, forwarding: &Forwarding, now: Moment) -> Option<BgpPlan> {
-    super::plan(state, forwarding, Standing::default(), now)
+/// Plans the routes of a node in epoch 0. The node is still probing any VIP without a leader that it is elected for.
+fn plan(state: &ClusterState, _: &Forwarding, now: Moment) -> Option<BgpPlan> {
+    let (mut copy, mut plan, settings) = (state.clone(), Plan::default(), ElectionSettings::default());
+    plan.resolve(&mut copy, &BTreeSet::new(), now);
+    let withholds = |vip, _: &_| state.leader(vip).node.is_none();
+    plan.update(&mut copy, PlanOptions { withholds: &withholds, ..options(&settings) }, now);
+    plan.bgp(state, now)
 }
 
 pub(super) fn service(name: &str) -> ObjectName {
@@ -43,7 +48,7 @@ fn endpoint(node: Option<String>, ready: bool) -> Endpoint {
 }
 
 pub(super) fn forwarding_plan(state: &ClusterState) -> Forwarding {
-    Planner::default().plan(state, &Election::default(), DatapathOptions::default())
+    crate::plan::tests::forwarding(state, &Election::default())
 }
 
 /// Builds a three-node cluster as seen by node `me`, with `services` Services. Service s1 has VIP 10.9.0.1 and a pod on
@@ -306,7 +311,7 @@ fn vips_are_added_to_host_interface_when_configured() {
     let all = AdvertisedServices { selector: Some(Selector::default()), load_balancer_ips: true, ..Default::default() };
     advertise(&mut state, AdvertisedServices { aggregation, ..all });
     let names = BTreeSet::from(["home/announcer0".to_owned()]);
-    let addresses = BTreeSet::from([vip(1), vip(2)]);
+    let addresses = BTreeSet::from([vip(1), vip(2)]).into();
     assert_eq!(link(&state), Some(HostLinkPlan { names: names.clone(), addresses }));
     assert_eq!(
         RouteCheck::new(&state, NOW).status(vip(1), &[service("s1")].into()),
@@ -315,7 +320,7 @@ fn vips_are_added_to_host_interface_when_configured() {
         )
     );
     state.membership.heartbeats_mut().get_mut("n1").unwrap().report.leaving = true;
-    assert_eq!(link(&state), Some(HostLinkPlan { names, addresses: BTreeSet::new() }));
+    assert_eq!(link(&state), Some(HostLinkPlan { names, addresses: BTreeSet::new().into() }));
 }
 
 #[test]
@@ -392,14 +397,14 @@ fn vip_status_counts_only_live_nodes_as_bgp_advertisers() {
 #[test]
 fn cilium_gateway_without_endpoints_is_advertised_by_every_node() {
     for (node, only_with_endpoints) in [("n1", false), ("n2", true), ("n3", true)] {
-        let (mut state, mut forwarding) = cluster(node, 1);
+        let (mut state, forwarding) = cluster(node, 1);
+        state.objects.endpoints.clear();
         let labels = &mut state.objects.services.get_mut(&service("s1")).unwrap().labels;
         labels.insert(names::CILIUM_GATEWAY_LABEL.to_owned(), "home".to_owned());
         let entry = state.objects.bgp.advertisements["services"].services[0].clone();
         advertise(&mut state, AdvertisedServices { only_with_endpoints, ..entry });
-        forwarding.nodes = state.objects.nodes.keys().map(|name| (name.as_str().into(), <_>::default())).collect();
-        let backend = Arc::make_mut(forwarding.services.values_mut().next().unwrap());
-        (backend.weights, backend.passthrough) = ([("n1", 0)].into_iter().collect(), Some(Passthrough::Annotation));
+        let annotations = &mut state.objects.services.get_mut(&service("s1")).unwrap().annotations;
+        annotations.insert(names::FORWARDING_ANNOTATION.to_owned(), "passthrough".to_owned());
         assert_eq!(prefixes(&(state, forwarding)), ["10.9.0.1/32"], "{node}");
     }
 }

@@ -4,7 +4,7 @@ use super::*;
 use crate::{
     election::{ElectionSettings, announceable::AnnounceableCheck},
     health::vips::{BgpResult, VipCheck},
-    state::{ConflictingHost, LinkReport, Mac},
+    state::{ConflictingHost, LinkReport, Mac, Resolver},
 };
 
 const SESSION: &str = "home/main/router";

@@ -1,17 +1,17 @@
 //! Tests of the routes to VIPs in passthrough mode.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use crate::{
     bgp::{
         RouteCheck, RouteStatus,
         tests::{NOW, cluster, plan, prefixes, selection::exclude, service, vip},
     },
-    forwarding::{Forwarding, Vip},
+    forwarding::Forwarding,
     names,
     state::{
-        ClusterState, DatapathHealth, Endpoint, Family, Liveness, Moment, Passthrough, Protocol, ProxyState,
-        ReportedSession, TrafficPolicy, VipLease,
+        ClusterState, DatapathHealth, Endpoint, Family, Liveness, Moment, Protocol, ProxyState, ReportedSession,
+        TrafficPolicy, VipLease,
     },
 };
 
@@ -19,7 +19,7 @@ const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
 /// Builds a cluster as seen by `me`, with established sessions and one passthrough Service whose pod is on n1.
 fn passthrough_cluster(me: &str) -> (ClusterState, Forwarding) {
-    let (mut state, mut forwarding) = cluster(me, 1);
+    let (mut state, forwarding) = cluster(me, 1);
     let annotations = &mut state.objects.services.get_mut(&service("s1")).unwrap().annotations;
     annotations.insert(names::FORWARDING_ANNOTATION.to_owned(), "passthrough".to_owned());
     let endpoint = Endpoint {
@@ -38,7 +38,6 @@ fn passthrough_cluster(me: &str) -> (ClusterState, Forwarding) {
     for heartbeat in state.membership.heartbeats_mut().values_mut() {
         heartbeat.report.bgp_sessions.insert("home/main/router".to_owned(), ReportedSession::Established);
     }
-    forwarding.vips.insert(vip(1), Vip { passthrough: true, ..Vip::default() });
     (state, forwarding)
 }
 
@@ -101,14 +100,12 @@ fn global_service_without_local_endpoints_keeps_routes_if_cilium_forwards_it() {
         ("true", TrafficPolicy::Local, true, 0),
         ("true", TrafficPolicy::Cluster, false, 0),
     ] {
-        let (mut state, mut forwarding) = passthrough_cluster("n1");
+        let (mut state, forwarding) = passthrough_cluster("n1");
         state.objects.endpoints.clear();
         state.objects.cilium.replaces_kube_proxy = has_cilium;
         let web = state.objects.services.get_mut(&service("s1")).unwrap();
         web.annotations.insert("service.cilium.io/global".to_owned(), global.to_owned());
         web.traffic_policy = policy;
-        let backend = Arc::make_mut(forwarding.services.values_mut().next().unwrap());
-        (backend.has_endpoints, backend.passthrough) = (false, Some(Passthrough::Annotation));
         assert_eq!(prefixes(&(state, forwarding)).len(), routes, "{global} {has_cilium}");
     }
 }

@@ -31,9 +31,10 @@ fn own_node(state: &mut ClusterState) -> &mut Node {
 
 #[test]
 fn pod_routes_have_no_med_and_lengthen_restart_time() {
-    let (state, forwarding) = with_pods();
-    let standing = Standing { epoch: 7, is_exiting: true };
-    let routes = super::super::plan(&state, &forwarding, standing, NOW).unwrap().sessions[SESSION].routes.clone();
+    let (state, _) = with_pods();
+    let mut plan = crate::plan::tests::plan(&state, NOW);
+    plan.set_standing(Standing { epoch: 7, is_exiting: true });
+    let routes = plan.bgp(&state, NOW).unwrap().sessions[SESSION].routes.clone();
     let has_med: Vec<bool> = routes.prefixes.values().map(|attributes| attributes.med.is_some()).collect();
     assert_eq!(has_med, [true, false, false]);
     assert_eq!((routes.pod_cidrs, routes.restart_time), (nets(CIDRS).into_iter().collect(), Some(120)));

@@ -127,7 +127,7 @@ fn excluded_node_adds_vips_to_host_interface() {
         heartbeat.report.bgp_sessions.insert(format!("home/{HOST_LINK}"), ReportedSession::Established);
     }
     let host_link = plan(&state, &forwarding, NOW).unwrap().host_link.unwrap();
-    assert_eq!(host_link.addresses, BTreeSet::from([vip(1)]));
+    assert_eq!(*host_link.addresses, BTreeSet::from([vip(1)]));
     let shown = RouteCheck::new(&state, NOW).status(vip(1), &[service("s1")].into());
     assert_eq!(shown, RouteStatus::AdvertisedBy(NODES.map(str::to_owned).into()));
 }

@@ -4,11 +4,11 @@ use std::net::IpAddr;
 
 use crate::{
     election::{
-        ElectionSettings, Reason,
+        ElectionSettings, PolicyIndex, Reason, Verdicts,
         candidates::{CandidateIndex, Obstacle},
         eligibility::count_nodes,
         fixtures::{at, become_node, node, place_pods, report, service, state, use_passthrough, vip, vip_lease},
-        tests::{NOW, decision, kill, plan_at},
+        tests::{NOW, decision, kill, plan_at, solicitation_links},
     },
     names,
     state::{AdvertisedPrefix, ClusterState, DatapathHealth, Ingress, LinkReport, Policy, Resolver, TrafficPolicy},
@@ -71,7 +71,7 @@ fn only_interface_with_on_link_prefix_receives_neighbor_solicitations() {
     become_node(&mut state, 0);
     let ip: IpAddr = "2001:db8::7".parse().unwrap();
     state.objects.vip_leases.insert(ip, vip_lease(0, None, 0));
-    assert_eq!(plan_at(&state, NOW).solicitation_links, [(ip, ["eth1".to_owned()].into())].into());
+    assert_eq!(solicitation_links(&state), [(ip, ["eth1".to_owned()].into())].into());
 }
 
 #[test]
@@ -82,9 +82,10 @@ fn obstacles_distinguish_missing_endpoint_from_interface_faults() {
     place_pods(&mut state, 0, &[1, 2], at(NOW));
     link(&mut state, 1).up = false;
     link(&mut state, 2).addresses.clear();
-    let index = CandidateIndex::new(Resolver::on_node(&state), at(NOW), &ElectionSettings::default());
+    let verdicts = Verdicts::of(&state, &ElectionSettings::default(), at(NOW));
+    let index = CandidateIndex::new(PolicyIndex::new(&state), verdicts.into());
     assert_eq!(
-        index.obstacles(vip(0), &state.objects.vip_leases[&vip(0)], at(NOW)),
+        index.obstacles(&Resolver::on_node(&state).services_on(vip(0), &state.objects.vip_leases[&vip(0)])),
         [("n0", Obstacle::NoEndpoint), ("n1", Obstacle::LinkDown), ("n2", Obstacle::NoLink)]
     );
 }
@@ -121,6 +122,7 @@ fn unrelated_partition_does_not_exclude_leader_that_suspects_backend_node() {
 fn address_that_is_not_reported_yet_puts_vip_on_local_interface() {
     let mut state = state(2, &[Some(0)], at(NOW));
     state.host.links.get_mut("eth0").unwrap().addresses = vec!["192.0.2.200/23".parse().unwrap()];
-    let index = CandidateIndex::new(Resolver::on_node(&state), at(NOW), &ElectionSettings::default());
-    assert!(index.own_links(vip(0), &state.objects.vip_leases[&vip(0)]).contains("eth0"));
+    let policies = PolicyIndex::new(&state);
+    let on_vip = Resolver::on_node(&state).services_on(vip(0), &state.objects.vip_leases[&vip(0)]);
+    assert!(policies.own_links(vip(0), &policies.select(&on_vip).unwrap(), true).contains("eth0"));
 }

@@ -2,11 +2,11 @@
 
 use crate::{
     election::{
-        ElectionSettings, ElectionTimers,
+        ElectionSettings,
         fixtures::{at, node, place_pods, state, use_passthrough, vip},
-        plan,
-        tests::{NOW, decision, kill, plan_at, successors},
+        tests::{NOW, decision, kill, plan, plan_at, successors},
     },
+    plan::Plan,
     state::{
         ClusterState,
         Connectivity::{self, Connected, Isolated, Unknown},
@@ -61,9 +61,10 @@ fn only_interfaces_in_subnet_of_vip_count() {
 }
 
 #[test]
-fn isolated_node_takes_no_vip_from_overloaded_leader_whose_agent_restarts() {
+fn isolated_node_starts_no_failback_from_leader_whose_agent_restarts() {
     for (own, takes_over) in [(Connected, true), (Isolated, false)] {
         let mut state = cluster(&[own, Connected], 8);
+        state.objects.policies.get_mut("all").unwrap().fail_back = true;
         let restarting = DatapathHealth { is_agent_silent: true, ..DatapathHealth::default() };
         state.membership.datapaths_mut().insert(node(1), restarting);
         assert_eq!(plan_at(&state, NOW).vips.values().any(|decision| decision.take_over.is_ok()), takes_over);
@@ -75,7 +76,7 @@ fn isolated_leader_keeps_passthrough_vip_for_three_seconds() {
     let mut state = cluster(&[Connected, Isolated], 1);
     use_passthrough(&mut state, 0);
     place_pods(&mut state, 0, &[0, 1], at(NOW));
-    let mut timers = ElectionTimers::default();
+    let mut timers = Plan::default();
     for (seconds, takes_over) in [(0, false), (2, false), (3, true)] {
         let election = plan(&state, at(NOW + seconds), &ElectionSettings::default(), &mut timers);
         assert_eq!(election.vips[&vip(0)].take_over.is_ok(), takes_over, "after {seconds} s");

@@ -1,6 +1,5 @@
 mod allocator;
 mod announceable;
-mod balance;
 mod candidates;
 mod claims;
 mod connectivity;
@@ -21,6 +20,7 @@ use super::{
 };
 use crate::{
     names,
+    plan::{Plan, tests::options},
     state::{
         AttachMode, Node, Policy, Selector,
         event::{Lease, StateEvent, WatchUpdate},
@@ -29,8 +29,23 @@ use crate::{
 
 pub(super) const NOW: u64 = 1000;
 
+/// Elects the leaders of all VIPs. `timers` carries the timers over from one election to the next.
+fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, timers: &mut Plan) -> Election {
+    timers.replan(state, settings, now).election().clone()
+}
+
 pub(super) fn plan_at(state: &ClusterState, seconds: u64) -> Election {
-    plan(state, at(seconds), &ElectionSettings::default(), &mut ElectionTimers::default())
+    plan(state, at(seconds), &ElectionSettings::default(), &mut Plan::default())
+}
+
+fn next_check(state: &ClusterState, seconds: u64) -> Option<Moment> {
+    crate::plan::tests::plan(state, at(seconds)).next_check(state, &ElectionSettings::default(), at(seconds))
+}
+
+/// Returns the VIPs for which this node receives Neighbor Solicitations, each with the interfaces.
+fn solicitation_links(state: &ClusterState) -> BTreeMap<IpAddr, BTreeSet<String>> {
+    let all = plan_at(state, NOW).vips.into_iter().map(|(vip, decision)| (vip, decision.solicitation_links));
+    all.filter(|(_, links)| !links.is_empty()).collect()
 }
 
 pub(super) fn decision(state: &ClusterState, n: usize) -> VipDecision {
@@ -85,16 +100,15 @@ fn leader_is_replaced_after_25_seconds_without_heartbeat() {
     let mut state = state(2, &[Some(1)], at(NOW));
     state.membership.heartbeats_mut().get_mut(&node(1)).unwrap().observed = at(NOW - 25);
     assert!(decision(&state, 0).take_over.is_err());
-    let check = plan_at(&state, NOW).next_check.unwrap();
-    let decision =
-        plan(&state, check, &ElectionSettings::default(), &mut ElectionTimers::default()).vips[&vip(0)].clone();
+    let check = next_check(&state, NOW).unwrap();
+    let decision = plan(&state, check, &ElectionSettings::default(), &mut Plan::default()).vips[&vip(0)].clone();
     assert_eq!((decision.take_over.is_ok(), decision.term, decision.reason), (true, 2, Reason::LeaderDead));
 }
 
 #[test]
 fn heartbeat_expiry_is_not_checked_while_cluster_state_is_stale() {
     let state = state(2, &[Some(1)], at(NOW));
-    let check_after = |now: u64| plan_at(&state, now).next_check.map(|check| check.since(at(NOW)).as_millis());
+    let check_after = |now: u64| next_check(&state, now).map(|check| check.since(at(NOW)).as_millis());
     assert_eq!([check_after(NOW), check_after(NOW + 16)], [Some(15_001), None]);
 }
 
@@ -108,7 +122,7 @@ fn node_with_stale_cluster_state_keeps_vips_and_declares_no_node_dead() {
     assert_eq!(election.node_states.values().filter(|state| state.is_responding()).count(), 3);
     assert!(election.vips.values().all(|decision| decision.take_over.is_err()));
     assert_eq!(election.vips[&vip(0)].leader_links.len(), 1);
-    assert_eq!(election.next_check, None);
+    assert_eq!(next_check(&state, NOW), None);
 }
 
 #[test]
@@ -292,13 +306,13 @@ fn all_eligible_nodes_in_vip_subnet_listen_for_neighbor_solicitations() {
         addresses.extend([address, "fe80::1/64"].map(|text| text.parse::<ipnet::IpNet>().unwrap()));
     }
     assert!([node(0), node(1)].contains(&successors(&state, 3)[&vip][0]));
-    let solicitation_links = |n: usize| {
+    let links_of = |n: usize| {
         let mut theirs = state.clone();
         become_node(&mut theirs, n);
-        plan_at(&theirs, NOW).solicitation_links
+        solicitation_links(&theirs)
     };
     let on_eth0 = BTreeMap::from([(vip, BTreeSet::from(["eth0".to_owned()]))]);
-    assert_eq!([0, 1, 2].map(solicitation_links), [on_eth0.clone(), on_eth0, BTreeMap::new()]);
+    assert_eq!([0, 1, 2].map(links_of), [on_eth0.clone(), on_eth0, BTreeMap::new()]);
 }
 
 #[test]
@@ -306,9 +320,9 @@ fn unready_node_keeps_listening_for_neighbor_solicitations() {
     let mut state = state(2, &[None], at(NOW));
     state.objects.vip_leases.insert("2001:db8::100".parse().unwrap(), vip_lease(0, Some(1), 1));
     state.membership.heartbeats_mut().get_mut(&node(0)).unwrap().report.ready = false;
-    assert_eq!(plan_at(&state, NOW).solicitation_links.len(), 1);
+    assert_eq!(solicitation_links(&state).len(), 1);
     state.objects.policies.get_mut("all").unwrap().load_balancer_ips = false;
-    assert_eq!(plan_at(&state, NOW).solicitation_links.len(), 0);
+    assert_eq!(solicitation_links(&state).len(), 0);
 }
 
 #[test]
@@ -399,16 +413,9 @@ proptest! {
     }
 
     #[test]
-    fn election_converges_and_respects_per_node_vip_limit((nodes, state) in cluster_states()) {
+    fn election_converges_after_one_round((nodes, state) in cluster_states()) {
         let after = executed(&state, nodes);
         prop_assert_eq!(successors(&after, nodes), BTreeMap::new());
-        let eligible = (0..nodes).filter(|n| eligibility::may_lead(&state, &node(*n), at(NOW)).is_ok()).count();
-        let bound = (after.objects.vip_leases.len() * 5).div_ceil(4 * eligible.max(1));
-        for n in 0..nodes {
-            let led = after.objects.vip_leases.values().filter(|lease| lease.holder == Some(node(n))).count();
-            let is_eligible = eligibility::may_lead(&state, &node(n), at(NOW)).is_ok();
-            prop_assert!(!is_eligible || led <= bound, "{} leads {} of {}", n, led, after.objects.vip_leases.len());
-        }
     }
 
     #[test]
@@ -456,13 +463,13 @@ proptest! {
         prop_assert_eq!(in_order, elect_after(&events));
     }
 
-    /// The cached election result must equal a recomputed one after any sequence of events and delays.
+    /// The stored election result must equal a recomputed one after any sequence of events and delays.
     #[test]
-    fn cached_election_result_equals_recomputed_result(
+    fn stored_election_result_equals_recomputed_result(
         steps in prop::collection::vec((0_u8..5, 0_usize..3, 0_u64..20), 1..30),
     ) {
         let mut state = state(3, &[Some(0), Some(1), None], at(NOW));
-        let (mut cache, mut cached, mut now) = (ElectionCache::default(), Election::default(), NOW);
+        let (mut plan, mut now) = (Plan::default(), NOW);
         for (what, n, some) in steps {
             now += some;
             let event = match what {
@@ -487,19 +494,16 @@ proptest! {
                 _ => None,
             };
             event.into_iter().for_each(|event| _ = state.apply(event, at(now)));
-            let mut timers = cache.timers.clone();
-            cache.update(&mut cached, &state, at(now), &ElectionSettings::default());
-            // A heartbeat moves the liveness deadline. The cached one may be too early, but never too late.
-            let new = plan(&state, at(now), &ElectionSettings::default(), &mut timers);
-            prop_assert!(cached.next_check <= new.next_check || new.next_check.is_none());
-            prop_assert_eq!(Election { next_check: None, ..cached.clone() }, Election { next_check: None, ..new });
+            plan.reconcile(&mut state, at(now));
+            prop_assert_eq!(plan.verify(&state, options(&ElectionSettings::default()), at(now)), Ok(()));
         }
     }
 }
 
 #[test]
-fn recovered_node_rebalances_only_once_leader_reaches_it() {
+fn recovered_node_starts_failback_only_once_leader_reaches_it() {
     let mut state = state(2, &[Some(0); 6], at(NOW));
+    state.objects.policies.get_mut("all").unwrap().fail_back = true;
     let moves = |state: &ClusterState| successors(state, 2).values().flatten().count();
     assert!(moves(&state) > 0);
     state.membership.heartbeats_mut().get_mut(&node(0)).unwrap().report.reachability.suspects.insert(node(1));

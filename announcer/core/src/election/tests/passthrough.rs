@@ -20,10 +20,14 @@ fn successors_of_first(state: &ClusterState) -> Vec<String> {
 }
 
 #[test]
-fn passthrough_vips_are_not_moved_for_balance() {
-    let overloaded = || Cluster::new(3, &[(Some(0), &[1, 2][..]); 6]);
-    assert!(overloaded().run(1_000).iter().any(|failover| failover.reason == Reason::LeaderOverloaded));
-    let mut cluster = overloaded();
+fn passthrough_vips_do_not_fail_back_by_hash_alone() {
+    let with_failback = || {
+        let mut cluster = Cluster::new(3, &[(Some(0), &[1, 2][..]); 6]);
+        cluster.edit(|state, _| state.objects.policies.get_mut("all").unwrap().fail_back = true);
+        cluster
+    };
+    assert!(with_failback().run(1_000).iter().any(|failover| failover.reason == Reason::FailBack));
+    let mut cluster = with_failback();
     cluster.edit(|state, _| pass_all_through(state));
     assert_eq!(cluster.run(1_000), []);
 }

@@ -9,9 +9,10 @@ use crate::{
         cluster_fixture::{Cluster, Failover},
         fixtures::{at, become_node, node, place_pods, port, service, state, use_passthrough, vip},
         tests::preference::{label, prefer},
-        tests::{NOW, executed, kill, successors},
+        tests::{NOW, executed, kill, plan, successors},
         *,
     },
+    plan::Plan,
     state::{Protocol, Service, TrafficPolicy},
 };
 
@@ -24,7 +25,7 @@ fn relocation(by: usize, after_ms: u128) -> Failover {
 }
 
 #[test]
-fn election_prefers_node_with_service_pod_over_less_loaded_node() {
+fn election_prefers_node_with_service_pod_over_rendezvous_hash() {
     for pod in 0..3 {
         let mut state = state(4, &[None, None, None, Some(3), Some(3), Some(3)], at(NOW));
         (0..6).for_each(|n| place_pods(&mut state, n, &[pod, pod], at(NOW)));
@@ -114,16 +115,17 @@ fn vip_forwarded_by_kube_proxy_does_not_move_to_node_with_its_pod() {
 }
 
 #[test]
-fn rolling_update_does_not_rebalance_vips() {
+fn rolling_update_does_not_start_failback() {
     let mut cluster = Cluster::new(3, &[(Some(0), &[0][..]); 4]);
+    cluster.edit(|state, _| state.objects.policies.get_mut("all").unwrap().fail_back = true);
     cluster.run(1_000);
     for pods in [&[0, 1][..], &[], &[0]] {
         (0..4).for_each(|n| cluster.place_pods(n, pods));
         assert_eq!(cluster.run(10_000), []);
     }
     (0..4).for_each(|n| cluster.place_pods(n, &[0, 1]));
-    let reasons: Vec<Reason> = cluster.run(31_000).iter().map(|failover| failover.reason).collect();
-    assert_eq!(reasons, [Reason::LeaderOverloaded; 2], "the load bound applies again once the pods stay spread");
+    let reasons: BTreeSet<Reason> = cluster.run(31_000).iter().map(|failover| failover.reason).collect();
+    assert_eq!(reasons, [Reason::FailBack].into(), "the hash applies again once the pods stay spread");
 }
 
 #[test]
@@ -145,21 +147,6 @@ fn shared_vip_prefers_node_with_pods_of_all_its_services() {
         place_pods(&mut state, 1, older, at(NOW));
         assert_eq!(successors(&state, 4)[&vip(0)], [node(leader)]);
     }
-}
-
-#[test]
-fn irrelevant_endpoint_changes_do_not_rerun_election() {
-    let mut state = state(4, &[Some(0)], at(NOW));
-    state.set_own_report(&fixtures::report(0));
-    let (mut cache, mut election) = (ElectionCache::default(), Election::default());
-    let mut reruns_with = |pods: &[usize]| {
-        place_pods(&mut state, 0, pods, at(NOW));
-        election.vips.clear();
-        cache.update(&mut election, &state, at(NOW), &ElectionSettings::default());
-        !election.vips.is_empty()
-    };
-    let placements = [&[0, 1][..], &[1, 2, 3], &[2], &[2, 2], &[3]];
-    assert_eq!(placements.map(&mut reruns_with), [true, false, true, false, true]);
 }
 
 /// Generates clusters with random leaders, pod placement, traffic policies, forwarding modes and node preferences.
@@ -188,7 +175,7 @@ fn cluster_states() -> impl Strategy<Value = (usize, ClusterState)> {
 
 /// Runs one election on every node, each with its own timers, and records the new leaders in the VIP Leases. Returns
 /// the reason for each failover.
-fn elect_all(state: &mut ClusterState, timers: &mut [ElectionTimers], seconds: u64) -> BTreeMap<IpAddr, Reason> {
+fn elect_all(state: &mut ClusterState, timers: &mut [Plan], seconds: u64) -> BTreeMap<IpAddr, Reason> {
     state.membership.heartbeats_mut().values_mut().for_each(|heartbeat| heartbeat.observed = at(seconds));
     let mut failovers = Vec::new();
     for (n, timers) in timers.iter_mut().enumerate() {
@@ -212,7 +199,7 @@ proptest! {
     /// are allowed.
     #[test]
     fn preferring_nodes_with_pods_does_not_make_vips_flap((nodes, mut state) in cluster_states()) {
-        let mut timers = vec![ElectionTimers::default(); nodes];
+        let mut timers = Vec::from_iter((0..nodes).map(|_| Plan::default()));
         let rounds = if state.objects.policies["all"].fail_back { 2 * state.objects.vip_leases.len() } else { 1 };
         for seconds in [NOW, NOW + 30] {
             prop_assert!((0..=rounds).any(|_| elect_all(&mut state, &mut timers, seconds).is_empty()));

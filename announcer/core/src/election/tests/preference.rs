@@ -10,6 +10,7 @@ use crate::{
         tests::{NOW, decision, executed, kill, living, plan_at, successors},
         *,
     },
+    plan::Plan,
     state::{
         ClusterState, Family, Policy, Preferred, Protocol, Selector, Service, ServicePort, SliceEndpoints,
         TrafficPolicy,
@@ -81,7 +82,7 @@ fn vip_moves_to_preferred_node_only_with_failback() {
 }
 
 #[test]
-fn load_is_balanced_only_among_equally_preferred_nodes() {
+fn vips_are_spread_only_among_equally_preferred_nodes() {
     let mut state = state(4, &[None; 8], at(NOW));
     label(&mut state, 1, "role", "edge");
     label(&mut state, 2, "role", "edge");
@@ -91,7 +92,7 @@ fn load_is_balanced_only_among_equally_preferred_nodes() {
         *led.entry(lease.holder).or_default() += 1;
     }
     assert!(led.keys().all(|node| ["n1", "n2"].map(|n| Some(n.to_owned())).contains(node)), "{led:?}");
-    assert!(led.values().all(|n| *n <= 5), "{led:?}");
+    assert_eq!(led.len(), 2, "{led:?}");
 }
 
 /// Returns the nodes that are eligible to announce the first VIP. A node counts as eligible if it takes over the VIP
@@ -105,10 +106,8 @@ fn may_lead(state: &ClusterState, cilium_first: bool) -> BTreeSet<usize> {
             .iter_mut()
             .for_each(|(other, heartbeat)| heartbeat.report.ready = *other == node(*n));
         become_node(&mut theirs, *n);
-        theirs.set_cilium_first(cilium_first);
-        plan(&theirs, at(NOW), &ElectionSettings::default(), &mut ElectionTimers::default()).vips[&vip(0)]
-            .take_over
-            .is_ok()
+        theirs.host.cilium_first = cilium_first;
+        decision(&theirs, 0).take_over.is_ok()
     };
     (0..state.objects.nodes.len()).filter(alone).collect()
 }
@@ -168,13 +167,13 @@ fn shared_vip_prefers_leader_with_local_endpoints_for_all_its_services() {
 fn election_reruns_when_endpoints_move_under_local_traffic_policy() {
     let mut state = state(2, &[Some(0)], at(NOW));
     state.objects.services.get_mut(&service(0)).unwrap().traffic_policy = TrafficPolicy::Local;
-    let (mut cache, mut election) = (ElectionCache::default(), Election::default());
-    state.set_cilium_first(true);
+    let mut plan = Plan::default();
+    state.host.cilium_first = true;
     for (on, reason) in [(0, Reason::LeaderStays), (1, Reason::LeaderIneligible), (0, Reason::LeaderStays)] {
         let slice = SliceEndpoints::of(service(0), vec![endpoint(Some(on), true)]);
         state.apply(StateEvent::EndpointSlices(WatchUpdate::Apply(service(0), slice)), at(NOW));
-        cache.update(&mut election, &state, at(NOW), &ElectionSettings::default());
-        assert_eq!(election.vips[&vip(0)].reason, reason);
+        plan.reconcile(&mut state, at(NOW));
+        assert_eq!(plan.election().vips[&vip(0)].reason, reason);
     }
 }
 
@@ -184,11 +183,11 @@ fn election_reruns_when_cilium_starts_or_stops_running_first() {
     state.objects.services.get_mut(&service(0)).unwrap().traffic_policy = TrafficPolicy::Local;
     let slice = SliceEndpoints::of(service(0), vec![endpoint(Some(1), true)]);
     state.apply(StateEvent::EndpointSlices(WatchUpdate::Apply(service(0), slice)), at(NOW));
-    let (mut cache, mut election) = (ElectionCache::default(), Election::default());
+    let mut plan = Plan::default();
     for cilium_first in [true, false, true] {
-        state.set_cilium_first(cilium_first);
-        assert!(cache.update(&mut election, &state, at(NOW), &ElectionSettings::default()));
-        assert_eq!(election.vips[&vip(0)].reason == Reason::LeaderIneligible, cilium_first);
+        state.host.cilium_first = cilium_first;
+        assert!(plan.reconcile(&mut state, at(NOW)).vips.contains(&vip(0)));
+        assert_eq!(plan.election().vips[&vip(0)].reason == Reason::LeaderIneligible, cilium_first);
     }
 }
 
@@ -246,7 +245,7 @@ proptest! {
             become_node(&mut after, n);
             for (ip, decision) in plan_at(&after, NOW).vips {
                 let is_its_own = before.objects.vip_leases[&ip].holder == Some(node(lost));
-                // With failback, a VIP may also move when another node gets free capacity.
+                // With failback, a VIP may also move when the failed node no longer ranks highest.
                 let moves = decision.take_over.is_ok() && decision.reason != Reason::FailBack;
                 prop_assert!(!moves || is_its_own, "{} {:?}", ip, decision);
             }

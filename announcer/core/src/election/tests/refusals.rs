@@ -2,12 +2,12 @@
 
 use crate::{
     election::{
-        Election, ElectionCache, ElectionSettings, ElectionTimers, Refusal,
+        ElectionSettings, Refusal,
         eligibility::Ineligible,
         fixtures::{at, become_node, node, place_pods, report, state, use_passthrough, vip, vip_lease},
-        plan,
-        tests::{NOW, claims::before_failback, decision, kill, plan_at, timers::declare_dead},
+        tests::{NOW, claims::before_failback, decision, kill, plan, plan_at, timers::declare_dead},
     },
+    plan::Plan,
     state::{
         ClusterState, DatapathHealth, Liveness, NodeReport, StateEvent,
         event::{Lease, WatchUpdate},
@@ -75,7 +75,7 @@ fn node_that_reaches_no_endpoint_lets_its_turn_pass() {
     let mut state = state(4, &[Some(1)], at(NOW));
     place_pods(&mut state, 0, &[2], at(NOW));
     declare_dead(&mut state, &[1, 2]);
-    let mut timers = ElectionTimers::default();
+    let mut timers = Plan::default();
     let results = [NOW, NOW + 1]
         .map(|now| plan(&state, at(now), &ElectionSettings::default(), &mut timers).vips[&vip(0)].take_over);
     assert!(results.contains(&Err(Refusal::ReachesTooFewEndpoints)), "{results:?}");
@@ -112,7 +112,7 @@ fn impaired_node_does_not_preempt_live_leader() {
 #[test]
 fn fifth_claim_in_a_row_is_rate_limited() {
     let mut state = state(1, &[None], at(NOW));
-    let mut timers = ElectionTimers::default();
+    let mut timers = Plan::default();
     let results = [0, 1, 2, 3, 4].map(|term| {
         state.objects.vip_leases.insert(vip(0), vip_lease(0, None, term));
         plan(&state, at(NOW), &ElectionSettings::default(), &mut timers).vips[&vip(0)].take_over
@@ -121,23 +121,23 @@ fn fifth_claim_in_a_row_is_rate_limited() {
 }
 
 #[test]
-fn cached_election_is_repeated_when_awaited_failover_is_no_longer_recent() {
+fn election_is_repeated_when_awaited_failover_is_no_longer_recent() {
     let mut state = before_failback();
     state.objects.vip_leases.insert(vip(0), vip_lease(0, Some(0), 1));
     state.apply(StateEvent::LeaderClaimed { vip: vip(0), node: node(1), term: 2 }, at(NOW));
-    let (mut cache, mut election, settings) =
-        (ElectionCache::default(), Election::default(), ElectionSettings::default());
-    cache.update(&mut election, &state, at(NOW), &settings);
-    assert_eq!(election.vips[&vip(0)].take_over, Err(Refusal::RecentFailover));
+    let mut plan = Plan::default();
+    plan.reconcile(&mut state, at(NOW));
+    assert_eq!(plan.election().vips[&vip(0)].take_over, Err(Refusal::RecentFailover));
 
     // The Lease records the claim, which changes no decision.
     let lease = Lease::Vip { ip: vip(0), lease: vip_lease(0, Some(1), 2) };
     let recorded = StateEvent::Leases(WatchUpdate::Apply(String::new(), lease));
     assert!(state.apply(recorded, at(NOW)).vip_leases);
-    assert!(!cache.update(&mut election, &state, at(NOW), &settings));
+    plan.reconcile(&mut state, at(NOW));
+    assert_eq!(plan.election().vips[&vip(0)].take_over, Err(Refusal::RecentFailover));
 
-    let unrelated = StateEvent::Leases(WatchUpdate::Delete("other".to_owned()));
-    assert!(state.apply(unrelated, at(NOW + 1)).vip_leases);
-    assert!(cache.update(&mut election, &state, at(NOW + 1), &settings));
-    assert_ne!(election.vips[&vip(0)].take_over, Err(Refusal::RecentFailover));
+    state.apply(StateEvent::Leases(WatchUpdate::Delete("other".to_owned())), at(NOW + 1));
+    assert!(state.pending.vips.contains(&vip(0)));
+    plan.reconcile(&mut state, at(NOW + 1));
+    assert_ne!(plan.election().vips[&vip(0)].take_over, Err(Refusal::RecentFailover));
 }

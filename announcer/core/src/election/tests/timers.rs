@@ -4,25 +4,31 @@ use std::time::Duration;
 
 use crate::{
     election::{
-        Election, ElectionCache, ElectionSettings, ElectionTimers, Reason,
-        delays::brief_suspicions,
+        Election, ElectionSettings, Reason, Verdicts,
         fixtures::{at, become_node, node, place_pods, report, service, state, use_passthrough, vip},
-        plan,
-        tests::{NOW, decision, kill},
+        tests::{NOW, decision, kill, plan},
     },
+    plan::Plan,
     state::{
-        ClusterState, ConflictingHost, DatapathHealth, LinkReport, Liveness, Mac, Peer, StateEvent, TrafficPolicy,
+        ClusterState, ConflictingHost, DatapathHealth, LinkReport, Liveness, Mac, Moment, Peer, StateEvent,
+        TrafficPolicy,
     },
 };
 
 /// Runs the election `seconds` after [`NOW`], with all heartbeats renewed.
-fn elect(state: &mut ClusterState, timers: &mut ElectionTimers, seconds: u64) -> Election {
+fn elect(state: &mut ClusterState, timers: &mut Plan, seconds: u64) -> Election {
     state.membership.heartbeats_mut().values_mut().for_each(|heartbeat| heartbeat.observed = at(NOW + seconds));
     plan(state, at(NOW + seconds), &ElectionSettings::default(), timers)
 }
 
+/// Runs [`elect`], and returns when the next election is due.
+fn next_check(state: &mut ClusterState, timers: &mut Plan, seconds: u64) -> Option<Moment> {
+    elect(state, timers, seconds);
+    timers.next_check(state, &ElectionSettings::default(), at(NOW + seconds))
+}
+
 /// Returns the second in which this node takes over the first VIP, if it does within a minute after `start`.
-fn failover_time(state: &mut ClusterState, timers: &mut ElectionTimers, start: u64) -> Option<u64> {
+fn failover_time(state: &mut ClusterState, timers: &mut Plan, start: u64) -> Option<u64> {
     (start..start + 60).find(|seconds| elect(state, timers, *seconds).vips[&vip(0)].take_over.is_ok())
 }
 
@@ -30,7 +36,7 @@ fn failover_time(state: &mut ClusterState, timers: &mut ElectionTimers, start: u
 fn turns(state: &mut ClusterState) -> [Option<u64>; 3] {
     let mut times = [0, 1, 2].map(|n| {
         become_node(state, n);
-        failover_time(state, &mut ElectionTimers::default(), 0)
+        failover_time(state, &mut Plan::default(), 0)
     });
     times.sort_unstable();
     times
@@ -81,7 +87,7 @@ fn only_carrier_loss_in_vip_subnet_delays_passthrough_failover() {
         let (links, addresses) = (links(&mut state, 1), vec!["10.1.0.1/24".parse().unwrap()]);
         links[0].up = is_lan_up;
         links.push(LinkReport { name: "eth1".to_owned(), addresses, up: is_other_up, ..links[0].clone() });
-        assert_eq!(failover_time(&mut state, &mut ElectionTimers::default(), 0), Some(seconds));
+        assert_eq!(failover_time(&mut state, &mut Plan::default(), 0), Some(seconds));
     }
 }
 
@@ -100,7 +106,7 @@ fn delay_restarts_after_vip_had_no_lease_or_no_candidate() {
         [|state| state.objects.vip_leases.clear(), |state| state.objects.nodes.clear()];
     for interrupt in interruptions {
         for (mut state, delay) in delayed_moves() {
-            let (mut timers, mut interrupted) = (ElectionTimers::default(), state.clone());
+            let (mut timers, mut interrupted) = (Plan::default(), state.clone());
             interrupt(&mut interrupted);
             elect(&mut state, &mut timers, 0);
             elect(&mut interrupted, &mut timers, 1);
@@ -112,17 +118,17 @@ fn delay_restarts_after_vip_had_no_lease_or_no_candidate() {
 #[test]
 fn end_of_delay_schedules_exactly_one_election() {
     for (mut state, delay) in delayed_moves() {
-        let mut timers = ElectionTimers::default();
+        let mut timers = Plan::default();
         elect(&mut state, &mut timers, 0);
-        assert_eq!(elect(&mut state, &mut timers, delay - 1).next_check, Some(at(NOW + delay)));
-        assert!(elect(&mut state, &mut timers, delay).next_check > Some(at(NOW + delay)));
+        assert_eq!(next_check(&mut state, &mut timers, delay - 1), Some(at(NOW + delay)));
+        assert!(next_check(&mut state, &mut timers, delay) > Some(at(NOW + delay)));
     }
 }
 
 #[test]
 fn vip_does_not_move_to_its_pod_while_watch_is_stalled() {
     let [(state, delay), _] = delayed_moves();
-    let mut timers = ElectionTimers::default();
+    let mut timers = Plan::default();
     for seconds in [NOW, NOW + delay] {
         let election = plan(&state, at(seconds), &ElectionSettings::default(), &mut timers);
         assert_eq!(election.vips[&vip(0)], decision(&state, 0));
@@ -131,26 +137,15 @@ fn vip_does_not_move_to_its_pod_while_watch_is_stalled() {
 
 #[test]
 fn election_reruns_when_suspicion_is_reported_and_when_no_longer_brief() {
-    let (mut state, mut timers) = (state(3, &[], at(NOW)), ElectionTimers::default());
+    let (mut state, mut timers) = (state(3, &[], at(NOW)), Plan::default());
     declare_dead(&mut state, &[1]);
-    assert_eq!(elect(&mut state, &mut timers, 0).next_check, Some(at(NOW + 1)));
-    assert_eq!(elect(&mut state, &mut timers, 1).next_check, Some(at(NOW + 3)));
-    assert_eq!(Vec::from_iter(brief_suspicions(&state, at(NOW + 2))), [("n1", at(NOW + 3))]);
-    assert_eq!(brief_suspicions(&state, at(NOW + 3)).count(), 0);
-}
-
-#[test]
-fn moved_endpoints_rerun_election_only_while_leader_is_dead() {
-    for (dead, reruns) in [(&[][..], false), (&[1], true)] {
-        let mut state = state(4, &[Some(1)], at(NOW));
-        declare_dead(&mut state, dead);
-        let (mut cache, mut election) = (ElectionCache::default(), Election::default());
-        let has_run = [[1, 2], [2, 3]].map(|pods| {
-            place_pods(&mut state, 0, &pods, at(NOW));
-            cache.update(&mut election, &state, at(NOW), &ElectionSettings::default())
-        });
-        assert_eq!(has_run, [true, reruns]);
-    }
+    assert_eq!(next_check(&mut state, &mut timers, 0), Some(at(NOW + 1)));
+    assert_eq!(next_check(&mut state, &mut timers, 1), Some(at(NOW + 3)));
+    let is_brief = |seconds, n| {
+        Verdicts::of(&state, &ElectionSettings::default(), at(NOW + seconds)).node(&node(n)).is_briefly_suspect
+    };
+    assert_eq!([0, 1, 2].map(|n| is_brief(2, n)), [false, true, false]);
+    assert_eq!([0, 1, 2].map(|n| is_brief(3, n)), [false; 3]);
 }
 
 #[test]
@@ -184,12 +179,12 @@ fn node_that_reaches_no_endpoint_skips_its_turn() {
     declare_dead(&mut state, &[1, 2]);
     own.reachability.suspects = [node(1), node(2)].into();
     state.set_own_report(&own);
-    assert_eq!(failover_time(&mut state, &mut ElectionTimers::default(), 0), None);
+    assert_eq!(failover_time(&mut state, &mut Plan::default(), 0), None);
 }
 
 #[test]
 fn peer_with_expired_heartbeat_is_reported_after_one_second() {
-    let (mut state, mut timers) = (state(2, &[], at(NOW)), ElectionTimers::default());
+    let (mut state, mut timers) = (state(2, &[], at(NOW)), Plan::default());
     kill(&mut state, 1);
     let suspects = |seconds| plan(&state, at(seconds), &ElectionSettings::default(), &mut timers).reachability.suspects;
     assert_eq!([NOW, NOW + 1].map(suspects), [[].into(), [node(1)].into()]);
@@ -197,7 +192,7 @@ fn peer_with_expired_heartbeat_is_reported_after_one_second() {
 
 #[test]
 fn detection_time_delays_report_of_partition() {
-    let (mut state, mut timers) = (state(3, &[], at(NOW)), ElectionTimers::default());
+    let (mut state, mut timers) = (state(3, &[], at(NOW)), Plan::default());
     declare_dead(&mut state, &[1]);
     state.membership.peering_mut().peers.insert(node(2), Peer { agent: Liveness::Alive, ..Default::default() });
     let settings = ElectionSettings { detection_time: Duration::from_secs(5), ..Default::default() };

@@ -72,28 +72,63 @@ pub struct NodeTables {
     pub complete: bool,
 }
 
-impl NodeTables {
-    /// Builds the Maglev table histories that this node publishes.
-    pub fn of<'a>(
-        histories: impl Iterator<Item = (Frontend, &'a History, &'a FlowCounts)>,
-        fingerprints: &mut TableFingerprints,
-    ) -> Self {
-        let mut published = Self { complete: true, ..Self::default() };
-        let mut lists = Vec::new();
-        for (position, (frontend, history, flows)) in histories.enumerate() {
-            let newest = fingerprints.of(position, &history.newest);
-            let hash = finalise(frontend_hash(&frontend));
-            let digest = finalise(hash ^ newest);
-            published.newest_digests[hash as usize % SHARDS] ^= digest as u32;
-            // A table whose inputs are unknown is not published, so no peer can ever have it.
-            let earlier = history.earlier.iter().filter(|earlier| earlier.table.nodes().is_some());
-            let earlier = earlier.map(|earlier| finalise(digest ^ earlier.table.fingerprint()));
-            published.digest ^= earlier.fold(digest, u64::wrapping_add);
-            if !is_plain(history) || flows.displaced > 0 {
-                lists.push((frontend, peer_table_list(history, flows)));
-            }
+/// Maintains the [`NodeTables`] that this node publishes, one frontend at a time.
+#[derive(Debug, Clone)]
+pub struct OwnTables {
+    published: Arc<NodeTables>,
+    digests: BTreeMap<Frontend, FrontendDigests>,
+}
+
+/// One frontend's part of [`NodeTables::newest_digests`] and [`NodeTables::digest`]. The parts are combined with XOR.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct FrontendDigests {
+    newest: u32,
+    all: u64,
+}
+
+impl Default for OwnTables {
+    fn default() -> Self {
+        Self { published: Arc::new(NodeTables { complete: true, ..NodeTables::default() }), digests: BTreeMap::new() }
+    }
+}
+
+impl OwnTables {
+    /// Returns the tables to publish.
+    #[must_use]
+    pub fn get(&self) -> &Arc<NodeTables> {
+        &self.published
+    }
+
+    /// Records the table history and the flow counts of a frontend.
+    pub fn insert(&mut self, frontend: Frontend, history: &History, flows: &FlowCounts) {
+        let newest = finalise(finalise(frontend_hash(&frontend)) ^ history.newest.fingerprint());
+        // A table whose inputs are unknown is not published, so no peer can ever have it.
+        let earlier = history.earlier.iter().filter(|earlier| earlier.table.nodes().is_some());
+        let all = earlier.map(|earlier| finalise(newest ^ earlier.table.fingerprint())).fold(newest, u64::wrapping_add);
+        let digests = FrontendDigests { newest: newest as u32, all };
+        self.remove(frontend);
+        self.digests.insert(frontend, digests);
+        let published = Arc::make_mut(&mut self.published);
+        published.toggle(frontend, digests);
+        if !is_plain(history) || flows.displaced > 0 {
+            published.lists.insert(frontend, peer_table_list(history, flows));
         }
-        Self { lists: lists.into_iter().collect(), ..published }
+    }
+
+    /// Forgets a frontend.
+    pub fn remove(&mut self, frontend: Frontend) {
+        let Some(digests) = self.digests.remove(&frontend) else { return };
+        let published = Arc::make_mut(&mut self.published);
+        published.toggle(frontend, digests);
+        published.lists.remove(&frontend);
+    }
+}
+
+impl NodeTables {
+    /// Adds a frontend's digests, or removes them again.
+    fn toggle(&mut self, frontend: Frontend, digests: FrontendDigests) {
+        self.newest_digests[shard_of(&frontend)] ^= digests.newest;
+        self.digest ^= digests.all;
     }
 }
 
@@ -123,22 +158,6 @@ fn magnitude(flows: u64) -> u64 {
     flows.checked_ilog10().map_or(0, |zeros| 10_u64.pow(zeros))
 }
 
-/// Caches the fingerprint of each frontend's newest Maglev table, by the frontend's position in the list of all.
-#[derive(Debug, Clone, Default)]
-pub struct TableFingerprints(Vec<(MaglevTable, u64)>);
-
-impl TableFingerprints {
-    /// Returns the fingerprint of `table`. The caller must visit the positions in order, starting at 0.
-    fn of(&mut self, position: usize, table: &MaglevTable) -> u64 {
-        match self.0.get_mut(position) {
-            Some((cached, _)) if cached == table => {}
-            Some(outdated) => *outdated = (table.clone(), table.fingerprint()),
-            None => self.0.push((table.clone(), table.fingerprint())),
-        }
-        self.0[position].1
-    }
-}
-
 impl MaglevTable {
     /// Returns a hash of the Maglev table's size and weights, or 0 if they are unknown. All nodes compute the same
     /// hash.
@@ -153,6 +172,10 @@ impl MaglevTable {
         });
         finalise(hash).max(1)
     }
+}
+
+fn shard_of(frontend: &Frontend) -> usize {
+    finalise(frontend_hash(frontend)) as usize % SHARDS
 }
 
 fn frontend_hash(frontend: &Frontend) -> u64 {
@@ -201,24 +224,6 @@ pub fn view_of_peers(
     frontends.into_iter().map(|frontend| (frontend, view_of_peers_for(frontend, lists, me, others))).collect()
 }
 
-/// Returns whether this node still holds a superseded Maglev table that no node needs. The next update removes such
-/// tables. See [`view_of_peers`] for the arguments.
-#[must_use]
-pub fn is_any_unneeded(
-    lists: &BTreeMap<NodeName, Arc<NodeTables>>,
-    me: &str,
-    others: &BTreeSet<NodeName>,
-    now: Ticks,
-) -> bool {
-    let own = lists.get(me).into_iter().flat_map(|own| &own.lists);
-    let unneeded = |table: &&PeerTable| table.flows == 0 && age(table.since, now) >= KEEP_SUPERSEDED_TICKS;
-    let mut candidates = own.filter(|(_, list)| list.iter().skip(1).any(|table| unneeded(&table)));
-    candidates.any(|(frontend, list)| {
-        let view = view_of_peers_for(*frontend, lists, me, others);
-        view.complete && list.iter().skip(1).filter(unneeded).any(|table| view.flows(&table.table, now) == 0)
-    })
-}
-
 fn view_of_peers_for(
     frontend: Frontend,
     lists: &BTreeMap<NodeName, Arc<NodeTables>>,
@@ -226,7 +231,7 @@ fn view_of_peers_for(
     others: &BTreeSet<NodeName>,
 ) -> PeerTableView {
     let complete_tables = |node: &NodeName| lists.get(node).filter(|node| node.complete);
-    let shard = finalise(frontend_hash(&frontend)) as usize % SHARDS;
+    let shard = shard_of(&frontend);
     let own = lists.get(me).map(|own| own.newest_digests[shard]);
     let complete = others.iter().all(|node| {
         complete_tables(node)
@@ -268,9 +273,9 @@ impl PeerTableView {
         self.tables.iter().filter_map(|peer| peer.peer_table.table.nodes()).flatten()
     }
 
-    /// Whether a peer has a table that is younger than [`MERGE_AFTER`].
-    pub(super) fn has_recent_table(&self, now: Ticks) -> bool {
-        self.tables.iter().any(|peer| age(peer.peer_table.since, now) < MERGE_AFTER_TICKS)
+    /// Returns when each of the peers' tables is [`MERGE_AFTER`] old.
+    pub(super) fn merge_times(&self) -> impl Iterator<Item = Ticks> {
+        self.tables.iter().map(|peer| peer.peer_table.since.wrapping_add(MERGE_AFTER_TICKS))
     }
 
     /// Returns the number of flows on other nodes that depend on `table`. The result is at least 1 if another node
@@ -278,6 +283,12 @@ impl PeerTableView {
     fn flows(&self, table: &MaglevTable, now: Ticks) -> u64 {
         let peers = self.tables.iter().find(|peer| peer.peer_table.table == *table);
         peers.map_or(0, |peer| peer.peer_table.flows.max(u64::from(age(peer.latest, now) < KEEP_SUPERSEDED_TICKS)))
+    }
+
+    /// Returns when [`KEEP_SUPERSEDED`] ends for `earlier`, on this node and on the peers.
+    pub(super) fn kept_until(&self, earlier: &EarlierTable) -> impl Iterator<Item = Ticks> {
+        let on_peers = self.tables.iter().find(|peer| peer.peer_table.table == earlier.table).map(|peer| peer.latest);
+        on_peers.into_iter().chain([earlier.superseded]).map(|since| since.wrapping_add(KEEP_SUPERSEDED_TICKS))
     }
 
     /// Returns the cluster-wide number of flows that depend on each previous Maglev table in `history`. `own` holds

@@ -26,7 +26,7 @@ fn weights(of: &[(&str, u32)]) -> Weights {
 struct Node {
     history: History,
     flows: FlowCounts,
-    fingerprints: TableFingerprints,
+    tables: OwnTables,
     /// Number of ready pods on each node, as known to this node.
     pods: BTreeMap<u8, u32>,
 }
@@ -58,7 +58,8 @@ impl Cluster {
 
     fn published(&mut self) -> BTreeMap<NodeName, Arc<NodeTables>> {
         let published = |node: &mut Node| {
-            Arc::new(NodeTables::of([(HTTP, &node.history, &node.flows)].into_iter(), &mut node.fingerprints))
+            node.tables.insert(HTTP, &node.history, &node.flows);
+            Arc::clone(node.tables.get())
         };
         self.nodes.iter_mut().map(|(name, node)| (name.clone(), published(node))).collect()
     }
@@ -211,7 +212,9 @@ fn maglev_history_digest_ignores_order_of_previous_tables() {
         let table = |node: &u8| MaglevTable::single(name(*node));
         let earlier = nodes[1..].iter().map(|node| EarlierTable { table: table(node), superseded: 0 }).collect();
         let history = History::adopted(table(&nodes[0]), earlier, 0);
-        NodeTables::of([(HTTP, &history, &FlowCounts::default())].into_iter(), &mut TableFingerprints::default()).digest
+        let mut tables = OwnTables::default();
+        tables.insert(HTTP, &history, &FlowCounts::default());
+        tables.get().digest
     };
     assert_eq!(digest(&[0, 1, 2]), digest(&[0, 2, 1]));
     assert!([&[1, 0, 2][..], &[0, 1], &[0, 1, 3]].iter().all(|other| digest(other) != digest(&[0, 1, 2])));

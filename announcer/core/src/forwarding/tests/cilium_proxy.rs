@@ -2,13 +2,12 @@
 //! EndpointSlices.
 
 use crate::{
-    election::local_endpoints::serving_nodes,
+    election::{ElectionSettings, local_endpoints::serving_nodes},
     forwarding::{
-        node_services::node_services,
         tests::{VIP, claim, cluster, endpoint, plan, web},
         *,
     },
-    health_check_node_port,
+    plan::Plan,
     state::{Endpoint, Ingress, Moment, ProxyState, Resolver, TrafficPolicy},
 };
 
@@ -32,6 +31,10 @@ fn placeholder() -> Endpoint {
 
 fn paths(plan: &Forwarding) -> Vec<Option<Passthrough>> {
     plan.services.values().map(|backend| backend.passthrough).collect()
+}
+
+fn count_translated(plan: &Forwarding) -> usize {
+    plan.services.iter().filter(|(frontend, backend)| backend.is_translated(frontend)).count()
 }
 
 /// Returns the nodes that receive new connections. Checks that both IP families agree, and that the local endpoint is the
@@ -58,7 +61,7 @@ fn cilium_gateway_is_balanced_over_all_nodes_regardless_of_placeholder() {
             let plan = plan(&state, &election);
             assert_eq!(balanced_over(&plan), ["n1", "n2", "n3"], "{label:?}");
             assert!(!Resolver::on_node(&state).is_passthrough_vip(VIP, &state.objects.vip_leases[&VIP]));
-            assert!(node_services(&state, &plan).is_empty() && plan.translated_services().next().is_none());
+            assert!(plan.unions.node_services.is_empty() && count_translated(&plan) == 0);
         }
     }
 }
@@ -66,7 +69,7 @@ fn cilium_gateway_is_balanced_over_all_nodes_regardless_of_placeholder() {
 #[test]
 fn cilium_gateway_is_balanced_over_nodes_whose_proxy_is_in_best_state() {
     use ProxyState::{Ready, Restarting, Starting};
-    let (mut planner, up, down) = (Planner::default(), Some(true), Some(false));
+    let (mut plan, up, down) = (Plan::default(), Some(true), Some(false));
     for (proxies, expected) in [
         ([(Starting, up), (Ready, up), (Restarting, up)], &["n2"][..]),
         ([(Ready, up), (Ready, down), (Ready, None)], &["n1", "n3"]),
@@ -75,12 +78,13 @@ fn cilium_gateway_is_balanced_over_nodes_whose_proxy_is_in_best_state() {
         ([(Restarting, down), (Ready, down), (Ready, None)], &["n2", "n3"]),
         ([(Starting, down); 3], &["n1", "n2", "n3"]),
     ] {
-        let (mut state, election) = labelled(LABELS[0], Vec::new());
+        let (mut state, _) = labelled(LABELS[0], Vec::new());
         state.objects.nodes.values_mut().for_each(|node| node.ready = true);
         for (heartbeat, proxy) in state.membership.heartbeats_mut().values_mut().zip(proxies) {
             (heartbeat.report.proxy, heartbeat.report.is_envoy_ready) = proxy;
         }
-        assert_eq!(balanced_over(&planner.plan(&state, &election, DatapathOptions::default())), expected);
+        plan.replan(&state, &ElectionSettings::default(), Moment::default());
+        assert_eq!(balanced_over(plan.forwarding()), expected);
     }
 }
 
@@ -110,7 +114,7 @@ fn cilium_gateway_avoids_nodes_outside_subnet_of_vip() {
 fn cilium_gateway_is_passed_through_for_routes_annotation_and_acceleration() {
     let is_passed = |(state, election): &(ClusterState, Election), cilium_first, reason| {
         let mut state = state.clone();
-        state.set_cilium_first(cilium_first);
+        state.host.cilium_first = cilium_first;
         let plan = plan(&state, election);
         assert_eq!(plan.services.values().next().unwrap().passthrough, Some(reason));
         assert!(Resolver::on_node(&state).is_passthrough_vip(VIP, &state.objects.vip_leases[&VIP]));
@@ -130,7 +134,7 @@ fn cilium_label_is_ignored_if_its_value_is_false_or_service_has_selector() {
     for (label, has_selector) in [(LABELS[0], true), (("cilium.io/ingress", "false"), false)] {
         let (mut state, election) = labelled(label, vec![endpoint("n2", "10.244.2.1")]);
         state.objects.services.get_mut(&web()).unwrap().has_selector = has_selector;
-        assert_eq!(plan(&state, &election).translated_services().count(), 2);
+        assert_eq!(count_translated(&plan(&state, &election)), 2);
     }
 }
 
@@ -142,11 +146,11 @@ fn cilium_gateway_honors_local_traffic_policy_only_with_ready_endpoints() {
         (vec![], None, 1),
         (vec![placeholder()], None, 1),
         (vec![not_ready], None, 1),
-        (vec![pod], Some(["n2"].into()), 0),
+        (vec![pod], Some(["n2".into()].into()), 0),
     ] {
-        let (state, _) = labelled(LABELS[0], endpoints);
-        assert_eq!(serving_nodes(Resolver::on_node(&state), VIP, &state.objects.vip_leases[&VIP]), nodes);
-        assert_eq!(health_check_node_port::plan(&state)[&31_000].local_endpoints, local_endpoints);
+        let (state, election) = labelled(LABELS[0], endpoints);
+        assert_eq!(serving_nodes(&Resolver::on_node(&state).services_on(VIP, &state.objects.vip_leases[&VIP])), nodes);
+        assert_eq!(plan(&state, &election).unions.health_checks[&31_000].local_endpoints, local_endpoints);
     }
 }
 

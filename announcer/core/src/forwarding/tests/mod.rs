@@ -1,5 +1,4 @@
 mod cilium_proxy;
-mod incremental;
 mod mode;
 mod paths;
 mod sharing;
@@ -10,11 +9,12 @@ use std::net::Ipv4Addr;
 use proptest::prelude::*;
 
 use super::*;
+pub(crate) use crate::plan::tests::forwarding as plan;
 use crate::{
     election::{Reason, Refusal, VipDecision},
     state::{
-        Block, Endpoint, Heartbeat, Link, LinkReport, NodeReport, NodeState, Policy, Pool, Reach, Service, ServicePort,
-        TrafficPolicy, VipLease,
+        BgpPeerAddress, BgpPeerConfig, Block, Endpoint, Heartbeat, Kind, Link, LinkReport, NodeReport, NodeState,
+        Policy, Pool, Reach, Service, ServicePort, TrafficPolicy, VipLease,
     },
 };
 
@@ -22,11 +22,6 @@ pub(super) const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 25, 150, 222));
 
 fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
-}
-
-/// Returns the forwarding plan that a new planner computes.
-pub(crate) fn plan(state: &ClusterState, election: &Election) -> Forwarding {
-    Planner::default().plan(state, election, DatapathOptions::default())
 }
 
 fn mac(last: u8) -> Mac {
@@ -232,7 +227,7 @@ fn kube_proxy_forwards_service_whose_pods_are_on_nodes_without_announcer() {
 fn cilium_forwards_services_when_its_xdp_program_runs_first() {
     let (mut state, election) = cluster();
     state.objects.endpoints.insert(web(), vec![endpoint("n2", "10.244.2.5")].into());
-    state.set_cilium_first(true);
+    state.host.cilium_first = true;
     let plan = plan(&state, &election);
     let paths: BTreeSet<_> = plan.services.values().map(|backend| backend.passthrough).collect();
     assert_eq!((paths, plan.vips[&VIP].passthrough), (BTreeSet::from([Some(Passthrough::CiliumFirst)]), true));
@@ -257,8 +252,8 @@ fn election_result_sets_leader_and_term_in_vip_map_entry() {
         leader_links: BTreeSet::from(["eth0".to_owned()]),
         take_over: Ok(()),
         record: true,
-        release: false,
         reason: Reason::LeaderDead,
+        ..VipDecision::default()
     };
     election.vips.insert(VIP, decision);
     let vip = plan(&state, &election).vips.remove(&VIP).unwrap();
@@ -270,9 +265,8 @@ fn arp_is_passed_to_cilium_only_while_vip_has_no_leader() {
     let (mut state, mut election) = cluster();
     let cases = [(true, Reason::Vacant, true), (true, Reason::LeaderStays, false), (false, Reason::Vacant, false)];
     for (announces, reason, is_passed) in cases {
-        let (leader, leader_links) = (Some("n2".into()), BTreeSet::new());
-        let (term, take_over, record, release) = (5, Err(Refusal::NotItsTurn), false, false);
-        election.vips.insert(VIP, VipDecision { leader, term, leader_links, take_over, record, release, reason });
+        let (leader, take_over) = (Some("n2".into()), Err(Refusal::NotItsTurn));
+        election.vips.insert(VIP, VipDecision { leader, term: 5, take_over, reason, ..VipDecision::default() });
         state.objects.cilium.announces = announces;
         assert_eq!(plan(&state, &election).vips[&VIP].pass_requests, is_passed, "{announces}, {reason:?}");
     }
@@ -346,6 +340,18 @@ fn only_node_and_pod_addresses_are_classified_as_cluster_sources() {
 }
 
 #[test]
+fn endpoint_with_router_ip_does_not_disable_bfd() {
+    let (mut state, election) = cluster();
+    state.objects.listed_kinds.extend(Kind::BGP);
+    state.objects.bgp = crate::bgp::tests::cluster("n1", 0).0.objects.bgp;
+    let peer = &mut state.objects.bgp.clusters.get_mut("home").unwrap().peers[0];
+    (peer.address, peer.config) = (BgpPeerAddress::Ip { ip: ip("10.25.255.254"), link: None }, Some("router".into()));
+    state.objects.bgp.peers.insert("router".into(), BgpPeerConfig { bfd: true, ..BgpPeerConfig::default() });
+    state.objects.endpoints.insert(web(), vec![endpoint("n2", "10.25.255.254")].into());
+    assert_eq!(plan(&state, &election).sources[&net("10.25.255.254/32")].kind, SourceKind::Router);
+}
+
+#[test]
 fn node_on_same_subnet_is_reached_at_mac_address_from_its_heartbeat() {
     let (state, mut election) = cluster();
     election.node_states.insert("n3".to_owned(), NodeState::Suspect);
@@ -406,7 +412,7 @@ fn forwarding_plan_includes_source_ranges_and_session_affinity() {
     assert_eq!(ranges(VIP), Some(SourceFilter::allow([net("192.0.2.0/24"), net("198.51.100.0/24")])));
     assert_eq!(ranges(v6), Some(SourceFilter::allow([])), "no range of this family: no client is served");
     assert!(plan.services.values().all(|backend| backend.affinity == Some(Duration::from_secs(10_800))));
-    let refused = plan.refused.first().unwrap().to_string();
+    let refused = plan.refused.iter().next().unwrap().to_string();
     assert!(refused.contains("\"any\"") && refused.contains("shop/web"), "{refused}");
 }
 

@@ -1,13 +1,16 @@
 //! Tests of the forwarding mode of each Service port.
 
 use crate::{
-    forwarding::node_services::node_services,
+    election::ElectionSettings,
     forwarding::{
-        DatapathOptions, Forwarding, Planner,
+        Forwarding,
         tests::{VIP, cluster, endpoint, plan, terminating, web},
     },
     names,
-    state::{Endpoint, ForwardingMode, ForwardingSettings, ObjectName, Passthrough, Resolver, Service, ServicePort},
+    plan::Plan,
+    state::{
+        Endpoint, ForwardingMode, ForwardingSettings, Moment, ObjectName, Passthrough, Resolver, Service, ServicePort,
+    },
 };
 
 const NO_AGENT: Option<Passthrough> = Some(Passthrough::NoAnnouncer);
@@ -21,8 +24,8 @@ fn service_switches_between_ebpf_and_kube_proxy_as_endpoints_move() {
     // n2 runs announcer, and n9 does not.
     let (inside, outside) = (endpoint("n2", "10.244.2.5"), endpoint("n9", "10.244.9.5"));
     let unready = |endpoint: &Endpoint| Endpoint { ready: false, serving: false, ..endpoint.clone() };
-    let (mut state, election) = cluster();
-    let mut planner = Planner::default();
+    let (mut state, _) = cluster();
+    let (mut plan, settings) = (Plan::default(), ElectionSettings::default());
     for (endpoints, path) in [
         (vec![inside.clone()], None),
         (vec![terminating("n2", "10.244.2.5"), outside.clone()], None),
@@ -33,7 +36,7 @@ fn service_switches_between_ebpf_and_kube_proxy_as_endpoints_move() {
         (vec![inside, outside], None),
     ] {
         state.objects.endpoints.insert(web(), endpoints.clone().into());
-        assert_eq!(paths(&planner.plan(&state, &election, DatapathOptions::default())), [path], "{endpoints:?}");
+        assert_eq!(paths(plan.replan(&state, &settings, Moment::default()).forwarding()), [path], "{endpoints:?}");
         let in_election = Resolver::new(&state).is_passthrough_vip(VIP, &state.objects.vip_leases[&VIP]);
         assert_eq!(in_election, path.is_some(), "{endpoints:?}");
     }
@@ -41,13 +44,13 @@ fn service_switches_between_ebpf_and_kube_proxy_as_endpoints_move() {
 
 #[test]
 fn service_switches_to_ebpf_when_agent_starts_on_node_with_its_pods() {
-    let (mut state, election) = cluster();
+    let (mut state, _) = cluster();
     state.objects.endpoints.insert(web(), vec![endpoint("n2", "10.244.2.5")].into());
-    let mut planner = Planner::default();
+    let (mut plan, settings) = (Plan::default(), ElectionSettings::default());
     let (node, heartbeat) = state.membership.heartbeats_mut().remove_entry("n2").unwrap();
-    assert_eq!(paths(&planner.plan(&state, &election, DatapathOptions::default())), [NO_AGENT]);
+    assert_eq!(paths(plan.replan(&state, &settings, Moment::default()).forwarding()), [NO_AGENT]);
     state.membership.insert_heartbeat(node, heartbeat);
-    assert_eq!(paths(&planner.plan(&state, &election, DatapathOptions::default())), [None]);
+    assert_eq!(paths(plan.replan(&state, &settings, Moment::default()).forwarding()), [None]);
 }
 
 #[test]
@@ -72,7 +75,7 @@ fn passthrough_service_gets_no_local_endpoints_or_nftables_rules() {
         let plan = plan(&state, &election);
         assert_eq!(paths(&plan), [reason]);
         assert_eq!(plan.services.values().map(|backend| backend.local.len()).sum::<usize>(), count);
-        assert_eq!(node_services(&state, &plan).len(), count);
+        assert_eq!(plan.unions.node_services.len(), count);
     }
 }
 

@@ -1,19 +1,22 @@
 //! Tests of the choice of the path to a peer.
 
+use std::collections::BTreeMap;
+
 use super::{VIP, cluster, endpoint, ip, mac, net, plan, web};
 use crate::{
     election::{Election, Reason, VipDecision},
-    forwarding::{
-        connectivity,
-        nodes::{may_receive, nodes},
-    },
+    forwarding::{ForwardingNode, connectivity, entry_links, may_receive},
     health::path_problems::failed_paths,
     state::{
-        AdvertisedPrefix, AttachMode, ClusterState, Connectivity, Family, Link, LinkReport, Mac, NodeReport, NodeState,
-        Path, PathResult, PathState, PeerRoute, Reach, ReportedPaths,
+        AdvertisedPrefix, AttachMode, ClusterState, Connectivity, Family, Link, LinkReport, Mac, NodeName, NodeReport,
+        NodeState, Path, PathResult, PathState, PeerRoute, Reach, ReportedPaths,
     },
 };
 use announcer_ebpf::abi::SourceKind;
+
+fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeName, ForwardingNode> {
+    crate::forwarding::nodes::nodes(state, election, &entry_links(state))
+}
 
 fn report<'s>(state: &'s mut ClusterState, node: &str) -> &'s mut NodeReport {
     &mut state.membership.heartbeats_mut().get_mut(node).unwrap().report
@@ -282,8 +285,8 @@ fn node_with_dead_switch_port_is_avoided_on_all_interfaces_unless_it_leads_vip()
         leader_links: [].into(),
         take_over: Ok(()),
         record: false,
-        release: false,
         reason: Reason::LeaderDead,
+        ..VipDecision::default()
     };
     let avoided = |state: &ClusterState, election: &Election| -> Vec<String> {
         let all = nodes(state, election).into_iter();

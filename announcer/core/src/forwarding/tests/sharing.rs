@@ -52,7 +52,12 @@ fn older_service_wins_port_conflict_on_shared_vip_unless_it_introduced_the_confl
     let both = plan(&state, &election);
     assert_eq!(served(&both), [(80, &web())].into());
     assert!(
-        both.refused.first().unwrap().to_string().contains("a/b cannot use 10.25.150.222 port 80/TCP because shop/web")
+        both.refused
+            .iter()
+            .next()
+            .unwrap()
+            .to_string()
+            .contains("a/b cannot use 10.25.150.222 port 80/TCP because shop/web")
     );
     share(&mut state, 8080);
     state.objects.services.get_mut(&web()).unwrap().ports[0].port = 8080;

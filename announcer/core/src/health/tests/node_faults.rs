@@ -143,10 +143,9 @@ fn gateway_is_unreachable_only_if_no_receiving_node_serves_it() {
 
 #[test]
 fn vip_on_interface_of_node_degrades_only_its_service() {
-    use crate::forwarding::{DatapathOptions, Planner};
     let mut state = cluster(3, 2, LAN);
     report(&mut state, "n2").links[0].addresses.push(vip(LAN, 0).into());
-    let plan = Planner::default().plan(&state, &Default::default(), DatapathOptions::default());
+    let plan = crate::plan::tests::forwarding(&state, &Default::default());
     for node in ["n1", "n2", "n3"] {
         report(&mut state, node).problems = plan.refused.iter().map(local::refused_service).collect();
     }

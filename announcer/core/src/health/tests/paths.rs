@@ -137,8 +137,8 @@ fn bgp_vip_has_leader_only_in_node_subnet_or_with_policy() {
             state.objects.policies.extend(has_policy.then(|| ("all".to_owned(), policy)));
             state.set_node_name("n2".to_owned());
             state.objects.listed_kinds.extend(crate::state::Kind::REQUIRED);
-            let election = crate::election::plan(&state, NOW, &ElectionSettings::default(), &mut Default::default());
-            assert_eq!(election.vips[&vip(network, 0)].leader.is_some(), has_leader);
+            let plan = crate::plan::tests::plan(&state, NOW);
+            assert_eq!(plan.election().vips[&vip(network, 0)].leader.is_some(), has_leader);
         }
     }
 }

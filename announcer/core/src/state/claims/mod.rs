@@ -45,6 +45,18 @@ pub struct Claims {
 }
 
 impl Claims {
+    /// Returns what is known about `vip`, and about no other VIP.
+    pub(super) fn only(&self, vip: IpAddr) -> Self {
+        fn entry<V: Clone>(map: &BTreeMap<IpAddr, V>, vip: IpAddr) -> BTreeMap<IpAddr, V> {
+            map.get(&vip).map(|value| (vip, value.clone())).into_iter().collect()
+        }
+        Self {
+            unrecorded: entry(&self.unrecorded, vip),
+            released_terms: entry(&self.released_terms, vip),
+            recent_failovers: entry(&self.recent_failovers, vip),
+        }
+    }
+
     /// Returns the claims that may not be recorded in a Lease yet, including superseded ones.
     pub(crate) fn unrecorded(&self) -> &BTreeMap<IpAddr, Claim> {
         &self.unrecorded
@@ -118,15 +130,13 @@ impl Claims {
         true
     }
 
-    /// Expires old entries from the list of recent failovers, and returns whether there were any. Called on each API
-    /// server event.
-    pub(super) fn expire_recent_failovers(&mut self, now: Moment) -> bool {
-        let before = self.recent_failovers.len();
-        self.recent_failovers.retain(|_, first_event| {
+    /// Ends the recent failovers that are old enough, and returns their VIPs. Called on each API server event.
+    pub(super) fn expire_recent_failovers(&mut self, now: Moment) -> Vec<IpAddr> {
+        let is_old = |_: &IpAddr, first_event: &mut Option<Moment>| {
             let since = *first_event.get_or_insert(now);
-            now.since(since) < WATCH_LATENCY
-        });
-        self.recent_failovers.len() < before
+            now.since(since) >= WATCH_LATENCY
+        };
+        self.recent_failovers.extract_if(.., is_old).map(|(vip, _)| vip).collect()
     }
 
     /// Remembers the leader of a VIP whose Lease was deleted, so that the leader does not change if the Lease is

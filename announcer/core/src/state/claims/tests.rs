@@ -68,8 +68,10 @@ fn manual_edit_of_vip_lease_does_not_change_leader() {
 fn record_of_recent_vip_failover_by_another_node_expires() {
     let mut state = state("n2", 7);
     state.observe_claim(VIP, "n3", 8, at(10));
-    assert!(!state.claims.expire_recent_failovers(at(10)) && state.claims.recent_failovers.contains_key(&VIP));
-    assert!(state.claims.expire_recent_failovers(at(3_600)) && state.claims.recent_failovers.is_empty());
+    assert!(
+        state.claims.expire_recent_failovers(at(10)).is_empty() && state.claims.recent_failovers.contains_key(&VIP)
+    );
+    assert!(state.claims.expire_recent_failovers(at(3_600)) == [VIP] && state.claims.recent_failovers.is_empty());
     state.observe_claim(VIP, "n1", 9, at(3_600));
     assert!(state.claims.recent_failovers.is_empty(), "a failover by this node itself is not recorded");
 }

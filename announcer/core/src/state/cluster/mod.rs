@@ -10,12 +10,13 @@ use ipnet::IpNet;
 
 use super::{
     AllocatorLease, BgpPeerConfig, CiliumXdp, Claims, ForwardingSettings, Host, Leadership, Mac, Membership, Moment,
-    NodeNetworks, NodeReport, NodeState, NodeUpdate, ObjectName, Objects, Peering, PodCidrSource, Policy, ProxyHealth,
-    ProxyProbes, ProxyState, Revisions, Service, VipLease,
-    admission::{Admission, next_admission},
+    NodeNetworks, NodeReport, NodeState, NodeUpdate, ObjectName, Objects, Peering, Pending, PodCidrSource, Policy,
+    ProxyHealth, ProxyProbes, ProxyState, Service, VipLease,
+    admission::{self, Admission},
     bgp_peers, endpoint_slices,
     event::{ChangeSet, Delivery, Kind, Lease, StateEvent, WatchUpdate},
     lost_endpoints::LostEndpoints,
+    service_versions::ServiceVersions,
     snapshot::Snapshot,
     timers::{ALLOCATOR_TIMEOUT, ALLOCATOR_TURN},
     unreadable,
@@ -38,7 +39,8 @@ pub struct ClusterState {
     pub unix_time: Option<i64>,
     /// Which Services the datapath has room for, as of the last [`Self::admit`].
     pub admission: Arc<Admission>,
-    pub revisions: Revisions,
+    pub versions: ServiceVersions,
+    pub pending: Pending,
 }
 
 impl ClusterState {
@@ -142,6 +144,14 @@ impl ClusterState {
         1 + (overdue.as_secs() / ALLOCATOR_TURN.as_secs()) as usize
     }
 
+    /// Returns when [`Self::allocator_turns`] increases next, unless the allocator renews its Lease.
+    pub(crate) fn next_allocator_turn(&self, now: Moment) -> Option<Moment> {
+        let turns = u32::try_from(self.allocator_turns(now)).ok()?;
+        let at = self.membership.allocator_renewed() + ALLOCATOR_TIMEOUT + ALLOCATOR_TURN * turns;
+        // The timeouts pause while this node's view is not current.
+        (self.membership.view_time(now) == now).then_some(at)
+    }
+
     /// Returns the node names that this machine had before it was renamed. These are the nodes that have no recent
     /// heartbeat and that reported one of this machine's MAC addresses.
     pub fn former_names(&self, now: Moment) -> impl Iterator<Item = &String> {
@@ -178,8 +188,8 @@ impl ClusterState {
 
     /// Returns the served VIP Leases that list any of `services`.
     pub(crate) fn served_vip_leases_of(&self, services: &BTreeSet<&ObjectName>) -> BTreeMap<IpAddr, &VipLease> {
-        if self.admission.revision != 0 && self.admission.revision == self.revisions.without_failovers() {
-            let vips = services.iter().filter_map(|name| self.admission.vips.get(*name)).flatten();
+        if self.admission.services().next().is_some() && self.pending.vips.is_empty() {
+            let vips = services.iter().flat_map(|name| self.admission.vips_of(name));
             return vips.filter_map(|vip| Some((*vip, self.objects.served_vip_lease(*vip)?))).collect();
         }
         let is_listing = |lease: &VipLease| lease.services.iter().any(|name| services.contains(name));
@@ -235,26 +245,23 @@ impl ClusterState {
         self.host.uses_kube_proxy = probes.kube_proxy == ProxyHealth::Healthy
             || is_still_used
             || proxy == ProxyState::Starting && is_used_elsewhere;
-        if self.host.proxy.replace(proxy) != Some(proxy) {
-            self.revisions.bump_cluster();
-        }
+        self.host.proxy = Some(proxy);
     }
 
-    /// Decides which Services are admitted, and returns whether the result has changed. Call this after applying a batch
-    /// of events, and before planning.
+    /// Decides which Services are admitted, and returns whether the result has changed. An agent does this in each
+    /// reconcile, for the pending Services only.
     pub fn admit(&mut self) -> bool {
-        let revision = self.revisions.without_failovers();
-        if revision != 0 && revision == self.admission.revision {
-            return false;
-        }
-        let mut next = next_admission(self);
-        let is_changed = !next.refuses_same(&self.admission);
-        if is_changed {
-            self.revisions.bump_cluster();
-        }
-        next.revision = self.revisions.without_failovers();
-        self.admission = Arc::new(next);
-        is_changed
+        self.mark_all();
+        let has_changed = admission::update(self);
+        self.pending = Pending::default();
+        has_changed
+    }
+
+    /// Marks all VIPs and Services as pending.
+    pub fn mark_all(&mut self) {
+        self.pending.vips.extend(self.objects.served_vip_leases().map(|(vip, _)| *vip));
+        let services = self.objects.services.keys().chain(self.objects.services_with_endpoints());
+        self.pending.services.extend(services.chain(self.admission.services()).cloned());
     }
 
     /// Returns the addresses of `node` that are not link-local: those in its report, then those of its Node object.
@@ -273,22 +280,10 @@ impl ClusterState {
 
     /// Sets this node's report, and returns whether the change needs a reconcile.
     pub fn set_own_report(&mut self, report: &NodeReport) -> bool {
-        let is_relevant = self.membership.set_own_report(report);
-        if is_relevant {
-            self.revisions.bump_cluster();
-        }
-        is_relevant
+        self.membership.set_own_report(report)
     }
 
-    /// Sets [`Host::cilium_first`], on which the election and the forwarding plan depend.
-    pub fn set_cilium_first(&mut self, cilium_first: bool) {
-        if self.host.cilium_first != cilium_first {
-            self.host.cilium_first = cilium_first;
-            self.revisions.bump_cluster();
-        }
-    }
-
-    /// Applies one event, received at `now`, and returns what it changed.
+    /// Applies one event, received at `now`, marks the VIPs that it concerns, and returns what it changed.
     pub fn apply(&mut self, mut event: StateEvent, now: Moment) -> ChangeSet {
         unreadable::complete_list(self, &mut event);
         let was_complete = self.is_complete();
@@ -296,15 +291,15 @@ impl ClusterState {
         let may_end_heartbeat =
             matches!(event, StateEvent::Leases(_) | StateEvent::Nodes(_) | StateEvent::Datapaths(_));
         let may_end_vip = matches!(event, StateEvent::Leases(_) | StateEvent::Services(_));
-        let is_only_record = self.is_only_record(&event);
         let mut change = match event {
             StateEvent::Services(update) => self.apply_services(update, now),
             StateEvent::EndpointSlices(update) => {
                 self.objects.mark_listed(Kind::EndpointSlices, &update);
                 let services = self.objects.slices.apply(update, &self.node_name);
                 for name in &services {
-                    self.revisions.versions.update(&self.objects, name, was_complete.then_some(now));
+                    self.versions.update(&self.objects, name, was_complete.then_some(now));
                     self.lost_endpoints.on_slices_changed(&self.objects, &self.membership, name, now);
+                    self.pending.services.insert(name.clone());
                 }
                 endpoint_slices::expand_all(self, services)
             }
@@ -457,23 +452,19 @@ impl ClusterState {
                 ChangeSet { watch_errors: before != error, ..ChangeSet::default() }
             }
         };
-        let mut without_effect = ChangeSet::default();
-        if is_only_record {
-            without_effect.services = std::mem::take(&mut change.services);
-            without_effect.vip_leases = std::mem::take(&mut change.vip_leases);
-        }
         if change.nodes || change.pools || change.policies || change.bgp {
-            self.revisions.versions.update_configuration(&self.objects);
+            self.versions.update_configuration(&self.objects);
         }
         if may_end_heartbeat {
             change |= self.membership.remove_departed_nodes(&self.objects, now);
             self.lost_endpoints.prune_nodes(&self.objects, &self.membership, now);
         }
         if may_end_vip && self.objects.listed_kinds.contains(&Kind::Services) {
-            change |= self.objects.prune_deleted_vip_leases(self.membership.allocator_renewed());
+            change |= self.objects.prune_deleted_vip_leases(self.membership.allocator_renewed(), &mut self.pending);
         }
-        // The election's cache checks by itself whether any decision was waiting for this.
-        without_effect.vip_leases |= is_from_api && self.claims.expire_recent_failovers(now);
+        if is_from_api {
+            self.pending.vips.extend(self.claims.expire_recent_failovers(now));
+        }
         change.completed = !was_complete && self.is_complete();
         if change.completed {
             self.membership.on_allocator_renewed(now);
@@ -482,37 +473,7 @@ impl ClusterState {
         if self.is_complete() && self.objects.knows_bgp() {
             self.objects.previous_snapshot = Arc::default();
         }
-        if (ChangeSet { peers: false, vip_leases: false, ..change }).beyond_endpoints() {
-            self.revisions.bump_cluster();
-        } else if change.peers || change.vip_leases {
-            self.revisions.bump_for_failover();
-        }
-        change |= without_effect;
         change
-    }
-
-    /// Whether `event` only records a result, so that no election or forwarding plan depends on it.
-    ///
-    /// Each new Service is followed by several such events, and a failover by two for each VIP that has moved.
-    fn is_only_record(&self, event: &StateEvent) -> bool {
-        match event {
-            StateEvent::Services(WatchUpdate::Apply(name, new)) => {
-                self.objects.services.get(name).is_some_and(|old| old.equals_except_reports(new))
-            }
-            StateEvent::Leases(WatchUpdate::Apply(_, Lease::Vip { ip, lease })) => self.records_known_peer(*ip, lease),
-            _ => false,
-        }
-    }
-
-    /// Whether `new` differs from the VIP's Lease only by recording another node's claim that this node already knows.
-    /// This node's own claims do not count, because it writes them until they are recorded.
-    fn records_known_peer(&self, vip: IpAddr, new: &VipLease) -> bool {
-        let Some(old) = self.objects.vip_leases.get(&vip) else { return false };
-        let Some(holder) = new.holder.as_deref().filter(|holder| *holder != self.node_name) else { return false };
-        new.released_at.is_none()
-            && new.term > old.term
-            && old.equals_except_leader(new)
-            && self.leader(vip) == (Leadership { node: Some(holder), term: new.term })
     }
 
     pub(super) fn apply_services(&mut self, update: WatchUpdate<ObjectName, Service>, now: Moment) -> ChangeSet {
@@ -536,17 +497,20 @@ impl ClusterState {
             for name in before.keys().chain(&names).collect::<BTreeSet<_>>() {
                 let versions = before.get(name).zip(self.objects.services.get(name));
                 let is_same = versions.is_some_and(|(old, new)| old == new || old.equals_except_status(new));
-                self.revisions.versions.update(&self.objects, name, (was_complete && !is_same).then_some(now));
+                if versions.is_none_or(|(old, new)| old != new) {
+                    self.mark_service(name);
+                }
+                self.versions.update(&self.objects, name, (was_complete && !is_same).then_some(now));
             }
         } else {
-            names.iter().for_each(|name| self.revisions.versions.update(&self.objects, name, specs.then_some(now)));
-        }
-        if changed {
-            names.iter().for_each(|service| self.bump_revision(service));
+            for name in &names {
+                self.versions.update(&self.objects, name, specs.then_some(now));
+                self.mark_service(name);
+            }
         }
         let mut change = ChangeSet::default();
         for name in &names {
-            change |= self.objects.restore_deleted_vip_leases(name);
+            change |= self.objects.restore_deleted_vip_leases(name, &mut self.pending);
         }
         let cluster = changed && self.objects.derive_api_endpoints();
         if is_list {
@@ -573,12 +537,21 @@ impl ClusterState {
         change
     }
 
-    /// Invalidates the cached data that was derived from `service`.
-    pub(super) fn bump_revision(&mut self, service: &ObjectName) {
-        if self.objects.services.contains_key(service) || self.objects.slices.by_service.contains_key(service) {
-            self.revisions.bump_service(service);
+    /// Records that the Service `name` was created, changed or deleted.
+    fn mark_service(&mut self, name: &ObjectName) {
+        self.pending.services.insert(name.clone());
+        if self.objects.services.get(name).is_some_and(Service::is_cilium_proxy) {
+            self.objects.cilium_proxies.insert(name.clone());
         } else {
-            self.revisions.remove_service(service);
+            self.objects.cilium_proxies.remove(name);
+        }
+    }
+
+    /// Marks `vip`, and the Services that its Lease lists so far, before that Lease loses any of them.
+    fn mark_users_of(&mut self, vip: IpAddr) {
+        if let Some(lease) = self.objects.served_vip_lease(vip) {
+            self.pending.vips.insert(vip);
+            self.pending.services.extend(lease.services.iter().cloned());
         }
     }
 
@@ -631,6 +604,7 @@ impl ClusterState {
     fn apply_lease(&mut self, lease: Lease, delivery: Delivery, now: Moment) -> ChangeSet {
         match lease {
             Lease::Vip { ip, lease } if lease.released_at.is_some() => {
+                self.mark_users_of(ip);
                 self.claims.keep_leader_of_deleted_lease(&self.objects, ip, now);
                 self.objects.release_vip(ip, lease)
             }
@@ -690,6 +664,7 @@ impl ClusterState {
     }
 
     fn delete_vip_lease(&mut self, vip: IpAddr, now: Moment) -> ChangeSet {
+        self.mark_users_of(vip);
         self.claims.keep_leader_of_deleted_lease(&self.objects, vip, now);
         self.objects.delete_vip_lease(vip)
     }
@@ -697,8 +672,14 @@ impl ClusterState {
     /// Stores a new version of the VIP's Lease. Returns whether it differs from the previous version.
     pub(super) fn apply_vip_lease(&mut self, vip: IpAddr, lease: VipLease, delivery: Delivery, now: Moment) -> bool {
         let leader_before = self.leader(vip).node.map(str::to_owned);
+        if self.objects.served_vip_lease(vip).is_some_and(|old| old.services != lease.services) {
+            self.mark_users_of(vip);
+        }
         let old = self.objects.vip_leases.get(&vip);
         let is_changed = old != Some(&lease);
+        if is_changed {
+            self.pending.vips.insert(vip);
+        }
         self.claims.on_lease_changed(vip, old, &lease, now);
         self.objects.deleted_vip_leases.remove(&vip);
         self.objects.recently_deleted_vip_leases.remove(&vip);
@@ -749,10 +730,14 @@ impl ClusterState {
     pub(super) fn adopt_claim(&mut self, vip: IpAddr, node: &str, term: u64, now: Moment) -> bool {
         let was_leader = self.leader(vip).node == Some(node);
         let is_adopted = self.claims.adopt(&self.objects, vip, node, term, now);
-        if is_adopted && !was_leader && node != self.node_name {
+        if !is_adopted {
+            return false;
+        }
+        self.pending.vips.insert(vip);
+        if !was_leader && node != self.node_name {
             self.claims.on_failover(vip);
         }
-        is_adopted
+        true
     }
 
     /// Records a leadership claim for `vip` that came from the datapath of `node`. Returns whether anything changed.
@@ -770,6 +755,7 @@ impl ClusterState {
             return self.observe_claim(vip, node, term, now);
         }
         self.claims.insert(vip, &self.node_name, term.saturating_add(1), now);
+        self.pending.vips.insert(vip);
         true
     }
 

@@ -116,6 +116,22 @@ impl Membership {
         Self { node_name: node_name.to_owned(), ..Self::default() }
     }
 
+    /// Returns a copy that has only the nodes, each with the part of its report that `reduce` keeps.
+    pub(super) fn with_reports(&self, reduce: impl Fn(&NodeReport) -> NodeReport) -> Self {
+        let heartbeat = |report| Heartbeat { report: reduce(report), ..Heartbeat::default() };
+        Self {
+            heartbeats: self.reports().map(|(node, report)| (node.to_owned(), heartbeat(report))).collect(),
+            own_report: self.own_report.as_ref().map(&reduce),
+            ..Self::new(&self.node_name)
+        }
+    }
+
+    /// Returns this node, the nodes that run announcer, and the others that may be alive. A node may occur twice.
+    pub(crate) fn known_nodes(&self) -> impl Iterator<Item = &String> {
+        let partitioned = self.own_report.iter().flat_map(|own| &own.reachability.partitioned_from);
+        self.heartbeats.keys().chain(&self.alive_but_unreachable).chain(partitioned).chain([&self.node_name])
+    }
+
     /// Whether `node` runs announcer, whatever its state.
     #[must_use]
     pub fn contains(&self, node: &str) -> bool {

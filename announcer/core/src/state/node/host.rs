@@ -58,7 +58,7 @@ pub struct Host {
     /// The value of [`crate::state::NodeReport::uses_kube_proxy`] for this node's next report.
     pub uses_kube_proxy: bool,
     /// Whether Cilium's XDP program runs before the datapath on any interface, as of the last reconcile. Cilium then
-    /// forwards every Service. Set it with [`crate::state::ClusterState::set_cilium_first`].
+    /// forwards every Service.
     pub cilium_first: bool,
 }
 

@@ -330,7 +330,7 @@ impl NodeReport {
     /// Whether replacing this report with `new` can change an election, a forwarding plan or an allocation.
     ///
     /// The problems and statistics of a ready node whose interfaces are all up cannot. They may change every few
-    /// seconds, which would otherwise cause a full reconcile on every node each time.
+    /// seconds, which would otherwise cause a reconcile and an allocation run each time.
     pub(in crate::state) fn is_relevant_change(&self, new: &Self) -> bool {
         let without_problems = |report: &Self| Self {
             sequence: 0,

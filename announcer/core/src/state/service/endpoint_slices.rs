@@ -249,7 +249,7 @@ fn expand(state: &mut ClusterState, service: &ObjectName) -> ChangeSet {
         state.objects.endpoints.insert(service.clone(), after);
     }
     if change.any() {
-        state.bump_revision(service);
+        state.pending.services.insert(service.clone());
     }
     change
 }

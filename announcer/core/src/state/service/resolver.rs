@@ -34,12 +34,23 @@ pub struct Resolver<'s> {
 /// A Service, with the mode and the endpoints of each port.
 #[derive(Debug)]
 pub struct ResolvedService<'s> {
+    pub name: &'s ObjectName,
     pub spec: &'s Service,
     /// Why all ports are in passthrough mode, whatever their protocols and endpoints.
     pub passthrough: Option<Passthrough>,
     /// Each port is in one group. A Service that is not admitted has a single group with all endpoints, because those
     /// of each port may be unknown.
     pub groups: Vec<PortGroup<'s>>,
+}
+
+/// A VIP, with its resolved Services.
+#[derive(Debug)]
+pub struct VipServices<'s> {
+    pub resolver: Resolver<'s>,
+    pub vip: IpAddr,
+    pub lease: &'s VipLease,
+    /// The Services that the Lease lists and that exist, oldest first.
+    pub services: Vec<ResolvedService<'s>>,
 }
 
 /// Ports with the same mode and endpoints. Most Services have one group for each protocol.
@@ -97,8 +108,7 @@ impl<'s> Resolver<'s> {
         Self::assuming(state, state.host.cilium_first)
     }
 
-    /// Rebuilds a resolver from its [`Self::is_cilium_first`], for caches that outlive a borrow of the state.
-    pub(crate) fn assuming(state: &'s ClusterState, cilium_first: bool) -> Self {
+    fn assuming(state: &'s ClusterState, cilium_first: bool) -> Self {
         Self { state, cilium_first }
     }
 
@@ -106,15 +116,10 @@ impl<'s> Resolver<'s> {
         self.state
     }
 
-    /// Whether Cilium's XDP program runs before the datapath, so that every Service is in passthrough mode.
-    pub(crate) fn is_cilium_first(self) -> bool {
-        self.cilium_first
-    }
-
     /// Resolves a Service for one of its VIPs, with the endpoints of that IP family. If `vip` is `None`, the endpoints
     /// of both families count.
     #[must_use]
-    pub fn resolve(self, name: &ObjectName, spec: &'s Service, vip: Option<IpAddr>) -> ResolvedService<'s> {
+    pub fn resolve(self, name: &'s ObjectName, spec: &'s Service, vip: Option<IpAddr>) -> ResolvedService<'s> {
         let over_limit = match vip {
             Some(vip) => self.state.admission.over_limit_at(spec, vip),
             None => self.state.admission.over_limit(spec),
@@ -126,7 +131,7 @@ impl<'s> Resolver<'s> {
             let ports = spec.ports.iter().map(|spec| ResolvedPort { spec, targets: &[] }).collect();
             let endpoints = self.resolve_members(spec, sets.iter().flatten(), vip);
             let groups = vec![PortGroup { ports, passthrough, is_envoy: false, endpoints }];
-            return ResolvedService { spec, passthrough, groups };
+            return ResolvedService { name, spec, passthrough, groups };
         }
         let mut by_set = BTreeMap::<_, Vec<_>>::new();
         for spec in &spec.ports {
@@ -144,7 +149,7 @@ impl<'s> Resolver<'s> {
             let passthrough = passthrough.or_else(|| port_mode(spec, protocol, &endpoints));
             groups.push(PortGroup { ports, passthrough, is_envoy, endpoints });
         }
-        ResolvedService { spec, passthrough, groups }
+        ResolvedService { name, spec, passthrough, groups }
     }
 
     /// Returns [`ResolvedService::passthrough`] without visiting the ports.
@@ -170,12 +175,13 @@ impl<'s> Resolver<'s> {
         service.ports.iter().map(|port| port_mode(service, port.protocol, &[])).collect()
     }
 
-    /// Resolves the Services that use `vip`, oldest first.
-    pub fn services_on(self, vip: IpAddr, lease: &VipLease) -> impl Iterator<Item = ResolvedService<'s>> + use<'s> {
-        let mut services: Vec<_> =
-            lease.services.iter().filter_map(|name| self.state.objects.services.get_key_value(name)).collect();
-        services.sort_by_key(|(name, service)| (service.created, *name));
-        services.into_iter().map(move |(name, service)| self.resolve(name, service, Some(vip)))
+    /// Resolves the Services that use `vip`.
+    #[must_use]
+    pub fn services_on(self, vip: IpAddr, lease: &'s VipLease) -> VipServices<'s> {
+        let named = lease.services.iter().filter_map(|name| self.state.objects.named_service(name));
+        let mut services: Vec<_> = named.map(|named| self.resolve(named.name, named.service, Some(vip))).collect();
+        services.sort_by_key(|service| service.spec.created);
+        VipServices { resolver: self, vip, lease, services }
     }
 
     /// Whether kube-proxy or Cilium, rather than the datapath, forwards the Service's traffic.
@@ -187,7 +193,7 @@ impl<'s> Resolver<'s> {
     /// Whether any Service on `vip` [needs a service proxy](ResolvedService::needs_service_proxy).
     #[must_use]
     pub fn is_passthrough_vip(self, vip: IpAddr, lease: &VipLease) -> bool {
-        self.services_on(vip, lease).any(|service| service.needs_service_proxy())
+        self.services_on(vip, lease).is_passthrough()
     }
 
     /// Returns all endpoints of a Service, even those of ports that it does not have. An endpoint may occur more than
@@ -275,7 +281,22 @@ fn port_mode(service: &Service, protocol: Protocol, endpoints: &[ResolvedEndpoin
     }
 }
 
+impl<'s> VipServices<'s> {
+    pub(crate) fn state(&self) -> &'s ClusterState {
+        self.resolver.state
+    }
+
+    /// See [`Resolver::is_passthrough_vip`].
+    pub(crate) fn is_passthrough(&self) -> bool {
+        self.services.iter().any(ResolvedService::needs_service_proxy)
+    }
+}
+
 impl<'s> ResolvedService<'s> {
+    pub(crate) fn named(&self) -> NamedService<'s> {
+        NamedService { name: self.name, service: self.spec }
+    }
+
     /// Returns the endpoints of all ports. An endpoint may occur more than once.
     pub fn endpoints(&self) -> impl Iterator<Item = &ResolvedEndpoint<'s>> {
         self.groups.iter().flat_map(|group| &group.endpoints)

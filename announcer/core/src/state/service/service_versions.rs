@@ -24,7 +24,7 @@ impl Digests {
 }
 
 /// The versions of the Services that can have a VIP.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct ServiceVersions {
     /// Each Service's part of `digests`, and when its spec or endpoints last changed.
     by_service: SharedMap<ObjectName, (Digests, Option<Moment>)>,
@@ -41,6 +41,11 @@ impl ServiceVersions {
     #[must_use]
     pub fn changed_at(&self, service: &ObjectName) -> Option<Moment> {
         self.by_service.get(service)?.1
+    }
+
+    /// Returns the versions of `services`, without the digests.
+    pub(in crate::state) fn only<'n>(&self, services: impl Iterator<Item = &'n ObjectName>) -> Self {
+        Self { by_service: self.by_service.only(services), ..Self::default() }
     }
 
     /// Recomputes [`Digests::configuration`].
@@ -125,7 +130,7 @@ mod tests {
         let mut state = ClusterState::new(node);
         state.objects.listed_kinds.extend(Kind::REQUIRED);
         events.into_iter().zip(1..).for_each(|(event, second)| _ = state.apply(event, at(second)));
-        state.revisions.versions
+        state.versions
     }
 
     #[test]

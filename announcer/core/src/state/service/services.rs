@@ -179,13 +179,6 @@ impl Service {
         *other == Self { resource_version, ingress, status_annotation, conditions, ..self.clone() }
     }
 
-    /// Whether the two Services have the same spec and allocation. The rest of the status only reports on the Service.
-    pub(in crate::state) fn equals_except_reports(&self, other: &Self) -> bool {
-        self.condition(names::CONDITION_IPAM) == other.condition(names::CONDITION_IPAM)
-            && self.ingress == other.ingress
-            && self.equals_except_status(other)
-    }
-
     /// Whether this is the Service of a Cilium Gateway or Ingress, which Cilium serves on every node.
     ///
     /// Such a Service is recognized by its labels, because its EndpointSlices are not a reliable sign: Cilium writes a

@@ -1,3 +1,4 @@
+mod batches;
 mod capacity;
 mod flow_scan;
 mod lost_journal;
@@ -7,7 +8,11 @@ mod source_ranges;
 mod sources;
 mod whole_ip;
 
-use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::Duration,
+};
 
 use announcer_core::{
     forwarding::{Backend, Forwarding, Frontend, maglev::Weights, table_history::MaglevTable},
@@ -52,10 +57,19 @@ impl Agent {
         Self { fake, map_sync, journal: storage, now: Duration::from_secs(1_000) }
     }
 
-    fn try_apply(&mut self, plan: &Forwarding) -> Result<Applied, Error> {
+    /// Sets the clock of the fake maps, and returns its time.
+    fn ticks(&self) -> abi::Ticks {
         let ticks = (self.now.as_nanos() >> abi::TICK_SHIFT) as abi::Ticks;
         self.fake.0.borrow_mut().now = ticks;
-        self.map_sync.apply(plan, Moment(self.now), ticks)
+        ticks
+    }
+
+    fn try_apply(&mut self, plan: &Forwarding) -> Result<Applied, Error> {
+        self.map_sync.apply(plan, Moment(self.now), self.ticks())
+    }
+
+    fn apply_vips(&mut self, plan: &Forwarding, vips: &BTreeSet<IpAddr>) -> Applied {
+        self.map_sync.apply_vips(plan, vips, Moment(self.now), self.ticks()).unwrap()
     }
 
     fn apply(&mut self, plan: &Forwarding) -> Applied {

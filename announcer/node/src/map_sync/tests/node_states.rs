@@ -6,7 +6,7 @@ use announcer_core::{
     forwarding::{
         maglev::rank,
         table_history::{FlowCounts, History},
-        table_sync::{NodeTables, TableFingerprints, view_of_peers},
+        table_sync::{OwnTables, view_of_peers},
     },
     state::{NodeState, Protocol},
 };
@@ -36,8 +36,9 @@ fn plan_with_n2(state: Option<NodeState>) -> Forwarding {
 /// Adds to `plan` a Maglev table history for port 80, as if received from the peer n3.
 fn add_peer_history(plan: &mut Forwarding, newest: MaglevTable, displaced: u64) {
     let (history, flows) = (History::adopted(newest, Vec::new(), 0), FlowCounts { displaced, ..FlowCounts::default() });
-    let tables = NodeTables::of([(frontend(80), &history, &flows)].into_iter(), &mut TableFingerprints::default());
-    plan.peer_tables = view_of_peers(&[("n3".into(), Arc::new(tables))].into(), "n1", &["n3".into()].into());
+    let mut tables = OwnTables::default();
+    tables.insert(frontend(80), &history, &flows);
+    plan.peer_tables = view_of_peers(&[("n3".into(), Arc::clone(tables.get()))].into(), "n1", &["n3".into()].into());
 }
 
 #[test]

@@ -2,12 +2,9 @@
 
 use std::{net::Ipv4Addr, sync::Arc};
 
-use announcer_core::{
-    forwarding::PlanChanges,
-    state::{
-        SourceFilter,
-        limits::{Limit, Resource, Scope},
-    },
+use announcer_core::state::{
+    SourceFilter,
+    limits::{Limit, Resource, Scope},
 };
 use announcer_ebpf::abi::MAX_RANGES;
 use ipnet::IpNet;
@@ -112,24 +109,23 @@ fn source_ranges_fail_closed_when_map_write_fails() {
 }
 
 #[test]
-fn endpoint_update_writes_source_ranges_after_failed_write() {
+fn next_pass_writes_source_ranges_after_failed_write() {
     let mut agent = Agent::new();
     agent.apply(&restricted(&[0]));
     agent.fake.0.borrow_mut().fails_after = Some(0);
     assert!(agent.try_apply(&restricted(&[1])).is_err());
-    agent.apply(&Forwarding { changes: PlanChanges::Endpoints(Vec::new()), ..restricted(&[1]) });
+    agent.apply(&restricted(&[1]));
     assert_eq!(admitted(&agent), [false, true]);
 }
 
 #[test]
-fn endpoint_update_retries_refused_source_ranges() {
+fn pass_for_vip_retries_refused_source_ranges() {
     let (mut agent, mut plan) = (Agent::new(), restricted(&[]));
     let hosts = (0..=MAX_RANGES).map(|n| IpNet::from(IpAddr::from(Ipv4Addr::from(2 * n))));
     Arc::make_mut(plan.services.get_mut(&frontend(80)).unwrap()).ranges = Some(SourceFilter::allow(hosts));
     let refused = agent.apply(&plan).refused;
     assert!(!refused.is_empty());
-    plan.changes = PlanChanges::Endpoints(Vec::new());
-    assert_eq!(agent.apply(&plan).refused, refused);
+    assert_eq!(agent.apply_vips(&plan, &[VIP].into()).refused, refused);
 }
 
 #[test]

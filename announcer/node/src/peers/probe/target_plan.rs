@@ -1,13 +1,13 @@
 //! Derives the failure detector's probe targets from the cluster state and forwarding plan.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
 };
 
 use announcer_core::{
-    forwarding::{Forwarding, Frontend, connectivity},
-    state::{ClusterState, Liveness, NodeName, NodeReport, NodeState, Path, PathState, Protocol, Reach},
+    forwarding::{Forwarding, connectivity},
+    state::{ClusterState, Liveness, NodeName, NodeReport, NodeState, Path, PathState, Reach},
 };
 use announcer_ebpf::packet::{ip, transport::SYN};
 
@@ -32,14 +32,18 @@ impl ProbeTargets {
         let gateways =
             state.host.next_hops.iter().map(|(link, hops)| (InterfaceId::direct(link), hops.keys().copied().collect()));
         // Cilium would intercept the firewall detection packets.
-        let services = if state.host.cilium_first { Vec::new() } else { services_to_try(forwarding.services.keys()) };
+        let services = if state.host.cilium_first { Vec::new() } else { services_to_try(&forwarding.unions.tcp_ports) };
         let tunnel_protocol = |vip: &IpAddr| if vip.is_ipv4() { ip::IPV4_IN_IP } else { ip::IPV6_IN_IP };
-        let mut wildcards = forwarding.services.iter().filter(|(frontend, _)| frontend.is_wildcard());
+        // IPv4 addresses sort first, so these VIPs have all IP families that are in use.
+        let outermost = forwarding.vips.keys().take(1).chain(forwarding.vips.keys().next_back());
         let paths = paths_to_verify(forwarding, &links);
         Self {
             services,
-            has_egress: wildcards
-                .any(|(_, backend)| backend.whole_ip.as_ref().is_some_and(|plan| plan.egress.is_some())),
+            has_egress: forwarding
+                .unions
+                .wildcards
+                .values()
+                .any(|backend| backend.whole_ip.as_ref().is_some_and(|plan| plan.egress.is_some())),
             stalled_handshake: stalled_handshake
                 .filter(|_| !state.host.cilium_first && !forwarding.uses_tunnels)
                 .map(|(client, service)| ClientPacket { client, service, flags: SYN }),
@@ -49,7 +53,7 @@ impl ProbeTargets {
             nodes,
             running: paths.keys().filter(|node| is_running(state, forwarding, node)).cloned().collect(),
             paths,
-            tunnel_protocols: forwarding.vips.keys().map(tunnel_protocol).collect(),
+            tunnel_protocols: outermost.map(tunnel_protocol).collect(),
             states: Self::states_of(state, forwarding),
             gateways: gateways.collect(),
             checks_gateways: state.membership.own_report().is_some_and(NodeReport::has_lost_sessions)
@@ -63,15 +67,9 @@ impl ProbeTargets {
 
 /// Selects the Services for firewall detection: one per port, because firewall rules usually match ports, not
 /// addresses. IPv4 is preferred, because its test packets have a routable source.
-fn services_to_try<'f>(frontends: impl Iterator<Item = &'f Frontend>) -> Vec<SocketAddr> {
-    let tcp = frontends.filter(|frontend| frontend.protocol == Protocol::Tcp && !frontend.is_wildcard());
-    let mut by_port = BTreeMap::new();
-    for frontend in tcp {
-        if frontend.vip.is_ipv4() || !by_port.contains_key(&frontend.port) {
-            by_port.insert(frontend.port, SocketAddr::new(frontend.vip, frontend.port));
-        }
-    }
-    by_port.into_values().take(MAX_FIREWALL_TEST_SERVICES).collect()
+fn services_to_try(tcp_ports: &BTreeMap<u16, BTreeSet<IpAddr>>) -> Vec<SocketAddr> {
+    let ports = tcp_ports.iter().take(MAX_FIREWALL_TEST_SERVICES);
+    ports.filter_map(|(port, vips)| Some(SocketAddr::new(*vips.first()?, *port))).collect()
 }
 
 /// Returns [`ProbeTargets::paths`].
@@ -294,10 +292,8 @@ mod tests {
 
     #[test]
     fn firewall_detection_probes_each_port_number_only_once() {
-        let frontend = |vip: [u8; 4], port| Frontend { vip: vip.into(), protocol: Protocol::Tcp, port };
-        let closed = (1..=100).map(|number| frontend([192, 0, 2, number], 5432));
-        let frontends: Vec<Frontend> = closed.chain([frontend([192, 0, 2, 200], 443)]).collect();
-        let tried = services_to_try(frontends.iter());
+        let closed = (1..=100).map(|number| IpAddr::from([192, 0, 2, number])).collect();
+        let tried = services_to_try(&[(5432, closed), (443, [IpAddr::from([192, 0, 2, 200])].into())].into());
         assert_eq!(tried.iter().map(SocketAddr::port).collect::<Vec<_>>(), [443, 5432]);
     }
 }

@@ -16,8 +16,8 @@ use ipnet::IpNet;
 use crate::names;
 use crate::state::{
     AllocatorLease, BgpObjects, BgpPeer, BgpPeerConfig, ChangeSet, CiliumSettings, Kind, Lease, Moment, NamedService,
-    Node, ObjectName, Policy, Pool, Service, ServiceEndpoints, SharedMap, UnreadableObjects, VipLease, WatchUpdate,
-    endpoint_slices::EndpointSlices, overwrites::Overwrites, update::apply_update_of_owner,
+    Node, ObjectName, Pending, Policy, Pool, Service, ServiceEndpoints, SharedMap, UnreadableObjects, VipLease,
+    WatchUpdate, endpoint_slices::EndpointSlices, overwrites::Overwrites, update::apply_update_of_owner,
 };
 
 /// Maximum time that a healthy IP allocator needs to re-create a deleted VIP Lease.
@@ -45,6 +45,8 @@ pub struct Objects {
     pub cluster_uid: Option<String>,
     pub cilium: CiliumSettings,
     pub services: SharedMap<ObjectName, Service>,
+    /// The `services` that belong to a Cilium Gateway or Ingress.
+    pub cilium_proxies: BTreeSet<ObjectName>,
     pub overwrites: Overwrites,
     pub slices: EndpointSlices,
     /// The endpoints of each Service that can have a VIP, merged from its EndpointSlices, deduplicated and sorted. For a
@@ -210,7 +212,11 @@ impl Objects {
     }
 
     /// Serves a VIP again if the status of the Service `name` shows it only after its Lease was deleted.
-    pub(in crate::state) fn restore_deleted_vip_leases(&mut self, name: &ObjectName) -> ChangeSet {
+    pub(in crate::state) fn restore_deleted_vip_leases(
+        &mut self,
+        name: &ObjectName,
+        pending: &mut Pending,
+    ) -> ChangeSet {
         let Some(service) = self.services.get(name) else { return ChangeSet::default() };
         let mut is_restored = false;
         for vip in service.ingress.iter().map(|ingress| ingress.ip) {
@@ -219,6 +225,7 @@ impl Objects {
                 let lease = VipLease { services: BTreeSet::new(), ..recent.lease.clone() };
                 let unused = DeletedVipLease { lease, allocator_seen_at: recent.allocator_seen_at };
                 is_restored |= self.deleted_vip_leases.entry(vip).or_insert(unused).lease.services.insert(name.clone());
+                pending.vips.insert(vip);
             }
         }
         ChangeSet { vip_leases: is_restored, vip_users: is_restored, ..ChangeSet::default() }
@@ -247,14 +254,22 @@ impl Objects {
 
     /// Updates the retained copies of deleted VIP Leases: removes the Services that no longer use the VIP, and discards
     /// a copy once it has no Services left. `allocator_renewed` is when the allocator last renewed its own Lease.
-    pub(in crate::state) fn prune_deleted_vip_leases(&mut self, allocator_renewed: Moment) -> ChangeSet {
+    pub(in crate::state) fn prune_deleted_vip_leases(
+        &mut self,
+        allocator_renewed: Moment,
+        pending: &mut Pending,
+    ) -> ChangeSet {
         let mut is_lost = false;
         for (vip, mut deleted) in std::mem::take(&mut self.deleted_vip_leases) {
-            let count = deleted.lease.services.len();
             let is_overdue =
                 deleted.allocator_seen_at.is_some_and(|at| allocator_renewed.since(at) >= RECREATED_WITHIN);
-            deleted.lease.services.retain(|name| self.still_uses(name, vip, is_overdue));
-            is_lost |= deleted.lease.services.len() < count.max(1);
+            let services = &mut deleted.lease.services;
+            let gone: Vec<_> = services.extract_if(.., |name| !self.still_uses(name, vip, is_overdue)).collect();
+            if !gone.is_empty() || services.is_empty() {
+                is_lost = true;
+                pending.vips.insert(vip);
+                pending.services.extend(gone);
+            }
             if !deleted.lease.services.is_empty() {
                 self.deleted_vip_leases.insert(vip, deleted);
             }

@@ -1,7 +1,6 @@
 use super::*;
 use crate::{
-    election::{Election, ElectionCache, ElectionSettings},
-    forwarding::{DatapathOptions, Planner},
+    plan::tests::plan,
     state::{
         AllocatorLease, Condition, Ingress, Leadership, Lease, Service, StateEvent, WatchUpdate,
         fixtures::{Observer, VIP},
@@ -45,10 +44,8 @@ fn after_deletion(service: Service) -> Observer {
 fn vip_stays_served_by_same_leader_while_its_lease_is_deleted() {
     let mut n1 = after_deletion(load_balancer());
     n1.run_until(600);
-    let mut election = Election::default();
-    ElectionCache::default().update(&mut election, &n1.state, n1.now, &ElectionSettings::default());
-    let plan = Planner::default().plan(&n1.state, &election, DatapathOptions::default());
-    assert!(election.vips.contains_key(&VIP) && plan.vips.contains_key(&VIP));
+    let plan = plan(&n1.state, n1.now);
+    assert!(plan.election().vips.contains_key(&VIP) && plan.forwarding().vips.contains_key(&VIP));
     n1.write_vip_lease(VipLease { holder: None, term: 0, ..lease() });
     assert_eq!(
         (n1.state.objects.served_vip_leases().count(), n1.state.leader(VIP)),

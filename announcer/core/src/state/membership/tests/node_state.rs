@@ -3,8 +3,8 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use crate::{
-    election::{Election, ElectionCache, ElectionSettings},
     names,
+    plan::Plan,
     state::{
         ChangeSet, DatapathHealth, Node, NodeReport,
         NodeState::{Down, Stale, Suspect, Up},
@@ -204,16 +204,16 @@ impl Step {
 
 proptest! {
     #[test]
-    fn election_cache_is_updated_on_every_node_state_change(
+    fn election_is_updated_on_every_node_state_change(
         steps in prop::collection::vec(any_step(), 0..80),
     ) {
-        let (mut n1, mut cache, mut election) = (Observer::start(), ElectionCache::default(), Election::default());
+        let (mut n1, mut plan) = (Observer::start(), Plan::default());
         for step in steps {
             let (before, deadline) = (n1.peer(), n1.state.next_liveness_timeout(n1.now));
             let change = step.run(&mut n1);
             prop_assert!(n1.peer() == before || change.any() || deadline.is_some_and(|at| at <= n1.now));
-            cache.update(&mut election, &n1.state, n1.now, &ElectionSettings::default());
-            prop_assert_eq!(&election.node_states, &n1.state.node_states(n1.now));
+            plan.reconcile(&mut n1.state, n1.now);
+            prop_assert_eq!(&plan.election().node_states, &n1.state.node_states(n1.now));
         }
     }
 

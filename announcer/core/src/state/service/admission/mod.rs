@@ -18,6 +18,9 @@
 //!
 //! A Service that is not admitted has no map entries. It is in passthrough mode if the service proxy admits exactly the
 //! same clients. Otherwise, no client is served.
+//!
+//! The order matters only if there is too little room. Running totals of what the Services request show whether there is,
+//! so most changes concern no other Service.
 
 mod proxy_ranges;
 mod usage;
@@ -26,11 +29,12 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     net::IpAddr,
+    sync::Arc,
 };
 
 use self::usage::{Totals, Usage};
 use crate::state::{
-    ClusterState, Family, ObjectName, PortRanges, Service, SourceFilter,
+    ClusterState, Family, NamedService, ObjectName, PortRanges, Service, SharedMap, SourceFilter,
     limits::{Limit, Scope},
     pool_selection::follows_prefix,
 };
@@ -85,74 +89,161 @@ impl fmt::Display for OverLimit {
     }
 }
 
-/// A Service's source filters. They are cached, because sorting a long list is slow.
-#[derive(Debug, Clone, PartialEq)]
-struct Filters {
-    /// The Service revision from which the filters were computed.
-    revision: Option<u64>,
-    by_family: [Option<SourceFilter>; 2],
-}
-
-/// A Service that has VIPs, and the room that it needs.
-struct Request<'s> {
-    name: &'s ObjectName,
-    service: &'s Service,
-    /// The usage without the secondary VIPs.
-    usage: Usage,
+/// The VIPs of a Service, and the room that it needs.
+#[derive(Debug, Clone, Default, PartialEq)]
+struct Request {
+    /// The VIPs whose Leases list the Service, in ascending order. Never empty.
+    vips: Vec<IpAddr>,
     secondary: Vec<IpAddr>,
+    /// The source filters for IPv4 and IPv6.
+    filters: [Option<SourceFilter>; 2],
+    /// The usage without the secondary VIPs and the wildcard entries.
+    usage: Usage,
+    /// The number of entries for those.
+    further_ports: usize,
 }
 
-/// The result of the last [`ClusterState::admit`].
+/// What a Service is refused. The default refuses nothing.
+#[derive(Debug, Clone, Default, PartialEq)]
+struct Refusal {
+    /// Why the Service is not admitted.
+    service: Option<OverLimit>,
+    /// The secondary VIPs that have no room.
+    vips: BTreeMap<IpAddr, OverLimit>,
+    /// The limit that leaves no room for the wildcard entries.
+    wildcards: Option<Limit>,
+}
+
+/// Which Services are admitted, as of the last reconcile or [`ClusterState::admit`].
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Admission {
-    /// The value of `Revisions::without_failovers` from which the result was computed.
-    pub(in crate::state) revision: u64,
-    admitted: BTreeMap<ObjectName, Usage>,
-    /// The VIPs whose Leases list each Service.
-    pub(in crate::state) vips: BTreeMap<ObjectName, Vec<IpAddr>>,
-    /// The Services that are not admitted, by UID.
-    refused: BTreeMap<String, OverLimit>,
-    /// The secondary VIPs of admitted Services that have no room, by UID.
-    refused_vips: BTreeMap<String, BTreeMap<IpAddr, OverLimit>>,
-    /// The admitted Services whose wildcard entries have no room, by UID.
-    refused_wildcards: BTreeMap<String, Limit>,
-    /// The filters of each Service with source ranges.
-    filters: BTreeMap<ObjectName, Filters>,
+    requests: SharedMap<ObjectName, Request>,
+    /// The sum of all `requests`, whether they are admitted or not.
+    requested: Totals,
+    admitted: SharedMap<ObjectName, Usage>,
+    /// The Services that are refused anything, by UID.
+    refusals: BTreeMap<String, Refusal>,
 }
 
 impl Admission {
     /// Returns why `service` is not admitted, or `None` if it is admitted or has no VIP.
     #[must_use]
     pub fn over_limit(&self, service: &Service) -> Option<OverLimit> {
-        self.refused.get(&service.uid).copied()
+        self.refusals.get(&service.uid)?.service
     }
 
     /// Returns why `service` has no entries for `vip`: the Service is not admitted, or `vip` is a secondary IP without room.
     #[must_use]
     pub fn over_limit_at(&self, service: &Service, vip: IpAddr) -> Option<OverLimit> {
-        self.over_limit(service).or_else(|| self.refused_vips.get(&service.uid)?.get(&vip).copied())
+        self.over_limit(service).or_else(|| self.refusals.get(&service.uid)?.vips.get(&vip).copied())
     }
 
     /// Returns the secondary IPs of an admitted Service that need room and have none.
     pub(crate) fn vips_without_room(&self, service: &Service) -> impl Iterator<Item = (IpAddr, OverLimit)> {
-        let refused = self.refused_vips.get(&service.uid).into_iter().flatten();
+        let refused = self.refusals.get(&service.uid).into_iter().flat_map(|refusal| &refusal.vips);
         refused.filter(|(_, over)| over.fallback != Fallback::Unaffected).map(|(vip, over)| (*vip, *over))
     }
 
     /// Returns the limit that leaves no room for the wildcard entries of an admitted Service, if any.
     pub(in crate::state) fn limit_for_wildcards(&self, service: &Service) -> Option<Limit> {
-        self.refused_wildcards.get(&service.uid).copied()
+        self.refusals.get(&service.uid)?.wildcards
     }
 
-    /// Whether both results refuse the same Services and VIPs, for the same reasons.
-    pub(in crate::state) fn refuses_same(&self, other: &Self) -> bool {
-        self.refused == other.refused
-            && self.refused_vips == other.refused_vips
-            && self.refused_wildcards == other.refused_wildcards
+    /// Returns the VIPs whose Leases list the Service `name`.
+    #[must_use]
+    pub fn vips_of(&self, name: &ObjectName) -> &[IpAddr] {
+        self.requests.get(name).map_or(&[], |request| &request.vips)
     }
 
-    fn filter(&self, name: &ObjectName, vip: IpAddr) -> Option<&SourceFilter> {
-        self.filters.get(name)?.by_family[usize::from(vip.is_ipv6())].as_ref()
+    /// Returns the Services that have a VIP.
+    pub(in crate::state) fn services(&self) -> impl Iterator<Item = &ObjectName> {
+        self.requests.keys()
+    }
+
+    /// Replaces a Service's request. Returns whether all of the new one fits in addition to all other requests.
+    fn replace_request(&mut self, state: &ClusterState, name: &ObjectName, vips: Vec<IpAddr>) -> bool {
+        if let Some(old) = self.requests.remove(name) {
+            self.requested.remove(&name.namespace, &old.total());
+        }
+        if vips.is_empty() {
+            return true;
+        }
+        let request = Request::new(state, name, vips);
+        let exceeded = self.requested.exceeded_by(&name.namespace, 0, &request.total());
+        self.requested.add(&name.namespace, &request.total());
+        self.requests.insert(name.clone(), request);
+        exceeded.is_none() && !state.objects.slices.usage.refused.contains_key(name)
+    }
+
+    /// Considers all requests in the order that the module's comment gives.
+    fn decide_all(&mut self, state: &ClusterState) {
+        let before = std::mem::take(&mut self.admitted);
+        let mut requests: Vec<_> = self
+            .requests
+            .iter()
+            .filter_map(|(name, request)| Some((state.objects.named_service(name)?, request)))
+            .collect();
+        requests.sort_by_cached_key(|&(NamedService { name, service }, request)| {
+            (is_admitted_last(state, service), request.usage.growth(before.get(name)), service.created, name)
+        });
+        let (mut totals, mut refusals) = (Totals::default(), BTreeMap::<String, Refusal>::new());
+        for &(NamedService { name, service }, request) in &requests {
+            let endpoints = state.objects.slices.usage.refused.get(name).map(|(_, limit)| *limit);
+            match endpoints.or_else(|| totals.take(&name.namespace, 0, &request.usage).err()) {
+                None => _ = self.admitted.insert(name.clone(), request.usage.clone()),
+                Some(limit) => {
+                    let over = over_limit(state, service, request, &request.vips, limit);
+                    refusals.entry(service.uid.clone()).or_default().service = Some(over);
+                }
+            }
+        }
+        requests.retain(|(named, request)| request.further_ports > 0 && self.admitted.contains_key(named.name));
+        for &(NamedService { name, service }, request) in &requests {
+            let (mut own_ports, more) = (request.usage.ports, Usage::default().with_ports(service.ports.len()));
+            for vip in &request.secondary {
+                match totals.take(&name.namespace, own_ports, &more) {
+                    Ok(()) => own_ports += more.ports,
+                    Err(limit) => {
+                        let over = over_limit(state, service, request, &[*vip], limit);
+                        refusals.entry(service.uid.clone()).or_default().vips.insert(*vip, over);
+                    }
+                }
+            }
+        }
+        for &(NamedService { name, service }, request) in
+            requests.iter().filter(|(named, _)| named.service.requests_whole_ip())
+        {
+            let wildcards = Usage::default().with_ports(PortRanges::PROTOCOLS.len() * request.vips.len());
+            if let Err(limit) = totals.take(&name.namespace, request.usage.ports, &wildcards) {
+                refusals.entry(service.uid.clone()).or_default().wildcards = Some(limit);
+            }
+        }
+        self.refusals = refusals;
+    }
+}
+
+impl Request {
+    fn new(state: &ClusterState, name: &ObjectName, vips: Vec<IpAddr>) -> Self {
+        let Some(service) = state.objects.services.get(name) else { return Self { vips, ..Self::default() } };
+        let filters = [Family::V4, Family::V6].map(|family| service.source_filter(family));
+        let (needed, secondary) = split_secondary(state, service, vips.clone());
+        let mut lists = BTreeSet::new();
+        if needs_entries(state, service) {
+            let used = needed.iter().filter_map(|vip| filters[usize::from(vip.is_ipv6())].as_ref());
+            lists.extend(used.map(|filter| filter.prefixes.clone()));
+        }
+        let wildcards = if service.requests_whole_ip() { PortRanges::PROTOCOLS.len() * vips.len() } else { 0 };
+        Self {
+            usage: Usage::new(service.ports.len() * needed.len(), lists),
+            further_ports: service.ports.len() * secondary.len() + wildcards,
+            vips,
+            secondary,
+            filters,
+        }
+    }
+
+    fn total(&self) -> Usage {
+        self.usage.with_ports(self.further_ports)
     }
 }
 
@@ -165,62 +256,58 @@ impl Service {
     }
 }
 
-/// Decides which Services are admitted, starting from the last result in `state`.
-pub(in crate::state) fn next_admission(state: &ClusterState) -> Admission {
-    let mut vips = BTreeMap::<&ObjectName, Vec<IpAddr>>::new();
-    for (vip, lease) in state.objects.served_vip_leases() {
-        lease.services.iter().for_each(|name| vips.entry(name).or_default().push(*vip));
+/// Decides on the pending Services, and marks their VIPs and those of any Service that gains or loses its room. Returns
+/// whether any refusal has changed.
+pub(crate) fn update(state: &mut ClusterState) -> bool {
+    let mut shared = std::mem::take(&mut state.admission);
+    let changed = changed_services(state, &shared);
+    if changed.is_empty() {
+        state.admission = shared;
+        return false;
     }
-    let owned = vips.iter().map(|(name, vips)| ((*name).clone(), vips.clone()));
-    let mut next = Admission { vips: owned.collect(), ..Admission::default() };
-    let mut requests = Vec::new();
-    for (name, vips) in vips {
-        let Some(service) = state.objects.services.get(name) else { continue };
-        if service.source_ranges.is_some() {
-            next.filters.insert(name.clone(), filters(state, name, service));
-        }
-        let (vips, secondary) = split_secondary(state, service, vips);
-        let mut lists = BTreeSet::new();
-        for filter in vips.iter().filter_map(|vip| next.filter(name, *vip)) {
-            if needs_entries(state, service) {
-                lists.insert(filter.prefixes.clone());
-            }
-        }
-        requests.push(Request { name, service, usage: Usage::new(service.ports.len() * vips.len(), lists), secondary });
+    let admission = Arc::make_mut(&mut shared);
+    let mut has_room = admission.refusals.is_empty();
+    for (name, vips) in &changed {
+        has_room &= admission.replace_request(state, name, vips.iter().copied().collect());
+        state.pending.services.insert(name.clone());
     }
-    requests.sort_by_cached_key(|one| {
-        let growth = one.usage.growth(state.admission.admitted.get(one.name));
-        (is_admitted_last(state, one.service), growth, one.service.created, one.name)
-    });
-    let mut totals = Totals::default();
-    for request @ Request { name, service, usage, .. } in &requests {
-        let endpoints = state.objects.slices.usage.refused.get(*name).map(|(_, limit)| *limit);
-        match endpoints.or_else(|| totals.take(&name.namespace, &mut Usage::default(), usage).err()) {
-            None => _ = next.admitted.insert((*name).clone(), usage.clone()),
-            Some(limit) => {
-                let over = refusal(state, &next, request, &next.vips[*name], limit);
-                next.refused.insert(service.uid.clone(), over);
-            }
+    let before = admission.refusals.clone();
+    if has_room {
+        for name in changed.into_keys() {
+            match admission.requests.get(&name).filter(|_| state.objects.services.contains_key(&name)) {
+                Some(request) => admission.admitted.insert(name, request.usage.clone()),
+                None => admission.admitted.remove(&name),
+            };
         }
+    } else {
+        admission.decide_all(state);
     }
-    for request in requests.iter().filter(|request| !request.secondary.is_empty()) {
-        let Some(mut own) = next.admitted.get(request.name).cloned() else { continue };
-        let more = Usage::new(request.service.ports.len(), BTreeSet::new());
-        for vip in &request.secondary {
-            if let Err(limit) = totals.take(&request.name.namespace, &mut own, &more) {
-                let over = refusal(state, &next, request, &[*vip], limit);
-                next.refused_vips.entry(request.service.uid.clone()).or_default().insert(*vip, over);
-            }
-        }
+    let has_changed = admission.refusals != before;
+    if has_changed {
+        let is_affected = |service: &Service| admission.refusals.get(&service.uid) != before.get(&service.uid);
+        let affected = state.objects.services.iter().filter(|(_, service)| is_affected(service));
+        state.pending.services.extend(affected.map(|(name, _)| name.clone()));
     }
-    for Request { name, service, .. } in requests.iter().filter(|request| request.service.requests_whole_ip()) {
-        let Some(mut own) = next.admitted.get(*name).cloned() else { continue };
-        let wildcards = Usage::new(PortRanges::PROTOCOLS.len() * next.vips[*name].len(), BTreeSet::new());
-        if let Err(limit) = totals.take(&name.namespace, &mut own, &wildcards) {
-            next.refused_wildcards.insert(service.uid.clone(), limit);
+    state.pending.vips.extend(state.pending.services.iter().flat_map(|name| admission.vips_of(name)));
+    state.admission = shared;
+    has_changed
+}
+
+/// Returns the pending Services that have or had a VIP, and those that have got a pending VIP, each with all its VIPs.
+fn changed_services(state: &ClusterState, admission: &Admission) -> BTreeMap<ObjectName, BTreeSet<IpAddr>> {
+    let users_of = |vip: IpAddr| state.objects.served_vip_lease(vip).map(|lease| &lease.services);
+    let remaining_vips = |name: &ObjectName| {
+        let known = admission.vips_of(name).iter().copied();
+        known.filter(|vip| users_of(*vip).is_some_and(|users| users.contains(name))).collect()
+    };
+    let known = state.pending.services.iter().filter(|name| admission.requests.contains_key(name));
+    let mut changed: BTreeMap<_, BTreeSet<_>> = known.map(|name| (name.clone(), remaining_vips(name))).collect();
+    for vip in &state.pending.vips {
+        for name in users_of(*vip).into_iter().flatten().filter(|name| !admission.vips_of(name).contains(vip)) {
+            changed.entry(name.clone()).or_insert_with_key(remaining_vips).insert(*vip);
         }
     }
-    next
+    changed
 }
 
 /// Divides a Service's VIPs into those that it needs and the secondary ones, each in the order of its status.
@@ -245,9 +332,9 @@ fn needs_entries(state: &ClusterState, service: &Service) -> bool {
 }
 
 /// Decides what happens to the traffic to `vips`, for which the Service gets no entries.
-fn refusal(state: &ClusterState, next: &Admission, request: &Request<'_>, vips: &[IpAddr], limit: Limit) -> OverLimit {
-    let service = request.service;
-    let filters: Vec<_> = vips.iter().filter_map(|vip| Some((*vip, next.filter(request.name, *vip)?))).collect();
+fn over_limit(state: &ClusterState, service: &Service, request: &Request, vips: &[IpAddr], limit: Limit) -> OverLimit {
+    let filter_of = |vip: &IpAddr| request.filters[usize::from(vip.is_ipv6())].as_ref();
+    let filters: Vec<_> = vips.iter().filter_map(|vip| Some((*vip, filter_of(vip)?))).collect();
     let fallback = if !needs_entries(state, service) {
         Fallback::Unaffected
     } else if proxy_ranges::proxy_admits_same_clients(state, service, &filters) {
@@ -259,14 +346,6 @@ fn refusal(state: &ClusterState, next: &Admission, request: &Request<'_>, vips: 
     let is_open_in_passthrough = fallback == Fallback::Closed
         && filters.iter().any(|(vip, filter)| proxy_ranges::is_external(service, vip) || filter.prefixes.is_empty());
     OverLimit { limit, fallback, fits_in_passthrough, is_open_in_passthrough }
-}
-
-fn filters(state: &ClusterState, name: &ObjectName, service: &Service) -> Filters {
-    let revision = state.revisions.of_service(name);
-    match state.admission.filters.get(name) {
-        Some(known) if revision.is_some() && known.revision == revision => known.clone(),
-        _ => Filters { revision, by_family: [Family::V4, Family::V6].map(|family| service.source_filter(family)) },
-    }
 }
 
 #[cfg(test)]

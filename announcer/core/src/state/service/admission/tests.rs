@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     election::Election,
-    forwarding::{DatapathOptions, Forwarding, Planner},
+    forwarding::Forwarding,
     ipam::fixtures,
     state::{
         Condition, Lease, Moment, Protocol, ServicePort, SliceEndpoints, StateEvent, VipLease, WatchUpdate,
@@ -67,7 +67,7 @@ fn limit_condition() -> Condition {
 }
 
 fn plan(state: &ClusterState) -> Forwarding {
-    Planner::default().plan(state, &Election::default(), DatapathOptions::default())
+    crate::plan::tests::forwarding(state, &Election::default())
 }
 
 fn hosts(count: u32) -> Option<Vec<ipnet::IpNet>> {
@@ -82,7 +82,7 @@ fn service_with_too_many_ports_is_passed_through_without_map_entries() {
     assert_eq!(exceeded(&state, 0), Some((Resource::Ports, Scope::Service)));
     let plan = plan(&state);
     assert!(plan.services.is_empty() && plan.vips[&vip(0)].passthrough);
-    assert!(plan.backends().any(|(at, backend)| at == vip(0) && backend.has_endpoints), "BGP must advertise the VIP");
+    assert!(plan.backends_of(vip(0)).any(|backend| backend.has_endpoints), "BGP must advertise the VIP");
     assert!(matches!(crate::state::Resolver::new(&state).port_modes(&name(0))[..], [Some(_)]));
 }
 
@@ -99,7 +99,7 @@ fn source_ranges_of_refused_service_fail_closed() {
     state.objects.vip_leases.get_mut(&vip(0)).unwrap().services.insert(name(1));
     let plan = plan(&state);
     assert!(!plan.vips[&vip(0)].passthrough);
-    assert!(plan.backends().all(|(_, backend)| backend.service == name(1)));
+    assert!(plan.backends_of(vip(0)).all(|backend| backend.service == name(1)));
 }
 
 fn denying(count: u32, service: Service) -> Service {
@@ -314,10 +314,11 @@ proptest! {
             put(&mut state, n, Service { source_ranges: hosts(ranges * 700).filter(|_| ranges > 6), ..service(n, ports) });
             let admitted = &state.admission.admitted;
             prop_assert!(before.keys().all(|other| *other == name(n) || admitted.contains_key(other)));
-            let mut total = Usage::default();
-            admitted.values().for_each(|usage| total.add(usage));
+            let ports: usize = admitted.values().map(|usage| usage.ports).sum();
+            // Services share equal lists, and the lists of this test are equal if their lengths are.
+            let ranges: usize = BTreeSet::from_iter(admitted.values().map(|usage| usage.ranges)).into_iter().sum();
             let maximum = |resource| Limit { resource, scope: Scope::Cluster }.maximum();
-            prop_assert!(total.ports <= maximum(Resource::Ports) && total.ranges <= maximum(Resource::SourceRanges));
+            prop_assert!(ports <= maximum(Resource::Ports) && ranges <= maximum(Resource::SourceRanges));
         }
     }
 }
