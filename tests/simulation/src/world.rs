@@ -203,12 +203,16 @@ impl World {
         let (uptime, mut output) = (node.uptime(self.now), Vec::new());
         let Some(agent) = &mut node.agent else { return };
         agent.run(&mut node.run_directory, uptime, &mut output);
+        let outdated_plan = agent.outdated_plan.take();
         if agent.has_exited() {
             if self.schedule.bgp {
                 // The speaker sends its last UPDATEs before the process exits.
                 self.update_session(id);
             }
             self.nodes[id].agent = None;
+        }
+        if let Some(difference) = outdated_plan {
+            self.violate(Oracle::PlanOutdated, format!("{}: {difference}", node_name(id)));
         }
         output.into_iter().for_each(|output| self.send(id, output));
     }

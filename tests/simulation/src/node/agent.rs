@@ -37,6 +37,11 @@ const FLOW_CAPACITY: u32 = 65_536;
 /// Delay before an agent that cannot reach the API server loads its saved snapshot of the cluster state.
 const SNAPSHOT_DELAY: Duration = Duration::from_secs(3);
 
+/// How long before a wakeup the driver's invariant is checked. The timer that causes the wakeup is not due yet.
+const VERIFY_MARGIN: Duration = Duration::from_millis(20);
+/// Maximum number of nodes at which the invariant is checked. Larger clusters serve only for measurements.
+const MAX_VERIFIED_NODES: usize = announcer_schedule::MAX_NODES;
+
 /// A frame or datagram that a simulated agent sends to the LAN.
 #[derive(Debug)]
 pub(crate) enum Output {
@@ -67,6 +72,8 @@ pub(crate) struct Agent {
     pub(crate) datagrams: Vec<(SocketAddr, Vec<u8>)>,
     inputs: Vec<Input>,
     driver_due: Moment,
+    /// The first difference that [`Self::verify_plan`] has found.
+    pub(crate) outdated_plan: Option<String>,
     peers_due: Option<Moment>,
     /// The node uptime at which the agent's next timer expires.
     due: Duration,
@@ -112,6 +119,7 @@ impl Agent {
             datagrams: Vec::new(),
             inputs: Vec::new(),
             driver_due: now.at,
+            outdated_plan: None,
             peers_due: Some(now.at),
             due: uptime,
         }
@@ -272,8 +280,26 @@ impl Agent {
         !self.events.is_empty() || !self.inputs.is_empty()
     }
 
+    /// Checks that planning all VIPs again would have changed nothing while the driver was asleep.
+    ///
+    /// Only time passes between two iterations of the event loop, so the end of that interval stands for all of its steps.
+    fn verify_plan(&mut self) {
+        let at = (self.now().min(self.driver_due) - VERIFY_MARGIN).max(self.busy_until());
+        // While an agent is stalled, its datapath accepts node states from the peers.
+        let was_stalled = self.now().since(self.driver_due) > VERIFY_MARGIN;
+        if self.driver.state().membership.heartbeats().len() > MAX_VERIFIED_NODES
+            || self.driver_due <= at
+            || was_stalled
+        {
+            return;
+        }
+        self.driver.platform_mut().uptime = self.started + at.0;
+        self.outdated_plan = self.outdated_plan.take().or(self.driver.verify(at).err());
+    }
+
     /// Runs one iteration of the event loop.
     fn run_driver(&mut self) {
+        self.verify_plan();
         let now = self.now();
         let platform = self.driver.platform_mut();
         (platform.now, platform.uptime) = (now, self.uptime);
