@@ -27,6 +27,13 @@ pub(super) fn time_of(process: u32) -> Result<Duration> {
     Ok(clock.now()?.into())
 }
 
+/// Returns the CPU time of a process's first thread. In an agent, that thread runs the event loop.
+pub(super) fn time_of_main_thread(process: u32) -> Result<Duration> {
+    let path = format!("/proc/{process}/task/{process}/schedstat");
+    let text = std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
+    Ok(Duration::from_nanos(text.split(' ').next().unwrap_or_default().parse()?))
+}
+
 /// Returns the CPU time of the calling thread.
 pub(super) fn time_here() -> Result<Duration> {
     Ok(ClockId::CLOCK_THREAD_CPUTIME_ID.now()?.into())

@@ -1,48 +1,76 @@
 //! `announcer-tests bench services`: how the cost of a change grows with the number of Services.
 //!
-//! Three agents serve a growing number of Services, each with a pod on every node. At each size, the benchmark measures
-//! the CPU time that one more Service costs each agent, and the outage when a leader's cable is pulled.
+//! Three agents serve a growing number of Services, each with a pod on every node, first in layer 2 mode and then with
+//! BGP. At each size, the benchmark measures the CPU time that a new Service and a moved pod cost above the idle usage,
+//! and the outage when a node's cable is pulled.
 
 use std::{
     collections::BTreeMap,
+    net::SocketAddr,
     ops::Range,
     thread::sleep,
     time::{Duration, Instant},
 };
 
 use announcer_core::names;
+use announcer_schedule::Schedule;
 use anyhow::{Context, Result};
-use clap::Args;
+use clap::{Args, ValueEnum};
 use serde_json::json;
 
 use super::{cpu, failover, ipam, median, resident_mib};
 use crate::{
-    cases::shared_cluster::Served,
+    cases::{
+        bgp::{Daemon, Routed},
+        shared_cluster::Served,
+    },
     cluster::{Cluster, SYSTEM},
+    faults::Injector,
     kube::{
         Kind,
         objects::{self, State},
     },
-    lab::{RunId, Shape, reaper},
+    lab::{RunId, Shape, reaper, traffic::Clients},
     wait::wait_for,
 };
 
-/// Number of Services that are added, one at a time, to measure the cost of one.
-const SAMPLES: u32 = 5;
-/// Time that each of those Services gets. It includes the status updates and the snapshot that follow the allocation.
-const SAMPLE_TIME: Duration = Duration::from_secs(4);
+/// Number of changes that are made, one at a time, to measure the cost of one.
+const SAMPLES: u32 = 4;
+/// Time that each of those changes gets. It includes the status updates and the snapshot that follow. Together, the
+/// samples last a multiple of the agents' periods, so the idle usage is the same in each measurement.
+const SAMPLE_TIME: Duration = Duration::from_secs(5);
 const SETUP_TIMEOUT: Duration = Duration::from_secs(600);
+/// The Service whose only pod moves.
+const MOVING: &str = "moving";
 
 /// Options of `bench services`.
 #[derive(Debug, Args)]
 pub struct Options {
     /// Numbers of Services to measure, in ascending order.
-    #[arg(long, num_args = 1.., default_values_t = [10, 1_000, 3_000], value_parser = clap::value_parser!(u32).range(1..=3_000))]
+    #[arg(long, num_args = 1.., default_values_t = [10, 1_000, 3_000], value_parser = clap::value_parser!(u32).range(2..=3_000))]
     services: Vec<u32>,
     /// Number of failovers at each size.
     #[arg(long, default_value_t = 3)]
     repeat: u32,
+    /// How clients reach the VIPs.
+    #[arg(long, value_enum, num_args = 1.., default_values = ["layer2", "bgp"])]
+    mode: Vec<Mode>,
 }
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Mode {
+    Layer2,
+    Bgp,
+}
+
+/// A cluster with the Service `web`, whose outage is measured.
+enum Stage {
+    Layer2(Served),
+    Bgp(Routed, SocketAddr),
+}
+
+/// The figures for one number of Services, each with its label.
+type Column = Vec<(String, f64)>;
 
 /// Runs the benchmark and prints the results.
 ///
@@ -50,64 +78,160 @@ pub struct Options {
 /// Fails if the lab cannot be created, or the cluster does not recover from a fault.
 pub(super) fn run(options: &Options) -> Result<()> {
     reaper::remove_stale();
-    let mut served = Served::on(Cluster::new(RunId::new(std::process::id(), 1), Shape { nodes: 3, clients: 2 })?)?;
-    add_pool(&served.cluster)?;
-    let mut count = 1;
-    for &size in &options.services {
-        add_services(&served.cluster, count..size)?;
-        count = count.max(size);
-        wait_for_leaders(&served.cluster, count)?;
-        wait_until_idle(&served.cluster)?;
-        println!("{count} Services");
-        print_cost_of_new_service(&served.cluster, count)?;
-        count += SAMPLES;
-        let mut outages = Vec::new();
-        for _ in 0..options.repeat {
-            wait_until_idle(&served.cluster)?;
-            outages.push(failover::outage_of_pulled_cable(&mut served)?);
+    for (number, mode) in (1..).zip(&options.mode) {
+        let mut stage = Stage::new(*mode, RunId::new(std::process::id(), number))?;
+        let (mut count, mut columns) = (2, Vec::new());
+        for &size in &options.services {
+            add_services(stage.cluster(), count..size)?;
+            count = count.max(size);
+            wait_for_addresses(stage.cluster(), count)?;
+            let mut column = costs(stage.cluster(), count)?;
+            count += SAMPLES;
+            let outages = (0..options.repeat).map(|_| stage.outage(count)).collect::<Result<Vec<_>>>()?;
+            column.extend(median(&outages).map(|outage| ("outage of the last VIP, ms".to_owned(), f64::from(outage))));
+            eprintln!("{size} Services: outages of {outages:?} ms");
+            columns.push(column);
         }
-        if let Some(median) = median(&outages) {
-            println!("  outage after a pulled cable: {median} ms (all rounds: {outages:?})");
-        }
+        print_table(*mode, &options.services, &columns);
     }
     Ok(())
 }
 
-/// Adds [`SAMPLES`] Services to the `count` existing ones, and prints what each costs above the idle CPU usage.
-fn print_cost_of_new_service(cluster: &Cluster, count: u32) -> Result<()> {
-    let idle = cpu_time_of_samples(cluster, |_| Ok(()))?;
-    eprintln!("adding {SAMPLES} Services");
-    let busy = cpu_time_of_samples(cluster, |sample| add_services(cluster, count + sample..count + sample + 1))?;
-    eprintln!("added {SAMPLES} Services");
-    wait_for_leaders(cluster, count + SAMPLES)?;
-    for (node, agent) in &cluster.agents {
-        let per_service = busy[node].saturating_sub(idle[node]) / SAMPLES;
-        let idle_millicores = 1e3 * idle[node].div_duration_f64(SAMPLE_TIME * SAMPLES);
-        let (anonymous, _) = resident_mib(agent.id())?;
-        println!(
-            "  {node}: {} ms of CPU for a new Service; {idle_millicores:.0} millicores when idle; {anonymous:.0} MiB",
-            per_service.as_millis()
-        );
+fn print_table(mode: Mode, sizes: &[u32], columns: &[Column]) {
+    let heading = sizes.iter().map(|size| format!("{size:>10}")).collect::<Vec<_>>().concat();
+    println!("{:<52}{heading}", format!("{mode:?}, by number of Services"));
+    for (row, (label, _)) in columns.first().into_iter().flatten().enumerate() {
+        let cells: Vec<_> = columns.iter().map(|column| format!("{:>10.1}", column[row].1)).collect();
+        println!("{label:<52}{}", cells.concat());
     }
-    Ok(())
+    println!();
 }
 
-/// Calls `begin` at the start of each of [`SAMPLES`] periods, and returns the CPU time that each agent has used in all.
-fn cpu_time_of_samples(cluster: &Cluster, begin: impl Fn(u32) -> Result<()>) -> Result<BTreeMap<&String, Duration>> {
-    let mut used = BTreeMap::new();
-    for (node, agent) in &cluster.agents {
-        used.insert(node, cpu::time_of(agent.id())?);
+impl Stage {
+    fn new(mode: Mode, run: RunId) -> Result<Self> {
+        let stage = match mode {
+            Mode::Layer2 => Self::Layer2(Served::on(Cluster::new(run, Shape { nodes: 3, clients: 2 })?)?),
+            Mode::Bgp => {
+                let mut routed =
+                    Routed::new(run, |cluster, far| Daemon::Frr.start(cluster, far, false), json!({}), &[])?;
+                let web = routed.serve()?;
+                Self::Bgp(routed, web)
+            }
+        };
+        add_pool(stage.cluster())?;
+        move_pod(stage.cluster(), 0)?;
+        stage.cluster().api().apply(&objects::service(MOVING))?;
+        Ok(stage)
     }
+
+    fn cluster(&self) -> &Cluster {
+        match self {
+            Self::Layer2(Served { cluster, .. }) | Self::Bgp(Routed { cluster, .. }, _) => cluster,
+        }
+    }
+
+    /// Pulls a node's cable among `count` Services, and returns the outage of `web` in milliseconds.
+    fn outage(&mut self, count: u32) -> Result<u32> {
+        wait_until_idle(self.cluster())?;
+        let outage = match self {
+            Self::Layer2(served) => failover::outage_of_pulled_cable(served)?.into(),
+            Self::Bgp(routed, web) => outage_behind_router(routed, *web, &format!("small-{}", count - 1))?.as_millis(),
+        };
+        Ok(outage.try_into()?)
+    }
+}
+
+/// Returns the outage of `web` when one of its next hops loses its cable. `newest` is the last Service that was added.
+fn outage_behind_router(routed: &mut Routed, web: SocketAddr, newest: &str) -> Result<Duration> {
+    let newest = *routed.cluster.addresses(newest)?.first().context("the newest Service has no IP")?;
+    [newest, web.ip()].into_iter().try_for_each(|vip| routed.wait_next_hops(vip, &[1, 2, 3]))?;
+    routed.wait_watched()?;
+    let clients = Clients::start(&routed.far.client, web, 100)?;
+    let mut injector = Injector::new(None, Vec::new());
+    injector.has_far_client = true;
+    for change in "at 0 for 1000 unplug n2".parse::<Schedule>()?.changes() {
+        injector.apply(&mut routed.cluster, change)?;
+        clients.wait_recovered()?;
+    }
+    routed.cluster.wait_agents()?;
+    Ok(clients.finish(&[])?.outage())
+}
+
+/// The CPU time of an agent, in milliseconds.
+#[derive(Debug, Clone, Copy, Default)]
+struct Usage {
+    event_loop: f64,
+    total: f64,
+}
+
+/// Measures a new Service and a moved pod among `count` Services. This adds [`SAMPLES`] Services.
+fn costs(cluster: &Cluster, count: u32) -> Result<Column> {
+    // The last snapshot of the earlier changes may still be due.
+    usage_per_sample(cluster, |_| Ok(()))?;
+    let idle = usage_per_sample(cluster, |_| Ok(()))?;
+    let new_service = usage_per_sample(cluster, |sample| add_services(cluster, count + sample..count + sample + 1))?;
+    wait_for_addresses(cluster, count + SAMPLES)?;
+    let moved_pod = usage_per_sample(cluster, |sample| move_pod(cluster, sample + 1))?;
+
+    let lease = cluster.api().get(Kind::Lease, Some(SYSTEM), names::ALLOCATOR_LEASE)?.context("no allocator")?;
+    let (allocator, others): (Vec<_>, _) =
+        cluster.agents.keys().partition(|node| lease["spec"]["holderIdentity"] == **node);
+    let mut column = Column::new();
+    for (role, nodes) in [("other nodes", others), ("allocator", allocator)] {
+        let mean = |of: &dyn Fn(&String) -> f64| nodes.iter().map(|node| of(node)).sum::<f64>() / nodes.len() as f64;
+        for (change, busy) in [("new Service", &new_service), ("moved pod", &moved_pod)] {
+            let event_loop = mean(&|node| busy[node].event_loop - idle[node].event_loop);
+            column.push((format!("{role}: {change}, event loop, ms"), event_loop));
+            column.push((
+                format!("{role}: {change}, whole agent, ms"),
+                mean(&|node| busy[node].total - idle[node].total),
+            ));
+        }
+        column.push((format!("{role}: idle, millicores"), mean(&|node| idle[node].total) / SAMPLE_TIME.as_secs_f64()));
+    }
+    let memory = cluster.agents.values().map(|agent| Ok(resident_mib(agent.id())?.0)).collect::<Result<Vec<_>>>()?;
+    column.push(("largest anonymous memory, MiB".to_owned(), memory.into_iter().fold(0.0, f64::max)));
+    Ok(column)
+}
+
+/// Calls `begin` at the start of each of [`SAMPLES`] periods, and returns each agent's mean usage in a period.
+fn usage_per_sample(cluster: &Cluster, begin: impl Fn(u32) -> Result<()>) -> Result<BTreeMap<&String, Usage>> {
+    let read = || -> Result<Vec<_>> {
+        cluster
+            .agents
+            .values()
+            .map(|agent| Ok([cpu::time_of_main_thread(agent.id())?, cpu::time_of(agent.id())?]))
+            .collect()
+    };
+    let before = read()?;
     for sample in 0..SAMPLES {
         let begun = Instant::now();
         begin(sample)?;
         sleep(SAMPLE_TIME.saturating_sub(begun.elapsed()));
     }
-    for (node, time) in &mut used {
-        let agent = cluster.agents.get(*node).context("an agent has been removed")?;
-        *time = cpu::time_of(agent.id())?.saturating_sub(*time);
-    }
-    Ok(used)
+    let usage = read()?.into_iter().zip(before).map(|(after, before)| {
+        let [event_loop, total] = [0, 1].map(|at| 1e3 * (after[at].saturating_sub(before[at]) / SAMPLES).as_secs_f64());
+        Usage { event_loop, total }
+    });
+    Ok(cluster.agents.keys().zip(usage).collect())
+}
+
+/// Puts the only pod of the Service [`MOVING`] on another node than in the previous `step`.
+fn move_pod(cluster: &Cluster, step: u32) -> Result<()> {
+    let pod = &cluster.pods[step as usize % 2];
+    cluster.api().apply(&objects::slice(MOVING, &[(pod, State::Ready)])).map(drop)
+}
+
+/// Waits until `count` Services have an IP, and the agents have recorded all changes.
+fn wait_for_addresses(cluster: &Cluster, count: u32) -> Result<()> {
+    wait_for("every Service has an IP", SETUP_TIMEOUT, || {
+        // Frequent lists would slow the API server down.
+        sleep(Duration::from_secs(3));
+        let services = cluster.api().list(Kind::Service, None)?;
+        Ok(services.iter().filter(|service| service["status"]["loadBalancer"]["ingress"].is_array()).count()
+            == count as usize)
+    })?;
+    wait_until_idle(cluster)
 }
 
 /// Adds a pool for 4,000 Services. Its IPs are lower than the measured VIP, so a new leader announces them first.
