@@ -2,11 +2,8 @@
 
 #![cfg_attr(not(feature = "suites"), allow(unused, reason = "the demo uses only a part of the lab"))]
 
-pub mod cluster;
 pub mod demo;
-pub mod kube;
-pub mod lab;
-pub mod wait;
+pub mod support;
 
 #[cfg(feature = "suites")]
 pub mod bench;
@@ -15,11 +12,7 @@ pub mod cases;
 #[cfg(feature = "suites")]
 pub mod chaos;
 #[cfg(feature = "suites")]
-pub mod ebpf_build;
-#[cfg(feature = "suites")]
 pub mod ecosystem;
-#[cfg(feature = "suites")]
-mod faults;
 #[cfg(feature = "suites")]
 pub mod kubelets;
 #[cfg(feature = "suites")]
@@ -27,18 +20,12 @@ pub mod networks;
 #[cfg(feature = "suites")]
 pub mod packets;
 #[cfg(feature = "suites")]
-mod pages;
-#[cfg(feature = "suites")]
-pub mod runner;
-#[cfg(feature = "suites")]
-pub mod steady_state;
-#[cfg(feature = "suites")]
 pub mod vm;
 
 /// Returns the test cases of all suites.
 #[cfg(feature = "suites")]
 #[must_use]
-pub fn registry(inputs: &runner::Inputs) -> Vec<runner::Case> {
+pub fn registry(inputs: &support::runner::Inputs) -> Vec<support::runner::Case> {
     let mut all = Vec::new();
     all.extend(cases::all());
     all.extend(chaos::cases(&inputs.schedule));

@@ -3,7 +3,11 @@
 
 use std::{path::PathBuf, process::ExitCode};
 
-use announcer_tests::{bench, cases, demo, lab::RunId, registry, runner, vm};
+use announcer_tests::{
+    bench, cases, demo, registry,
+    support::{lab::RunId, runner},
+    vm,
+};
 use clap::{Parser, Subcommand};
 
 #[derive(Parser)]
@@ -69,7 +73,7 @@ fn main() -> anyhow::Result<ExitCode> {
             runner::run_child(registry(&inputs), run, keep, &logs, &names)?
         }
         Command::HoldLab { run } => cases::hold_lab(run)?,
-        Command::Envoy { name } => announcer_tests::cluster::cilium::serve_envoy(&name)?,
+        Command::Envoy { name } => announcer_tests::support::cluster::cilium::serve_envoy(&name)?,
     }
     Ok(ExitCode::SUCCESS)
 }

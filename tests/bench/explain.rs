@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 
 use super::median;
-use crate::{
-    cases::shared_cluster::Served,
+use crate::support::{
     cluster::{Cluster, plugin::Plugin},
     lab::{RunId, Shape, reaper},
+    shared_cluster::Served,
 };
 
 /// Target time for a healthy Service.

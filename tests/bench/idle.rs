@@ -14,7 +14,7 @@ use clap::Args;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 
 use super::{cpu, field, resident_mib, scale::pinned};
-use crate::{
+use crate::support::{
     cluster::{Agent, Cluster},
     kube::objects,
     lab::{RunId, Shape, cgroups, node_address, reaper},

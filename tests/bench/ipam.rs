@@ -10,7 +10,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::{cpu, resident_mib};
-use crate::{
+use crate::support::{
     cluster::{Agent, Cluster},
     kube::{
         Kind,

@@ -23,14 +23,16 @@ use serde_json::json;
 use super::median;
 use crate::{
     cases::bgp::{Daemon, Routed, advertise},
-    cluster::Cluster,
-    faults::{Clock, Injector},
-    kube::{KubeProxy, Rules, objects},
-    lab::{
-        ROUTER, RunId, Shape, reaper,
-        traffic::{Clients, Impact},
+    support::{
+        cluster::Cluster,
+        faults::{Clock, Injector},
+        kube::{KubeProxy, Rules, objects},
+        lab::{
+            ROUTER, RunId, Shape, reaper,
+            traffic::{Clients, Impact},
+        },
+        wait::wait_until,
     },
-    wait::wait_until,
 };
 
 const WITHIN: Duration = Duration::from_secs(60);

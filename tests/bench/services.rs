@@ -19,11 +19,8 @@ use clap::{Args, ValueEnum};
 use serde_json::json;
 
 use super::{cpu, failover, ipam, median, resident_mib};
-use crate::{
-    cases::{
-        bgp::{Daemon, Routed},
-        shared_cluster::Served,
-    },
+use crate::support::{
+    bgp::{Daemon, Routed},
     cluster::{Cluster, SYSTEM},
     faults::Injector,
     kube::{
@@ -31,6 +28,7 @@ use crate::{
         objects::{self, State},
     },
     lab::{RunId, Shape, reaper, traffic::Clients},
+    shared_cluster::Served,
     wait::wait_for,
 };
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 
-use crate::{
+use crate::support::{
     cluster::{Cluster, pool_address},
     kube::{
         Kind,

@@ -6,14 +6,14 @@ use announcer_core::names;
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::shared_cluster::Served;
-use crate::{
+use crate::support::{
     cluster::pool_address,
     kube::{
         Kind,
         objects::{self, NAMESPACE},
     },
     runner::{Case, Scope, Suite},
+    shared_cluster::Served,
     wait::{wait_for, wait_until},
 };
 
@@ -130,7 +130,7 @@ fn foreign_class(scope: &mut Scope) -> anyhow::Result<()> {
         cluster.api().delete(Kind::Service, Some(NAMESPACE), name)?;
     }
     wait_for("the deleted Services' Leases are released", WITHIN, || {
-        let leases = cluster.api().list(Kind::Lease, Some(crate::cluster::SYSTEM))?;
+        let leases = cluster.api().list(Kind::Lease, Some(crate::support::cluster::SYSTEM))?;
         let vips = leases.iter().filter(|lease| lease["metadata"]["labels"][names::KIND_LABEL] == names::KIND_VIP);
         let used = vips.filter(|lease| lease["metadata"]["annotations"][names::RELEASED_ANNOTATION].is_null());
         Ok(used.count() == 1)

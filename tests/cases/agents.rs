@@ -5,16 +5,18 @@ use std::{net::IpAddr, time::Duration};
 use announcer_core::problem::ProblemKind;
 use anyhow::{Context, ensure};
 
-use super::shared_cluster::{Restarts, Served};
 use crate::{
-    cluster::Cluster,
-    lab::{
-        GATEWAY, GATEWAY_V6, Shape,
-        traffic::{Held, Prober, UdpStream, fetch},
-    },
     networks::set_up_dedicated_vlan,
-    runner::{Case, Scope, Suite},
-    wait::wait_for,
+    support::{
+        cluster::Cluster,
+        lab::{
+            GATEWAY, GATEWAY_V6, Shape,
+            traffic::{Held, Prober, UdpStream, fetch},
+        },
+        runner::{Case, Scope, Suite},
+        shared_cluster::{Restarts, Served},
+        wait::wait_for,
+    },
 };
 
 /// Interval between client requests.

@@ -10,12 +10,12 @@ use std::{
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use super::shared_cluster::Served;
-use crate::{
+use crate::support::{
     cluster::{Cluster, Plugin, SYSTEM},
     kube::Binaries,
     lab::{Namespace, Process},
     runner::{Case, Scope, Suite},
+    shared_cluster::Served,
     wait::{wait_for, wait_until},
 };
 

@@ -12,15 +12,13 @@ use anyhow::{Context, ensure};
 use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::{
-    client_load::{BackgroundLoad, LoadReport},
-    shared_cluster::{FETCH_TIMEOUT, Served},
-};
-use crate::{
+use super::client_load::{BackgroundLoad, LoadReport};
+use crate::support::{
     cluster::{Cluster, SYSTEM, pool_address},
     kube::{ApiFault, Gate, Kind, objects},
     lab::{Shape, traffic::fetch},
     runner::{Case, Scope, Suite},
+    shared_cluster::{FETCH_TIMEOUT, Served},
     wait::wait_for,
 };
 

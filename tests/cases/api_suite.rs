@@ -2,7 +2,7 @@
 //!
 //! Most of a case's time goes into starting its cluster, so prefer cases of a group that is already included.
 
-use crate::runner::{Case, Suite};
+use crate::support::runner::{Case, Suite};
 
 /// The groups that test the manifests, CRD validation, the admission policies and field ownership.
 const GROUPS: [&str; 2] = ["control-plane", "gitops"];

@@ -11,7 +11,7 @@ use announcer_core::state::{AttachMode, Link, Mac};
 use anyhow::{bail, ensure};
 
 use super::datapath::{Machine, link, pods, settings, vip};
-use crate::{
+use crate::support::{
     cluster::Cluster,
     lab::{
         Lab, Node, Pod, Shape,

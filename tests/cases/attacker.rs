@@ -12,21 +12,23 @@ use announcer_ebpf::handover::wire as wire_format;
 use anyhow::{Context, bail, ensure};
 use serde_json::json;
 
-use super::shared_cluster::{FETCH_TIMEOUT, Served, outcome};
 use crate::{
-    cluster::{Agent, Cluster, POOL_V6},
-    kube::{
-        Kind,
-        objects::{self, NAMESPACE, State},
-    },
-    lab::{
-        Namespace, Shape, client_address, lan_v6, node_address,
-        traffic::{Held, fetch, udp_request},
-        wire,
-    },
     packets::frames::Packet,
-    runner::{Case, Scope, Suite},
-    wait::{wait_for, wait_until},
+    support::{
+        cluster::{Agent, Cluster, POOL_V6},
+        kube::{
+            Kind,
+            objects::{self, NAMESPACE, State},
+        },
+        lab::{
+            Namespace, Shape, client_address, lan_v6, node_address,
+            traffic::{Held, fetch, udp_request},
+            wire,
+        },
+        runner::{Case, Scope, Suite},
+        shared_cluster::{FETCH_TIMEOUT, Served, outcome},
+        wait::{wait_for, wait_until},
+    },
 };
 
 /// Number of active connections per IP family. The test also opens the same number of idle connections.
@@ -201,7 +203,7 @@ fn attacked(scope: &mut Scope) -> anyhow::Result<()> {
             let name = cluster.leader(vip)?;
             let leader = cluster.node(&name)?;
             let peer = cluster.lab.nodes.iter().find(|node| node.name != name).context("one node only")?;
-            let end = |node: &crate::lab::Node| -> anyhow::Result<End> {
+            let end = |node: &crate::support::lab::Node| -> anyhow::Result<End> {
                 Ok((wire::own_mac(&node.namespace)?, address(node_address(node.number), open)))
             };
             let target = Target { leader: end(leader)?, peer: end(peer)?, open, closed };

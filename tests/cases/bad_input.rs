@@ -5,7 +5,7 @@ use std::{fs, net::TcpListener, path::Path, time::Duration};
 use announcer_core::problem::ProblemKind;
 use anyhow::{Context, ensure};
 
-use crate::{
+use crate::support::{
     cluster::{Agent, Cluster},
     kube::ApiFault,
     lab::Shape,

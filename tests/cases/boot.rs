@@ -14,17 +14,19 @@ use std::{
 use anyhow::{Context, ensure};
 use etherparse::PacketBuilder;
 
-use super::shared_cluster::{FETCH_TIMEOUT, Served, outcome};
 use crate::{
-    cluster::{Carrier, Cluster},
-    lab::{
-        Shape, client_address, node_mac,
-        traffic::{Held, Prober},
-        wire,
-    },
     networks::commands::filter,
-    runner::{Case, Scope, Suite},
-    wait::wait_for,
+    support::{
+        cluster::{Carrier, Cluster},
+        lab::{
+            Shape, client_address, node_mac,
+            traffic::{Held, Prober},
+            wire,
+        },
+        runner::{Case, Scope, Suite},
+        shared_cluster::{FETCH_TIMEOUT, Served, outcome},
+        wait::wait_for,
+    },
 };
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);

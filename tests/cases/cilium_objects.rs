@@ -6,7 +6,7 @@ use announcer_core::problem::{Problem, ProblemKind};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use crate::{
+use crate::support::{
     cluster::{Cluster, pool_address},
     kube::{Kind, objects},
     lab::{Shape, traffic::Held, wire},

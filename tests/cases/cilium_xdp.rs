@@ -6,7 +6,7 @@ use announcer_core::problem::ProblemKind;
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use crate::{
+use crate::support::{
     cluster::Cluster,
     lab::{
         Shape,

@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use anyhow::ensure;
 
-use super::shared_cluster::Served;
-use crate::lab::{
-    sampler::{Answers, ArpSampler},
-    traffic::{Prober, ProberReport},
+use crate::support::{
+    lab::{
+        sampler::{Answers, ArpSampler},
+        traffic::{Prober, ProberReport},
+    },
+    shared_cluster::Served,
 };
 
 const SEND_INTERVAL: Duration = Duration::from_millis(20);

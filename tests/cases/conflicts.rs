@@ -16,7 +16,7 @@ use super::{
     datapath::{self, Machine},
     ipv6::addresses,
 };
-use crate::{
+use crate::support::{
     cluster::{Cluster, POOL_V6, Plugin, pool_address},
     kube::{
         Kind,

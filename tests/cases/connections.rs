@@ -6,8 +6,7 @@ use announcer_core::state::Family;
 use anyhow::{Context, bail, ensure};
 use serde_json::json;
 
-use super::shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, Served, outcome};
-use crate::{
+use crate::support::{
     cluster::{Cluster, POOL_V6},
     kube::{
         Kind,
@@ -19,6 +18,7 @@ use crate::{
         wire,
     },
     runner::{Case, Scope, Suite},
+    shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, Served, outcome},
     wait::{wait_for, wait_until},
 };
 

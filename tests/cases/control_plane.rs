@@ -7,7 +7,7 @@ use announcer_core::problem::ProblemKind;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use crate::{
+use crate::support::{
     cluster::{Cluster, SYSTEM},
     kube::{Kind, objects},
     lab::{API_SERVER, Shape},
@@ -70,7 +70,7 @@ fn takes_manifests(scope: &mut Scope) -> anyhow::Result<()> {
     let system = cluster.api().get(Kind::Namespace, None, "kube-system")?.context("there is no kube-system")?;
     ensure!(system["metadata"]["uid"].is_string(), "kube-system has no UID: {system}");
     let kubeconfig = cluster.control.agent_kubeconfig("n1")?;
-    let agent = crate::kube::Api::new(&cluster.lab.node(1).namespace, &kubeconfig)?;
+    let agent = crate::support::kube::Api::new(&cluster.lab.node(1).namespace, &kubeconfig)?;
     ensure!(!agent.list(Kind::Node, None)?.is_empty(), "the agent's account sees no nodes");
     let refused = agent.delete(Kind::Node, None, "n1");
     ensure!(refused.is_err(), "the agent's account may delete nodes");

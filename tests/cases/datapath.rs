@@ -21,7 +21,7 @@ use announcer_ebpf::abi::{DEFAULT_FLOWS, Outcome, SourceKind};
 use announcer_node::map_sync::Applied;
 use anyhow::{Context, bail, ensure};
 
-use crate::{
+use crate::support::{
     lab::{
         Lab, Node, POD_PORT, Pod, Shape, client_address, node_address, node_mac,
         traffic::{Held, Prober, fetch, udp_request},

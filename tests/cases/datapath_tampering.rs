@@ -9,11 +9,8 @@ use announcer::datapath::attach::ModeSetting;
 use announcer_core::state::Mac;
 use anyhow::{Context, ensure};
 
-use super::{
-    datapath::{Machine, link},
-    shared_cluster::Served,
-};
-use crate::{
+use super::datapath::{Machine, link};
+use crate::support::{
     cluster::{Cluster, NATIVE_XDP},
     lab::{
         Lab, Shape,
@@ -21,6 +18,7 @@ use crate::{
         wire,
     },
     runner::{Case, Scope, Suite},
+    shared_cluster::Served,
     wait::{wait_for, wait_until},
 };
 

@@ -9,8 +9,7 @@ use announcer_core::names::SOURCE_RANGES_POLICY_ANNOTATION;
 use anyhow::ensure;
 use serde_json::json;
 
-use super::shared_cluster::FETCH_TIMEOUT;
-use crate::{
+use crate::support::{
     cluster::{Build, Cluster},
     kube::objects,
     lab::{
@@ -18,6 +17,7 @@ use crate::{
         traffic::{Held, Prober, fetch},
     },
     runner::{Case, Scope, Suite},
+    shared_cluster::FETCH_TIMEOUT,
     wait::wait_for,
 };
 

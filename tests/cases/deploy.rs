@@ -10,7 +10,7 @@ use announcer_core::names;
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 
-use crate::{
+use crate::support::{
     cluster::{Cluster, SYSTEM},
     kube::{
         Api, Kind,

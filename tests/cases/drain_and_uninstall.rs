@@ -7,12 +7,13 @@ use announcer_core::problem::ProblemKind;
 use anyhow::ensure;
 use serde_json::{Value, json};
 
-use super::{agents::Load, shared_cluster::Served};
-use crate::{
+use super::agents::Load;
+use crate::support::{
     cluster::{Carrier, Cluster, SYSTEM},
     kube::{Kind, objects},
     lab::Shape,
     runner::{Case, Scope, Suite},
+    shared_cluster::Served,
     wait::wait_for,
 };
 

@@ -5,14 +5,14 @@ use std::{net::UdpSocket, time::Duration};
 use announcer_ebpf::abi::UDP_TIMEOUT_MS;
 use anyhow::{Context, ensure};
 
-use super::shared_cluster::{FETCH_TIMEOUT, Served, outcome};
-use crate::{
+use crate::support::{
     cluster::Cluster,
     lab::{
         foreign::{Foreign, Place, tc_index_program},
         traffic::{Held, UdpStream},
     },
     runner::{Case, Scope, Suite},
+    shared_cluster::{FETCH_TIMEOUT, Served, outcome},
     wait::wait_for,
 };
 
@@ -70,7 +70,7 @@ fn hold(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(handed > 0, "no packet was handed over, so the changes did not put the connections to the test");
     ensure!(report.broken.is_empty(), "{} of {CONNECTIONS} broken: {:#?}", report.broken.len(), report.broken);
     served.cluster.set_pods("web", &[0, 1, 2])?;
-    served.cluster.pods.drain(added[0]..).try_for_each(crate::lab::Pod::stop)
+    served.cluster.pods.drain(added[0]..).try_for_each(crate::support::lab::Pod::stop)
 }
 
 /// Returns the number of packets that all nodes together have handed over.

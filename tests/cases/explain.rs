@@ -14,8 +14,7 @@ use anyhow::{Context, ensure};
 use aya::maps::{Array, HashMap, Map, MapData};
 use serde_json::{Value, json};
 
-use super::shared_cluster::Served;
-use crate::{
+use crate::support::{
     cluster::{Cluster, SYSTEM},
     kube::{
         Kind,
@@ -23,6 +22,7 @@ use crate::{
     },
     lab::{Namespace, Shape, client_address, pod_address},
     runner::{Case, Scope, Suite},
+    shared_cluster::Served,
     wait::wait_for,
 };
 

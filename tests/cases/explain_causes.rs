@@ -5,11 +5,8 @@ use std::{net::Ipv4Addr, time::Duration};
 use announcer_core::names;
 use serde_json::{Value, json};
 
-use super::{
-    explain::{self, BROKEN, Dropping, INCONCLUSIVE, WORKS, expect},
-    shared_cluster::Served,
-};
-use crate::{
+use super::explain::{self, BROKEN, Dropping, INCONCLUSIVE, WORKS, expect};
+use crate::support::{
     cluster::{Cluster, pool_address},
     kube::{
         Kind,
@@ -21,6 +18,7 @@ use crate::{
         traffic, wire,
     },
     runner::{Case, Scope, Suite},
+    shared_cluster::Served,
     wait::wait_for,
 };
 

@@ -11,11 +11,8 @@ use anyhow::Context;
 use serde_json::json;
 use socket2::SockRef;
 
-use super::{
-    explain::{BROKEN, Dropping, GROUP, INCONCLUSIVE, WORKS, expect, expect_of, roles, served},
-    shared_cluster::FETCH_TIMEOUT,
-};
-use crate::{
+use super::explain::{BROKEN, Dropping, GROUP, INCONCLUSIVE, WORKS, expect, expect_of, roles, served};
+use crate::support::{
     cluster::{Cluster, POOL_V6},
     kube::{
         Kind,
@@ -23,6 +20,7 @@ use crate::{
     },
     lab::{Namespace, Pod, client_address, traffic},
     runner::{Case, Scope, Suite},
+    shared_cluster::FETCH_TIMEOUT,
     wait::{wait_for, wait_until},
 };
 

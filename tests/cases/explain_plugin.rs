@@ -10,9 +10,8 @@ use anyhow::{Context, ensure};
 use super::{
     cilium_objects::definition,
     explain::{BROKEN, Dropping, INCONCLUSIVE, WORKS, expect_of, roles},
-    shared_cluster::Served,
 };
-use crate::{
+use crate::support::{
     cluster::{Cluster, plugin::Plugin},
     kube::{
         Kind,
@@ -20,6 +19,7 @@ use crate::{
     },
     lab::{Shape, client_address},
     runner::{Case, Scope, Suite},
+    shared_cluster::Served,
     wait::wait_for,
 };
 

@@ -18,18 +18,20 @@ use strum::VariantArray;
 use super::{
     explain::{Dropping, roles},
     other_traffic::OtherTraffic,
-    shared_cluster::{FETCH_TIMEOUT, Served},
 };
 use crate::{
-    cluster::{Cluster, pool_address},
-    kube::{
-        Kind,
-        objects::{self, NAMESPACE},
-    },
-    lab::{GATEWAY, Namespace, POD_PORT, Pod, Shape, client_address, traffic},
     networks::commands::set_bridge_netfilter,
-    runner::{Case, Scope, Suite},
-    wait::wait_for,
+    support::{
+        cluster::{Cluster, pool_address},
+        kube::{
+            Kind,
+            objects::{self, NAMESPACE},
+        },
+        lab::{GATEWAY, Namespace, POD_PORT, Pod, Shape, client_address, traffic},
+        runner::{Case, Scope, Suite},
+        shared_cluster::{FETCH_TIMEOUT, Served},
+        wait::wait_for,
+    },
 };
 
 const TIMEOUT: Duration = Duration::from_secs(40);

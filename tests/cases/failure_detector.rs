@@ -19,7 +19,7 @@ use anyhow::{Context, bail, ensure};
 use tokio::sync::mpsc;
 
 use super::datapath::{Machine, link, start};
-use crate::{
+use crate::support::{
     lab::{GATEWAY, GATEWAY_V6, Lab, Shape, lan_v6, node_address, node_mac},
     runner::{Case, Scope, Suite},
     wait::wait_until,

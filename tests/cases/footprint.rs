@@ -8,11 +8,11 @@ use std::{
 
 use anyhow::ensure;
 
-use super::shared_cluster::Served;
-use crate::{
+use crate::support::{
     cluster::Cluster,
     kube::objects::{self, NAMESPACE},
     runner::{Case, Scope, Suite},
+    shared_cluster::Served,
     wait::wait_for,
 };
 
@@ -77,7 +77,7 @@ fn idle(scope: &mut Scope) -> anyhow::Result<()> {
     let many = rate(cluster, WINDOW)?;
     eprintln!("{} Services: {many:.3} requests/s per agent", MANY + 1);
     ensure!(many <= MAX_RATE, "each agent sent {many:.3} requests per second");
-    ensure!(cluster.api().list(crate::kube::Kind::Service, Some(NAMESPACE))?.len() > MANY);
+    ensure!(cluster.api().list(crate::support::kube::Kind::Service, Some(NAMESPACE))?.len() > MANY);
     Ok(())
 }
 

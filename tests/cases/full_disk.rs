@@ -11,9 +11,9 @@ use announcer::datapath::INDEX_JOURNAL;
 use anyhow::{Context, ensure};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
-use super::shared_cluster::Served;
-use crate::{
+use crate::support::{
     runner::{Case, Scope, Suite},
+    shared_cluster::Served,
     wait::{wait_for, wait_until},
 };
 

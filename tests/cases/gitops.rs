@@ -6,7 +6,7 @@ use announcer_core::names::{MANAGER_IPAM, MANAGER_NODE};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use crate::{
+use crate::support::{
     cluster::{Cluster, SYSTEM},
     kube::{Kind, objects},
     lab::Shape,

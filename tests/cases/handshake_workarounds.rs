@@ -17,17 +17,19 @@ use super::{
     explain_remedies::{add_vpn_sidecar, annotate, wait_printed},
     handshakes::wait_advice,
     other_traffic::OtherTraffic,
-    shared_cluster::FETCH_TIMEOUT,
 };
 use crate::{
-    cluster::Cluster,
-    lab::{
-        Shape, client_address,
-        traffic::{Prober, fetch},
-    },
     networks::commands::{filter, set_bridge_netfilter},
-    runner::{Case, Scope, Suite},
-    wait::wait_for,
+    support::{
+        cluster::Cluster,
+        lab::{
+            Shape, client_address,
+            traffic::{Prober, fetch},
+        },
+        runner::{Case, Scope, Suite},
+        shared_cluster::FETCH_TIMEOUT,
+        wait::wait_for,
+    },
 };
 
 const TIMEOUT: Duration = Duration::from_secs(40);

@@ -9,11 +9,8 @@ use announcer_core::{
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::{
-    explain::{Dropping, INCONCLUSIVE},
-    shared_cluster::{REPLY_TIMEOUT, Served},
-};
-use crate::{
+use super::explain::{Dropping, INCONCLUSIVE};
+use crate::support::{
     cluster::Cluster,
     kube::{Kind, objects::NAMESPACE},
     lab::{
@@ -21,6 +18,7 @@ use crate::{
         traffic::{Prober, fetch},
     },
     runner::{Case, Scope, Suite},
+    shared_cluster::{REPLY_TIMEOUT, Served},
     wait::{wait_for, wait_until},
 };
 

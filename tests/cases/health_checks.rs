@@ -9,8 +9,7 @@ use std::{
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::shared_cluster::Served;
-use crate::{
+use crate::support::{
     cluster::Cluster,
     kube::{
         Kind,
@@ -18,6 +17,7 @@ use crate::{
     },
     lab::Node,
     runner::{Case, Scope, Suite},
+    shared_cluster::Served,
     wait::wait_for,
 };
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use serde_json::json;
 
-use crate::{
+use crate::support::{
     cluster::{Carrier, Cluster},
     kube::objects::{self, State},
     lab::{

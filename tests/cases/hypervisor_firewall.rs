@@ -6,20 +6,20 @@ use announcer_core::{problem::ProblemKind, state::HypervisorFirewall};
 use anyhow::ensure;
 use serde_json::json;
 
-use super::{
-    explain, ipv6,
-    shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, Served, outcome},
-};
+use super::{explain, ipv6};
 use crate::{
-    cluster::{Agent, Carrier, Cluster, POOL_V6},
-    kube::objects,
-    lab::{
-        Namespace, Shape, client_address,
-        traffic::{BulkConnection, Held, Prober, UdpStream, download, fetch, udp_request, upload},
-    },
     networks::{Hypervisor, Rules, SourcePorts, commands::filter},
-    runner::{Case, Scope, Suite},
-    wait::wait_for,
+    support::{
+        cluster::{Agent, Carrier, Cluster, POOL_V6},
+        kube::objects,
+        lab::{
+            Namespace, Shape, client_address,
+            traffic::{BulkConnection, Held, Prober, UdpStream, download, fetch, udp_request, upload},
+        },
+        runner::{Case, Scope, Suite},
+        shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, Served, outcome},
+        wait::wait_for,
+    },
 };
 
 pub(super) fn cases() -> Vec<Case> {

@@ -10,21 +10,23 @@ use announcer_core::state::Family;
 use anyhow::{Context, bail, ensure};
 use serde_json::json;
 
-use super::shared_cluster::REPLY_TIMEOUT;
 use crate::{
-    cluster::{Cluster, POOL_V6},
-    kube::{
-        Kind,
-        objects::{self, NAMESPACE, State},
-    },
-    lab::{
-        Node, Shape, client_address, lan_v6,
-        ndp::{NdpWatch, ndp_answers, query_group},
-        traffic,
-    },
     networks,
-    runner::{Case, Scope, Suite},
-    wait::{wait_for, wait_until},
+    support::{
+        cluster::{Cluster, POOL_V6},
+        kube::{
+            Kind,
+            objects::{self, NAMESPACE, State},
+        },
+        lab::{
+            Node, Shape, client_address, lan_v6,
+            ndp::{NdpWatch, ndp_answers, query_group},
+            traffic,
+        },
+        runner::{Case, Scope, Suite},
+        shared_cluster::REPLY_TIMEOUT,
+        wait::{wait_for, wait_until},
+    },
 };
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);

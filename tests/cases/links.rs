@@ -5,12 +5,13 @@ use std::{net::Ipv4Addr, thread::sleep, time::Duration};
 use announcer_core::state::Mac;
 use anyhow::ensure;
 
-use super::{client_load::BackgroundLoad, shared_cluster::Served};
-use crate::{
+use super::client_load::BackgroundLoad;
+use crate::support::{
     cluster::{Carrier, Cluster},
     kube::{Kind, objects},
     lab::{Node, Shape, wire},
     runner::{Case, Scope, Suite},
+    shared_cluster::Served,
     wait::wait_for,
 };
 

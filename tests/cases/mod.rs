@@ -68,7 +68,6 @@ mod runner;
 mod second_segment;
 mod segments;
 mod service_fields;
-pub(crate) mod shared_cluster;
 mod sharing;
 mod status;
 mod tenant_limits;
@@ -82,7 +81,7 @@ mod whole_ip;
 
 pub use plain_lab::hold_lab;
 
-use crate::runner::Case;
+use crate::support::runner::Case;
 
 /// Returns the test cases of the `lab` suite. Slow cases come first, so that the others run in parallel with them.
 #[must_use]

@@ -12,11 +12,11 @@ use announcer_ebpf::abi::{DEFAULT_FLOWS, RUNTIME_CAPTURING};
 use anyhow::{anyhow, ensure};
 use serde_json::{Value, json};
 
-use super::shared_cluster::Served;
-use crate::{
+use crate::support::{
     kube::objects,
     lab::{Process, client_address},
     runner::{Case, Scope, Suite},
+    shared_cluster::Served,
     wait::wait_for,
 };
 
@@ -126,7 +126,7 @@ fn monitored(scope: &mut Scope) -> anyhow::Result<()> {
         ensure!(seen == pods, "{outcome}: {seen:?}, not {pods:?}");
     }
     wait_for("packet capture is disabled in the datapath", Duration::from_secs(5), || {
-        let is_off = |agent: &crate::cluster::Agent| -> anyhow::Result<bool> {
+        let is_off = |agent: &crate::support::cluster::Agent| -> anyhow::Result<bool> {
             let maps = Maps::open(&Pins::new(agent.bpffs()), Sizes::of_this_node(DEFAULT_FLOWS))?;
             Ok(maps.runtime().flags & RUNTIME_CAPTURING == 0)
         };

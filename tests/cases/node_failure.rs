@@ -6,8 +6,7 @@ use announcer_core::state::node_state::OUT_OF_SERVICE_TAINT;
 use anyhow::ensure;
 use serde_json::json;
 
-use super::shared_cluster::{FETCH_TIMEOUT, Served, outcome};
-use crate::{
+use crate::support::{
     cluster::{Carrier, Cluster},
     kube::objects,
     lab::{
@@ -16,6 +15,7 @@ use crate::{
         wire::{self, ArpWatch},
     },
     runner::{Case, Scope, Suite},
+    shared_cluster::{FETCH_TIMEOUT, Served, outcome},
     wait::{wait_for, wait_until},
 };
 

@@ -8,10 +8,10 @@ use std::{
 
 use anyhow::{Context, ensure};
 
-use super::shared_cluster::{Served, outcome};
-use crate::{
+use crate::support::{
     lab::{Process, client_address, node_address, ping, traffic},
     runner::{Case, Scope, Suite},
+    shared_cluster::{Served, outcome},
     wait::wait_until,
 };
 

@@ -8,15 +8,13 @@ use announcer_core::names;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use super::{
-    plugin::{ensure_fails, report, stdout},
-    shared_cluster::Served,
-};
-use crate::{
+use super::plugin::{ensure_fails, report, stdout};
+use crate::support::{
     cluster::{Cluster, Plugin, SYSTEM},
     kube::objects::NAMESPACE,
     lab::traffic::Held,
     runner::Scope,
+    shared_cluster::Served,
     wait::{wait_for, wait_until},
 };
 

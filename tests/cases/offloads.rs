@@ -10,11 +10,8 @@ use announcer_kube::view::local::PortStatus;
 use anyhow::{Context, ensure};
 use serde_json::Value;
 
-use super::{
-    ipv6::DualStack,
-    shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, Served, outcome},
-};
-use crate::{
+use super::ipv6::DualStack;
+use crate::support::{
     cluster::Cluster,
     kube::objects::{self, State},
     lab::{
@@ -23,6 +20,7 @@ use crate::{
         wire,
     },
     runner::{Case, Scope, Suite},
+    shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, Served, outcome},
     wait::wait_for,
 };
 

@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
 use super::explain::{BROKEN, expect};
-use crate::{
+use crate::support::{
     cluster::{Carrier, Cluster, Plugin},
     kube::objects::{self, State},
     lab::Shape,

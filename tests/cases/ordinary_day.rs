@@ -10,14 +10,16 @@ use announcer_core::health::Finding;
 use anyhow::ensure;
 use serde_json::json;
 
-use super::shared_cluster::{REPLY_TIMEOUT, Served};
 use crate::{
-    cluster::Cluster,
-    kube::objects::{self, State},
-    lab::{traffic::fetch, wire},
     packets::frames::Packet,
-    runner::{Case, Scope, Suite},
-    wait::wait_for,
+    support::{
+        cluster::Cluster,
+        kube::objects::{self, State},
+        lab::{traffic::fetch, wire},
+        runner::{Case, Scope, Suite},
+        shared_cluster::{REPLY_TIMEOUT, Served},
+        wait::wait_for,
+    },
 };
 
 /// A Service on the internet, one whose application is starting, and one that is being scaled to zero.

@@ -8,13 +8,13 @@ use std::{
 use anyhow::{Context, ensure};
 use ipnet::Ipv4Net;
 
-use super::shared_cluster::FETCH_TIMEOUT;
-use crate::{
+use crate::support::{
     cluster::Cluster,
     lab::{
         GATEWAY, LAN, Namespace, POD_PORT, PREFIX, Process, client_address,
         traffic::{download, fetch, server, udp_request},
     },
+    shared_cluster::FETCH_TIMEOUT,
     wait::wait_for,
 };
 

@@ -7,8 +7,7 @@ use announcer_core::state::limits::{self, Limit, Resource};
 use anyhow::ensure;
 use serde_json::json;
 
-use super::shared_cluster::FETCH_TIMEOUT;
-use crate::{
+use crate::support::{
     cluster::Cluster,
     kube::{KubeProxy, Rules, objects},
     lab::{
@@ -16,6 +15,7 @@ use crate::{
         traffic::{Held, fetch},
     },
     runner::{Case, Scope, Suite},
+    shared_cluster::FETCH_TIMEOUT,
     wait::wait_for,
 };
 

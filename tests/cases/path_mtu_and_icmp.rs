@@ -10,11 +10,8 @@ use announcer_core::state::Family;
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::{
-    ipv6::{DualStack, addresses},
-    shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT},
-};
-use crate::{
+use super::ipv6::{DualStack, addresses};
+use crate::support::{
     kube::{
         Kind,
         objects::{self, NAMESPACE, State},
@@ -25,6 +22,7 @@ use crate::{
         wire,
     },
     runner::{Case, Scope, Suite},
+    shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT},
     wait::wait_for,
 };
 

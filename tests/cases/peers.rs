@@ -8,11 +8,11 @@ use std::{
 use anyhow::{Context, ensure};
 use socket2::{Domain, Socket, Type};
 
-use super::shared_cluster::Served;
-use crate::{
+use crate::support::{
     cluster::Agent,
     lab::{Namespace, traffic::Held, wire},
     runner::{Case, Scope, Suite},
+    shared_cluster::Served,
     wait::{wait_for, wait_until},
 };
 

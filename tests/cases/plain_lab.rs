@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 
-use crate::{
+use crate::support::{
     lab::{Lab, POD_PORT, Pod, RunId, Shape, client_address, node_address, node_mac, reaper, traffic, wire},
     runner::{Case, Scope, Suite},
     wait::wait_for,

@@ -13,12 +13,13 @@ use anyhow::{Context, ensure};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use super::{agents::Load, odd_objects, shared_cluster::Served};
-use crate::{
+use super::{agents::Load, odd_objects};
+use crate::support::{
     cluster::{Cluster, Plugin, SYSTEM},
     lab::Process,
     pages::{Terminal, blocks::OPERATORS_ROLE},
     runner::{Case, Scope, Suite},
+    shared_cluster::Served,
     wait::wait_for,
 };
 

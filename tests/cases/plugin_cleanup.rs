@@ -7,7 +7,7 @@ use announcer_core::names;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use crate::{
+use crate::support::{
     cluster::{Cluster, SYSTEM},
     kube::{Kind, Rules, masquerade},
     lab::{Node, Shape},

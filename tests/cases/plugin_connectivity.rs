@@ -9,8 +9,7 @@ use anyhow::{Context, ensure};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use super::shared_cluster::Served;
-use crate::{
+use crate::support::{
     cluster::{Cluster, POOL_V6, Plugin},
     kube::{
         Kind,
@@ -18,6 +17,7 @@ use crate::{
     },
     lab::Process,
     runner::{Case, Scope, Suite},
+    shared_cluster::Served,
     wait::wait_for,
 };
 

@@ -9,7 +9,7 @@ use std::{
 use anyhow::ensure;
 use serde_json::{Value, json};
 
-use crate::{
+use crate::support::{
     cluster::{Cluster, pool_address},
     kube::objects,
     lab::Shape,

@@ -5,8 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use super::shared_cluster::Served;
-use crate::{
+use crate::support::{
     cluster::pool_address,
     kube::{
         Kind,
@@ -14,6 +13,7 @@ use crate::{
     },
     lab::{API_SERVER, GATEWAY, node_address},
     runner::{Case, Scope, Suite},
+    shared_cluster::Served,
     wait::{wait_for, wait_until},
 };
 

@@ -1,6 +1,6 @@
 //! Tests of the test runner.
 
-use crate::runner::{Case, Suite};
+use crate::support::runner::{Case, Suite};
 
 pub(super) fn cases() -> Vec<Case> {
     vec![Case::new(Suite::Lab, "each_case_runs_in_separate_process", |scope| {

@@ -12,20 +12,23 @@ use announcer_core::problem::ProblemKind;
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::{ipv6, shared_cluster::FETCH_TIMEOUT};
+use super::ipv6;
 use crate::{
-    cluster::{Carrier, Cluster, READY_TIMEOUT},
-    kube::{
-        Kind,
-        objects::{self, NAMESPACE},
-    },
-    lab::{
-        Namespace, RoadWarrior, Shape, lan_v6,
-        traffic::{Held, download, fetch, udp_request},
-    },
     networks::commands::{filter, route_default},
-    runner::{Case, Scope, Suite},
-    wait::wait_for,
+    support::{
+        cluster::{Carrier, Cluster, READY_TIMEOUT},
+        kube::{
+            Kind,
+            objects::{self, NAMESPACE},
+        },
+        lab::{
+            Namespace, RoadWarrior, Shape, lan_v6,
+            traffic::{Held, download, fetch, udp_request},
+        },
+        runner::{Case, Scope, Suite},
+        shared_cluster::FETCH_TIMEOUT,
+        wait::wait_for,
+    },
 };
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -14,18 +14,20 @@ use serde_json::Value;
 use super::{
     explain::{BROKEN, Dropping, WORKS, expect},
     ipv6,
-    shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, outcome},
 };
 use crate::{
-    cluster::{Carrier, Cluster, Plugin},
-    kube::{Kind, objects},
-    lab::{
-        PREFIX, Shape, client_address, lan_v6,
-        traffic::{Prober, download, fetch, udp_request, upload},
-    },
     networks::vpn_site,
-    runner::{Case, Scope, Suite},
-    wait::wait_for,
+    support::{
+        cluster::{Carrier, Cluster, Plugin},
+        kube::{Kind, objects},
+        lab::{
+            PREFIX, Shape, client_address, lan_v6,
+            traffic::{Prober, download, fetch, udp_request, upload},
+        },
+        runner::{Case, Scope, Suite},
+        shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, outcome},
+        wait::wait_for,
+    },
 };
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);

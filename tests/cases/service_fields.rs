@@ -12,24 +12,24 @@ use announcer_core::state::{Family, Passthrough};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use super::{
-    ipv6::{DualStack, addresses},
-    shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, outcome},
-};
+use super::ipv6::{DualStack, addresses};
 use crate::{
-    cluster::{Agent, Cluster},
-    kube::{
-        Kind,
-        objects::{self, CLASS, NAMESPACE, State},
-    },
-    lab::{
-        POD_PORT, Process, client_address, lan_v6, node_address,
-        traffic::{connect_as, fetch, fetch_as, udp_request},
-        wire,
-    },
     packets::frames::{BROADCAST, PRIORITY_TAG, Packet, SERVICE_PRIORITY_TAG},
-    runner::{Case, Scope, Suite},
-    wait::{wait_for, wait_until},
+    support::{
+        cluster::{Agent, Cluster},
+        kube::{
+            Kind,
+            objects::{self, CLASS, NAMESPACE, State},
+        },
+        lab::{
+            POD_PORT, Process, client_address, lan_v6, node_address,
+            traffic::{connect_as, fetch, fetch_as, udp_request},
+            wire,
+        },
+        runner::{Case, Scope, Suite},
+        shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, outcome},
+        wait::{wait_for, wait_until},
+    },
 };
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);

@@ -9,8 +9,7 @@ use std::{
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use super::shared_cluster::{FETCH_TIMEOUT, Served};
-use crate::{
+use crate::support::{
     cluster::Cluster,
     kube::{
         Kind,
@@ -18,6 +17,7 @@ use crate::{
     },
     lab::{POD_PORT, traffic::fetch, wire},
     runner::{Case, Scope, Suite},
+    shared_cluster::{FETCH_TIMEOUT, Served},
     wait::wait_for,
 };
 

@@ -6,12 +6,12 @@ use announcer_core::names::CONDITION_ANNOUNCED;
 use anyhow::{Context, ensure};
 use serde_json::Value;
 
-use super::shared_cluster::Served;
-use crate::{
+use crate::support::{
     cluster::{Carrier, Cluster, agent},
     kube::{Kind, objects},
     lab::{Process, Shape},
     runner::{Case, Scope, Suite},
+    shared_cluster::Served,
     wait::{wait_for, wait_until},
 };
 

@@ -7,8 +7,7 @@ use announcer_core::{names::IP_MODE_ANNOTATION, status_reason::StatusReason};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use super::shared_cluster::{FETCH_TIMEOUT, Served};
-use crate::{
+use crate::support::{
     cluster::Cluster,
     kube::{
         Kind, Rules, masquerade,
@@ -19,6 +18,7 @@ use crate::{
         traffic::{Prober, fetch},
     },
     runner::{Case, Scope, Suite},
+    shared_cluster::{FETCH_TIMEOUT, Served},
     wait::{wait_for, wait_until},
 };
 

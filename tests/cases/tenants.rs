@@ -6,7 +6,7 @@ use announcer_core::names;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use crate::{
+use crate::support::{
     cluster::{Cluster, pool_address},
     kube::{
         Api, Kind,
@@ -85,7 +85,7 @@ fn tried(scope: &mut Scope) -> anyhow::Result<()> {
         ("joined", service("joined", key(&[(names::IPS_ANNOTATION, &bank.to_string())]), json!({})), None),
         ("printer", service("printer", ips(printer.to_string()), json!({})), None),
         ("node", service("node", ips(node.to_string()), json!({})), None),
-        ("apiserver", service("apiserver", ips(crate::lab::API_SERVER.to_string()), json!({})), None),
+        ("apiserver", service("apiserver", ips(crate::support::lab::API_SERVER.to_string()), json!({})), None),
         ("rubbish", service("rubbish", ips(long), json!({})), None),
         ("many", service("many", ips(many.join(",")), json!({})), Some(pool_address(14))),
     ];
@@ -136,7 +136,8 @@ fn tried(scope: &mut Scope) -> anyhow::Result<()> {
     let report = held.finish()?;
     ensure!(report.broken.is_empty(), "{} of 100 connections broke", report.broken.len());
     wait_for("the printer keeps its address", WAIT_TIMEOUT, || {
-        let answers = crate::lab::wire::arp_answers(cluster.lab.client(), printer, Duration::from_millis(200))?;
+        let answers =
+            crate::support::lab::wire::arp_answers(cluster.lab.client(), printer, Duration::from_millis(200))?;
         Ok(answers.len() == 1)
     })?;
     cluster.api().delete(Kind::Service, Some(NAMESPACE), "plain")

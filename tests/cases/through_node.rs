@@ -9,14 +9,15 @@ use std::{
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::{ipv6::DualStack, shared_cluster::FETCH_TIMEOUT};
-use crate::{
+use super::ipv6::DualStack;
+use crate::support::{
     kube::{Kind, objects::NAMESPACE},
     lab::{
         Namespace, RoadWarrior, ping, pod_v6,
         traffic::{Held, fetch},
     },
     runner::{Case, Scope, Suite},
+    shared_cluster::FETCH_TIMEOUT,
     wait::wait_for,
 };
 

@@ -5,10 +5,11 @@ use std::{collections::BTreeSet, time::Duration};
 use anyhow::{Context, ensure};
 use serde_json::Value;
 
-use super::{agents::Load, shared_cluster::Served};
-use crate::{
+use super::agents::Load;
+use crate::support::{
     cluster::Agent,
     runner::{Case, Scope, Suite},
+    shared_cluster::Served,
     wait::wait_for,
 };
 

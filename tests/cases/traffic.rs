@@ -12,10 +12,10 @@ use announcer_ebpf::abi::{TAIL_CALL_KNOWN_REPLY, map};
 use anyhow::{Context, ensure};
 use aya::maps::{Array, Map, MapData};
 
-use super::shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, Served};
-use crate::{
+use crate::support::{
     lab::{Namespace, POD_PORT, client_address, ping, traffic, wire},
     runner::{Case, Scope, Suite, skip},
+    shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, Served},
 };
 
 /// A request timeout that allows for one SYN retransmission. The client has to retransmit if the pod has, or recently

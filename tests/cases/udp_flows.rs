@@ -9,11 +9,8 @@ use announcer_core::state::Family;
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::{
-    ipv6::{self, DualStack},
-    shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT},
-};
-use crate::{
+use super::ipv6::{self, DualStack};
+use crate::support::{
     cluster::Cluster,
     kube::{
         Kind,
@@ -24,6 +21,7 @@ use crate::{
         traffic::{Held, udp_request},
     },
     runner::{Case, Scope, Suite},
+    shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT},
     wait::wait_for,
 };
 

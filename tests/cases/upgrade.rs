@@ -13,8 +13,7 @@ use aya::programs::links::{FdLink, PinnedLink};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use serde_json::{Value, json};
 
-use super::shared_cluster::{Restarts, Served};
-use crate::{
+use crate::support::{
     cluster::{Agent, Build, Cluster, NATIVE_XDP, agent::binary_of},
     kube::{Kind, objects},
     lab::{
@@ -22,6 +21,7 @@ use crate::{
         traffic::{Held, Probe, Prober, UdpStream, fetch},
     },
     runner::{Case, Scope, Suite},
+    shared_cluster::{Restarts, Served},
     wait::{wait_for, wait_until},
 };
 

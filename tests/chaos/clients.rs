@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use super::history::{Client, Connection, NodeNumber, Outcome, REQUEST_TIMEOUT, Request, Service, Traffic, UNFINISHED};
-use crate::lab::{Namespace, PREFIX};
+use crate::support::lab::{Namespace, PREFIX};
 
 /// Pause between two requests or messages of one client.
 const SEND_INTERVAL: Duration = Duration::from_millis(250);

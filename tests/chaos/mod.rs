@@ -24,7 +24,7 @@ use announcer_schedule::Schedule;
 use anyhow::{bail, ensure};
 use k8s_openapi::jiff::SignedDuration;
 
-use crate::{
+use crate::support::{
     cluster::NATIVE_XDP,
     runner::{Case, Scope, Suite},
 };

@@ -18,7 +18,7 @@ use super::{
     generate::SOAKED_NODE,
     history::{LeaseSample, Resource, View},
 };
-use crate::{
+use crate::support::{
     cluster::{Agent, Cluster, SYSTEM},
     kube::{Kind, objects::NAMESPACE},
 };

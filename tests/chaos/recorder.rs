@@ -11,7 +11,7 @@ use announcer_schedule::{Change, Fault, NodeId, Schedule, node_name};
 use anyhow::anyhow;
 
 use super::history::{Effect, Endpoint, Episode, UNFINISHED, node_number};
-use crate::{
+use crate::support::{
     cluster::{Cluster, agent},
     faults::Injector,
     lab::{Namespace, RunId},

@@ -22,7 +22,7 @@ use super::{
     recorder::FaultRecorder,
     uplink::Uplink,
 };
-use crate::{
+use crate::support::{
     cluster::Cluster,
     faults::{Clock, Injector, Workload},
     kube::{Gate, objects},

@@ -6,13 +6,13 @@ use serde_json::json;
 
 use super::history::{BGP_HOLD_TIME, NodeNumber};
 use crate::{
-    cases::{
-        bgp::{Daemon, Routed, advertise, router::Router},
+    cases::bgp::{Daemon, Routed, advertise, router::Router},
+    support::{
+        cluster::Cluster,
+        lab::{Far, ROUTER, traffic::fetch},
         shared_cluster::FETCH_TIMEOUT,
+        wait::wait_until,
     },
-    cluster::Cluster,
-    lab::{Far, ROUTER, traffic::fetch},
-    wait::wait_until,
 };
 
 pub(super) struct Uplink {

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::lab::traffic::Probe;
+use crate::support::lab::traffic::Probe;
 
 /// The start of the chart's time axis, in milliseconds relative to the fault.
 const FIRST_MS: f64 = -400.0;

@@ -1,7 +1,7 @@
 //! Commands for exploring the lab after `demo --keep`.
 
 use super::Facts;
-use crate::cluster::Cluster;
+use crate::support::cluster::Cluster;
 
 /// Keeps the lab running and prints commands for exploring it.
 pub(super) fn keep(cluster: &mut Cluster, facts: &Facts) -> anyhow::Result<()> {

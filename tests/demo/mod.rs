@@ -15,7 +15,7 @@ use std::{
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use crate::{
+use crate::support::{
     cluster::{Cluster, pool_address},
     kube::{Kind, objects},
     lab::{
@@ -333,7 +333,7 @@ fn put_cable_back(progress: &Progress, cluster: &Cluster, vip: Ipv4Addr, old: &s
             .then_some(()))
     })?;
     one_answer(cluster, vip)?;
-    let shown = cluster.api().list(Kind::Lease, Some(crate::cluster::SYSTEM))?.len();
+    let shown = cluster.api().list(Kind::Lease, Some(crate::support::cluster::SYSTEM))?.len();
     progress.print(&format!("Reconnected {old}. {next} remains the leader. The state is recorded in {shown} Leases."));
     Ok(())
 }

@@ -14,7 +14,7 @@ use anyhow::{Context, ensure};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 
-use crate::{lab::Namespace, wait::wait_for};
+use crate::support::{lab::Namespace, wait::wait_for};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -4,12 +4,12 @@ use std::{collections::BTreeSet, path::Path, process::Command, thread, time::Dur
 
 use anyhow::{Context, anyhow, ensure};
 
-use crate::{
-    cases::shared_cluster::{FETCH_TIMEOUT, Served},
+use crate::support::{
     cluster::Cluster,
     kube::Binaries,
     lab::{Shape, traffic::udp_request, wire},
     runner::{Case, Scope, Suite, skip},
+    shared_cluster::{FETCH_TIMEOUT, Served},
 };
 
 pub(super) fn cases() -> Vec<Case> {

@@ -7,18 +7,18 @@ use serde_json::{Value, json};
 
 use super::browser::Browser;
 use crate::{
-    cases::{
-        bgp::{self, router::Router},
+    cases::bgp::{self, router::Router},
+    support::{
+        cluster::{Carrier, Cluster, Plugin},
+        kube::{
+            Binaries, Kind,
+            objects::{self, State},
+        },
+        lab::{GATEWAY, Process, Shape, traffic::Prober},
+        runner::{Case, Scope, Suite, skip},
         shared_cluster::FETCH_TIMEOUT,
+        wait::{wait_for, wait_until},
     },
-    cluster::{Carrier, Cluster, Plugin},
-    kube::{
-        Binaries, Kind,
-        objects::{self, State},
-    },
-    lab::{GATEWAY, Process, Shape, traffic::Prober},
-    runner::{Case, Scope, Suite, skip},
-    wait::{wait_for, wait_until},
 };
 
 /// Names the PNG file to which the healthy case writes a screenshot, relative to the repository.
@@ -247,7 +247,7 @@ fn empty(scope: &mut Scope) -> anyhow::Result<()> {
         &["apply", "-k", viewers][..],
         &["create", "serviceaccount", "viewer", "-n", "default"],
         &["create", "clusterrolebinding", "viewer", "--clusterrole", role, account],
-        &["create", "rolebinding", "viewer", "-n", crate::cluster::SYSTEM, "--role", role, account],
+        &["create", "rolebinding", "viewer", "-n", crate::support::cluster::SYSTEM, "--role", role, account],
     ] {
         cluster.control.kubectl_checked(arguments)?;
     }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 
 use super::name_server::{ALGORITHM, KEY, NameServer};
-use crate::{
+use crate::support::{
     kube::{Binaries, ControlPlane},
     lab::{Lab, Namespace, Process},
 };

@@ -6,7 +6,7 @@ use announcer_core::{names, state::Family};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use crate::{
+use crate::support::{
     cluster::{Cluster, POOL_V6},
     kube::{
         Binaries, Kind, KubeProxy, Rules,

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use super::home;
-use crate::{
+use crate::support::{
     kube::objects::{CLASS, NAMESPACE},
     lab::{API_SERVER, POD_PORT, Pod, pod_v6},
 };

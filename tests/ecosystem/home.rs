@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::{
     PROPAGATION_TIMEOUT, ZONE, external_dns::ExternalDns, gateway, name_server::NameServer, visitor::DnsClient,
 };
-use crate::{
+use crate::support::{
     cluster::{Cluster, POOL_V6},
     kube::{
         KubeProxy, Rules,

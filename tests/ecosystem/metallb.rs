@@ -5,7 +5,7 @@ use std::{fs, net::Ipv4Addr, path::PathBuf, time::Duration};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use crate::{
+use crate::support::{
     cluster::{Cluster, pool_address},
     kube::{
         Binaries, KubeProxy, Rules,

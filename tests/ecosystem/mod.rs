@@ -21,7 +21,7 @@ use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 use announcer_core::state::Passthrough;
 use anyhow::{Context, ensure};
 
-use crate::{
+use crate::support::{
     cluster::pool_address,
     kube::{
         Kind,

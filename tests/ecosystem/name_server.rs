@@ -4,7 +4,7 @@ use std::{fs, net::SocketAddr, path::PathBuf, time::Duration};
 
 use anyhow::{Context, ensure};
 
-use crate::{
+use crate::support::{
     kube::{self, Binaries},
     lab::{Lab, Namespace, Process},
     wait::wait_for,

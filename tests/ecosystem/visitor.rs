@@ -14,7 +14,7 @@ use nix::{
     sched::{CloneFlags, unshare},
 };
 
-use crate::lab::{Lab, Namespace};
+use crate::support::lab::{Lab, Namespace};
 
 #[derive(Debug)]
 pub(super) struct DnsClient<'a> {

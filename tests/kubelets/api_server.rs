@@ -12,7 +12,7 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 
 use super::kubernetes::Kubernetes;
-use crate::{
+use crate::support::{
     kube::{Etcd, objects::NAMESPACE},
     lab::{API_SERVER, Process, client_address},
     pages::{

@@ -10,7 +10,7 @@ use nix::{
 use serde_json::{Value, json};
 
 use super::{kubernetes::Kubernetes, load::REQUEST_TIMEOUT, operator::Operator};
-use crate::{
+use crate::support::{
     lab::{Process, client_address, traffic::Prober},
     pages::{
         Terminal,

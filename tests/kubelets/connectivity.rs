@@ -10,7 +10,7 @@ use nix::{
 use serde_json::json;
 
 use super::kubernetes::Kubernetes;
-use crate::{cluster::plugin, kube::Kind, runner::Scope, wait::wait_for};
+use crate::support::{cluster::plugin, kube::Kind, runner::Scope, wait::wait_for};
 
 const NAMESPACE: &str = "announcer-connectivity-test";
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";

@@ -14,8 +14,10 @@ use anyhow::{Context, ensure};
 use super::machine::image;
 use crate::{
     demo::{NEXT_PAGE, OUTAGE_ROW, SUMMARY_HEADING, SURVIVORS_ROW},
-    pages::{blocks::DEMO_OF_RELEASE, repository},
-    runner::Scope,
+    support::{
+        pages::{blocks::DEMO_OF_RELEASE, repository},
+        runner::Scope,
+    },
 };
 
 /// Starts an HTTP server for the directory `files`, and returns its URL. The server stops after four requests.

@@ -9,7 +9,7 @@ use super::{
     machine::{image, reference},
     release,
 };
-use crate::{
+use crate::support::{
     cluster::SYSTEM,
     pages::{
         Terminal,

@@ -12,7 +12,7 @@ use anyhow::Context;
 use serde_json::{Value, json};
 
 use super::machine::{GUEST, Machine, program, programs, reference};
-use crate::{
+use crate::support::{
     cluster::{Cluster, SYSTEM},
     kube::{Components, ControlPlane, Etcd, KubeProxy, Rules, objects},
     lab::{Lab, Process, RunId, Shape, reaper},

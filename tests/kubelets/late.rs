@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use serde_json::Value;
 
 use super::kubernetes::{AGENTS, Kubernetes};
-use crate::{
+use crate::support::{
     cluster::SYSTEM,
     kube::Kind,
     lab::Node,

@@ -3,7 +3,7 @@ use std::time::Duration;
 use anyhow::ensure;
 
 use super::kubernetes::Kubernetes;
-use crate::{
+use crate::support::{
     lab::traffic::{Held, Prober},
     wait::wait_for,
 };

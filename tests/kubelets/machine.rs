@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context, bail};
 use serde_json::{Value, json};
 
-use crate::{
+use crate::support::{
     kube::{Binaries, ControlPlane},
     lab::{Lab, Namespace, Node, Process, RunId, cgroups},
     wait::wait_until,

@@ -12,7 +12,7 @@ use super::{
     load::REQUEST_TIMEOUT,
     operator::Operator,
 };
-use crate::{
+use crate::support::{
     cluster::SYSTEM,
     kube::{
         Kind,

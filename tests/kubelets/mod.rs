@@ -25,7 +25,7 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::{
+use crate::support::{
     cluster::SYSTEM,
     kube::objects::NAMESPACE,
     lab::{client_address, traffic},

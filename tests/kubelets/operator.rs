@@ -13,7 +13,7 @@ use super::{
     kubernetes::{AGENTS, Kubernetes},
     late, manifests,
 };
-use crate::{
+use crate::support::{
     cluster::{SYSTEM, plugin},
     lab::{Namespace, Process},
     pages::{

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 
 use super::kubernetes::Kubernetes;
-use crate::{
+use crate::support::{
     kube::Kind,
     runner::Scope,
     wait::{wait_for, wait_until},

@@ -10,7 +10,7 @@ use super::{
     machine::{image, program, reference},
     release::{ensure_image, files, registry},
 };
-use crate::{
+use crate::support::{
     cluster::Cluster,
     lab::Shape,
     pages::{Terminal, blocks::VERIFY_SIGNATURES},

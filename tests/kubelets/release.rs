@@ -11,7 +11,7 @@ use super::{
     machine::{GUEST, image, program, reference},
     publish,
 };
-use crate::{
+use crate::support::{
     cluster::{Cluster, SYSTEM},
     lab::{Namespace, Process, RunId, Shape, traffic},
     pages::{

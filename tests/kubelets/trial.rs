@@ -12,7 +12,7 @@ use super::{
     machine::{GUEST, reference},
     release::{self, NETWORKS},
 };
-use crate::{
+use crate::support::{
     lab::Process,
     pages::{
         Terminal,
@@ -44,7 +44,7 @@ pub(super) fn runs(scope: &mut Scope) -> anyhow::Result<()> {
     let (own_ip, cilium_ip) = (format!("{}200", NETWORKS.1), format!("{}201", NETWORKS.1));
     // announcer honours Cilium's annotation, and a second pool has that IP, so only the class keeps announcer from
     // taking Cilium's Service.
-    let spare = crate::kube::objects::pool("spare", json!([{"start": cilium_ip}]));
+    let spare = crate::support::kube::objects::pool("spare", json!([{"start": cilium_ip}]));
     kubernetes.cluster.api().apply(&spare)?;
     terminal.run(&TRIAL_APPLY.text()?)?;
     let vip = kubernetes.cluster.address(OWN_SERVICE, Duration::from_secs(30))?;

@@ -10,11 +10,13 @@ use serde_json::json;
 use super::dimensions::cilium;
 use crate::{
     cases::bgp::{Routed, advertise, frr, router::Router},
-    cluster::{Build, Carrier, Cluster, set_clock},
-    kube::Kind,
-    lab::{Far, ROUTER, traffic::Held},
-    runner::{Case, Scope, Suite},
-    wait::wait_for,
+    support::{
+        cluster::{Build, Carrier, Cluster, set_clock},
+        kube::Kind,
+        lab::{Far, ROUTER, traffic::Held},
+        runner::{Case, Scope, Suite},
+        wait::wait_for,
+    },
 };
 
 const CONNECTIONS: usize = 1_000;

@@ -5,7 +5,7 @@ use std::{fmt, str::FromStr};
 use anyhow::{Context, ensure};
 
 use super::dimensions::{DIMENSIONS, Guard, Value, conflict};
-use crate::{cluster::Cluster, lab::Node};
+use crate::support::{cluster::Cluster, lab::Node};
 
 /// The name of the combination that has the default in every dimension.
 const PLAIN: &str = "plain";

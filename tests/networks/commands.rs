@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{Context, ensure};
 
-use crate::lab::{Lab, Namespace, Node, PREFIX, PREFIX_V6, lan_v6};
+use crate::support::lab::{Lab, Namespace, Node, PREFIX, PREFIX_V6, lan_v6};
 
 /// Returns a lab host's IPv4 and IPv6 address.
 pub(super) fn both(address: Ipv4Addr) -> [IpAddr; 2] {

@@ -6,8 +6,7 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 
 use super::{Combination, SourcePorts, dimensions::Guard, named::ENVIRONMENTS};
-use crate::{
-    cases::shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, Served},
+use crate::support::{
     cluster::{Build, Carrier, Cluster},
     kube::objects,
     lab::{
@@ -15,6 +14,7 @@ use crate::{
         traffic::{Clients, download, fetch, udp_request, upload},
     },
     runner::{Case, Scope, Suite},
+    shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, Served},
     steady_state,
     wait::wait_for,
 };

@@ -22,7 +22,7 @@ pub(crate) use dimensions::{
 };
 
 use self::oracle::Expectation;
-use crate::runner::{Case, Suite};
+use crate::support::runner::{Case, Suite};
 
 /// Returns the twin test of `combination`, or those of the pairwise set for `seed`. If neither is given, returns the
 /// cases of the named combinations.

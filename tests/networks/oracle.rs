@@ -29,7 +29,7 @@ use super::{
     twins::{Pair, Twins},
     whole_ip,
 };
-use crate::{
+use crate::support::{
     lab::{Namespace, traffic::fetch},
     runner::Scope,
     steady_state,

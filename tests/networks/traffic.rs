@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 
-use crate::lab::{
+use crate::support::lab::{
     Namespace, POD_PORT,
     traffic::server::{COUNT_QUERY, COUNTED, TFTP_READ},
 };

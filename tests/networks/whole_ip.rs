@@ -19,7 +19,7 @@ use super::{
     traffic::{Server, TCP_TIMEOUT, Traffic},
     twins::{Pair, Twins},
 };
-use crate::{
+use crate::support::{
     kube::{Kind, Rules, masquerade, objects::NAMESPACE},
     lab::{
         Namespace, POD_PORT,

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use announcer_ebpf::abi::Outcome;
 use anyhow::{Result, ensure};
 
-use crate::runner::{Case, Scope, Suite, skip};
+use crate::support::runner::{Case, Scope, Suite, skip};
 
 /// Name of the group of packet tests that share one process. The table-driven tests also share one loaded BPF object.
 const GROUP: &str = "packets";

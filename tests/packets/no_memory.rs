@@ -10,7 +10,7 @@ use super::{
     rows::{flows::connect, select_endpoint::here},
     scene::{CLIENT_MAC, LINK, PORT, TCP, Table, V4, ago},
 };
-use crate::{
+use crate::support::{
     lab::{Lab, Shape, cgroups},
     runner::Scope,
 };

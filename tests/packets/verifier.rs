@@ -7,7 +7,7 @@ use announcer_ebpf::abi::map;
 use anyhow::{Context, Result, ensure};
 use aya::{EbpfLoader, programs::Program};
 
-use crate::runner::Scope;
+use crate::support::runner::Scope;
 
 pub const NAME: &str = "all BPF programs use at most a quarter of verifier instruction limit";
 

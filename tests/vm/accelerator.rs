@@ -4,7 +4,7 @@ use super::{
     kernel::{Kernel, directory},
     machine::{Machine, Nics, Place, VmConfig},
 };
-use crate::{
+use crate::support::{
     lab::{RunId, reaper},
     runner::Scope,
 };

@@ -10,7 +10,7 @@ use super::{
     nodes::{Hardware, Nodes, WAIT_TIMEOUT},
     protocol::Order,
 };
-use crate::{
+use crate::support::{
     lab::{client_address, traffic, wire},
     runner::{Case, Scope, Suite},
     wait::wait_for,

@@ -22,7 +22,7 @@ use super::{
     inside::release,
     links::{read, set_mtu, set_up},
 };
-use crate::{
+use crate::support::{
     runner::{Case, Scope, Suite},
     wait::wait_for,
 };

@@ -10,7 +10,7 @@ use k8s_openapi::api::{
 use serde::{Deserialize, Serialize};
 
 use super::nodes::Nodes;
-use crate::{
+use crate::support::{
     cluster::{SYSTEM, agent::peer_key},
     lab::API_SERVER,
 };

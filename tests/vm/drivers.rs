@@ -12,7 +12,7 @@ use super::{
     nodes::{Hardware, Nodes, WAIT_TIMEOUT},
     protocol::Order,
 };
-use crate::{
+use crate::support::{
     lab::{POD_PORT, pod_address, traffic},
     runner::{Case, Scope, Suite},
     steady_state,

@@ -21,7 +21,7 @@ use super::{
     protocol::Order,
     topologies::{TOPOLOGIES, Topology, Upper, Wiring},
 };
-use crate::{
+use crate::support::{
     cluster::{NATIVE_XDP, pool_address},
     kube::objects,
     lab::{

@@ -6,7 +6,7 @@ use std::{
 
 use anyhow::Context;
 
-use crate::runner::skip;
+use crate::support::runner::skip;
 
 /// Names of the kernels that the tests boot, the oldest first. `cargo xtask setup` fetches them.
 pub(super) const KERNELS: [&str; 3] = ["6.1", "6.12", "newest"];

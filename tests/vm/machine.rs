@@ -22,9 +22,11 @@ use super::{
     qmp,
 };
 use crate::{
-    lab::{Namespace, RunId, reaper},
     packets::verifier::OBJECT,
-    runner::{Verdict, skip},
+    support::{
+        lab::{Namespace, RunId, reaper},
+        runner::{Verdict, skip},
+    },
 };
 
 const QEMU: &str = "qemu-system-x86_64";

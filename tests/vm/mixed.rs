@@ -13,7 +13,7 @@ use super::{
     kernel::KERNELS,
     nodes::{Nodes, WAIT_TIMEOUT},
 };
-use crate::{
+use crate::support::{
     cluster::NATIVE_XDP,
     lab::{
         Namespace, client_address,

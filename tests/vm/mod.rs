@@ -44,7 +44,7 @@ use self::{
 };
 use crate::{
     packets,
-    runner::{Case, Scope, Suite, Verdict, skip},
+    support::runner::{Case, Scope, Suite, Verdict, skip},
 };
 
 type Body = Box<dyn Fn(&mut Scope) -> anyhow::Result<()>>;

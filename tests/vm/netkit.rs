@@ -15,7 +15,7 @@ use rtnetlink::{
 use serde::{Deserialize, Serialize};
 
 use super::bytecode::{Instruction, attach};
-use crate::lab::{Namespace, Pod, ip_batch, pod_v6};
+use crate::support::lab::{Namespace, Pod, ip_batch, pod_v6};
 
 /// `BPF_NETKIT_PEER` in `linux/bpf.h`: the hook for the packets that the pod sends.
 const NETKIT_PEER: u32 = 55;

@@ -19,7 +19,7 @@ use super::{
     machine::{Machine, Model, Nics, Place, VmConfig},
     protocol::Order,
 };
-use crate::{
+use crate::support::{
     cluster::{
         Cluster,
         agent::{LOG, get, peer_key},

@@ -9,7 +9,7 @@ use anyhow::{bail, ensure};
 use serde::{Deserialize, Serialize};
 
 use super::{container::Container, netkit};
-use crate::runner::Verdict;
+use crate::support::runner::Verdict;
 
 /// A command from the host to a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

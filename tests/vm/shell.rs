@@ -11,7 +11,7 @@ use super::{
     machine::{self, Nics, VmConfig},
     programs,
 };
-use crate::{
+use crate::support::{
     lab::{RunId, reaper},
     runner::Scope,
 };

@@ -13,7 +13,7 @@ use super::{
     nodes::{ATTACH_TIMEOUT, Hardware, Nodes, WAIT_TIMEOUT},
     protocol::Order,
 };
-use crate::{
+use crate::support::{
     lab::{API_SERVER, client_address, traffic},
     runner::{Case, Scope, Suite},
     wait::wait_until,

@@ -13,7 +13,7 @@ use super::{
     switch::{LACP, Switch},
     trunk::Trunk,
 };
-use crate::{
+use crate::support::{
     lab::{GATEWAY, Lab, NODE_SYSCTLS, PREFIX, PREFIX_V6, client_address, lan_v6},
     wait::wait_for,
 };

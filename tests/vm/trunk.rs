@@ -7,7 +7,7 @@ use anyhow::Context;
 use nix::net::if_::if_nametoindex;
 
 use super::bytecode::{Instruction, attach};
-use crate::lab::Namespace;
+use crate::support::lab::Namespace;
 
 /// Values of `enum bpf_attach_type` in `linux/bpf.h`.
 const TCX_INGRESS: u32 = 46;

@@ -10,7 +10,7 @@ use super::{
     protocol::Order,
     trunk::Trunk,
 };
-use crate::{
+use crate::support::{
     lab::{client_address, traffic},
     runner::{Case, Scope, Suite},
     wait::wait_for,

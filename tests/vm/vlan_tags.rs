@@ -18,7 +18,7 @@ use super::{
     machine::{Machine, Nics, Place, VmConfig},
     protocol::Order,
 };
-use crate::{
+use crate::support::{
     lab::{
         Namespace,
         foreign::{self, Foreign, vlan_tag_program},

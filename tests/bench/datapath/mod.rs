@@ -41,7 +41,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
     if let Some(why) = rig::unavailable() {
         bail!("cannot run the benchmark: {why}");
     }
-    let object = crate::ebpf_build::build("bench")?;
+    let object = crate::support::ebpf_build::build("bench")?;
     let cpu = cpu::pin(options.cpu)?;
     let mut rows = Vec::new();
     for case in cases::all() {

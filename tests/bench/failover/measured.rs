@@ -5,7 +5,7 @@ use std::{fmt, time::Duration};
 use anyhow::Result;
 use serde::Serialize;
 
-use crate::lab::{sampler::Answers, traffic::Impact};
+use crate::support::lab::{sampler::Answers, traffic::Impact};
 
 /// The result of one fault injection round.
 #[derive(Debug, Clone, Serialize)]

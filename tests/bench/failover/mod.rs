@@ -17,11 +17,11 @@ use clap::{Args, ValueEnum};
 
 use self::{measured::Measured, report::Row, scenario::Scenario};
 use super::Output;
-use crate::{
-    cases::shared_cluster::Served,
+use crate::support::{
     cluster::{Carrier, Cluster},
     faults::{Clock, Injector, Workload},
     lab::{RunId, Shape, reaper, sampler::ArpSampler, traffic::Clients},
+    shared_cluster::Served,
     wait::wait_for,
 };
 

@@ -7,12 +7,14 @@ use serde_json::{Value, json};
 
 use crate::{
     bench::services,
-    cluster::Cluster,
-    kube::{
-        Api, Kind,
-        objects::{self, NAMESPACE},
+    support::{
+        cluster::Cluster,
+        kube::{
+            Api, Kind,
+            objects::{self, NAMESPACE},
+        },
+        lab::pod_address,
     },
-    lab::pod_address,
 };
 
 /// Number of Services, including the measured one and the large one.

@@ -7,12 +7,14 @@ use serde_json::json;
 
 use crate::{
     cases::datapath,
-    kube::{
-        ControlPlane, Kind, KubeProxy, Rules,
-        objects::{self, NAMESPACE, State},
+    support::{
+        kube::{
+            ControlPlane, Kind, KubeProxy, Rules,
+            objects::{self, NAMESPACE, State},
+        },
+        lab::{Lab, POD_PORT, PREFIX, Pod, traffic},
+        wait::wait_for,
     },
-    lab::{Lab, POD_PORT, PREFIX, Pod, traffic},
-    wait::wait_for,
 };
 
 /// Sets up kube-proxy as the baseline for comparison. The VIP is assigned to the first node, whose kube-proxy nftables

@@ -21,7 +21,7 @@ use clap::Args;
 use super::{Output, cpu};
 use crate::{
     cases::datapath,
-    lab::{Lab, Pod, RunId, Shape, reaper},
+    support::lab::{Lab, Pod, RunId, Shape, reaper},
 };
 
 use report::{Measured, Report};

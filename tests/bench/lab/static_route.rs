@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::super::median;
-use crate::{
+use crate::support::{
     cluster::Cluster,
     kube::{
         Binaries,

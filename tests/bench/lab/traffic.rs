@@ -12,7 +12,7 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrIn, recvmsg, setso
 use serde::Serialize;
 
 use super::super::{cpu, median};
-use crate::lab::Namespace;
+use crate::support::lab::Namespace;
 
 /// Number of requests in flight.
 const WINDOW: usize = 64;

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     cases::datapath as lab_datapath,
-    lab::{Lab, RunId, Shape},
+    support::lab::{Lab, RunId, Shape},
 };
 
 /// A node with real BPF maps, which discards the driver's actions.

@@ -13,7 +13,7 @@ use announcer_core::state::{
 };
 use ipnet::IpNet;
 
-use crate::lab::{node_address, node_mac};
+use crate::support::lab::{node_address, node_mac};
 
 /// Number of endpoints per Service.
 const ENDPOINTS: u32 = 10;

@@ -18,7 +18,7 @@ use super::{
     cluster::Cluster as Synthetic,
     latency::{Change, Tables},
 };
-use crate::{
+use crate::support::{
     cluster::{Agent, Cluster, SYSTEM},
     kube::{Kind, objects},
     lab::{RunId, Shape},

@@ -17,7 +17,7 @@ use clap::Args;
 use serde::{Deserialize, Serialize};
 
 use super::{Output, field, median};
-use crate::lab::reaper;
+use crate::support::lab::reaper;
 
 /// Default cluster sizes to benchmark, in nodes.
 const NODES: [u8; 3] = [3, 10, 100];

@@ -13,8 +13,7 @@ use announcer_core::{names, state::Family};
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::shared_cluster::FETCH_TIMEOUT;
-use crate::{
+use crate::support::{
     cluster::{Cluster, pool_address},
     kube::{
         Binaries,
@@ -25,6 +24,7 @@ use crate::{
         traffic::{Held, fetch},
     },
     runner::{Case, Scope, Suite},
+    shared_cluster::FETCH_TIMEOUT,
     wait::{wait_for, wait_until},
 };
 

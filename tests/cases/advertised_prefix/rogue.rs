@@ -12,7 +12,7 @@ use etherparse::PacketBuilder;
 use serde_json::{Value, json};
 
 use super::{Router, WITHIN, address, shows};
-use crate::{
+use crate::support::{
     cluster::{Build, Cluster, SYSTEM, set_clock},
     kube::{Kind, objects},
     lab::{Lab, Shape, wire},

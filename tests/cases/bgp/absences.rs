@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 
 use super::{Daemon, Routed, Router, WITHIN, frr};
-use crate::{
+use crate::support::{
     cluster::{Carrier, Cluster},
     kube::Kind,
     lab::{Far, traffic::Clients},

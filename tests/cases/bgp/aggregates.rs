@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 
 use super::{Routed, Router, SERVICES, WITHIN, frr};
-use crate::{
+use crate::support::{
     cluster::Cluster,
     kube::Kind,
     lab::{Far, ROUTER, lan_v6, ping, traffic::udp_request},

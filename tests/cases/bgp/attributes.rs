@@ -4,7 +4,7 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
 use super::{NODES_AS, ROUTER_AS, Routed, Router, WITHIN, advertise, pod_cidrs, router::gobgp_table};
-use crate::{
+use crate::support::{
     cluster::Cluster,
     kube::Kind,
     lab::{Far, Namespace, ROUTER},

@@ -12,7 +12,7 @@ use k8s_openapi::jiff::civil::Time;
 use serde_json::json;
 
 use super::{Daemon, NODES_AS, ROUTER_AS, Routed, Router, WITHIN};
-use crate::{
+use crate::support::{
     cluster::{Build, Cluster},
     kube::{Kind, objects},
     lab::{Far, Process, client_address, node_address},
@@ -77,7 +77,7 @@ pub(super) fn survives_endpoint_changes(routed: &Routed) -> anyhow::Result<()> {
     const OBSERVATION: Duration = Duration::from_millis(600);
     let cluster = &routed.cluster;
     let [_, lost_before] = Router::lost_by_frr(&cluster.lab)?;
-    for address in ["172.20.0.5".to_owned(), "172.20.0.6".to_owned(), crate::lab::ROUTER.to_string()] {
+    for address in ["172.20.0.5".to_owned(), "172.20.0.6".to_owned(), crate::support::lab::ROUTER.to_string()] {
         let mut slice = objects::slice("other", &[]);
         slice["endpoints"] = json!([{"addresses": [address], "nodeName": "n1"}]);
         cluster.api().apply(&slice)?;
@@ -99,7 +99,7 @@ pub(super) fn soak(scope: &mut Scope) -> anyhow::Result<()> {
     let mut routed = Routed::new(scope.run, start, config, &[])?;
     let _bird = Router::bird(&routed.cluster.lab, routed.cluster.lab.client(), &bird())?.undisturbed()?;
     let peer = |name: &str, address: IpAddr| json!({"name": name, "peerASN": ROUTER_AS, "peerAddress": address.to_string(), "peerConfigRef": {"name": "router"}});
-    let peers = [peer("frr", crate::lab::ROUTER.into()), peer("bird", client_address(1).into())];
+    let peers = [peer("frr", crate::support::lab::ROUTER.into()), peer("bird", client_address(1).into())];
     let instances = json!([{"name": "main", "localASN": NODES_AS, "peers": peers}]);
     routed.cluster.api().merge(Kind::BgpCluster, (None, "lab"), json!({"spec": {"bgpInstances": instances}}), false)?;
     let vip = routed.serve()?.ip();

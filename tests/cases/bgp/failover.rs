@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 
 use super::{Daemon, Routed, WITHIN};
-use crate::{
+use crate::support::{
     cluster::{Carrier, Cluster, SYSTEM},
     kube::{
         Kind,

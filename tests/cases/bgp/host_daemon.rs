@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 
 use super::{NODES_AS, ROUTER_AS, Routed, Router, WITHIN, from_page};
-use crate::{
+use crate::support::{
     cluster::Cluster,
     kube::Kind,
     lab::{Far, Lab, Namespace, Node, ROUTER, wire::arp_answers},

@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 
 use super::{NODES_AS, ROUTER_AS, Routed, Router, WITHIN, advertise};
-use crate::{
+use crate::support::{
     cluster::Cluster,
     lab::{Far, ROUTER, traffic::Held},
     runner::Scope,

@@ -7,7 +7,7 @@ use anyhow::{Context, bail, ensure};
 use serde_json::{Value, json};
 
 use super::{NODES_AS, ROUTER_AS, Routed, Router, WITHIN, advertise, frr};
-use crate::{
+use crate::support::{
     cluster::Cluster,
     kube::Kind,
     lab::{Far, ROUTER, lan_v6},

@@ -31,8 +31,8 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
 use self::router::Router;
-use super::{cilium_objects, explain, shared_cluster::FETCH_TIMEOUT};
-use crate::{
+use super::{cilium_objects, explain};
+use crate::support::{
     cluster::Cluster,
     kube::{
         Api, Kind,
@@ -47,6 +47,7 @@ use crate::{
         blocks::{ROUTER_BIRD, ROUTER_FRR},
     },
     runner::{Case, Scope, Suite},
+    shared_cluster::FETCH_TIMEOUT,
     wait::{wait_for, wait_until},
 };
 

@@ -7,7 +7,7 @@ use anyhow::ensure;
 use serde_json::json;
 
 use super::{Daemon, FETCH_TIMEOUT, Routed, WITHIN};
-use crate::{
+use crate::support::{
     cluster::pool_address,
     kube::{Kind, objects},
     lab::{

@@ -5,7 +5,7 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 
 use super::{NODES_AS, ROUTER_AS, Routed, WITHIN, advertise, frr, router::Router};
-use crate::{
+use crate::support::{
     cluster::Cluster,
     kube::Kind,
     lab::{Far, ROUTER},

@@ -15,7 +15,7 @@ use super::{
     aggregates::{add_default_routes, forwarded},
     frr,
 };
-use crate::{
+use crate::support::{
     cluster::{
         Cluster,
         cilium::{self, HealthPort},

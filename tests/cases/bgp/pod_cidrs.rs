@@ -18,11 +18,13 @@ use super::{
 };
 use crate::{
     cases::cilium_objects,
-    cluster::Cluster,
-    kube::{Kind, POD_CIDRS},
-    lab::{POD_PORT, Process, ROUTER, lan_v6, pod_v6, traffic::UdpStream},
-    runner::{Case, Scope, Suite},
-    wait::wait_for,
+    support::{
+        cluster::Cluster,
+        kube::{Kind, POD_CIDRS},
+        lab::{POD_PORT, Process, ROUTER, lan_v6, pod_v6, traffic::UdpStream},
+        runner::{Case, Scope, Suite},
+        wait::wait_for,
+    },
 };
 
 pub(super) fn cases() -> Vec<Case> {

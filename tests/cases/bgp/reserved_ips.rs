@@ -7,7 +7,7 @@ use anyhow::ensure;
 use serde_json::{Value, json};
 
 use super::{WITHIN, advertise};
-use crate::{
+use crate::support::{
     cluster::{Cluster, SYSTEM},
     kube::{Kind, objects},
     lab::{Node, ROUTER, Shape},

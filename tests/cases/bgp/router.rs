@@ -13,7 +13,7 @@ use anyhow::Context;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use crate::{
+use crate::support::{
     kube::Binaries,
     lab::{Lab, Namespace, Process, vital::VitalProcess},
 };
@@ -59,7 +59,7 @@ impl Router {
             daemons.push(start(lab, daemon, frr_daemon(inside, &directory, daemon)?)?);
             if daemon == "zebra" {
                 let socket = directory.join("zserv.api");
-                crate::wait::wait_for("zebra listens", Duration::from_secs(10), || Ok(socket.exists()))?;
+                crate::support::wait::wait_for("zebra listens", Duration::from_secs(10), || Ok(socket.exists()))?;
             }
         }
         Ok(Self { daemons })

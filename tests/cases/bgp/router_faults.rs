@@ -13,11 +13,13 @@ use crate::{
         explain_remedies::annotate,
         handshakes::wait_advice,
         other_traffic::OtherTraffic,
+    },
+    support::{
+        cluster::{plugin::Plugin, pool_address},
+        lab::traffic::Prober,
+        runner::Scope,
         shared_cluster::FETCH_TIMEOUT,
     },
-    cluster::{plugin::Plugin, pool_address},
-    lab::traffic::Prober,
-    runner::Scope,
 };
 
 /// The operator is in the nodes' subnet, and reaches the VIP through the router.

@@ -6,7 +6,7 @@ use anyhow::ensure;
 use serde_json::json;
 
 use super::{Routed, Router, SERVICES, WITHIN, advertise, frr};
-use crate::{
+use crate::support::{
     cluster::{Carrier, Cluster},
     lab::{Far, RunId, Shape, traffic::Prober},
     runner::Scope,

@@ -11,7 +11,7 @@ use anyhow::ensure;
 use serde_json::json;
 
 use super::{Daemon, FETCH_TIMEOUT, Routed, WITHIN};
-use crate::{
+use crate::support::{
     kube::{
         Kind,
         objects::{self, NAMESPACE, State},

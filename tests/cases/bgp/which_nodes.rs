@@ -6,12 +6,12 @@ use anyhow::ensure;
 use serde_json::{Value, json};
 
 use super::{Routed, Router, WITHIN, frr};
-use crate::{
-    cases::shared_cluster::FETCH_TIMEOUT,
+use crate::support::{
     cluster::Cluster,
     kube::{Kind, objects},
     lab::{Far, traffic::fetch, wire::arp_answers},
     runner::Scope,
+    shared_cluster::FETCH_TIMEOUT,
     wait::wait_for,
 };
 

@@ -16,19 +16,21 @@ use crate::{
         bgp::{Routed, frr, router::Router},
         explain,
         ipv6::addresses,
+    },
+    support::{
+        cluster::{Carrier, Cluster, POOL_V6, cilium},
+        kube::{
+            Kind,
+            objects::{self, NAMESPACE},
+        },
+        lab::{
+            Far, Namespace, Process, Shape,
+            traffic::{Held, download, fetch},
+        },
+        runner::Scope,
         shared_cluster::FETCH_TIMEOUT,
+        wait::wait_for,
     },
-    cluster::{Carrier, Cluster, POOL_V6, cilium},
-    kube::{
-        Kind,
-        objects::{self, NAMESPACE},
-    },
-    lab::{
-        Far, Namespace, Process, Shape,
-        traffic::{Held, download, fetch},
-    },
-    runner::Scope,
-    wait::wait_for,
 };
 
 pub(super) const NAME: &str = "cilium-gateway-home";

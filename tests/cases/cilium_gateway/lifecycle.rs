@@ -13,8 +13,7 @@ use super::{
     failover::{NAME, PORT, create_service, wait_balanced},
     gateway_labels,
 };
-use crate::{
-    cases::shared_cluster::Served,
+use crate::support::{
     cluster::{
         Cluster, POOL_V6,
         cilium::{self, HealthPort},
@@ -27,6 +26,7 @@ use crate::{
         wire::answer_arp,
     },
     runner::Scope,
+    shared_cluster::Served,
     wait::wait_for,
 };
 

@@ -12,11 +12,8 @@ use std::{net::SocketAddr, time::Duration};
 use announcer_core::state::Family;
 use serde_json::{Value, json};
 
-use super::{
-    ipv6::{DualStack, addresses},
-    shared_cluster::FETCH_TIMEOUT,
-};
-use crate::{
+use super::ipv6::{DualStack, addresses};
+use crate::support::{
     cluster::Cluster,
     kube::{
         Kind,
@@ -24,6 +21,7 @@ use crate::{
     },
     lab::{Process, traffic::fetch},
     runner::{Case, Scope, Suite},
+    shared_cluster::FETCH_TIMEOUT,
     wait::wait_for,
 };
 
@@ -41,7 +39,7 @@ pub(super) fn cases() -> Vec<Case> {
             .group("one-node")
             .limit(120),
         survives("l2", |scope| failover::over_l2(scope, &[])),
-        survives("l2_and_xdp", |scope| failover::over_l2(scope, crate::cluster::NATIVE_XDP)).long(),
+        survives("l2_and_xdp", |scope| failover::over_l2(scope, crate::support::cluster::NATIVE_XDP)).long(),
         survives("l2_and_tunnels", |scope| failover::over_l2(scope, &["--tunnel", "always"])).long(),
         survives("bgp", failover::over_bgp).long(),
         Case::new(Suite::Lab, "cilium_gateway_avoids_node_until_cilium_forwards", lifecycle::startup).limit(300).long(),

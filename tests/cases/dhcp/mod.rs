@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use crate::{
+use crate::support::{
     cluster::{Carrier, Cluster},
     kube::{
         Binaries, Kind,

@@ -16,7 +16,7 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 
 use super::{address, home, set_pool, shown};
-use crate::{
+use crate::support::{
     kube::{Binaries, objects},
     lab::{GATEWAY, Namespace, Process, client_address, pod_address},
     runner::Scope,

@@ -16,8 +16,7 @@ use serde_json::json;
 use socket2::{Domain, Socket, Type};
 
 pub(super) use self::reply_rule::masquerade_like_cilium;
-use super::shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT};
-use crate::{
+use crate::support::{
     cluster::{Build, Cluster, POOL_V6},
     kube::{
         KubeProxy, Rules, masquerade,
@@ -25,6 +24,7 @@ use crate::{
     },
     lab::{Namespace, Node, Shape, client_address, lan_v6, node_address, pod_v6, traffic},
     runner::{Case, Scope, Suite, skip},
+    shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT},
     wait::{wait_for, wait_until},
 };
 

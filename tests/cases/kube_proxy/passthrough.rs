@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
 use super::{FETCH_TIMEOUT, KubeProxyCluster, WAIT_TIMEOUT};
-use crate::{
+use crate::support::{
     cluster::Cluster,
     kube::{Kind, objects::NAMESPACE},
     lab::{client_address, traffic},

@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 
 use super::{KubeProxyCluster, LATE, WAIT_TIMEOUT, client_of, late_replies, masqueraded, receive, udp};
-use crate::{
+use crate::support::{
     cluster::READY_TIMEOUT,
     kube::{
         Kind, Rules, masquerade,

@@ -12,19 +12,21 @@ use serde_json::{Value, json};
 use super::{WITHIN, adopt, commands, install, installation::cilium, items, run, write_commits};
 use crate::{
     cases::cilium_gateway::{Slice, gateway_labels},
-    cluster::{Cluster, pool_address},
-    kube::{
-        Kind,
-        objects::{self, NAMESPACE},
+    support::{
+        cluster::{Cluster, pool_address},
+        kube::{
+            Kind,
+            objects::{self, NAMESPACE},
+        },
+        lab::{
+            Process, Shape,
+            traffic::{Held, Prober},
+            wire::arp_answers,
+        },
+        pages::Terminal,
+        runner::Scope,
+        wait::wait_for,
     },
-    lab::{
-        Process, Shape,
-        traffic::{Held, Prober},
-        wire::arp_answers,
-    },
-    pages::Terminal,
-    runner::Scope,
-    wait::wait_for,
 };
 
 /// The node from which Cilium announces the IPs of all Gateways.

@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf};
 use anyhow::Context;
 use serde_json::{Value, json};
 
-use crate::{cluster::Cluster, lab::Process, pages::Terminal};
+use crate::support::{cluster::Cluster, lab::Process, pages::Terminal};
 
 /// Applies the newest commit, with its files in random order, and then deletes the objects that only earlier commits
 /// had. A failed attempt is repeated.

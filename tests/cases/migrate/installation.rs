@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use serde_json::{Value, json};
 
-use crate::{
+use crate::support::{
     cluster::{Cluster, pool_address},
     kube::{
         Kind,

@@ -14,7 +14,7 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
 use self::installation::{ExistingService, Installation, cilium_with_bgp, kube_vip, metallb};
-use crate::{
+use crate::support::{
     cluster::{Cluster, agent, pool_address},
     kube::{
         Kind,

@@ -4,7 +4,7 @@ use anyhow::{Context, ensure};
 use serde_json::Value;
 
 use super::{WITHIN, items};
-use crate::{
+use crate::support::{
     cluster::{Cluster, plugin},
     kube::objects::NAMESPACE,
     pages::{

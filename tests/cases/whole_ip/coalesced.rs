@@ -6,12 +6,15 @@ use anyhow::ensure;
 
 use super::{Masqueraded, egress::serve_with_egress};
 use crate::{
-    cases::{offloads::port_drops, shared_cluster::outcome},
-    cluster::Cluster,
-    kube::{Rules, masquerade},
-    lab::{GATEWAY, PREFIX, Pod, Shape, traffic::download},
+    cases::offloads::port_drops,
     networks::commands::{filter, route_default, set_bridge_netfilter},
-    runner::Scope,
+    support::{
+        cluster::Cluster,
+        kube::{Rules, masquerade},
+        lab::{GATEWAY, PREFIX, Pod, Shape, traffic::download},
+        runner::Scope,
+        shared_cluster::outcome,
+    },
 };
 
 /// Number of downloads for each pod and IP family. The source port determines the node on which a search starts.

@@ -20,23 +20,25 @@ use crate::{
     cases::{
         bgp::{self, Routed, router::Router},
         kube_proxy::{masquerade_like_cilium, wait_forgotten},
-        shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT},
-    },
-    cluster::{Build, Carrier, Cluster},
-    kube::{
-        Kind, Rules, masquerade,
-        objects::{self, State},
-    },
-    lab::{
-        Far, Namespace, Node, POD_PORT, Pod, ROUTER, Shape, client_address, lan_v6,
-        traffic::{Held, UdpStream, download, fetch, server, udp_request, upload},
     },
     networks::{
         commands::{filter, nat},
         set_up_cilium,
     },
-    runner::Scope,
-    wait::wait_for,
+    support::{
+        cluster::{Build, Carrier, Cluster},
+        kube::{
+            Kind, Rules, masquerade,
+            objects::{self, State},
+        },
+        lab::{
+            Far, Namespace, Node, POD_PORT, Pod, ROUTER, Shape, client_address, lan_v6,
+            traffic::{Held, UdpStream, download, fetch, server, udp_request, upload},
+        },
+        runner::Scope,
+        shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT},
+        wait::wait_for,
+    },
 };
 
 const MESSAGE_INTERVAL: Duration = Duration::from_millis(200);

@@ -15,8 +15,7 @@ use announcer_core::{names, state::Family};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use super::shared_cluster::FETCH_TIMEOUT;
-use crate::{
+use crate::support::{
     cluster::{Cluster, POOL_V6},
     kube::{
         Kind, POD_CIDRS, Rules, masquerade,
@@ -27,6 +26,7 @@ use crate::{
         traffic::{fetch, server},
     },
     runner::{Case, Scope, Suite},
+    shared_cluster::FETCH_TIMEOUT,
     wait::{wait_for, wait_until},
 };
 

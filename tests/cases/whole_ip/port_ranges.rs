@@ -16,22 +16,21 @@ use serde_json::json;
 
 use super::{Masqueraded, Outside, WAIT_TIMEOUT, allow_egress, annotate, edit, serve, set_endpoints, wait_ignored};
 use crate::{
-    cases::{
-        explain,
-        kube_proxy::wait_forgotten,
+    cases::{explain, kube_proxy::wait_forgotten},
+    support::{
+        cluster::Cluster,
+        kube::{
+            Kind,
+            objects::{self, State},
+        },
+        lab::{
+            POD_PORT, pod_address,
+            traffic::{connect_as, fetch, udp_request},
+        },
+        runner::Scope,
         shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT},
+        wait::wait_for,
     },
-    cluster::Cluster,
-    kube::{
-        Kind,
-        objects::{self, State},
-    },
-    lab::{
-        POD_PORT, pod_address,
-        traffic::{connect_as, fetch, udp_request},
-    },
-    runner::Scope,
-    wait::wait_for,
 };
 
 /// Waits until a port of each VIP is open for TCP and for UDP exactly as `[tcp, udp]` specifies.

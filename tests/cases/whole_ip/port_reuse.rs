@@ -9,7 +9,7 @@ use std::{
 use anyhow::Context;
 
 use super::{Masqueraded, egress::serve_with_egress};
-use crate::{
+use crate::support::{
     lab::traffic::{fetch, fetch_as},
     runner::Scope,
 };

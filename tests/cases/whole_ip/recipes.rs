@@ -6,8 +6,7 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
 use super::{Masqueraded, WAIT_TIMEOUT, wait_ignored};
-use crate::{
-    cases::shared_cluster::FETCH_TIMEOUT,
+use crate::support::{
     cluster::Cluster,
     kube::{
         Binaries,
@@ -18,6 +17,7 @@ use crate::{
         Place,
         blocks::{FTP_SERVICE, TFTP_SERVICE, TURN_SERVICE},
     },
+    shared_cluster::FETCH_TIMEOUT,
     wait::wait_for,
 };
 

@@ -12,7 +12,7 @@ use crate::{
             Request, Resource, Service, UNFINISHED, View, node_number,
         },
     },
-    cluster::pool_address,
+    support::cluster::pool_address,
 };
 
 const N1: NodeId = 0;

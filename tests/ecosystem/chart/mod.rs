@@ -15,7 +15,7 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
 use self::rendering::Renderer;
-use crate::{
+use crate::support::{
     cluster::{Cluster, SYSTEM, pool_address},
     kube::{Binaries, Kind, objects},
     lab::Shape,

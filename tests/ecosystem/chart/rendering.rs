@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::chart_directory;
-use crate::{cluster::SYSTEM, kube::Binaries, pages::flux, runner::skip};
+use crate::support::{cluster::SYSTEM, kube::Binaries, pages::flux, runner::skip};
 
 const NAME_LABEL: &str = "app.kubernetes.io/name";
 

@@ -5,7 +5,7 @@ use nix::net::if_::if_nametoindex;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 
 use super::Guard;
-use crate::{
+use crate::support::{
     cluster::Cluster,
     lab::{Namespace, Node},
 };

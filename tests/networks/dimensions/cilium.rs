@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use anyhow::Context;
 
 use super::Guard;
-use crate::{
+use crate::support::{
     cluster::{Cluster, pool_address},
     lab::{
         Node,

@@ -5,13 +5,15 @@ use std::net::{IpAddr, Ipv4Addr};
 use super::{Guard, Value};
 use crate::{
     cases::bgp,
-    cluster::Cluster,
-    lab::{
-        GATEWAY, Lab, Node, RoadWarrior,
-        foreign::{Foreign, Place, vlan_tag_program},
-        lan_v6,
-    },
     networks::commands::{assign, both, filter, header, nat, route_default},
+    support::{
+        cluster::Cluster,
+        lab::{
+            GATEWAY, Lab, Node, RoadWarrior,
+            foreign::{Foreign, Place, vlan_tag_program},
+            lan_v6,
+        },
+    },
 };
 
 pub(super) const VALUES: &[Value] =

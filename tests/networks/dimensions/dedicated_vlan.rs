@@ -1,7 +1,7 @@
 //! The VIPs are on a VLAN of their own, behind a router that filters by source.
 
 use super::Guard;
-use crate::{
+use crate::support::{
     cluster::{Cluster, pool_address},
     lab::{GATEWAY, Node},
 };

@@ -7,9 +7,11 @@ use anyhow::{Context, ensure};
 use super::{Guard, pod_network::VXLAN_PORT};
 use crate::{
     cases::bgp,
-    cluster::{Cluster, POOL_V6, pool_address},
-    kube::POD_CIDRS,
-    lab::{Lab, Namespace, Node, POD_PORT, Shape, lan_v6, node_address},
+    support::{
+        cluster::{Cluster, POOL_V6, pool_address},
+        kube::POD_CIDRS,
+        lab::{Lab, Namespace, Node, POD_PORT, Shape, lan_v6, node_address},
+    },
 };
 
 /// The configuration of a hypervisor firewall. In every configuration, the firewall allows clients to reach the Service

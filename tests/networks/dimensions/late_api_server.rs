@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::Guard;
-use crate::{
+use crate::support::{
     cluster::Cluster,
     lab::{API_SERVER, Namespace, Node},
 };

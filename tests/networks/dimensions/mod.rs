@@ -21,7 +21,7 @@ pub(crate) mod vpn_site;
 
 use std::any::Any;
 
-use crate::{
+use crate::support::{
     cluster::{Cluster, NATIVE_XDP},
     lab::Node,
 };

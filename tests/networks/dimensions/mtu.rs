@@ -2,9 +2,11 @@
 
 use super::{Guard, Value, client::REMOTE_ADDRESS, hypervisor_firewall::Hypervisor};
 use crate::{
-    cluster::Cluster,
-    lab::{Namespace, Node},
     networks::commands::both,
+    support::{
+        cluster::Cluster,
+        lab::{Namespace, Node},
+    },
 };
 
 pub(super) const VALUES: &[Value] = &[Value::new("mtu-1500"), SMALL, JUMBO, NARROW_UPLINK];

@@ -1,7 +1,7 @@
 //! The nodes are also on the network of the clients, which reach the VIPs through a stateful router.
 
 use super::Guard;
-use crate::{
+use crate::support::{
     cluster::{Cluster, pool_address},
     lab::{GATEWAY, Node},
 };
@@ -9,7 +9,7 @@ use crate::{
 /// Adds the node's second interface and configures the LAN host to route between the two networks.
 pub(super) fn set_up(cluster: &Cluster, node: &Node) -> anyhow::Result<Guard> {
     let (lan, client) = (&cluster.lab.lan, cluster.lab.client());
-    let connect = |machine: &crate::lab::Namespace, port: &str, number: u8| {
+    let connect = |machine: &crate::support::lab::Namespace, port: &str, number: u8| {
         machine.ip(&[
             format!("link add eth1 type veth peer name {port} netns {}", lan.name()),
             format!("addr add 10.26.0.{number}/24 dev eth1"),

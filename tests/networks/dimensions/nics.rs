@@ -4,10 +4,12 @@ use std::net::Ipv4Addr;
 
 use super::{Guard, Value, dedicated_vlan, multihomed};
 use crate::{
-    cluster::Cluster,
-    faults::nat_network,
-    lab::{API_SERVER, Node, node_address},
     networks::commands::{add_nic, add_switch, assign, filter, peers, route_default, route_node, set_bridge_netfilter},
+    support::{
+        cluster::Cluster,
+        faults::nat_network,
+        lab::{API_SERVER, Node, node_address},
+    },
 };
 
 pub(super) const VALUES: &[Value] =

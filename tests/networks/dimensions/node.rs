@@ -4,10 +4,12 @@ use serde_json::json;
 
 use super::{Guard, Value, big_tcp, cilium, late_api_server};
 use crate::{
-    cluster::Cluster,
-    kube::Kind,
-    lab::{Node, POD_PORT},
     networks::commands::{cluster_sources, filter, header, nft},
+    support::{
+        cluster::Cluster,
+        kube::Kind,
+        lab::{Node, POD_PORT},
+    },
 };
 
 pub(super) const VALUES: &[Value] = &[

@@ -2,9 +2,11 @@
 
 use super::{Guard, Value};
 use crate::{
-    cluster::Cluster,
-    lab::{Lab, Namespace, Node, POD_PORT, Pod, client_address},
     networks::commands::{add_nic, cluster_sources, filter, header},
+    support::{
+        cluster::Cluster,
+        lab::{Lab, Namespace, Node, POD_PORT, Pod, client_address},
+    },
 };
 
 pub(super) const VALUES: &[Value] = &[Value::new("plain-pod"), VPN_SIDECAR, MULTUS, SOURCE_FILTER];

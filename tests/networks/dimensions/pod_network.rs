@@ -2,10 +2,12 @@
 
 use super::{Guard, Value};
 use crate::{
-    cluster::Cluster,
-    kube::{Rules, masquerade},
-    lab::Node,
     networks::commands::{mtu_of, peers, pod_cidrs},
+    support::{
+        cluster::Cluster,
+        kube::{Rules, masquerade},
+        lab::Node,
+    },
 };
 
 pub(super) const VALUES: &[Value] = &[Value::new("native-routing"), FLANNEL];

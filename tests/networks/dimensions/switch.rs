@@ -5,9 +5,8 @@ use super::{
     hypervisor_firewall::{self, Rules},
 };
 use crate::{
-    cluster::Cluster,
-    lab::Node,
     networks::commands::{filter, set_bridge_netfilter},
+    support::{cluster::Cluster, lab::Node},
 };
 
 pub(super) const VALUES: &[Value] = &[

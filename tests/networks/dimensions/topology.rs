@@ -4,12 +4,14 @@ use std::net::Ipv4Addr;
 
 use super::{Guard, Value, nics, vpn_site};
 use crate::{
-    cluster::Cluster,
-    kube::{Kind, objects},
-    lab::{GATEWAY, Node, PREFIX, PREFIX_V6, lan_v6},
     networks::{
         Combination,
         commands::{add_nic, add_switch, both, filter, nat, nft, peers, pod_cidrs, route, route_node},
+    },
+    support::{
+        cluster::Cluster,
+        kube::{Kind, objects},
+        lab::{GATEWAY, Node, PREFIX, PREFIX_V6, lan_v6},
     },
 };
 

@@ -6,9 +6,11 @@ use anyhow::Context;
 
 use super::Guard;
 use crate::{
-    cluster::Cluster,
-    lab::{Lab, NODE_SYSCTLS, Namespace, Node, Vpn},
     networks::commands::{assign, both, filter, peers, pod_cidrs, route_node},
+    support::{
+        cluster::Cluster,
+        lab::{Lab, NODE_SYSCTLS, Namespace, Node, Vpn},
+    },
 };
 
 /// The namespace that routes between the nodes' VPN interfaces.

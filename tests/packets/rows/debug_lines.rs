@@ -16,7 +16,7 @@ use super::{
     },
     FROM, TO,
 };
-use crate::ebpf_build;
+use crate::support::ebpf_build;
 
 /// A logger that collects lines in memory.
 #[derive(Clone, Default)]

@@ -25,7 +25,7 @@ use super::{
     },
     select_endpoint::here,
 };
-use crate::wait::wait_for;
+use crate::support::wait::wait_for;
 
 /// Returns a step that checks that the client's flow is in `table` and not in the other flow table.
 fn only_in(table: Table, protocol: u8) -> impl Fn(&mut Rig) -> Result<()> {

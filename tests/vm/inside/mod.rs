@@ -26,9 +26,11 @@ use super::{
     protocol::{Order, Response},
 };
 use crate::{
-    lab::{RunId, traffic::server},
     registry,
-    runner::{Case, Scope, Verdict},
+    support::{
+        lab::{RunId, traffic::server},
+        runner::{Case, Scope, Verdict},
+    },
 };
 
 /// The serial port on which the VM receives commands from the host. The kernel logs to a different port.

@@ -15,7 +15,7 @@ use anyhow::{Context, ensure};
 
 use super::{ANNOUNCER, runtime};
 use crate::{
-    lab::{self, Namespace, Pod, RunId, node_address, node_mac},
+    support::lab::{self, Namespace, Pod, RunId, node_address, node_mac},
     vm::{netkit, protocol::Order},
 };
 

@@ -52,9 +52,9 @@ const fn control_plane(dir: &'static str) -> Module {
 
 /// The Go modules from which the test lab's kube-apiserver, kubectl and etcd are built.
 const MODULES: [Module; 2] = [
-    control_plane("tests/kube/kubernetes"),
+    control_plane("tests/support/kube/kubernetes"),
     Module {
-        dir: "tests/kube/etcd",
+        dir: "tests/support/kube/etcd",
         packages: &["go.etcd.io/etcd/server/v3"],
         binaries: &["etcd"],
         about: "etcd (about a minute)",
@@ -64,7 +64,7 @@ const MODULES: [Module; 2] = [
 /// The Go module for kube-proxy, which some tests run alongside announcer. kube-proxy is not part of envtest, so
 /// `KUBEBUILDER_ASSETS` does not provide it.
 const PROXY: Module = Module {
-    dir: "tests/kube/kubernetes",
+    dir: "tests/support/kube/kubernetes",
     packages: &["k8s.io/kubernetes/cmd/kube-proxy"],
     binaries: &["kube-proxy"],
     about: "kube-proxy (about a minute)",
@@ -72,7 +72,7 @@ const PROXY: Module = Module {
 
 /// The Kubernetes components that are needed to schedule and run pods.
 const KUBELETS: Module = Module {
-    dir: "tests/kube/kubernetes",
+    dir: "tests/support/kube/kubernetes",
     packages: &[
         "k8s.io/kubernetes/cmd/kubelet",
         "k8s.io/kubernetes/cmd/kube-controller-manager",
@@ -85,7 +85,7 @@ const KUBELETS: Module = Module {
 /// The Go module for external-dns, which tests use to check that it reads the Service status. It builds slowly because
 /// it includes about thirty DNS providers.
 const EXTERNAL_DNS: Module = Module {
-    dir: "tests/kube/external-dns",
+    dir: "tests/support/kube/external-dns",
     packages: &["sigs.k8s.io/external-dns"],
     binaries: &["external-dns"],
     about: "external-dns (about 9 minutes)",
@@ -93,7 +93,7 @@ const EXTERNAL_DNS: Module = Module {
 
 /// MetalLB's speaker, for tests that migrate away from announcer.
 const METALLB: Module = Module {
-    dir: "tests/kube/metallb",
+    dir: "tests/support/kube/metallb",
     packages: &["go.universe.tf/metallb/speaker"],
     binaries: &["speaker"],
     about: "MetalLB's speaker (about 3 minutes)",
@@ -101,7 +101,7 @@ const METALLB: Module = Module {
 
 /// Helm, for the chart tests.
 const HELM: Module = Module {
-    dir: "tests/kube/helm",
+    dir: "tests/support/kube/helm",
     packages: &["helm.sh/helm/v3/cmd/helm"],
     binaries: &["helm"],
     about: "Helm (about 6 minutes)",

@@ -10,8 +10,8 @@ use super::{Module, Toolset, control_plane, prebuilt};
 use crate::setup::Apt;
 use crate::workspace::Workspace;
 
-const OLDEST: Module = control_plane("tests/kube/oldest");
-const NEWEST: Module = control_plane("tests/kube/newest");
+const OLDEST: Module = control_plane("tests/support/kube/oldest");
+const NEWEST: Module = control_plane("tests/support/kube/newest");
 
 /// A Kubernetes version other than the lab's default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]

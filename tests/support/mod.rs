@@ -1,0 +1,19 @@
+//! The code that the suites, the benchmarks and the demo share.
+
+pub mod cluster;
+pub mod kube;
+pub mod lab;
+pub mod wait;
+
+#[cfg(feature = "suites")]
+pub mod ebpf_build;
+#[cfg(feature = "suites")]
+pub(crate) mod faults;
+#[cfg(feature = "suites")]
+pub(crate) mod pages;
+#[cfg(feature = "suites")]
+pub mod runner;
+#[cfg(feature = "suites")]
+pub(crate) mod shared_cluster;
+#[cfg(feature = "suites")]
+pub mod steady_state;
