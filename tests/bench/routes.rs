@@ -21,18 +21,16 @@ use clap::{Args, ValueEnum};
 use serde_json::json;
 
 use super::median;
-use crate::{
-    cases::bgp::{Daemon, Routed, advertise},
-    support::{
-        cluster::Cluster,
-        faults::{Clock, Injector},
-        kube::{KubeProxy, Rules, objects},
-        lab::{
-            ROUTER, RunId, Shape, reaper,
-            traffic::{Clients, Impact},
-        },
-        wait::wait_until,
+use crate::support::{
+    bgp::{Daemon, Routed, advertise},
+    cluster::Cluster,
+    faults::{Clock, Injector},
+    kube::{KubeProxy, Rules, objects},
+    lab::{
+        ROUTER, RunId, Shape, reaper,
+        traffic::{Clients, Impact},
     },
+    wait::wait_until,
 };
 
 const WITHIN: Duration = Duration::from_secs(60);

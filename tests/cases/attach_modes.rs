@@ -10,9 +10,9 @@ use announcer::datapath::{
 use announcer_core::state::{AttachMode, Link, Mac};
 use anyhow::{bail, ensure};
 
-use super::datapath::{Machine, link, pods, settings, vip};
 use crate::support::{
     cluster::Cluster,
+    datapath::{Machine, link, pods, settings, vip},
     lab::{
         Lab, Node, Pod, Shape,
         foreign::{Foreign, Place},

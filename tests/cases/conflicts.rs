@@ -12,12 +12,10 @@ use announcer_core::{
 use anyhow::{Context, bail, ensure};
 use serde_json::json;
 
-use super::{
-    datapath::{self, Machine},
-    ipv6::addresses,
-};
+use super::ipv6::addresses;
 use crate::support::{
     cluster::{Cluster, POOL_V6, Plugin, pool_address},
+    datapath::{self, Machine},
     kube::{
         Kind,
         objects::{self, NAMESPACE, State},

@@ -14,24 +14,21 @@ use announcer::datapath::{
     sync::{Counters, Datapath, Settings},
 };
 use announcer_core::{
-    forwarding::{Backend, Forwarding, ForwardingNode as Peer, Frontend, OwnLink, Source, Vip, maglev::Weights},
-    state::{AttachMode, Link, Moment, NodeName, ObjectName, Protocol, Reach},
+    forwarding::{Backend, Forwarding, ForwardingNode as Peer, Frontend, Vip, maglev::Weights},
+    state::{Moment, NodeName, ObjectName, Protocol},
 };
-use announcer_ebpf::abi::{DEFAULT_FLOWS, Outcome, SourceKind};
-use announcer_node::map_sync::Applied;
+use announcer_ebpf::abi::Outcome;
 use anyhow::{Context, bail, ensure};
 
 use crate::support::{
+    datapath::{Machine, VIP, by_eth0, link, pods, settings, start, vip},
     lab::{
-        Lab, Node, POD_PORT, Pod, Shape, client_address, node_address, node_mac,
+        Lab, Pod, Shape, client_address,
         traffic::{Held, Prober, fetch, udp_request},
     },
     runner::{Case, Scope, Suite},
     wait::wait_for,
 };
-
-const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 25, 150, 222));
-const HOLD: Duration = Duration::from_secs(600);
 
 pub(super) fn cases() -> Vec<Case> {
     let case = |name, body: fn(&mut Scope) -> anyhow::Result<()>| Case::new(Suite::Lab, name, body).limit(60);
@@ -43,167 +40,6 @@ pub(super) fn cases() -> Vec<Case> {
         case("datapath_rejects_non_bpffs_path_and_suggests_mount_command", no_bpffs),
         case("datapath_loads_10000_services_and_rewrites_only_changed_entries", scale).limit(180),
     ]
-}
-
-/// The datapath of one node. The test controls it directly, without an agent.
-pub(crate) struct Machine<'l> {
-    lab: &'l Lab,
-    node: &'l Node,
-    pub(super) forwarder: Datapath,
-    /// Whether the nodes forward packets to each other through UDP tunnels, as they do behind hypervisor firewalls.
-    uses_tunnels: bool,
-}
-
-pub(crate) fn settings(lab: &Lab, node: &Node) -> Settings {
-    Settings {
-        bpffs: lab.bpffs(node),
-        run_dir: lab.run_dir(node),
-        node_name: node.name.clone(),
-        flows: DEFAULT_FLOWS / 16,
-    }
-}
-
-pub(crate) fn link(node: &Node) -> anyhow::Result<Link> {
-    let index = node.namespace.run(|| nix::net::if_::if_nametoindex("eth0"))?;
-    let address = format!("{}/24", node.address).parse()?;
-    Ok(Link {
-        name: "eth0".into(),
-        index,
-        mac: node.mac,
-        mtu: 1_500,
-        up: true,
-        addresses: vec![address],
-        gateways: Vec::new(),
-        attached: None,
-    })
-}
-
-impl<'l> Machine<'l> {
-    pub(super) fn start(lab: &'l Lab, node: &'l Node) -> anyhow::Result<Self> {
-        Self::start_with(lab, node, ModeSetting::Auto)
-    }
-
-    pub(super) fn start_with(lab: &'l Lab, node: &'l Node, modes: ModeSetting) -> anyhow::Result<Self> {
-        let forwarder = Datapath::open(settings(lab, node))?.with_mode(modes);
-        Ok(Self { lab, node, forwarder, uses_tunnels: false })
-    }
-
-    fn attach(&mut self) -> anyhow::Result<()> {
-        self.attach_to(&link(self.node)?).map(drop)
-    }
-
-    pub(super) fn attach_to(&mut self, link: &Link) -> anyhow::Result<AttachMode> {
-        let mode = self.node.namespace.run(|| self.forwarder.attach(link))?;
-        self.forwarder.restart_hold_timer(HOLD)?;
-        Ok(mode)
-    }
-
-    pub(super) fn apply(&mut self, leader: u8, pods: &[&Pod]) -> anyhow::Result<Applied> {
-        let mut applied = self.apply_once(leader, pods)?;
-        // Additions are batched for a second; wait for the batch to be applied.
-        while let Some(Moment(then)) = applied.recheck_at {
-            std::thread::sleep(then.saturating_sub(datapath::monotonic()));
-            applied = self.apply_once(leader, pods)?;
-        }
-        Ok(applied)
-    }
-
-    fn apply_once(&mut self, leader: u8, pods: &[&Pod]) -> anyhow::Result<Applied> {
-        let uses_tunnels = self.uses_tunnels;
-        let plan = Forwarding { uses_tunnels, tunnel_port: 7_962, ..plan(self.lab, self.node, leader, pods) };
-        let applied = self.forwarder.apply(&plan, Moment(datapath::monotonic()))?;
-        ensure!(applied.refused.is_empty(), "{:?}", applied.refused);
-        Ok(applied)
-    }
-
-    fn count(&self, outcome: Outcome) -> anyhow::Result<u64> {
-        let counters = Counters::read(&self.forwarder.map_sync)?;
-        Ok(counters.outcomes.iter().find(|(which, _)| *which == outcome).map_or(0, |(_, count)| *count))
-    }
-}
-
-/// Returns the MAC and IP address at which node `number` is reachable through `eth0`.
-fn by_eth0(number: u8) -> BTreeMap<String, Reach> {
-    let reach = Reach { mac: node_mac(number), address: node_address(number).into(), remote: false };
-    BTreeMap::from([("eth0".to_owned(), reach)])
-}
-
-fn own_link(node: &Node) -> OwnLink {
-    OwnLink { mac: node.mac, mtu: 1_500, v4: Some(node.address.into()), ..OwnLink::default() }
-}
-
-/// Builds the forwarding state that maps TCP and UDP port 80 of the VIP to `pods`.
-fn plan(lab: &Lab, me: &Node, leader: u8, pods: &[&Pod]) -> Forwarding {
-    let mut plan = Forwarding { cluster_uid: Some("a-lab-of-its-own".into()), ..Forwarding::default() };
-    for node in &lab.nodes {
-        let peer = Peer {
-            me: node.number == me.number,
-            state: Some(announcer_core::state::NodeState::Up),
-            supports_ipv6_decap: true,
-            links: by_eth0(node.number),
-            ..Peer::default()
-        };
-        let name = NodeName::from(node.name.as_str());
-        let source = Source { kind: SourceKind::Node, node: Some(name.clone()) };
-        plan.sources.insert(IpAddr::from(node.address).into(), source);
-        plan.nodes.insert(name, peer);
-    }
-    plan.links.insert("eth0".to_owned(), own_link(me));
-    let pod = |pod: &&Pod| (IpAddr::from(pod.address).into(), Source { kind: SourceKind::Pod, node: None });
-    plan.sources.extend(pods.iter().map(pod));
-    let lead = if me.number == leader { ["eth0".to_owned()].into() } else { Default::default() };
-    let name = lab.nodes.iter().find(|node| node.number == leader).map(|node| NodeName::from(node.name.as_str()));
-    plan.vips.insert(VIP, Vip { leader_links: lead, term: 1, leader: name, ..Vip::default() });
-    let here = pods.iter().filter(|pod| pod.node == me.name);
-    let local: BTreeMap<SocketAddr, bool> = here.map(|pod| ((pod.address, POD_PORT).into(), true)).collect();
-    let weights: Weights = pods.iter().map(|pod| (pod.node.as_str(), 1)).collect();
-    for protocol in [Protocol::Tcp, Protocol::Udp] {
-        let backend = Backend {
-            service: ObjectName { namespace: "default".into(), name: "web".into() },
-            weights: weights.clone(),
-            local: local.clone(),
-            has_endpoints: true,
-            affinity: None,
-            ranges: None,
-            node_port: None,
-            passthrough: None,
-            whole_ip: None,
-        };
-        plan.services.insert(Frontend { vip: VIP, protocol, port: 80 }, Arc::new(backend));
-    }
-    plan
-}
-
-pub(crate) fn vip() -> SocketAddr {
-    (VIP, 80).into()
-}
-
-/// Attaches and programs the datapath on every node.
-pub(crate) fn start<'l>(lab: &'l Lab, leader: u8, pods: &[&Pod]) -> anyhow::Result<Vec<Machine<'l>>> {
-    start_by(ModeSetting::Auto, false, lab, leader, pods)
-}
-
-/// Attaches and programs the datapath on every node, like [`start`]. The caller chooses the attach mode, and whether
-/// the nodes use UDP tunnels.
-pub(crate) fn start_by<'l>(
-    mode: ModeSetting,
-    uses_tunnels: bool,
-    lab: &'l Lab,
-    leader: u8,
-    pods: &[&Pod],
-) -> anyhow::Result<Vec<Machine<'l>>> {
-    let machines = lab.nodes.iter().map(|node| Machine::start_with(lab, node, mode));
-    let mut machines = machines.collect::<anyhow::Result<Vec<_>>>()?;
-    for machine in &mut machines {
-        machine.uses_tunnels = uses_tunnels;
-        machine.attach()?;
-        machine.apply(leader, pods)?;
-    }
-    Ok(machines)
-}
-
-pub(super) fn pods(lab: &Lab) -> anyhow::Result<Vec<Pod>> {
-    lab.nodes.iter().map(|node| Pod::start(lab, node, 1)).collect()
 }
 
 fn carries(scope: &mut Scope) -> anyhow::Result<()> {

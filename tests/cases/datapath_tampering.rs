@@ -9,9 +9,9 @@ use announcer::datapath::attach::ModeSetting;
 use announcer_core::state::Mac;
 use anyhow::{Context, ensure};
 
-use super::datapath::{Machine, link};
 use crate::support::{
     cluster::{Cluster, NATIVE_XDP},
+    datapath::{Machine, link},
     lab::{
         Lab, Shape,
         foreign::{Foreign, Place},

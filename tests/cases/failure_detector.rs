@@ -18,8 +18,8 @@ use announcer_node::peers::probe::{Failover, InterfaceId, OwnPort, PeerAddress, 
 use anyhow::{Context, bail, ensure};
 use tokio::sync::mpsc;
 
-use super::datapath::{Machine, link, start};
 use crate::support::{
+    datapath::{Machine, link, start},
     lab::{GATEWAY, GATEWAY_V6, Lab, Shape, lan_v6, node_address, node_mac},
     runner::{Case, Scope, Suite},
     wait::wait_until,
@@ -297,7 +297,7 @@ fn made_again(scope: &mut Scope) -> anyhow::Result<()> {
 fn yields(scope: &mut Scope) -> anyhow::Result<()> {
     let lab = Lab::new(scope.run, Shape::default())?;
     let mut machines = answering(&lab)?;
-    let vip = super::datapath::vip().ip();
+    let vip = crate::support::datapath::vip().ip();
     let mut watch = Watch::start(&lab, false)?;
     watch.all(Liveness::Alive)?;
     // Node 3 is the leader with term 1.

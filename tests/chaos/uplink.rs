@@ -5,14 +5,12 @@ use std::{collections::BTreeSet, net::Ipv4Addr, time::Duration};
 use serde_json::json;
 
 use super::history::{BGP_HOLD_TIME, NodeNumber};
-use crate::{
-    cases::bgp::{Daemon, Routed, advertise, router::Router},
-    support::{
-        cluster::Cluster,
-        lab::{Far, ROUTER, traffic::fetch},
-        shared_cluster::FETCH_TIMEOUT,
-        wait::wait_until,
-    },
+use crate::support::{
+    bgp::{Daemon, Routed, advertise, router::Router},
+    cluster::Cluster,
+    lab::{Far, ROUTER, traffic::fetch},
+    shared_cluster::FETCH_TIMEOUT,
+    wait::wait_until,
 };
 
 pub(super) struct Uplink {

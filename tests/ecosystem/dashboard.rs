@@ -6,19 +6,17 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
 use super::browser::Browser;
-use crate::{
-    cases::bgp::{self, router::Router},
-    support::{
-        cluster::{Carrier, Cluster, Plugin},
-        kube::{
-            Binaries, Kind,
-            objects::{self, State},
-        },
-        lab::{GATEWAY, Process, Shape, traffic::Prober},
-        runner::{Case, Scope, Suite, skip},
-        shared_cluster::FETCH_TIMEOUT,
-        wait::{wait_for, wait_until},
+use crate::support::{
+    bgp::{self, router::Router},
+    cluster::{Carrier, Cluster, Plugin},
+    kube::{
+        Binaries, Kind,
+        objects::{self, State},
     },
+    lab::{GATEWAY, Process, Shape, traffic::Prober},
+    runner::{Case, Scope, Suite, skip},
+    shared_cluster::FETCH_TIMEOUT,
+    wait::{wait_for, wait_until},
 };
 
 /// Names the PNG file to which the healthy case writes a screenshot, relative to the repository.

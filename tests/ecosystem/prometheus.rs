@@ -12,19 +12,17 @@ use std::{
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use crate::{
-    cases::bgp::{self, router::Router},
-    support::{
-        cluster::{Cluster, SYSTEM, pool_address},
-        kube::{
-            Binaries, Kind,
-            objects::{self, NAMESPACE},
-        },
-        lab::{GATEWAY, Process, Shape, node_address, traffic::Held},
-        pages::blocks::SCRAPE_CONFIG,
-        runner::{Case, Scope, Suite, skip},
-        wait::{wait_for, wait_until},
+use crate::support::{
+    bgp::{self, router::Router},
+    cluster::{Cluster, SYSTEM, pool_address},
+    kube::{
+        Binaries, Kind,
+        objects::{self, NAMESPACE},
     },
+    lab::{GATEWAY, Process, Shape, node_address, traffic::Held},
+    pages::blocks::SCRAPE_CONFIG,
+    runner::{Case, Scope, Suite, skip},
+    wait::{wait_for, wait_until},
 };
 
 const PORT: u16 = 7963;

@@ -8,15 +8,13 @@ use k8s_openapi::jiff::Timestamp;
 use serde_json::json;
 
 use super::dimensions::cilium;
-use crate::{
-    cases::bgp::{Routed, advertise, frr, router::Router},
-    support::{
-        cluster::{Build, Carrier, Cluster, set_clock},
-        kube::Kind,
-        lab::{Far, ROUTER, traffic::Held},
-        runner::{Case, Scope, Suite},
-        wait::wait_for,
-    },
+use crate::support::{
+    bgp::{Routed, advertise, frr, router::Router},
+    cluster::{Build, Carrier, Cluster, set_clock},
+    kube::Kind,
+    lab::{Far, ROUTER, traffic::Held},
+    runner::{Case, Scope, Suite},
+    wait::wait_for,
 };
 
 const CONNECTIONS: usize = 1_000;

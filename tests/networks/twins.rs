@@ -13,17 +13,15 @@ use super::{
     commands::{filter, route_default, set_bridge_netfilter},
     dimensions::{BGP, Guard, IPV6, client, nics, topology},
 };
-use crate::{
-    cases::bgp::{self, NODES_AS, ROUTER_AS, router::Router},
-    support::{
-        cluster::{Cluster, POOL_V6, agent},
-        kube::{
-            Kind,
-            objects::{self, NAMESPACE, State},
-        },
-        lab::{GATEWAY, LAN, Lab, NODE_SYSCTLS, Namespace, PREFIX, RoadWarrior, RunId, Shape},
-        wait::{wait_for, wait_until},
+use crate::support::{
+    bgp::{self, NODES_AS, ROUTER_AS, router::Router},
+    cluster::{Cluster, POOL_V6, agent},
+    kube::{
+        Kind,
+        objects::{self, NAMESPACE, State},
     },
+    lab::{GATEWAY, LAN, Lab, NODE_SYSCTLS, Namespace, PREFIX, RoadWarrior, RunId, Shape},
+    wait::{wait_for, wait_until},
 };
 
 /// The Services, with the nodes of their pods. `remote` keeps a cluster from passing by avoiding n3, and still tests

@@ -6,6 +6,10 @@ pub mod lab;
 pub mod wait;
 
 #[cfg(feature = "suites")]
+pub(crate) mod bgp;
+#[cfg(feature = "suites")]
+pub(crate) mod datapath;
+#[cfg(feature = "suites")]
 pub mod ebpf_build;
 #[cfg(feature = "suites")]
 pub(crate) mod faults;

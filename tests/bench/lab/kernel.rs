@@ -5,16 +5,14 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde_json::json;
 
-use crate::{
-    cases::datapath,
-    support::{
-        kube::{
-            ControlPlane, Kind, KubeProxy, Rules,
-            objects::{self, NAMESPACE, State},
-        },
-        lab::{Lab, POD_PORT, PREFIX, Pod, traffic},
-        wait::wait_for,
+use crate::support::{
+    datapath,
+    kube::{
+        ControlPlane, Kind, KubeProxy, Rules,
+        objects::{self, NAMESPACE, State},
     },
+    lab::{Lab, POD_PORT, PREFIX, Pod, traffic},
+    wait::wait_for,
 };
 
 /// Sets up kube-proxy as the baseline for comparison. The VIP is assigned to the first node, whose kube-proxy nftables

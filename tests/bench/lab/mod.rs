@@ -19,9 +19,9 @@ use anyhow::{Context, Result};
 use clap::Args;
 
 use super::{Output, cpu};
-use crate::{
-    cases::datapath,
-    support::lab::{Lab, Pod, RunId, Shape, reaper},
+use crate::support::{
+    datapath,
+    lab::{Lab, Pod, RunId, Shape, reaper},
 };
 
 use report::{Measured, Report};

@@ -24,9 +24,9 @@ use super::{
     cluster::{Cluster, LARGE_PORTS},
     field, pinned,
 };
-use crate::{
-    cases::datapath as lab_datapath,
-    support::lab::{Lab, RunId, Shape},
+use crate::support::{
+    datapath as lab_datapath,
+    lab::{Lab, RunId, Shape},
 };
 
 /// A node with real BPF maps, which discards the driver's actions.

@@ -8,8 +8,9 @@ use std::{
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::{Daemon, Routed, Router, WITHIN, frr};
+use super::WITHIN;
 use crate::support::{
+    bgp::{Daemon, Routed, frr, router::Router},
     cluster::{Carrier, Cluster},
     kube::Kind,
     lab::{Far, traffic::Clients},

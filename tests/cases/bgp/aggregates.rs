@@ -8,8 +8,9 @@ use std::{
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::{Routed, Router, SERVICES, WITHIN, frr};
+use super::WITHIN;
 use crate::support::{
+    bgp::{Routed, SERVICES, frr, router::Router},
     cluster::Cluster,
     kube::Kind,
     lab::{Far, ROUTER, lan_v6, ping, traffic::udp_request},

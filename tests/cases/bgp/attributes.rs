@@ -3,8 +3,12 @@
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use super::{NODES_AS, ROUTER_AS, Routed, Router, WITHIN, advertise, pod_cidrs, router::gobgp_table};
+use super::{WITHIN, pod_cidrs};
 use crate::support::{
+    bgp::{
+        NODES_AS, ROUTER_AS, Routed, SERVICES, advertise,
+        router::{Router, gobgp_table},
+    },
     cluster::Cluster,
     kube::Kind,
     lab::{Far, Namespace, ROUTER},
@@ -74,7 +78,7 @@ pub(super) fn external(scope: &mut Scope) -> anyhow::Result<()> {
     )?;
     let attributes =
         [(COMMUNITIES, "[65538,4294967041]"), (LARGE_COMMUNITIES, r#""ASN":4200000513,"LocalData1":7,"LocalData2":8"#)];
-    super::SERVICES.iter().try_for_each(|prefix| wait_paths(&routed.far.router, prefix, 3, &attributes))?;
+    SERVICES.iter().try_for_each(|prefix| wait_paths(&routed.far.router, prefix, 3, &attributes))?;
 
     set_entry(&routed, json!({"advertisementType": "PodCIDR", "attributes": {"communities": communities}}))?;
     for prefix in pod_cidrs::of_node(2) {

@@ -11,8 +11,9 @@ use anyhow::ensure;
 use k8s_openapi::jiff::civil::Time;
 use serde_json::json;
 
-use super::{Daemon, NODES_AS, ROUTER_AS, Routed, Router, WITHIN};
+use super::WITHIN;
 use crate::support::{
+    bgp::{Daemon, NODES_AS, ROUTER_AS, Routed, router::Router},
     cluster::{Build, Cluster},
     kube::{Kind, objects},
     lab::{Far, Process, client_address, node_address},

@@ -6,8 +6,9 @@ use announcer_core::{names, state::NodeReport};
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::{Daemon, Routed, WITHIN};
+use super::WITHIN;
 use crate::support::{
+    bgp::{Daemon, Routed},
     cluster::{Carrier, Cluster, SYSTEM},
     kube::{
         Kind,

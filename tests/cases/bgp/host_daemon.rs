@@ -10,8 +10,9 @@ use std::{
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::{NODES_AS, ROUTER_AS, Routed, Router, WITHIN, from_page};
+use super::WITHIN;
 use crate::support::{
+    bgp::{NODES_AS, ROUTER_AS, Routed, from_page, router::Router},
     cluster::Cluster,
     kube::Kind,
     lab::{Far, Lab, Namespace, Node, ROUTER, wire::arp_answers},

@@ -5,8 +5,9 @@ use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::{NODES_AS, ROUTER_AS, Routed, Router, WITHIN, advertise};
+use super::WITHIN;
 use crate::support::{
+    bgp::{NODES_AS, ROUTER_AS, Routed, advertise, router::Router},
     cluster::Cluster,
     lab::{Far, ROUTER, traffic::Held},
     runner::Scope,

@@ -6,8 +6,9 @@ use announcer_core::problem::ProblemKind;
 use anyhow::{Context, bail, ensure};
 use serde_json::{Value, json};
 
-use super::{NODES_AS, ROUTER_AS, Routed, Router, WITHIN, advertise, frr};
+use super::WITHIN;
 use crate::support::{
+    bgp::{NODES_AS, ROUTER_AS, Routed, advertise, frr, router::Router},
     cluster::Cluster,
     kube::Kind,
     lab::{Far, ROUTER, lan_v6},

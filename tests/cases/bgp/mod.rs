@@ -13,49 +13,36 @@ mod other_speaker;
 mod passthrough;
 pub(crate) mod pod_cidrs;
 mod reserved_ips;
-pub(crate) mod router;
 mod router_faults;
 mod subnets;
 mod unready;
 mod which_nodes;
 
 use std::{
-    collections::BTreeSet,
     fs,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr},
     time::{Duration, Instant},
 };
 
-use announcer_core::state::Family;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use self::router::Router;
 use super::{cilium_objects, explain};
 use crate::support::{
+    bgp::{Daemon, NODES_AS, ROUTER_AS, Routed, from_page, frr, router::Router},
     cluster::Cluster,
-    kube::{
-        Api, Kind,
-        objects::{self, NAMESPACE},
-    },
+    kube::{Kind, objects::NAMESPACE},
     lab::{
-        Far, Process, ROUTER, RunId, Shape, lan_v6,
+        Far, Process, ROUTER,
         traffic::{Held, Prober, download, fetch},
     },
-    pages::{
-        Place,
-        blocks::{ROUTER_BIRD, ROUTER_FRR},
-    },
+    pages::blocks::ROUTER_BIRD,
     runner::{Case, Scope, Suite},
     shared_cluster::FETCH_TIMEOUT,
     wait::{wait_for, wait_until},
 };
 
 const WITHIN: Duration = Duration::from_secs(20);
-pub(crate) const NODES_AS: u32 = 4_200_000_513;
-pub(crate) const ROUTER_AS: u32 = 64_512;
-/// The prefixes from which VIPs are allocated.
-pub(crate) const SERVICES: [&str; 2] = ["10.77.0.0/24", "fd00:77::/112"];
 
 pub(super) fn cases() -> Vec<Case> {
     let soak = Case::new(Suite::Lab, "bfd_sessions_survive_cpu_load_restart_and_upgrade", bfd::soak);
@@ -108,14 +95,6 @@ pub(super) fn cases() -> Vec<Case> {
     cases
 }
 
-/// Returns a configuration from the BGP guides, adapted to the lab's addresses and AS numbers.
-fn from_page(place: Place) -> anyhow::Result<String> {
-    let text = place.text()?.replace("192.168.1.0/24", "10.25.150.0/24").replace("192.168.1.1", &ROUTER.to_string());
-    // The guides' nodes are 192.168.1.21 and up.
-    let text = text.replace("192.168.1.2", "10.25.150.1");
-    Ok(text.replace("64512", &ROUTER_AS.to_string()).replace("64513", &NODES_AS.to_string()))
-}
-
 /// Returns a BIRD configuration with ECMP that exports 100,000 static routes to the nodes.
 fn bird() -> anyhow::Result<String> {
     let route = |n: u32| format!("route {}/32 blackhole;", Ipv4Addr::from(u32::from(Ipv4Addr::new(100, 64, 0, 0)) + n));
@@ -124,172 +103,17 @@ fn bird() -> anyhow::Result<String> {
     Ok(format!("{page} protocol static {{ ipv4; {own} }}"))
 }
 
-/// Returns the documented FRR configuration, with the lines `more` added to the nodes' peer group.
-pub(crate) fn frr(more: &str) -> anyhow::Result<String> {
-    let line = format!("remote-as {NODES_AS}\n");
-    Ok(from_page(ROUTER_FRR)?.replace(&line, &format!("{line} {more}\n")))
-}
-
-/// A routing daemon that can run a configuration from the BGP guide.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Daemon {
-    Frr,
-    Bird,
-}
-
-impl Daemon {
-    /// Starts the daemon on the router next to the nodes, with the guide's BFD settings if `has_bfd`.
-    pub(crate) fn start(self, cluster: &Cluster, far: &Far, has_bfd: bool) -> anyhow::Result<Router> {
-        let (lab, inside) = (&cluster.lab, &far.router);
-        // The guide lists three nodes.
-        let neighbors = lab.nodes.iter().skip(3).map(|node| format!("neighbor {} peer-group k8s\n ", node.address));
-        let more: String = neighbors.collect();
-        match (self, has_bfd) {
-            (Self::Frr, false) => Router::frr(lab, inside, &frr(&more)?),
-            (Self::Frr, true) => {
-                Router::frr(lab, inside, &frr(&format!("{more}neighbor k8s bfd 3 100 100"))?)?.undisturbed()
-            }
-            (Self::Bird, false) => Router::bird(lab, inside, &from_page(ROUTER_BIRD)?),
-            (Self::Bird, true) => {
-                let page = from_page(ROUTER_BIRD)?.replace("error wait time", "bfd on; error wait time");
-                let bfd = r#"protocol bfd { interface "*" { interval 100 ms; multiplier 3; }; }"#;
-                Router::bird(lab, inside, &format!("{page} {bfd}"))?.undisturbed()
-            }
-        }
-    }
-}
-
-/// Creates BGP objects that advertise all VIPs to one peer. `address` holds the peer's address fields, and `peer` is
-/// the BGPPeerConfig spec.
-pub(crate) fn advertise(api: &Api, address: Value, peer: Value) -> anyhow::Result<()> {
-    let mut entry = json!({"name": "router", "peerASN": ROUTER_AS, "peerConfigRef": {"name": "router"}});
-    let (Some(entry_fields), Value::Object(address)) = (entry.as_object_mut(), address) else {
-        anyhow::bail!("`address` is not a JSON object")
-    };
-    entry_fields.extend(address);
-    let instance = json!({"name": "main", "localASN": NODES_AS, "peers": [entry]});
-    let advertisements = json!([{"advertisementType": "Service"}]);
-    for (kind, name, spec) in [
-        ("BGPPeerConfig", "router", peer),
-        ("BGPClusterConfig", "lab", json!({"bgpInstances": [instance]})),
-        ("BGPServiceAdvertisement", "all", json!({"advertisements": advertisements})),
-    ] {
-        api.apply(&json!({"kind": kind, "metadata": {"name": name}, "spec": spec}))?;
+/// Waits until `announcer explain` reports that `vip` is advertised over BGP, then checks that repeated runs report
+/// the same.
+fn wait_explained(routed: &Routed, vip: IpAddr) -> anyhow::Result<()> {
+    const KNOWN: &str = "BgpAdvertised";
+    let arguments = ["explain", "--quiet", "--all", &vip.to_string()];
+    explain::expect(&routed.cluster, "n1", &arguments[1..], explain::WORKS, KNOWN)?;
+    for _ in 0..5 {
+        let output = routed.cluster.agents["n1"].exec(&[&arguments[..], &["--output", "json"]].concat())?;
+        ensure!(String::from_utf8_lossy(&output.stdout).contains(KNOWN), "{output:?}");
     }
     Ok(())
-}
-
-/// A test topology with three nodes, a BGP router, and a client behind the router. The path to the client has a smaller
-/// MTU than the LAN.
-pub(crate) struct Routed {
-    pub(crate) router: Router,
-    pub(crate) far: Far,
-    pub(crate) cluster: Cluster,
-}
-
-impl Routed {
-    /// Creates the topology without agents or BGP objects. `start` starts the routing daemons.
-    pub(crate) fn without_agents(
-        run: RunId,
-        start: impl FnOnce(&Cluster, &Far) -> anyhow::Result<Router>,
-    ) -> anyhow::Result<Self> {
-        Self::around(Cluster::without_agents(run, Shape::default())?, start)
-    }
-
-    /// Adds the routers, their client and the IP pool to a cluster.
-    pub(crate) fn around(
-        cluster: Cluster,
-        start: impl FnOnce(&Cluster, &Far) -> anyhow::Result<Router>,
-    ) -> anyhow::Result<Self> {
-        let far = Far::new(&cluster.lab, 1_400)?;
-        Self::between(cluster, far, start)
-    }
-
-    fn between(
-        cluster: Cluster,
-        far: Far,
-        start: impl FnOnce(&Cluster, &Far) -> anyhow::Result<Router>,
-    ) -> anyhow::Result<Self> {
-        far.router.sysctl("ipv4/fib_multipath_hash_policy", "1")?;
-        far.router.sysctl("ipv6/fib_multipath_hash_policy", "1")?;
-        let router = start(&cluster, &far)?;
-        let blocks = json!(SERVICES.map(|network| json!({"cidr": network})));
-        cluster.api().apply(&objects::pool("routed", blocks))?;
-        Ok(Self { router, far, cluster })
-    }
-
-    /// Creates the topology with BGP objects and agents. `peer` is the BGPPeerConfig spec, and `flags` are agent flags.
-    pub(crate) fn new(
-        run: RunId,
-        start: impl FnOnce(&Cluster, &Far) -> anyhow::Result<Router>,
-        peer: Value,
-        flags: &[&str],
-    ) -> anyhow::Result<Self> {
-        let mut routed = Self::without_agents(run, start)?;
-        advertise(routed.cluster.api(), json!({"peerAddress": ROUTER.to_string()}), peer)?;
-        routed.cluster.restart_agents(flags)?;
-        Ok(routed)
-    }
-
-    /// Creates a dual-stack Service with a pod on each node, and returns its VIPs.
-    fn serve_both(&mut self) -> anyhow::Result<Vec<IpAddr>> {
-        if self.cluster.pods.is_empty() {
-            self.cluster.add_pods(&[1, 2, 3])?;
-        }
-        let api = self.cluster.api();
-        api.apply(&objects::dual_stack_service("both", Family::V6))?;
-        let pods: Vec<_> = self.cluster.pods.iter().map(|pod| (pod, objects::State::Ready)).collect();
-        for family in [Family::V4, Family::V6] {
-            api.apply(&objects::slice_of("both", &pods, family))?;
-        }
-        wait_until("the Service has both addresses", WITHIN, || {
-            Ok(Some(self.cluster.addresses("both")?).filter(|all| all.len() == 2))
-        })
-    }
-
-    /// Waits until a pod responds to the client behind the router, and checks that the pod sees the client's source IP.
-    fn wait_answer(&self, vip: IpAddr) -> anyhow::Result<()> {
-        let seen = wait_until(&format!("{vip} answers"), WITHIN, || {
-            Ok(fetch(&self.far.client, (vip, 80).into(), FETCH_TIMEOUT).ok())
-        })?;
-        ensure!([self.far.v4, self.far.v6].contains(&seen.client.ip()), "the pod saw {}", seen.client);
-        Ok(())
-    }
-
-    /// Waits until `announcer explain` reports that `vip` is advertised over BGP, then checks that repeated runs report
-    /// the same.
-    fn wait_explained(&self, vip: IpAddr) -> anyhow::Result<()> {
-        const KNOWN: &str = "BgpAdvertised";
-        let arguments = ["explain", "--quiet", "--all", &vip.to_string()];
-        explain::expect(&self.cluster, "n1", &arguments[1..], explain::WORKS, KNOWN)?;
-        for _ in 0..5 {
-            let output = self.cluster.agents["n1"].exec(&[&arguments[..], &["--output", "json"]].concat())?;
-            ensure!(String::from_utf8_lossy(&output.stdout).contains(KNOWN), "{output:?}");
-        }
-        Ok(())
-    }
-
-    /// Creates a Service with a pod on each node.
-    pub(crate) fn serve(&mut self) -> anyhow::Result<SocketAddr> {
-        let pods = self.cluster.add_pods(&[1, 2, 3])?;
-        Ok((self.cluster.serve("web", &pods)?, 80).into())
-    }
-
-    /// Returns the router's ECMP next hops for `vip`.
-    pub(crate) fn next_hops(&self, vip: IpAddr) -> anyhow::Result<BTreeSet<IpAddr>> {
-        self.far.next_hops(vip)
-    }
-
-    pub(crate) fn wait_next_hops(&self, vip: IpAddr, nodes: &[u8]) -> anyhow::Result<()> {
-        let address = |node: &u8| match (vip, self.cluster.lab.node(*node).address) {
-            (IpAddr::V4(_), address) => IpAddr::from(address),
-            (IpAddr::V6(_), address) => lan_v6(address).into(),
-        };
-        let expected: BTreeSet<IpAddr> = nodes.iter().map(address).collect();
-        let known = || Ok(self.next_hops(vip)? == expected);
-        wait_for(&format!("the router has a route to {vip} via nodes {nodes:?}"), WITHIN, known)
-            .with_context(|| format!("next hops: {:?}", self.next_hops(vip)))
-    }
 }
 
 fn changing_routes(scope: &mut Scope) -> anyhow::Result<()> {
@@ -304,7 +128,7 @@ fn changing_routes(scope: &mut Scope) -> anyhow::Result<()> {
         routed.wait_next_hops(vip, &[1, 2, 3])?;
     }
     // One node also announces the VIP on the LAN.
-    routed.wait_explained(to.ip())?;
+    wait_explained(&routed, to.ip())?;
     let client = &routed.far.client;
     let seen = wait_until("a pod answers", WITHIN, || Ok(fetch(client, to, FETCH_TIMEOUT).ok()))?;
     ensure!(seen.client.ip() == routed.far.v4, "the pod saw {}", seen.client);
@@ -396,7 +220,7 @@ fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {
     })
     .with_context(|| format!("its status is {}", routed.cluster.service_status("web").unwrap_or_default()))?;
 
-    routed.wait_explained(to.ip())?;
+    wait_explained(&routed, to.ip())?;
     let lab = &routed.cluster.lab;
     wait_for("FRR has received End-of-RIB and a restart time from each node", WITHIN, || {
         let known = Router::restarts_known_to_frr(lab)?;
@@ -489,7 +313,7 @@ fn ciliums_objects(scope: &mut Scope) -> anyhow::Result<()> {
     routed.cluster.restart_agents(&cilium_objects::READ)?;
     let to = routed.serve()?;
     routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
-    routed.wait_explained(to.ip())?;
+    wait_explained(&routed, to.ip())?;
     // The peer has only the IPv4 family.
     pod_cidrs::wait_routes(&routed, |node| vec![pod_cidrs::of_node(node).remove(0)])?;
     wait_until("a pod answers", WITHIN, || Ok(fetch(&routed.far.client, to, FETCH_TIMEOUT).ok())).map(drop)

@@ -6,8 +6,9 @@ use announcer_core::names;
 use anyhow::ensure;
 use serde_json::json;
 
-use super::{Daemon, FETCH_TIMEOUT, Routed, WITHIN};
+use super::{FETCH_TIMEOUT, WITHIN};
 use crate::support::{
+    bgp::{Daemon, Routed},
     cluster::pool_address,
     kube::{Kind, objects},
     lab::{

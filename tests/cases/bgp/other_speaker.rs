@@ -4,8 +4,9 @@
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::{NODES_AS, ROUTER_AS, Routed, WITHIN, advertise, frr, router::Router};
+use super::WITHIN;
 use crate::support::{
+    bgp::{NODES_AS, ROUTER_AS, Routed, advertise, frr, router::Router},
     cluster::Cluster,
     kube::Kind,
     lab::{Far, ROUTER},

@@ -11,11 +11,11 @@ use anyhow::{Context, bail, ensure};
 use serde_json::{Value, json};
 
 use super::{
-    FETCH_TIMEOUT, Routed, Router, WITHIN, advertise,
+    FETCH_TIMEOUT, WITHIN,
     aggregates::{add_default_routes, forwarded},
-    frr,
 };
 use crate::support::{
+    bgp::{Routed, advertise, frr, router::Router},
     cluster::{
         Cluster,
         cilium::{self, HealthPort},

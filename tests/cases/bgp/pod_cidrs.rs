@@ -12,13 +12,13 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use super::{
-    Daemon, Routed, Router, WITHIN,
+    WITHIN,
     absences::{self, cordon},
-    advertise,
 };
 use crate::{
     cases::cilium_objects,
     support::{
+        bgp::{Daemon, Routed, advertise, router::Router},
         cluster::Cluster,
         kube::{Kind, POD_CIDRS},
         lab::{POD_PORT, Process, ROUTER, lan_v6, pod_v6, traffic::UdpStream},

@@ -6,8 +6,9 @@ use announcer_core::names;
 use anyhow::ensure;
 use serde_json::{Value, json};
 
-use super::{WITHIN, advertise};
+use super::WITHIN;
 use crate::support::{
+    bgp::advertise,
     cluster::{Cluster, SYSTEM},
     kube::{Kind, objects},
     lab::{Node, ROUTER, Shape},

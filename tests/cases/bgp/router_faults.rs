@@ -6,7 +6,6 @@ use announcer_core::{explain::Remedy, names::IPS_ANNOTATION, problem::ProblemKin
 use anyhow::ensure;
 use serde_json::json;
 
-use super::{ROUTER, Routed, Router, SERVICES, frr};
 use crate::{
     cases::{
         explain::{BROKEN, Dropping, WORKS, expect_of},
@@ -15,8 +14,9 @@ use crate::{
         other_traffic::OtherTraffic,
     },
     support::{
+        bgp::{Routed, SERVICES, frr, router::Router},
         cluster::{plugin::Plugin, pool_address},
-        lab::traffic::Prober,
+        lab::{ROUTER, traffic::Prober},
         runner::Scope,
         shared_cluster::FETCH_TIMEOUT,
     },

@@ -5,8 +5,9 @@ use std::time::Duration;
 use anyhow::ensure;
 use serde_json::json;
 
-use super::{Routed, Router, SERVICES, WITHIN, advertise, frr};
+use super::WITHIN;
 use crate::support::{
+    bgp::{Routed, SERVICES, advertise, frr, router::Router},
     cluster::{Carrier, Cluster},
     lab::{Far, RunId, Shape, traffic::Prober},
     runner::Scope,

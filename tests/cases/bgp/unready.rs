@@ -10,8 +10,9 @@ use announcer_core::state::Family;
 use anyhow::ensure;
 use serde_json::json;
 
-use super::{Daemon, FETCH_TIMEOUT, Routed, WITHIN};
+use super::{FETCH_TIMEOUT, WITHIN};
 use crate::support::{
+    bgp::{Daemon, Routed},
     kube::{
         Kind,
         objects::{self, NAMESPACE, State},

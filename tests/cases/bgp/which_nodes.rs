@@ -5,8 +5,9 @@ use std::{net::IpAddr, time::Duration};
 use anyhow::ensure;
 use serde_json::{Value, json};
 
-use super::{Routed, Router, WITHIN, frr};
+use super::WITHIN;
 use crate::support::{
+    bgp::{Routed, frr, router::Router},
     cluster::Cluster,
     kube::{Kind, objects},
     lab::{Far, traffic::fetch, wire::arp_answers},

@@ -12,12 +12,9 @@ use serde_json::{Value, json};
 
 use super::{Slice, TIMEOUT, gateway_labels};
 use crate::{
-    cases::{
-        bgp::{Routed, frr, router::Router},
-        explain,
-        ipv6::addresses,
-    },
+    cases::{explain, ipv6::addresses},
     support::{
+        bgp::{Routed, frr, router::Router},
         cluster::{Carrier, Cluster, POOL_V6, cilium},
         kube::{
             Kind,

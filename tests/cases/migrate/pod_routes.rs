@@ -17,21 +17,19 @@ use super::{
     installation::{self, Installation, cilium_bgp, definition},
     items, preflight, run, undo, write_commits,
 };
-use crate::{
-    cases::bgp::{Daemon, NODES_AS, ROUTER_AS, Routed, SERVICES, router::Router},
-    support::{
-        cluster::{Carrier, Cluster, cilium::HealthPort},
-        kube::{Kind, objects::NAMESPACE},
-        lab::{
-            Far, Node, POD_PORT, ROUTER, Shape,
-            foreign::{Foreign, Place},
-            lan_v6, node_address, node_mac, pod_v6,
-            traffic::{Clients, fetch},
-        },
-        pages::Terminal,
-        runner::Scope,
-        wait::{wait_for, wait_until},
+use crate::support::{
+    bgp::{Daemon, NODES_AS, ROUTER_AS, Routed, SERVICES, router::Router},
+    cluster::{Carrier, Cluster, cilium::HealthPort},
+    kube::{Kind, objects::NAMESPACE},
+    lab::{
+        Far, Node, POD_PORT, ROUTER, Shape,
+        foreign::{Foreign, Place},
+        lan_v6, node_address, node_mac, pod_v6,
+        traffic::{Clients, fetch},
     },
+    pages::Terminal,
+    runner::Scope,
+    wait::{wait_for, wait_until},
 };
 
 const NODES: [u8; 3] = [1, 2, 3];

@@ -19,19 +19,17 @@ use super::{
     installation::{cilium_bgp, definition},
     items,
 };
-use crate::{
-    cases::bgp::{NODES_AS, ROUTER_AS, Routed, frr, router::Router},
-    support::{
-        cluster::{Cluster, SYSTEM, plugin},
-        kube::{
-            Kind,
-            objects::{self, NAMESPACE, State},
-        },
-        lab::{API_SERVER, Far, ROUTER, Shape},
-        pages::Terminal,
-        runner::Scope,
-        wait::wait_for,
+use crate::support::{
+    bgp::{NODES_AS, ROUTER_AS, Routed, frr, router::Router},
+    cluster::{Cluster, SYSTEM, plugin},
+    kube::{
+        Kind,
+        objects::{self, NAMESPACE, State},
     },
+    lab::{API_SERVER, Far, ROUTER, Shape},
+    pages::Terminal,
+    runner::Scope,
+    wait::wait_for,
 };
 
 const WITHIN: Duration = Duration::from_secs(60);

@@ -17,15 +17,13 @@ use serde_json::json;
 
 use super::{Masqueraded, Outside, WAIT_TIMEOUT, allow_egress, annotate, serve, set_endpoints, wait_source};
 use crate::{
-    cases::{
-        bgp::{self, Routed, router::Router},
-        kube_proxy::{masquerade_like_cilium, wait_forgotten},
-    },
+    cases::kube_proxy::{masquerade_like_cilium, wait_forgotten},
     networks::{
         commands::{filter, nat},
         set_up_cilium,
     },
     support::{
+        bgp::{self, Routed, router::Router},
         cluster::{Build, Carrier, Cluster},
         kube::{
             Kind, Rules, masquerade,

@@ -4,9 +4,9 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use super::{Guard, Value};
 use crate::{
-    cases::bgp,
     networks::commands::{assign, both, filter, header, nat, route_default},
     support::{
+        bgp,
         cluster::Cluster,
         lab::{
             GATEWAY, Lab, Node, RoadWarrior,

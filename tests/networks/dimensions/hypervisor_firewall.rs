@@ -5,13 +5,11 @@ use std::{io::Write, process::Stdio};
 use anyhow::{Context, ensure};
 
 use super::{Guard, pod_network::VXLAN_PORT};
-use crate::{
-    cases::bgp,
-    support::{
-        cluster::{Cluster, POOL_V6, pool_address},
-        kube::POD_CIDRS,
-        lab::{Lab, Namespace, Node, POD_PORT, Shape, lan_v6, node_address},
-    },
+use crate::support::{
+    bgp,
+    cluster::{Cluster, POOL_V6, pool_address},
+    kube::POD_CIDRS,
+    lab::{Lab, Namespace, Node, POD_PORT, Shape, lan_v6, node_address},
 };
 
 /// The configuration of a hypervisor firewall. In every configuration, the firewall allows clients to reach the Service

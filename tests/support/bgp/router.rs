@@ -38,7 +38,7 @@ impl Router {
     }
 
     /// Starts GoBGP with `configuration`. It installs no kernel routes; read its table with [`gobgp_table`].
-    pub(super) fn gobgp(lab: &Lab, inside: &Namespace, configuration: &str) -> anyhow::Result<Self> {
+    pub(crate) fn gobgp(lab: &Lab, inside: &Namespace, configuration: &str) -> anyhow::Result<Self> {
         let config = lab.run.directory().join("gobgp.toml");
         fs::write(&config, configuration)?;
         let mut command = inside.command(program("gobgpd")?);
@@ -77,7 +77,7 @@ impl Router {
     }
 
     /// Pauses the routing daemons for the duration `time`, and runs the closure `meanwhile` during the pause.
-    pub(super) fn while_paused<T>(
+    pub(crate) fn while_paused<T>(
         &self,
         time: Duration,
         meanwhile: impl FnOnce() -> anyhow::Result<T>,
@@ -94,7 +94,7 @@ impl Router {
     }
 
     /// Runs a `birdc` command and returns its output.
-    pub(super) fn query_bird(lab: &Lab, inside: &Namespace, query: &str) -> anyhow::Result<String> {
+    pub(crate) fn query_bird(lab: &Lab, inside: &Namespace, query: &str) -> anyhow::Result<String> {
         let mut command = Command::new(program("birdc")?);
         command.arg("-s").arg(bird_file(lab, inside, "ctl")).args(query.split(' '));
         Ok(String::from_utf8(command.output()?.stdout)?)
@@ -125,7 +125,7 @@ impl Router {
     /// Returns the graceful restart state (RFC 4724) that FRR holds for each node.
     ///
     /// Each entry has the restart time in seconds, and whether FRR received the End-of-RIB marker for both IP families.
-    pub(super) fn restarts_known_to_frr(lab: &Lab) -> anyhow::Result<Vec<(u64, bool)>> {
+    pub(crate) fn restarts_known_to_frr(lab: &Lab) -> anyhow::Result<Vec<(u64, bool)>> {
         let answer = Self::query_frr(lab, "bgpd", "show bgp neighbors json")?;
         let neighbors: Value =
             serde_json::from_str(&answer).with_context(|| format!("cannot parse bgpd's output: {answer}"))?;
@@ -184,7 +184,7 @@ fn start(lab: &Lab, name: &str, command: Command) -> anyhow::Result<VitalProcess
 }
 
 /// Returns GoBGP's routes for an address family as JSON, keyed by prefix.
-pub(super) fn gobgp_table(inside: &Namespace, family: &str) -> anyhow::Result<Value> {
+pub(crate) fn gobgp_table(inside: &Namespace, family: &str) -> anyhow::Result<Value> {
     let output = inside.command(program("gobgp")?).args(["global", "rib", "-j", "-a", family]).output()?;
     Ok(serde_json::from_slice(&output.stdout).unwrap_or_default())
 }
