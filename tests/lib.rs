@@ -8,13 +8,13 @@ pub mod support;
 #[cfg(feature = "suites")]
 pub mod bench;
 #[cfg(feature = "suites")]
-pub mod cases;
-#[cfg(feature = "suites")]
 pub mod chaos;
 #[cfg(feature = "suites")]
 pub mod ecosystem;
 #[cfg(feature = "suites")]
 pub mod kubelets;
+#[cfg(feature = "suites")]
+pub mod lab;
 #[cfg(feature = "suites")]
 pub mod networks;
 #[cfg(feature = "suites")]
@@ -27,7 +27,7 @@ pub mod vm;
 #[must_use]
 pub fn registry(inputs: &support::runner::Inputs) -> Vec<support::runner::Case> {
     let mut all = Vec::new();
-    all.extend(cases::all());
+    all.extend(lab::all());
     all.extend(chaos::cases(&inputs.schedule));
     all.extend(networks::cases(inputs.combination, inputs.schedule.seed));
     all.extend(packets::all());

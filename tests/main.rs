@@ -4,7 +4,7 @@
 use std::{path::PathBuf, process::ExitCode};
 
 use announcer_tests::{
-    bench, cases, demo, registry,
+    bench, demo, lab, registry,
     support::{lab::RunId, runner},
     vm,
 };
@@ -72,7 +72,7 @@ fn main() -> anyhow::Result<ExitCode> {
         Command::Case { run, logs, keep, inputs, names } => {
             runner::run_child(registry(&inputs), run, keep, &logs, &names)?
         }
-        Command::HoldLab { run } => cases::hold_lab(run)?,
+        Command::HoldLab { run } => lab::hold_lab(run)?,
         Command::Envoy { name } => announcer_tests::support::cluster::cilium::serve_envoy(&name)?,
     }
     Ok(ExitCode::SUCCESS)

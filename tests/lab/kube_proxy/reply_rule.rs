@@ -50,7 +50,7 @@ pub(super) fn foreign_marks(scope: &mut Scope) -> anyhow::Result<()> {
 /// (`set_identity_mark` in bpf/lib/identity.h). Its NAT chain masquerades what leaves the node's pod CIDR, unless the
 /// destination is in the native routing CIDR or, in tunnel mode, in the same pod CIDR (`installMasqueradeRules` in
 /// pkg/datapath/iptables/iptables.go). The chain's other rules do not match packets that leave through an uplink.
-pub(in crate::cases) fn masquerade_like_cilium(node: &Node, link: &str) -> anyhow::Result<()> {
+pub(in crate::lab) fn masquerade_like_cilium(node: &Node, link: &str) -> anyhow::Result<()> {
     let base = pod_address(node.number, 0);
     for (program, pods) in [("iptables", format!("{base}/24")), ("ip6tables", format!("{}/64", pod_v6(base)))] {
         for rule in [

@@ -7,7 +7,7 @@ use anyhow::ensure;
 use serde_json::json;
 
 use crate::{
-    cases::{
+    lab::{
         explain::{BROKEN, Dropping, WORKS, expect_of},
         explain_remedies::annotate,
         handshakes::wait_advice,

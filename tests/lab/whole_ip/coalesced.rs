@@ -6,7 +6,7 @@ use anyhow::ensure;
 
 use super::{Masqueraded, egress::serve_with_egress};
 use crate::{
-    cases::offloads::port_drops,
+    lab::offloads::port_drops,
     networks::commands::{filter, route_default, set_bridge_netfilter},
     support::{
         cluster::Cluster,

@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::{Masqueraded, Outside, WAIT_TIMEOUT, allow_egress, annotate, serve, set_endpoints, wait_source};
 use crate::{
-    cases::kube_proxy::{masquerade_like_cilium, wait_forgotten},
+    lab::kube_proxy::{masquerade_like_cilium, wait_forgotten},
     networks::{
         commands::{filter, nat},
         set_up_cilium,

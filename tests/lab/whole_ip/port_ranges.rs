@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::{Masqueraded, Outside, WAIT_TIMEOUT, allow_egress, annotate, edit, serve, set_endpoints, wait_ignored};
 use crate::{
-    cases::{explain, kube_proxy::wait_forgotten},
+    lab::{explain, kube_proxy::wait_forgotten},
     support::{
         cluster::Cluster,
         kube::{

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::{Slice, TIMEOUT, gateway_labels};
 use crate::{
-    cases::{explain, ipv6::addresses},
+    lab::{explain, ipv6::addresses},
     support::{
         bgp::{Routed, frr, router::Router},
         cluster::{Carrier, Cluster, POOL_V6, cilium},

@@ -29,7 +29,7 @@ mod tests {
 
     #[test]
     fn every_listed_group_and_case_runs_in_api_suite() {
-        let mut suite = crate::cases::all();
+        let mut suite = crate::lab::all();
         suite.retain(|case| case.also_in == Some(Suite::Api) && !case.long);
         for group in GROUPS {
             assert!(suite.iter().any(|case| case.group == Some(group)), "the group {group} has no default case");

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{WITHIN, adopt, commands, install, installation::cilium, items, run, write_commits};
 use crate::{
-    cases::cilium_gateway::{Slice, gateway_labels},
+    lab::cilium_gateway::{Slice, gateway_labels},
     support::{
         cluster::{Cluster, pool_address},
         kube::{

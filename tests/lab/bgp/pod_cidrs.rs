@@ -16,7 +16,7 @@ use super::{
     absences::{self, cordon},
 };
 use crate::{
-    cases::cilium_objects,
+    lab::cilium_objects,
     support::{
         bgp::{Daemon, Routed, advertise, router::Router},
         cluster::Cluster,
