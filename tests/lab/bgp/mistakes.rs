@@ -165,7 +165,7 @@ pub(super) fn session_for_each_family(scope: &mut Scope) -> anyhow::Result<()> {
 }
 
 pub(super) fn bad_fields(scope: &mut Scope) -> anyhow::Result<()> {
-    let cluster = crate::lab::control_plane::cluster(scope)?;
+    let cluster = crate::lab::kubernetes::control_plane::cluster(scope)?;
     let instance = |instance: Value| ("BGPClusterConfig", json!({"bgpInstances": [instance]}));
     let peer = |mut peer: Value| {
         peer["name"] = "router".into();

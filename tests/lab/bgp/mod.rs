@@ -27,7 +27,7 @@ use std::{
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use super::{cilium_objects, explain};
+use super::{coexistence::cilium_objects, diagnosis::explain};
 use crate::support::{
     bgp::{Daemon, NODES_AS, ROUTER_AS, Routed, from_page, frr, router::Router},
     cluster::Cluster,

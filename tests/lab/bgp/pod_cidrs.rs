@@ -16,7 +16,7 @@ use super::{
     absences::{self, cordon},
 };
 use crate::{
-    lab::cilium_objects,
+    lab::coexistence::cilium_objects,
     support::{
         bgp::{Daemon, Routed, advertise, router::Router},
         cluster::Cluster,

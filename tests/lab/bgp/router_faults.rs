@@ -7,11 +7,11 @@ use anyhow::ensure;
 use serde_json::json;
 
 use crate::{
-    lab::{
+    lab::diagnosis::{
+        bystander_traffic::OtherTraffic,
         explain::{BROKEN, Dropping, WORKS, expect_of},
         explain_remedies::annotate,
-        handshakes::wait_advice,
-        other_traffic::OtherTraffic,
+        handshake_findings::wait_advice,
     },
     support::{
         bgp::{Routed, SERVICES, frr, router::Router},

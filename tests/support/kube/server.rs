@@ -132,7 +132,7 @@ impl ControlPlane {
         let (flag, source) =
             std::env::var("ANNOUNCER_MANIFESTS").map_or(("-k", base.display().to_string()), |file| ("-f", file));
         // Validation would make the API server build its OpenAPI documents. Server-side apply rejects unknown fields
-        // regardless, and `tests/lab/deploy.rs` applies the manifests with validation.
+        // regardless, and `tests/lab/kubernetes/kustomizations.rs` applies the manifests with validation.
         self.kubectl_checked(&["apply", "--server-side", "--validate=false", flag, &source])?;
         wait_until("the API server serves pools and policies", Duration::from_secs(10), || {
             self.api.list(super::Kind::Pool, None)?;
