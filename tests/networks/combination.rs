@@ -56,7 +56,8 @@ impl FromStr for Combination {
         let mut values: Vec<Value> = Vec::new();
         for name in text.split(',').filter(|name| *name != PLAIN) {
             let value = DIMENSIONS.into_iter().flatten().find(|value| value.name == name);
-            let value = *value.with_context(|| format!("unknown value {name}; tests/ENVIRONMENTS.md lists them"))?;
+            let value =
+                *value.with_context(|| format!("unknown value {name}; tests/networks/ENVIRONMENTS.md lists them"))?;
             for other in &values {
                 ensure!(!conflict(value, *other), "{name} cannot be combined with {}", other.name);
             }

@@ -88,7 +88,7 @@ mod tests {
                 .any(|case| case.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with(", ")))
         };
         let mut cases = 0;
-        for line in include_str!("../CASES.md").lines().filter(|line| line.starts_with("| ")) {
+        for line in include_str!("CASES.md").lines().filter(|line| line.starts_with("| ")) {
             let columns: Vec<&str> = line.trim_matches('|').split(" | ").collect();
             let [_, shown] = columns[..] else { panic!("not two columns: {line}") };
             if shown.contains("---") || shown.trim() == "Covered by" {

@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn every_value_has_unique_name_and_is_documented() {
-        let (page, values) = (include_str!("../../ENVIRONMENTS.md"), DIMENSIONS.concat());
+        let (page, values) = (include_str!("../ENVIRONMENTS.md"), DIMENSIONS.concat());
         for (index, value) in values.iter().enumerate() {
             assert!(!values[..index].contains(value), "two values are named {}", value.name);
             assert!(page.contains(&format!("`{}`", value.name)), "ENVIRONMENTS.md lacks {}", value.name);
