@@ -1,4 +1,4 @@
-//! The integration tests: the network namespace lab, the API server, the test cases and their runner.
+//! The integration tests: a module for each suite, the benchmarks, the demo, and the [`support`] code that they share.
 
 #![cfg_attr(not(feature = "suites"), allow(unused, reason = "the demo uses only a part of the lab"))]
 

@@ -18,7 +18,7 @@ pub use harness::plain_lab::hold_lab;
 
 use crate::support::runner::Case;
 
-/// Returns the test cases of the `lab` suite. Slow cases come first, so that the others run in parallel with them.
+/// Returns the test cases of the `lab` suite. A group can have cases from several files, and runs them in this order.
 #[must_use]
 pub fn all() -> Vec<Case> {
     [

@@ -159,7 +159,8 @@ impl Case {
         self
     }
 
-    /// Runs the case in this process. It also fails if one of the lab's [vital](crate::support::lab::vital) daemons has died.
+    /// Runs the case in this process. It also fails if one of the lab's [vital](crate::support::lab::vital) daemons has
+    /// died.
     pub fn run(&self, scope: &mut Scope) -> Verdict {
         let body = || {
             let result = (self.body)(scope);
