@@ -19,6 +19,10 @@ concurrency:
   group: ci-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
+env:
+  # A clean checkout never reuses the incremental cache.
+  CARGO_INCREMENTAL: "0"
+
 jobs:
   test:
     name: ${{ matrix.suite }}

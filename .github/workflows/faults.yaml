@@ -10,6 +10,10 @@ on:
 permissions:
   contents: read
 
+env:
+  # A clean checkout never reuses the incremental cache.
+  CARGO_INCREMENTAL: "0"
+
 jobs:
   test:
     name: ${{ matrix.name }}
