@@ -17,6 +17,7 @@ mod setup;
 mod tally;
 mod test;
 mod toolchain;
+mod unit;
 mod workspace;
 
 use std::process::ExitCode;

@@ -4,13 +4,13 @@ use std::path::{self, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use clap::ValueEnum;
 
 use crate::setup::{self, Need};
 use crate::tally::Tally;
 use crate::workspace::{Profile, Workspace};
-use crate::{build, fuzz, image, kube, lab, progress, release};
+use crate::{build, fuzz, image, kube, lab, progress, release, unit};
 
 /// A test suite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -41,7 +41,7 @@ pub(crate) enum Suite {
     Fuzz,
 }
 
-/// Options for selecting test cases. They do not apply to `unit`.
+/// Options for selecting test cases. Only `--filter` applies to `unit` and `image`.
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct Selection {
     /// Run only cases whose name contains this text
@@ -163,7 +163,7 @@ fn chosen(named: &[Suite], is_long: bool) -> Vec<Suite> {
 /// Runs the named suites, or all except [`Suite::OPT_IN`] if none is named. Returns false if a test failed.
 ///
 /// # Errors
-/// Fails if a suite requires root and the user is not root, or if setup fails.
+/// Fails if a suite requires root and the user is not root, if setup fails, or if `--filter` selects no test.
 pub(crate) fn run(workspace: &Workspace, named: &[Suite], selection: &Selection) -> Result<bool> {
     let is_version_test = named.is_empty() && selection.kubernetes.is_some();
     let suites = if is_version_test { vec![Suite::Api] } else { chosen(named, selection.long) };
@@ -177,6 +177,7 @@ pub(crate) fn run(workspace: &Workspace, named: &[Suite], selection: &Selection)
     setup::run(workspace, &needs)?;
     rows.push(Row { name: "setup", tally: None, time: started.elapsed() });
     let mut built = None;
+    let mut has_results = false;
     let upgrades = suites.contains(&Suite::Lab) || suites.contains(&Suite::Networks);
     for suite in suites {
         if suite.needs_root() && built.is_none() {
@@ -193,9 +194,9 @@ pub(crate) fn run(workspace: &Workspace, named: &[Suite], selection: &Selection)
         eprintln!("--- {}", suite.name());
         let started = Instant::now();
         let tally = match suite {
-            Suite::Unit => build::unit(workspace.cargo().args(["test", "--locked", "--workspace", "--no-fail-fast"]))?,
+            Suite::Unit => unit::run(workspace, selection.filter.as_deref())?,
             Suite::Simulation => simulation(workspace, selection)?,
-            Suite::Image => image::check::run(workspace)?,
+            Suite::Image => image::check::run(workspace, selection.filter.as_deref().unwrap_or_default()),
             Suite::Fuzz => fuzz::run(workspace, selection.filter.as_deref(), selection.duration.as_deref())?,
             Suite::Packets
             | Suite::Lab
@@ -206,7 +207,14 @@ pub(crate) fn run(workspace: &Workspace, named: &[Suite], selection: &Selection)
             | Suite::Ecosystem
             | Suite::Kubelets => cases(workspace, suite, selection)?,
         };
+        has_results |= tally != Tally::default();
         rows.push(Row { name: suite.name(), tally: Some(tally), time: started.elapsed() });
+    }
+    if let Some(filter) = &selection.filter
+        && !has_results
+        && built != Some(false)
+    {
+        bail!("--filter {filter:?} selects no test; check the name and the suite, or add --long for a slow case");
     }
     Ok(print_summary(&rows).failed == 0)
 }

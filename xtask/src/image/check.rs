@@ -12,22 +12,37 @@ use crate::setup;
 use crate::tally::Tally;
 use crate::workspace::Workspace;
 
-/// Runs the `image` suite: checks the cross-compiled binaries under emulation, then checks that the image is
-/// reproducible.
-///
-/// # Errors
-/// Fails if cargo cannot be started. Build failures are counted as failed tests instead.
-pub(crate) fn run(workspace: &Workspace) -> Result<Tally> {
+const STARTS: &str = "binary starts on the other architecture";
+const CORE_TESTS: &str = "core tests pass on the other architecture";
+const REPRODUCIBLE: &str = "image is reproducible";
+
+/// Runs the checks of the `image` suite whose name contains `filter`: those of the cross-compiled binaries under
+/// emulation, then the check that the image is reproducible.
+pub(crate) fn run(workspace: &Workspace, filter: &str) -> Tally {
     let mut tally = Tally::default();
     for platform in Platform::ALL.into_iter().filter(|platform| !platform.is_native()) {
-        tally += counted("binary starts on the other architecture", starts(workspace, platform));
-        // Hashes, Maglev tables and node ordering are the code most likely to depend on the architecture.
-        let decisions = build::unit(&mut build::foreign_core_tests(workspace, platform)?)?;
-        tally += if decisions.passed == 0 { Tally::ONE_FAILED } else { decisions };
+        if STARTS.contains(filter) {
+            tally += counted(STARTS, starts(workspace, platform));
+        }
+        if CORE_TESTS.contains(filter) {
+            tally += core_tests(workspace, platform).unwrap_or_else(|error| counted(CORE_TESTS, Err(error)));
+        }
     }
-    for platform in native_platforms() {
-        tally += counted("image is reproducible", is_reproducible(workspace, platform));
+    if REPRODUCIBLE.contains(filter) {
+        for platform in native_platforms() {
+            tally += counted(REPRODUCIBLE, is_reproducible(workspace, platform));
+        }
     }
+    tally
+}
+
+/// Runs the unit tests of `announcer-core` under emulation. Hashes, Maglev tables and node ordering are the code most
+/// likely to depend on the architecture.
+fn core_tests(workspace: &Workspace, platform: Platform) -> Result<Tally> {
+    setup::cross(workspace, platform)?;
+    setup::emulator(workspace, platform)?;
+    let tally = build::unit(&mut build::foreign_core_tests(workspace, platform)?)?;
+    ensure!(tally.passed > 0, "no test passed");
     Ok(tally)
 }
 

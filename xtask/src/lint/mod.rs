@@ -115,7 +115,7 @@ fn cargo_deny(workspace: &Workspace, targets: &[&str], checks: &[&str]) -> Resul
 }
 
 /// Returns the path, relative to `root`, and the contents of each UTF-8 file in the checkout.
-fn text_files(root: &Path) -> Result<Vec<(String, String)>> {
+pub(crate) fn text_files(root: &Path) -> Result<Vec<(String, String)>> {
     let (mut files, mut directories) = (Vec::new(), vec![root.to_owned()]);
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(&directory).with_context(|| format!("cannot list {}", directory.display()))? {
