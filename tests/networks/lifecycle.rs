@@ -32,13 +32,16 @@ type Body = fn(Combination, &mut Scope) -> anyhow::Result<()>;
 /// The environments that are most common among users, and the only one that uses the XDP hook.
 const COMMON: &[&str] = &["Cilium", "hypervisor firewall", "native XDP"];
 
+/// The name of the only case that needs `announcer-next`.
+const UPGRADE: &str = "datapath upgrade loses no traffic";
+
 /// The test cases that run in every environment, each with the environments in which the `lab` suite also runs it.
 const CASES: [(&str, Body, &[&str]); 8] = [
     ("pods are reachable and see source IP", reached, COMMON),
     ("connections survive leader power loss", leader_lost, COMMON),
     ("connections to other nodes survive backend node loss", backend_lost, &["Cilium"]),
     ("agent restart loses no traffic", agents_restarted, &["native XDP"]),
-    ("datapath upgrade loses no traffic", datapath_upgraded, &[]),
+    (UPGRADE, datapath_upgraded, &[]),
     ("connections survive repeated leader reboots", all_rebooted, &[]),
     ("idle cluster stays idle", |combination, scope| idle(combination, scope, steady_state::SHORT), &["Cilium"]),
     ("idle cluster stays idle for two minutes", |combination, scope| idle(combination, scope, steady_state::LONG), &[]),
@@ -48,6 +51,7 @@ pub(super) fn cases(name: &'static str, combination: Combination) -> Vec<Case> {
     let case = |(what, body, in_lab): (&str, Body, &[&str])| {
         let case = Case::new(Suite::Networks, format!("{name}: {what}"), move |scope| body(combination, scope));
         let case = case.group(name).limit(300);
+        let case = if what == UPGRADE { case.upgrades() } else { case };
         if in_lab.contains(&name) { case.also_in(Suite::Lab) } else { case.long() }
     };
     CASES.into_iter().map(case).collect()

@@ -90,6 +90,18 @@ pub(crate) fn next_layout(workspace: &Workspace) -> Result<()> {
     fs::rename(&built, &next).with_context(|| format!("cannot move {} to {}", built.display(), next.display()))
 }
 
+/// Removes `announcer-next` if it exists, so that no case runs a build of older sources.
+///
+/// # Errors
+/// Fails if the file cannot be removed.
+pub(crate) fn remove_next_layout(workspace: &Workspace) -> Result<()> {
+    let next = workspace.binary(Profile::Debug, "announcer-next");
+    if !next.exists() {
+        return Ok(());
+    }
+    fs::remove_file(&next).with_context(|| format!("cannot remove {}", next.display()))
+}
+
 /// Builds a statically linked binary for the test VMs and containers (`announcer-guest` or `announcer-static`) and
 /// returns its path.
 ///

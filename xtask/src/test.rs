@@ -4,7 +4,7 @@ use std::path::{self, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::ValueEnum;
 
 use crate::setup::{self, Need};
@@ -178,12 +178,10 @@ pub(crate) fn run(workspace: &Workspace, named: &[Suite], selection: &Selection)
     rows.push(Row { name: "setup", tally: None, time: started.elapsed() });
     let mut built = None;
     let mut has_results = false;
-    let upgrades = suites.contains(&Suite::Lab) || suites.contains(&Suite::Networks);
-    for suite in suites {
+    for &suite in &suites {
         if suite.needs_root() && built.is_none() {
             let started = Instant::now();
-            let next = if upgrades { build::next_layout(workspace) } else { Ok(()) };
-            let tally = counted(next.and_then(|()| build::for_tests(workspace, Profile::Debug)));
+            let tally = counted(build_binaries(workspace, &suites, selection));
             built = Some(tally.failed == 0);
             rows.push(Row { name: "build", tally: Some(tally), time: started.elapsed() });
         }
@@ -217,6 +215,31 @@ pub(crate) fn run(workspace: &Workspace, named: &[Suite], selection: &Selection)
         bail!("--filter {filter:?} selects no test; check the name and the suite, or add --long for a slow case");
     }
     Ok(print_summary(&rows).failed == 0)
+}
+
+/// Builds the binaries for the selected cases. `announcer-next` is a second build of the agent and of all its crates,
+/// so it is omitted if `--filter` selects no case that runs it.
+fn build_binaries(workspace: &Workspace, suites: &[Suite], selection: &Selection) -> Result<()> {
+    if !suites.contains(&Suite::Lab) && !suites.contains(&Suite::Networks) {
+        return build::for_tests(workspace, Profile::Debug);
+    }
+    if selection.filter.is_some() {
+        build::for_tests(workspace, Profile::Debug)?;
+        if !selects_upgrade(workspace, selection)? {
+            return build::remove_next_layout(workspace);
+        }
+    }
+    build::next_layout(workspace)?;
+    build::for_tests(workspace, Profile::Debug)
+}
+
+/// Whether `selection` includes a case, of any suite, that runs `announcer-next`.
+fn selects_upgrade(workspace: &Workspace, selection: &Selection) -> Result<bool> {
+    let mut command = lab::announcer_tests(workspace, Profile::Debug)?;
+    command.args(["run", "--list", "--only-upgrades"]).args(selection.arguments());
+    let output = command.output().context("cannot start announcer-tests")?;
+    ensure!(output.status.success(), "cannot list the cases: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(!output.stdout.is_empty())
 }
 
 fn cases(workspace: &Workspace, suite: Suite, selection: &Selection) -> Result<Tally> {

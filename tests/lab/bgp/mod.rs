@@ -89,7 +89,7 @@ pub(super) fn cases() -> Vec<Case> {
     .collect();
     cases.extend(absences::cases());
     cases.extend(pod_cidrs::cases());
-    cases.push(soak.limit(900).long());
+    cases.push(soak.limit(900).upgrades().long());
     let validation = Case::new(Suite::Lab, "bgp_crd_validation_names_each_invalid_field", mistakes::bad_fields);
     cases.push(validation.group("control-plane"));
     cases

@@ -54,6 +54,7 @@ pub(crate) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "upgrade_migrates_all_interfaces_in_every_attach_mode", every_link).limit(360).long(),
         Case::new(Suite::Lab, "upgrade_migrates_200000_flows_within_96_mib_memory_limit", many).limit(120).long(),
     ])
+    .map(Case::upgrades)
     .collect()
 }
 

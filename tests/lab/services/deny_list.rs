@@ -28,6 +28,7 @@ pub(crate) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "deny_list_of_10000_ips_is_enforced_during_updates_and_upgrades", enforced)
             .limit(240)
+            .upgrades()
             .long(),
     ]
 }

@@ -55,7 +55,7 @@ impl Container {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Build {
     Usual,
-    /// A build with the next BPF map layout version.
+    /// A build with the next BPF map layout version. Mark a case that runs it with `Case::upgrades`.
     NextLayout,
     /// A build with the next BPF map layout version, whose agent is killed after it completes the named step of the
     /// datapath upgrade.

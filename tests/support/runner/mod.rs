@@ -100,6 +100,8 @@ pub struct Case {
     pub alone: bool,
     /// Whether the case runs only with `--long`.
     pub long: bool,
+    /// Whether the case runs `announcer-next`, the agent with another BPF map layout.
+    pub upgrades: bool,
     body: Body,
 }
 
@@ -125,6 +127,7 @@ impl Case {
             group: None,
             alone: false,
             long: false,
+            upgrades: false,
             body: Box::new(body),
         }
     }
@@ -156,6 +159,12 @@ impl Case {
     #[must_use]
     pub fn long(mut self) -> Self {
         self.long = true;
+        self
+    }
+
+    #[must_use]
+    pub fn upgrades(mut self) -> Self {
+        self.upgrades = true;
         self
     }
 

@@ -43,6 +43,9 @@ pub struct Options {
     /// Include the cases that take minutes.
     #[arg(long)]
     pub long: bool,
+    /// Run only the cases that need the binary announcer-next.
+    #[arg(long)]
+    pub only_upgrades: bool,
     /// List the cases without running them.
     #[arg(long)]
     pub list: bool,
@@ -112,6 +115,7 @@ pub fn run(registry: Vec<Case>, options: &Options) -> anyhow::Result<bool> {
             options.suite.is_none_or(|suite| suite == c.suite || Some(suite) == c.also_in) && (options.long || !c.long)
         })
         .filter(|c| options.filter.is_empty() || options.filter.iter().any(|f| c.name.contains(f)))
+        .filter(|c| c.upgrades || !options.only_upgrades)
         .collect();
     if options.list {
         for case in &selected {

@@ -76,7 +76,7 @@ pub(crate) fn cases() -> Vec<Case> {
     let name = "replies_from_bridged_pod_use_vip_after_conntrack_expiry";
     cases.push(case(name.to_owned(), Rules::Nftables, behind_a_bridge));
     let name = "masquerade_exemption_survives_agent_exit_until_cleanup";
-    cases.push(case(name.to_owned(), Rules::Nftables, outlives));
+    cases.push(case(name.to_owned(), Rules::Nftables, outlives).upgrades());
     cases
 }
 

@@ -49,7 +49,7 @@ pub(crate) fn cases() -> Vec<Case> {
         shared("whole_ip_udp_flow_from_before_endpoint_changes_to_vip", egress::early_udp_flow),
         shared("whole_ip_end_of_egress_leaks_no_pod_ip_from_range", egress::ends_within_range).long(),
         shared("whole_ip_egress_survives_repeated_and_overlapping_faults", egress::overlapping_faults).long(),
-        shared("whole_ip_egress_survives_agent_restart_and_upgrade", egress::upgrade).long(),
+        shared("whole_ip_egress_survives_agent_restart_and_upgrade", egress::upgrade).upgrades().long(),
         shared("whole_ip_sets_are_repaired_after_ruleset_restore", egress::restored_ruleset).long(),
         shared("whole_ip_connection_to_reserved_address_is_masqueraded", egress::reserved_destination).long(),
         // This case powers off a node, so it is the last of its group.
