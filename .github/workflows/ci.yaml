@@ -50,6 +50,17 @@ jobs:
           path: ~/.cache/announcer
           key: tools-${{ matrix.suite }}-${{ hashFiles('rust-toolchain.toml', 'xtask/src/setup/**', 'xtask/src/kube*', 'xtask/src/kube/**') }}
           restore-keys: tools-${{ matrix.suite }}-
+      # Cargo reuses the dependencies, and rebuilds the workspace's crates because the checkout is newer.
+      - name: Cache the builds, except for a release
+        if: ${{ !inputs.suites }}
+        uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
+        with:
+          path: |
+            /usr/local/cargo/registry
+            target/bpf
+            target/debug
+            target/simulation
+          key: build-${{ matrix.suite }}-${{ hashFiles('rust-toolchain.toml', 'Cargo.lock', 'Cargo.toml') }}
       - name: Install rustfmt and Clippy
         if: matrix.suite == 'lint'
         run: rustup component add rustfmt clippy
@@ -71,6 +82,13 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
+      - name: Cache the build
+        uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
+        with:
+          path: |
+            /usr/local/cargo/registry
+            target
+          key: build-windows-${{ hashFiles('rust-toolchain.toml', 'Cargo.lock', 'Cargo.toml') }}
       - name: Install the cross-compiler
         run: |
           apt-get update
