@@ -146,6 +146,9 @@ impl World {
     }
 
     /// Prints a node's view of its peers, VIPs and Maglev tables, if that view has changed.
+    ///
+    /// `n1 sees {n2: Suspect}` lists the nodes that are not Up for n1. Each VIP follows with its leader and term, as in
+    /// `n3*@2`, and its Maglev tables, newest first. The `*` means that n1 answers ARP for the VIP.
     pub(super) fn trace_view(&mut self, id: NodeId) {
         let node = &self.nodes[id];
         let Some(agent) = &node.agent else { return };
