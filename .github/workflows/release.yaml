@@ -1,10 +1,11 @@
 # Tests, builds, signs and publishes a release for each tag vX.Y.Z. In a fork, the image, chart and files are published
-# under the fork's owner.
+# under the fork's owner. A manual run is a rehearsal: it runs every job except `publish`.
 name: release
 
 on:
   push:
     tags: ["v*"]
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -26,33 +27,34 @@ jobs:
     needs: plugin
     runs-on: ubuntu-24.04
     timeout-minutes: 120
+    # The container of the workflows `build` and `ci`, so that the tests' LLVM also links the released eBPF object.
+    container: rust:1.95.0-bookworm
+    defaults:
+      run:
+        # The default in a container is sh.
+        shell: bash
     outputs:
       artifact: ${{ steps.upload.outputs.artifact-id }}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
+      - name: Trust the checkout
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - name: Check that the tag matches the workspace version
+        if: github.ref_type == 'tag'
         run: grep --fixed-strings --line-regexp "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - name: Download the plugin binaries
         uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
           # The platforms of the plugin workflow.
           pattern: "{linux,darwin,windows}-*"
-          path: ${{ runner.temp }}/plugins
-      # bpf-linker needs an LLVM version at least as new as the compiler's.
-      - name: Add the LLVM apt repository
-        run: |
-          llvm=$(rustc --version --verbose | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
-          . /etc/os-release
-          curl --fail --silent --show-error https://apt.llvm.org/llvm-snapshot.gpg.key | sudo tee /etc/apt/trusted.gpg.d/llvm.asc > /dev/null
-          echo "deb https://apt.llvm.org/$VERSION_CODENAME/ llvm-toolchain-$VERSION_CODENAME-$llvm main" | sudo tee /etc/apt/sources.list.d/llvm.list
+          path: target/plugins
       - name: Build
         run: |
           registry="ghcr.io/${GITHUB_REPOSITORY_OWNER,,}"
           url="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME"
-          sudo --preserve-env env "PATH=$PATH" cargo xtask release --image "$registry/announcer" --url "$url" --plugins "$RUNNER_TEMP/plugins"
-          sudo chown --recursive "$USER" target/release/files
+          cargo xtask release --image "$registry/announcer" --url "$url" --plugins target/plugins
       - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         id: upload
         with:
@@ -60,9 +62,30 @@ jobs:
           path: target/release/files
           if-no-files-found: error
 
+  # Loads the eBPF object of the image that will be published. It runs code that was built, so it has no write access.
+  load:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container:
+      image: rust:1.95.0-bookworm
+      options: --privileged --init --cgroupns=host
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - name: Trust the checkout
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
+        with:
+          artifact-ids: ${{ needs.build.outputs.artifact }}
+          path: target/files
+      - run: cargo xtask verify-image target/files/announcer-image.tar
+
   # The only job with write access. It neither checks out the repository nor runs anything that was built.
   publish:
-    needs: [test, build]
+    if: github.event_name == 'push'
+    needs: [test, build, load]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:

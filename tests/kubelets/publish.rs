@@ -160,12 +160,23 @@ mod tests {
     fn only_builds_and_deterministic_suites_gate_release() -> anyhow::Result<()> {
         let workflow: Value = serde_saphyr::from_str(RELEASE_WORKFLOW)?;
         let jobs = &workflow["jobs"];
-        assert_eq!(jobs["publish"]["needs"], json!(["test", "build"]));
+        assert_eq!(jobs["publish"]["needs"], json!(["test", "build", "load"]));
+        assert_eq!(jobs["load"]["needs"], "build");
         assert_eq!(jobs["test"]["needs"], "build");
         assert_eq!(jobs["build"]["needs"], "plugin");
         assert!(jobs["plugin"]["needs"].is_null());
         let suites = jobs["test"]["with"]["suites"].as_str().context("the job `test` runs all suites")?;
         assert_eq!(serde_json::from_str::<Vec<String>>(suites)?, ["unit", "simulation", "packets"]);
+        Ok(())
+    }
+
+    // The container determines the LLVM version that links the eBPF object.
+    #[test]
+    fn release_is_built_in_container_of_build_workflow() -> anyhow::Result<()> {
+        let release: Value = serde_saphyr::from_str(RELEASE_WORKFLOW)?;
+        let build: Value = serde_saphyr::from_str(BUILD_WORKFLOW)?;
+        let container = build["jobs"]["build"]["container"].as_str().context("the workflow has no container")?;
+        assert_eq!(release["jobs"]["build"]["container"], container);
         Ok(())
     }
 }

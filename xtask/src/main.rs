@@ -20,6 +20,7 @@ mod toolchain;
 mod unit;
 mod workspace;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Result;
@@ -65,6 +66,11 @@ enum Command {
         /// Where to compile [default: native if its tools are installed, otherwise docker or podman]
         #[arg(long)]
         builder: Option<image::Builder>,
+    },
+    /// Load the eBPF object of an image into the host's kernel, and into Linux 6.1 and 6.12 in virtual machines
+    VerifyImage {
+        /// OCI archive, as written by `cargo xtask image`
+        archive: PathBuf,
     },
     /// Build the release artifacts: image, manifests, chart, kubectl plugin, SBOM and checksums
     Release(release::Options),
@@ -119,6 +125,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Build { platform: Some(platform), .. } => image::print_binary(&workspace, platform),
         Command::Deploy(options) => deploy::run(&workspace, &options),
         Command::Image { platform, builder } => image::run(&workspace, builder, &platform),
+        Command::VerifyImage { archive } => image::verify::run(&workspace, &archive),
         Command::Release(options) => release::run(&workspace, &options),
         Command::Advisories => lint::advisories(&workspace),
         Command::KubeApiserver => kube::print_paths(&workspace),

@@ -3,6 +3,7 @@
 pub(crate) mod archive;
 mod builder;
 pub(crate) mod check;
+pub(crate) mod verify;
 
 use std::fs;
 use std::path::{Path, PathBuf};
