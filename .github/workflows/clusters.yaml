@@ -1,5 +1,5 @@
 # Runs the connectivity test every week on kind, and on Talos Linux with Cilium. It does not gate a release.
-# This workflow has never run. Its flags were checked against the sources of the kind and Talos versions below.
+# This workflow has never run. Its flags were checked against the sources of kind 0.32.0 and Talos 1.14.0-rc.1.
 name: clusters
 
 on:
@@ -12,8 +12,10 @@ permissions:
 
 env:
   KIND_VERSION: v0.32.0
-  TALOS_VERSION: v1.13.9
-  CILIUM_VERSION: 1.19.6
+  TALOS_VERSION: v1.14.7
+  CILIUM_VERSION: 1.20.5
+  # Talos 1.14 defaults to Kubernetes 1.37, but Cilium 1.20 supports only up to 1.36.
+  TALOS_KUBERNETES_VERSION: 1.36.4
 
 jobs:
   build:
@@ -81,9 +83,19 @@ jobs:
           curl -fsSLo talosctl "https://github.com/siderolabs/talos/releases/download/$TALOS_VERSION/talosctl-linux-amd64"
           sudo install talosctl /usr/local/bin
           docker run --detach --network host registry:2
+          # Cilium replaces Flannel and kube-proxy.
+          cat > patch.yaml << 'EOF'
+          apiVersion: v1alpha1
+          kind: KubeFlannelCNIConfig
+          $patch: delete
+          ---
+          apiVersion: v1alpha1
+          kind: KubeProxyConfig
+          enabled: false
+          EOF
           sudo talosctl cluster create qemu --cidr 10.5.0.0/24 --workers 2 --memory-controlplanes 4GiB \
             --registry-mirror localhost:5000=http://10.5.0.1:5000 \
-            --config-patch 'cluster: {network: {cni: {name: none}}, proxy: {disabled: true}}'
+            --kubernetes-version "$TALOS_KUBERNETES_VERSION" --config-patch-controlplanes @patch.yaml
           mkdir -p ~/.kube
           sudo talosctl --nodes 10.5.0.2 kubeconfig - | install --mode 600 /dev/stdin ~/.kube/config
           # Talos forbids SYS_MODULE, and mounts the cgroup file system itself.
