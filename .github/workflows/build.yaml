@@ -20,7 +20,7 @@ jobs:
           persist-credentials: false
       - name: Trust the checkout
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: cargo xtask image --platform linux/amd64,linux/arm64
+      - run: cargo xtask image --platform linux/amd64,linux/arm64 --source "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
       - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         with:
           name: image
@@ -64,6 +64,12 @@ jobs:
           sed --in-place chart/values.yaml \
             -e "s|^  repository: announcer$|  repository: $REGISTRY/announcer|" \
             -e "s|^  tag: \"\"$|  tag: $version@$(cat digest)|"
+          source="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
+          printf 'home: "%s"\nsources: ["%s"]\n' "$source" "$source" >> chart/Chart.yaml
+          sed --in-place chart/README.md \
+            -e '/^Replace .<owner>/,+1d' \
+            -e "s|oci://[^ ]*|oci://$REGISTRY/charts/announcer --version $version|" \
+            -e "s|](\.\./\.\./|]($source/blob/$GITHUB_SHA/|g"
           helm package chart --version "$version"
           helm push "announcer-$version.tgz" "oci://$REGISTRY/charts"
           cat >> "$GITHUB_STEP_SUMMARY" << EOF

@@ -53,8 +53,9 @@ jobs:
       - name: Build
         run: |
           registry="ghcr.io/${GITHUB_REPOSITORY_OWNER,,}"
-          url="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME"
-          cargo xtask release --image "$registry/announcer" --url "$url" --plugins target/plugins
+          source="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
+          url="$source/releases/download/$GITHUB_REF_NAME"
+          cargo xtask release --image "$registry/announcer" --url "$url" --source "$source" --plugins target/plugins
       - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         id: upload
         with:

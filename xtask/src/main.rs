@@ -66,6 +66,9 @@ enum Command {
         /// Where to compile [default: native if its tools are installed, otherwise docker or podman]
         #[arg(long)]
         builder: Option<image::Builder>,
+        /// URL of the repository, for the label org.opencontainers.image.source
+        #[arg(long, value_name = "URL")]
+        source: Option<String>,
     },
     /// Load the eBPF object of an image into the host's kernel, and into Linux 6.1 and 6.12 in virtual machines
     VerifyImage {
@@ -124,7 +127,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Build { release, platform: None } => build::agent(&workspace, Profile::from_flag(release)),
         Command::Build { platform: Some(platform), .. } => image::print_binary(&workspace, platform),
         Command::Deploy(options) => deploy::run(&workspace, &options),
-        Command::Image { platform, builder } => image::run(&workspace, builder, &platform),
+        Command::Image { platform, builder, source } => image::run(&workspace, builder, &platform, source.as_deref()),
         Command::VerifyImage { archive } => image::verify::run(&workspace, &archive),
         Command::Release(options) => release::run(&workspace, &options),
         Command::Advisories => lint::advisories(&workspace),

@@ -63,7 +63,21 @@ pub(crate) fn all() -> anyhow::Result<Vec<Block>> {
 }
 
 fn read(page: &str) -> anyhow::Result<Vec<Block>> {
-    Ok(blocks_of(page, &fs::read_to_string(repository().join(page)).with_context(|| format!("reading {page}"))?))
+    Ok(blocks_of(page, &read_text(page)?))
+}
+
+/// Reads a file, and replaces the registry of the released image and chart with `<your registry>`. The tests then use
+/// their own registry, both before and after `cargo xtask set-repository`.
+fn read_text(path: &str) -> anyhow::Result<String> {
+    const HOST: &str = "ghcr.io/";
+    let original = fs::read_to_string(repository().join(path)).with_context(|| format!("reading {path}"))?;
+    let mut text = original.clone();
+    for (owner, name) in original.split(HOST).skip(1).filter_map(|rest| rest.split_once('/')) {
+        if name.starts_with("announcer") || name.starts_with("charts") {
+            text = text.replace(&format!("{HOST}{owner}/"), "<your registry>/");
+        }
+    }
+    Ok(text)
 }
 
 pub(crate) fn blocks_of(page: &str, text: &str) -> Vec<Block> {

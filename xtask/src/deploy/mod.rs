@@ -89,7 +89,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
 
     let archive = match source {
         Source::Archive(archive) => archive,
-        Source::Build(builder) => image::build_archive(workspace, builder, &plan.platforms)?,
+        Source::Build(builder) => image::build_archive(workspace, builder, &plan.platforms, None)?,
     };
     let directory = workspace.binary(Profile::Release, "deploy");
     fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;

@@ -74,21 +74,31 @@ impl Platform {
 ///
 /// # Errors
 /// Fails if the build fails or the archive cannot be written.
-pub(crate) fn run(workspace: &Workspace, builder: Option<Builder>, platforms: &[Platform]) -> Result<()> {
+pub(crate) fn run(
+    workspace: &Workspace,
+    builder: Option<Builder>,
+    platforms: &[Platform],
+    source: Option<&str>,
+) -> Result<()> {
     let platforms = if platforms.is_empty() { native_platforms() } else { platforms.to_vec() };
     let builder = Builder::select(builder, &platforms)?;
-    println!("{}", build_archive(workspace, builder, &platforms)?.display());
+    println!("{}", build_archive(workspace, builder, &platforms, source)?.display());
     Ok(())
 }
 
-/// Builds the agent's image for `platforms` and returns the archive's path.
+/// Builds the agent's image for `platforms` and returns the archive's path. `source` is the URL of the repository.
 ///
 /// # Errors
 /// Fails if the build fails or the archive cannot be written.
-pub(crate) fn build_archive(workspace: &Workspace, builder: Builder, platforms: &[Platform]) -> Result<PathBuf> {
+pub(crate) fn build_archive(
+    workspace: &Workspace,
+    builder: Builder,
+    platforms: &[Platform],
+    source: Option<&str>,
+) -> Result<PathBuf> {
     let build = |platform: &Platform| program("announcer", &[], *platform, &builder.compile(workspace, *platform)?);
     let programs = platforms.iter().map(build).collect::<Result<Vec<_>>>()?;
-    write(workspace, Profile::Release, "announcer", &programs)
+    write(workspace, Profile::Release, "announcer", source, &programs)
 }
 
 /// Builds the image's static binary for `platform` and prints its path. The Dockerfile uses this.
@@ -111,7 +121,7 @@ pub(crate) fn for_tests(workspace: &Workspace) -> Result<()> {
     for (name, arguments, built) in images {
         let path = build::guest(workspace, built)?;
         let programs = native_platforms().into_iter().map(|platform| program(name, arguments, platform, &path));
-        write(workspace, Profile::Debug, name, &programs.collect::<Result<Vec<_>>>()?)?;
+        write(workspace, Profile::Debug, name, None, &programs.collect::<Result<Vec<_>>>()?)?;
     }
     Ok(())
 }
@@ -119,7 +129,7 @@ pub(crate) fn for_tests(workspace: &Workspace) -> Result<()> {
 /// Builds a single-platform image and returns its digest.
 fn digest(workspace: &Workspace, platform: Platform) -> Result<String> {
     let program = program("announcer", &[], platform, &build::image_program(workspace, platform)?)?;
-    Ok(archive::write(&metadata(workspace, "announcer"), &[program])?.1)
+    Ok(archive::write(&metadata(workspace, "announcer", None), &[program])?.1)
 }
 
 fn native_platforms() -> Vec<Platform> {
@@ -132,8 +142,14 @@ fn program(name: &'static str, arguments: &'static [&'static str], platform: Pla
 }
 
 /// Writes the archive, prints its digest to standard error and returns its path.
-fn write(workspace: &Workspace, profile: Profile, name: &str, programs: &[Program]) -> Result<PathBuf> {
-    let metadata = metadata(workspace, name);
+fn write(
+    workspace: &Workspace,
+    profile: Profile,
+    name: &str,
+    source: Option<&str>,
+    programs: &[Program],
+) -> Result<PathBuf> {
+    let metadata = metadata(workspace, name, source);
     let (archive, digest) = archive::write(&metadata, programs)?;
     let path = workspace.image(profile, name);
     fs::write(&path, archive).with_context(|| format!("cannot write {}", path.display()))?;
@@ -141,7 +157,7 @@ fn write(workspace: &Workspace, profile: Profile, name: &str, programs: &[Progra
     Ok(path)
 }
 
-fn metadata(workspace: &Workspace, name: &str) -> Metadata {
+fn metadata(workspace: &Workspace, name: &str, source: Option<&str>) -> Metadata {
     // All packages in the workspace share one version.
     let version = env!("CARGO_PKG_VERSION");
     let git = |arguments: &[&str]| {
@@ -156,7 +172,24 @@ fn metadata(workspace: &Workspace, name: &str) -> Metadata {
         ("version", version.to_owned()),
         ("licenses", "Apache-2.0 OR MIT".to_owned()),
     ];
+    // With this label, Renovate finds the release notes, and GitHub links the package to the repository.
+    labels.extend(source.map(|url| ("source", url.to_owned())));
     labels.extend(created.clone().map(|created| ("created", created)));
     labels.extend(git(&["describe", "--always", "--dirty", "--abbrev=40", "--exclude=*"]).map(|id| ("revision", id)));
     Metadata { name: format!("docker.io/library/{name}:{version}"), tag: version.to_owned(), created, labels }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn image_has_source_label_only_if_source_is_given() {
+        let label = |source| {
+            let labels = metadata(&Workspace::find(), "announcer", source).labels;
+            labels.into_iter().find_map(|(key, value)| (key == "source").then_some(value))
+        };
+        assert_eq!(label(Some("https://example.org/lb")).as_deref(), Some("https://example.org/lb"));
+        assert_eq!(label(None), None);
+    }
 }

@@ -1,9 +1,10 @@
 //! `cargo xtask release`: builds all release artifacts.
 //!
-//! The caller provides the image name and the download URL, which are substituted into the manifests, the chart, the
-//! krew manifest and the notes. A release therefore has no placeholders, and the repository does not hard-code an
+//! The caller provides the image name and the URLs, which are substituted into the manifests, the chart, the krew
+//! manifest and the notes. A release therefore has no placeholders, and the release of a fork names the fork's
 //! owner. The manifests and the chart name the image by digest, so moving its tag does not change what is installed.
 
+pub(crate) mod placeholders;
 mod plugin;
 mod sbom;
 
@@ -35,6 +36,9 @@ pub(crate) struct Options {
     /// Download URL of the release files, such as `https://github.com/OWNER/REPOSITORY/releases/download/v0.3.0`
     #[arg(long)]
     url: String,
+    /// URL of the repository, such as `https://github.com/OWNER/REPOSITORY`; the image and the chart name it as their source
+    #[arg(long, value_name = "URL")]
+    source: String,
     /// Comma-separated platforms to build for (default: all)
     #[arg(long, value_delimiter = ',')]
     platform: Vec<Platform>,
@@ -53,11 +57,20 @@ impl Options {
         format!("{}/charts", self.image.rsplit_once('/').map_or(self.image.as_str(), |(registry, _)| registry))
     }
 
-    /// Returns the chart's README with its placeholders replaced.
-    fn chart_page(&self) -> String {
-        // The released chart already pins the image.
-        let page = include_str!("../../../docs/guides/helm.md").replace("  digest: <your digest>\n", "");
-        page.replace("<your registry>/charts", &self.charts()).replace("<your registry>/announcer", &self.image)
+    /// Adapts a page of the repository to this release's chart. In a fork, the page can name another owner's chart.
+    fn with_charts(&self, page: &str) -> String {
+        const HOST: &str = "ghcr.io/";
+        let mut text = placeholders::without_instructions(page);
+        let names = page.split(HOST).skip(1).filter_map(|rest| rest.split_once('/'));
+        for (owner, _) in names.filter(|(_, name)| name.starts_with("charts")) {
+            text = text.replace(&format!("{HOST}{owner}/charts"), &self.charts());
+        }
+        text
+    }
+
+    /// Adapts the chart's README, whose relative links would be dead outside the repository.
+    fn chart_readme(&self, readme: &str) -> String {
+        self.with_charts(readme).replace("](../../", &format!("]({}/blob/v{VERSION}/", self.source))
     }
 }
 
@@ -68,8 +81,8 @@ impl Options {
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let files = workspace.binary(Profile::Release, "files");
     let platforms = if options.platform.is_empty() { &Platform::ALL[..] } else { &options.platform };
-    let archive =
-        (!options.without_image).then(|| image::build_archive(workspace, Builder::Native, platforms)).transpose()?;
+    let build = || image::build_archive(workspace, Builder::Native, platforms, Some(&options.source));
+    let archive = (!options.without_image).then(build).transpose()?;
     write_files(workspace, options, archive.as_deref(), &files, Profile::Release)?;
     println!("{}", files.display());
     Ok(())
@@ -83,7 +96,8 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
 pub(crate) fn for_tests(workspace: &Workspace) -> Result<()> {
     let files = workspace.binary(Profile::Debug, "release-files");
     let (image, url) = ("localhost:5000/announcer".to_owned(), files.display().to_string());
-    let options = Options { image, url, platform: Vec::new(), without_image: true, plugins: None };
+    let source = "https://example.org/announcer".to_owned();
+    let options = Options { image, url, source, platform: Vec::new(), without_image: true, plugins: None };
     write_files(workspace, &options, Some(&workspace.image(Profile::Debug, "announcer")), &files, Profile::Debug)
 }
 
@@ -180,19 +194,22 @@ fn kubectl(workspace: &Workspace) -> Result<PathBuf> {
     Ok(kube::assets(workspace)?.join("kubectl"))
 }
 
-/// Packages the Helm chart with the release's image as its default.
+/// Packages the Helm chart with the release's image as its default, and with its source, from which Renovate takes the
+/// release notes.
 fn chart(workspace: &Workspace, options: &Options, tag: &str) -> Result<Vec<u8>> {
     let root = workspace.root().join("deploy/chart");
     let mut tar = Tar::new();
     for file in files_below(&root)? {
-        let mut content = fs::read(&file)?;
+        let text = fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
         let name = file.strip_prefix(&root)?.display().to_string();
-        if name == "values.yaml" {
-            content = with_image(&String::from_utf8(content)?, &options.image, tag)?.into_bytes();
-        }
-        tar.add(&format!("announcer/{name}"), 0o644, &content)?;
+        let content = match name.as_str() {
+            "Chart.yaml" => format!("{text}home: {0}\nsources: [{0}]\n", json!(options.source)),
+            "README.md" => options.chart_readme(&text),
+            "values.yaml" => with_image(&text, &options.image, tag)?,
+            _ => text,
+        };
+        tar.add(&format!("announcer/{name}"), 0o644, content.as_bytes())?;
     }
-    tar.add("announcer/README.md", 0o644, options.chart_page().as_bytes())?;
     compressed(&tar.finish()?)
 }
 
@@ -250,7 +267,8 @@ fn manual(program: &Path) -> Result<Vec<u8>> {
 
 /// Returns the release notes, with the changes and the installation instructions.
 fn notes(options: &Options, tag: &str) -> Result<String> {
-    let (Options { image, url, .. }, charts, page) = (options, options.charts(), options.chart_page());
+    let (Options { image, url, .. }, charts) = (options, options.charts());
+    let page = options.with_charts(include_str!("../../../docs/guides/helm.md"));
     let changes = changes(include_str!("../../../CHANGELOG.md"), VERSION)
         .with_context(|| format!("cannot write the release notes: CHANGELOG.md has no heading \"## {VERSION}\""))?;
     let section = |title: &str| {
@@ -293,6 +311,10 @@ fn sums(files: &Path) -> Result<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
+    use flate2::read::GzDecoder;
+
     use super::*;
 
     #[test]
@@ -302,28 +324,65 @@ mod tests {
         assert_eq!(changes(changelog, "1.1.0"), None);
     }
 
-    #[test]
-    fn release_files_use_given_image_and_url() {
-        let options = Options {
+    fn options() -> Options {
+        Options {
             image: "ghcr.io/someone/announcer".to_owned(),
             url: "https://example.org/v1".to_owned(),
+            source: "https://example.org/lb".to_owned(),
             platform: vec![],
             without_image: true,
             plugins: None,
-        };
-        let notes = notes(&options, "1@sha256:abc").unwrap();
+        }
+    }
+
+    /// Returns a file of the packaged chart, which must contain it exactly once.
+    fn chart_file(name: &str) -> String {
+        let chart = chart(&Workspace::find(), &options(), "1@sha256:abc").unwrap();
+        let mut archive = tar::Archive::new(GzDecoder::new(chart.as_slice()));
+        let entries = archive.entries().unwrap().map(Result::unwrap);
+        let entries = entries.filter(|entry| entry.path().unwrap() == Path::new("announcer").join(name));
+        let mut found: Vec<String> = entries.map(|entry| io::read_to_string(entry).unwrap()).collect();
+        assert_eq!(found.len(), 1, "{name}");
+        found.remove(0)
+    }
+
+    #[test]
+    fn release_files_use_given_image_and_url() {
+        let notes = notes(&options(), "1@sha256:abc").unwrap();
         assert!(notes.contains("ghcr.io/someone/announcer:1@sha256:abc"), "{notes}");
         assert!(notes.contains("    release=https://example.org/v1\n"), "{notes}");
         assert!(notes.contains("repoURL: ghcr.io/someone/charts\n"), "{notes}");
-        for text in [&notes, &options.chart_page()] {
+        for text in [&notes, &chart_file("README.md")] {
             assert!(!text.contains('<') && !text.contains("OWNER"), "{text}");
+            assert!(text.contains(" oci://ghcr.io/someone/charts/announcer "), "{text}");
         }
-        assert!(notes.contains(" oci://ghcr.io/someone/charts/announcer --version "), "{notes}");
-        let values = fs::read_to_string(Workspace::find().root().join("deploy/chart/values.yaml")).unwrap();
-        let values = with_image(&values, &options.image, "1@sha256:abc").unwrap();
+        let values = chart_file("values.yaml");
         assert!(
             values.contains("repository: ghcr.io/someone/announcer\n") && values.contains("tag: \"1@sha256:abc\"\n")
         );
-        assert!(with_image("image: {}\n", &options.image, "1").is_err());
+        assert!(with_image("image: {}\n", &options().image, "1").is_err());
+    }
+
+    #[test]
+    fn release_of_fork_names_its_own_chart() {
+        let page = options().with_charts("ghcr.io/upstream/tool, oci://ghcr.io/upstream/charts/announcer\n");
+        assert_eq!(page, "ghcr.io/upstream/tool, oci://ghcr.io/someone/charts/announcer\n");
+    }
+
+    #[test]
+    fn released_chart_names_its_source() {
+        let chart = chart_file("Chart.yaml");
+        assert!(chart.contains("\nsources: [\"https://example.org/lb\"]\n"), "{chart}");
+        assert_eq!(chart.matches("\nsources:").count(), 1, "{chart}");
+    }
+
+    #[test]
+    fn links_in_released_chart_readme_point_to_files_of_tag() {
+        let (readme, tag) = (chart_file("README.md"), format!("https://example.org/lb/blob/v{VERSION}/"));
+        let links: Vec<&str> = readme.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next()).collect();
+        assert!(!links.is_empty(), "{readme}");
+        for link in links {
+            assert!(link.strip_prefix(&tag).is_some_and(|path| Workspace::find().root().join(path).exists()), "{link}");
+        }
     }
 }
