@@ -20,6 +20,7 @@ use crate::support::{
 pub(crate) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "api_server_accepts_every_manifest_in_docs", accepted).group("control-plane"),
+        Case::new(Suite::Lab, "copy_of_flux_directory_builds_and_matches_crds", flux_directory).group("control-plane"),
         Case::new(Suite::Lab, "documented_commands_create_secrets_that_agents_mount", secrets).group("control-plane"),
         Case::new(Suite::Lab, "talos_handover_removes_only_announcer_from_inventory", handover).group("control-plane"),
     ]
@@ -81,6 +82,31 @@ fn check_sources(manifest: &Manifest) -> anyhow::Result<usize> {
         checked += 1;
     }
     Ok(checked)
+}
+
+/// Builds a copy of `deploy/flux`, and applies the objects in its chart values as a server-side dry run. The `ecosystem`
+/// suite also renders these values with Helm, and applies the OCIRepository with Flux's CRD.
+fn flux_directory(scope: &mut Scope) -> anyhow::Result<()> {
+    let terminal = terminal(scope)?;
+    let built = terminal.run("cp --recursive deploy/flux flux-copy\nkubectl kustomize flux-copy")?;
+    let built = serde_saphyr::from_multiple::<Value>(&built)?;
+    let find = |kind: &str| built.iter().find(|object| object["kind"] == kind).with_context(|| format!("no {kind}"));
+    find("OCIRepository")?;
+    let values = &find("HelmRelease")?["spec"]["values"];
+    let mut items = vec![find("Namespace")?.clone()];
+    for (kind, specs) in [
+        ("LoadBalancerIPPool", &values["pools"]),
+        ("BGPClusterConfig", &values["bgp"]["clusterConfigs"]),
+        ("BGPServiceAdvertisement", &values["bgp"]["advertisements"]),
+    ] {
+        for (name, spec) in specs.as_object().with_context(|| format!("the values have no {kind}"))? {
+            let metadata = json!({"name": name});
+            items.push(
+                json!({"apiVersion": "announcer.dev/v1alpha1", "kind": kind, "metadata": metadata, "spec": spec}),
+            );
+        }
+    }
+    Manifest::Object(json!({"apiVersion": "v1", "kind": "List", "items": items})).dry_run(&terminal).map(drop)
 }
 
 fn secrets(scope: &mut Scope) -> anyhow::Result<()> {

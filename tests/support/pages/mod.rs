@@ -44,9 +44,17 @@ impl Place {
     }
 }
 
-/// Returns the code blocks in the README and docs/, excluding diagrams, docs/reference and docs/design.
+/// Returns the code blocks in the README and docs/, excluding diagrams, docs/reference and docs/design. Users also
+/// copy the manifests in deploy/flux, so each of them counts as a block.
 pub(crate) fn all() -> anyhow::Result<Vec<Block>> {
     let mut blocks = read("README.md")?;
+    for entry in fs::read_dir(repository().join("deploy/flux"))? {
+        let page = format!("deploy/flux/{}", entry?.file_name().display());
+        if !page.ends_with("/kustomization.yaml") {
+            let text = read_text(&page)?;
+            blocks.push(Block { page, is_yaml: true, text });
+        }
+    }
     let mut paths = vec!["docs".to_owned()];
     while let Some(path) = paths.pop() {
         if ["docs/reference", "docs/design"].contains(&path.as_str()) {

@@ -69,6 +69,31 @@ fn flux_examples_do_not_wait_for_daemonset() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Only the HelmRelease's values differ from the guide's Flux example. They are those of its BGP example, and Talos'.
+#[test]
+fn flux_directory_matches_helm_guide() -> anyhow::Result<()> {
+    let (mut directory, mut guide, mut values) = (Vec::new(), Vec::new(), json!({}));
+    for (page, manifest) in manifests::all()? {
+        let is_guide = page == "docs/guides/helm.md";
+        match manifest {
+            Manifest::Object(object) if page.starts_with("deploy/flux/") => directory.push(object),
+            Manifest::Object(object) if is_guide => guide.push(object),
+            Manifest::Values(example) if is_guide && example["bgp"].is_object() => values = example,
+            _ => {}
+        }
+    }
+    values["k8sServiceHost"] = json!("localhost");
+    values["k8sServicePort"] = json!(7445);
+    for release in guide.iter_mut().filter(|object| object["kind"] == "HelmRelease") {
+        release["spec"]["values"] = values.clone();
+    }
+    ensure!(directory.len() == 3, "deploy/flux has {} objects", directory.len());
+    for object in directory {
+        ensure!(guide.contains(&object), "the Helm guide differs from deploy/flux, which has {object}");
+    }
+    Ok(())
+}
+
 /// Talos warns about pods that are not `restricted`, unless their namespace sets another level for warnings.
 #[test]
 fn privileged_namespaces_in_docs_also_disable_pod_security_warnings() -> anyhow::Result<()> {
