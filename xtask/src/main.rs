@@ -26,6 +26,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 
+use crate::release::placeholders::{self, Repository};
 use crate::setup::Need;
 use crate::workspace::{Profile, Workspace};
 
@@ -77,6 +78,12 @@ enum Command {
     },
     /// Build the release artifacts: image, manifests, chart, kubectl plugin, SBOM and checksums
     Release(release::Options),
+    /// Replace the documentation's placeholders and the README's Install section, before the first release
+    SetRepository {
+        /// The GitHub repository that publishes the releases
+        #[arg(value_name = "OWNER/NAME", value_parser = Repository::parse)]
+        repository: Repository,
+    },
     /// Check the dependencies against the RustSec advisory database, which is downloaded from GitHub
     Advisories,
     /// Install kube-apiserver and etcd if needed, and print their paths, one per line
@@ -130,6 +137,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Image { platform, builder, source } => image::run(&workspace, builder, &platform, source.as_deref()),
         Command::VerifyImage { archive } => image::verify::run(&workspace, &archive),
         Command::Release(options) => release::run(&workspace, &options),
+        Command::SetRepository { repository } => placeholders::run(&workspace, &repository),
         Command::Advisories => lint::advisories(&workspace),
         Command::KubeApiserver => kube::print_paths(&workspace),
         Command::Demo(options) => demo::run(&workspace, &options),

@@ -120,7 +120,7 @@ pub(crate) const NOT_RUN: &[(Place, &str)] = &[
     (Place(INSTALL, "podman build"), "needs Podman and the public Rust image"),
     (Place(VERIFY, "--certificate-identity"), "needs GitHub and Sigstore; the test uses a local key"),
     (Place(VERIFY, "gh attestation"), "needs GitHub"),
-    (Place(README, "cargo xtask deploy"), "the same command is tested from the installation guide"),
+    (Place(README, "# the kubectl plugin"), "the installation is tested from the installation guide"),
     (Place(README, "cargo xtask test"), "repeats the commands of the demo page"),
     (Place(DEMO, "cargo xtask test"), "runs these tests"),
     (Place(DEMO, "cargo xtask demo"), "builds for minutes; the demo is tested with a release's binaries"),
