@@ -20,6 +20,7 @@ mod updates;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     path::PathBuf,
     sync::Arc,
     time::Duration,
@@ -31,6 +32,7 @@ use announcer_core::{
 };
 use announcer_node::driver::SessionState;
 use futures::future::join_all;
+use ipnet::IpNet;
 use jiff::Timestamp;
 use tokio::{
     sync::watch,
