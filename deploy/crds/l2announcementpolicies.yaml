@@ -48,7 +48,9 @@ spec:
                 type: boolean
               failback:
                 default: Never
-                description: Whether an IP moves back to a more preferred node when that node recovers.
+                description: |-
+                  Whether an IP moves back to a more preferred node when that node recovers. `Auto` also spreads the IPs
+                  again among nodes of equal weight.
                 enum:
                 - Auto
                 - Never
@@ -190,8 +192,8 @@ spec:
               preferredNodes:
                 description: |-
                   Weighted node preferences. A node's weight is the sum of all matching entries, across all policies that select
-                  the Service. An IP is announced by an eligible node with the highest weight. IPs are balanced only among nodes
-                  of equal weight, so that none has more than 125% of an even share.
+                  the Service. An IP is announced by an eligible node with the highest weight. A hash of the IP chooses among nodes
+                  of equal weight.
                 items:
                   description: A weighted preference for a set of nodes.
                   properties:
