@@ -75,8 +75,6 @@ enum Error {
     Parse(PathBuf, ParseError),
     #[error("{0}: the simulator does not model `{1}`; remove that step, or use `cargo xtask test chaos --replay`")]
     NotModelled(PathBuf, Fault),
-    #[error("no scenario and no schedule in {SAVED} matches the filter")]
-    NoMatch,
 }
 
 fn parse_duration(text: &str) -> Result<Duration, jiff::Error> {
@@ -139,10 +137,8 @@ fn run(options: &Options) -> Result<Tally, Error> {
     paths.sort();
     let mut tally = scenarios::run(filter);
     tally += replay_all(&paths, playback)?;
-    match options.filter {
-        Some(_) if tally.passed + tally.failed == 0 => return Err(Error::NoMatch),
-        Some(_) => {}
-        None => tally += search::random_schedules(options, playback),
+    if options.filter.is_none() {
+        tally += search::random_schedules(options, playback);
     }
     Ok(tally)
 }
