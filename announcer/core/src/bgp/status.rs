@@ -141,7 +141,7 @@ impl<'s> RouteCheck<'s> {
         let Some(lease) = self.state.objects.served_vip_lease(vip) else { return Vec::new() };
         let resolver = Resolver::new(self.state);
         let on_vip = resolver.services_on(vip, lease);
-        let frontends = self.frontends.get_or_init(|| FrontendResolver::new(self.state, BTreeSet::new()));
+        let frontends = self.frontends.get_or_init(|| FrontendResolver::new(self.state));
         let mut served = ServedAddress::all(&on_vip, &frontends.resolve(&on_vip));
         let new_check = || AnnounceableCheck::new(resolver, self.now, &ElectionSettings::default());
         served.retain(|address| {

@@ -22,7 +22,7 @@ pub type Prefixes = Arc<BTreeMap<IpNet, RouteAttributes>>;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct RouteTable {
     vips: BTreeMap<IpAddr, VipRoutes>,
-    standing: Standing,
+    pub(crate) standing: Standing,
     /// The prefixes of each session that has any.
     sessions: BTreeMap<Arc<str>, Prefixes>,
     pub(super) host_link: Arc<BTreeSet<IpAddr>>,
@@ -54,10 +54,6 @@ impl RouteTable {
         }
         prefixes.into_iter().for_each(|prefix| self.update_prefix(prefix));
         self.sessions.retain(|_, prefixes| !prefixes.is_empty());
-    }
-
-    pub(crate) fn standing(&self) -> Standing {
-        self.standing
     }
 
     pub(super) fn prefixes(&self, session: &str) -> Prefixes {

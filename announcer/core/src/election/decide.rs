@@ -16,6 +16,7 @@ use crate::state::{ClusterState, Leadership, Moment, NodeState};
 
 /// Holds the elections of one reconcile.
 pub(crate) struct Elector<'a> {
+    /// A copy of the state without Services and VIPs. See [`ClusterState::configuration`].
     configuration: &'a ClusterState,
     own_name: &'a str,
     verdicts: &'a Verdicts,

@@ -199,7 +199,7 @@ pub struct VipDecision {
     /// The interfaces that must receive the Neighbor Solicitations for an IPv6 VIP that this node may have to announce.
     pub solicitation_links: BTreeSet<String>,
     /// `Ok` if this node takes over the VIP, and otherwise the reason that it does not. A node that takes over programs
-    /// its datapath, sends gratuitous ARP, sends its claim to the other agents, and updates the Lease, in that order.
+    /// its datapath, sends gratuitous ARP, and then both updates the Lease and sends its claim to the other agents.
     pub take_over: Result<(), Refusal>,
     /// Whether this node must record its leadership in the VIP Lease.
     pub record: bool,

@@ -23,6 +23,19 @@ impl Agents {
         Self(state.membership.heartbeats().keys().map(|name| NodeName::from(name.as_str())).collect())
     }
 
+    /// Returns the nodes that have any endpoint of `service`. Cilium's proxy runs on all nodes.
+    pub(super) fn with_endpoints(&self, state: &ClusterState, service: &ResolvedService<'_>) -> BTreeSet<NodeName> {
+        if service.spec.is_cilium_proxy() {
+            return self.0.clone();
+        }
+        state
+            .objects
+            .endpoint_addresses(service.name)
+            .filter_map(|(_, node)| self.0.get(node?.as_str()))
+            .cloned()
+            .collect()
+    }
+
     /// Counts the endpoints on each node that runs announcer.
     pub(super) fn weights<'e>(&self, endpoints: impl Iterator<Item = &'e ResolvedEndpoint<'e>>) -> Weights {
         let nodes = endpoints.filter_map(|endpoint| self.0.get(endpoint.node?));

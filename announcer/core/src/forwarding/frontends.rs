@@ -17,7 +17,7 @@ use super::{
 use crate::{
     election::VipDecision,
     health_check_node_port::{HealthCheck, health_checks},
-    state::{ClusterState, NodeName, ResolvedService, Sharing, VipServices, admission::Fallback},
+    state::{ClusterState, NodeName, ObjectName, ResolvedService, Sharing, VipServices, admission::Fallback},
 };
 
 /// One VIP's part of the [forwarding plan](super::Forwarding). Nothing in it depends on the VIP's leader.
@@ -27,7 +27,8 @@ pub(crate) struct VipFrontends {
     entry: Option<Vip>,
     pub(super) services: BTreeMap<Frontend, Arc<Backend>>,
     pub(super) over_limit: Vec<Arc<Backend>>,
-    pub(super) unsynced: Vec<Frontend>,
+    /// The nodes that have any endpoint of each served Service, ready or not.
+    endpoint_nodes: Vec<(ObjectName, BTreeSet<NodeName>)>,
     pub(super) refused: Vec<ServiceRefusal>,
     /// The names of the interfaces on which packets to the VIP can arrive.
     pub(super) entry_links: Vec<String>,
@@ -49,6 +50,18 @@ impl VipFrontends {
         })
     }
 
+    /// Returns the frontends whose Service has an endpoint on one of `nodes`.
+    pub(crate) fn with_endpoints_on(&self, nodes: &BTreeSet<String>) -> Vec<Frontend> {
+        let mut frontends = Vec::new();
+        for (service, with_endpoints) in &self.endpoint_nodes {
+            if nodes.iter().any(|node| with_endpoints.contains(node.as_str())) {
+                let of_service = self.services.iter().filter(|(_, backend)| backend.service == *service);
+                frontends.extend(of_service.map(|(frontend, _)| *frontend));
+            }
+        }
+        frontends
+    }
+
     /// See [`Vip::passthrough`].
     pub(crate) fn is_passthrough(&self) -> bool {
         self.entry.as_ref().is_some_and(|entry| entry.passthrough)
@@ -65,13 +78,11 @@ impl VipFrontends {
 pub(crate) struct FrontendResolver {
     agents: Agents,
     reserved: BTreeMap<IpAddr, String>,
-    /// The Suspect nodes whose Maglev tables may be missing.
-    unsynced: BTreeSet<String>,
 }
 
 impl FrontendResolver {
-    pub(crate) fn new(state: &ClusterState, unsynced: BTreeSet<String>) -> Self {
-        Self { agents: Agents::of(state), reserved: reserved_addresses(state), unsynced }
+    pub(crate) fn new(state: &ClusterState) -> Self {
+        Self { agents: Agents::of(state), reserved: reserved_addresses(state) }
     }
 
     /// Returns the frontends of a VIP. Nodes with the same cluster state compute the same Maglev weights, and leave the
@@ -117,8 +128,6 @@ impl FrontendResolver {
         entry.passthrough &= !is_closed;
         frontends.entry = Some(entry);
         frontends.node_services = node_services(on_vip, &frontends.services);
-        let unsynced = frontends.services.iter().filter(|(_, backend)| self.is_unsynced(state, backend));
-        frontends.unsynced = unsynced.map(|(frontend, _)| *frontend).collect();
         frontends
     }
 
@@ -138,18 +147,9 @@ impl FrontendResolver {
             }
             frontends.services.insert(frontend, Arc::new(backend));
         }
+        frontends.endpoint_nodes.push((name.clone(), self.agents.with_endpoints(on_vip.state(), service)));
         whole_ip::add(&mut frontends.services, &self.agents, on_vip, service.named());
         is_passthrough
-    }
-
-    /// Whether a frontend belongs in [`Forwarding::unsynced_frontends`](super::Forwarding::unsynced_frontends).
-    fn is_unsynced(&self, state: &ClusterState, backend: &Backend) -> bool {
-        if self.unsynced.is_empty() {
-            return false;
-        }
-        let mut endpoints = state.objects.endpoint_addresses(&backend.service);
-        endpoints.any(|(_, node)| node.is_some_and(|node| self.unsynced.contains(node)))
-            || state.objects.services.get(&backend.service).is_some_and(|service| service.is_cilium_proxy())
     }
 }
 

@@ -252,10 +252,8 @@ impl Forwarding {
     pub(crate) fn replace_frontends(&mut self, vip: IpAddr, old: &VipFrontends, new: &VipFrontends) {
         for frontend in old.services.keys() {
             self.services.remove(frontend);
-            self.unsynced_frontends.remove(frontend);
         }
         self.services.extend(new.services.clone());
-        self.unsynced_frontends.extend(&new.unsynced);
         if new.over_limit.is_empty() {
             self.over_limit.remove(&vip);
         } else {

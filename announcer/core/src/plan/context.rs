@@ -10,8 +10,8 @@ use crate::{election::Verdicts, state::ClusterState};
 pub(super) struct Context {
     /// Nodes, interfaces, pools, policies, BGP objects and Cilium's settings. See [`ClusterState::configuration`].
     pub(super) configuration: ClusterState,
-    /// The Suspect nodes whose Maglev tables may be missing.
-    pub(super) unsynced: BTreeSet<String>,
     /// The nodes' health. No VIP is resolved from it, so a failover resolves no Service.
     pub(super) verdicts: Arc<Verdicts>,
+    /// The Suspect nodes whose Maglev tables may be missing. No VIP is resolved from them either.
+    pub(super) unsynced: BTreeSet<String>,
 }

@@ -12,6 +12,8 @@
 //! | A Service gains or loses its room in the datapath | Those of the Service | [`Plan::resolve`] |
 //! | Nodes, interfaces, pools, policies, BGP objects, Cilium's settings | All | [`Plan::resolve`] |
 //! | A node's health | All, without resolving their Services again | [`Plan::update`] |
+//! | The peers' Maglev tables | Those whose published tables differ | [`Plan::set_peer_tables`] |
+//! | An address conflict, a flow count, a refused map write | That VIP | The driver |
 //! | A Lease records this node's last claim | The next VIP that waits to fail back | [`Plan::update`] |
 //!
 //! **The invariant: when nothing is pending, planning all VIPs again changes nothing.** The simulator, the property
@@ -57,6 +59,8 @@ pub struct PlanOptions<'o> {
     pub election: &'o ElectionSettings,
     pub datapath: DatapathOptions,
     pub standing: Standing,
+    /// The Suspect nodes whose Maglev tables may be missing.
+    pub unsynced: &'o BTreeSet<String>,
     pub withholds: Withholds<'o>,
 }
 
@@ -81,23 +85,23 @@ pub struct Plan {
 impl Plan {
     /// Completes the set of pending VIPs, and resolves their Services. They stay pending until [`Self::update`].
     ///
-    /// `unsynced` holds the Suspect nodes whose Maglev tables may be missing. Returns whether any Service has gained or
-    /// lost its room in the datapath.
-    pub fn resolve(&mut self, state: &mut ClusterState, unsynced: &BTreeSet<String>, now: Moment) -> bool {
-        let mut own_objects = state.configuration();
-        if own_objects != self.context.configuration || *unsynced != self.context.unsynced {
-            self.context.configuration.clone_from(&own_objects);
-            self.context.unsynced.clone_from(unsynced);
+    /// Returns whether any Service has gained or lost its room in the datapath.
+    pub fn resolve(&mut self, state: &mut ClusterState, now: Moment) -> bool {
+        let configuration = state.configuration();
+        if configuration != self.context.configuration {
+            self.context.configuration.clone_from(&configuration);
             state.mark_all();
         }
         state.pending.vips.extend(self.deadlines.due(now));
         let has_new_refusals = admission::update(state);
 
         let resolver = VipResolver::new(&self.context);
+        // This state has the configuration and one VIP at a time, so no VIP can depend on anything else.
+        let mut single_vip = configuration;
         let mut all = Vec::with_capacity(state.pending.vips.len());
         for vip in &state.pending.vips {
-            own_objects.load_vip(state, *vip);
-            all.push((*vip, resolver.resolve(&own_objects, *vip)));
+            single_vip.load_vip(state, *vip);
+            all.push((*vip, resolver.resolve(&single_vip, *vip)));
         }
         all.into_iter().for_each(|(vip, resolved)| self.replace(vip, resolved));
         has_new_refusals
@@ -135,8 +139,11 @@ impl Plan {
         let was_allocator = self.election.is_allocator;
         self.election.update_nodes(state, options.election, &mut self.node_timers, now);
         let verdicts = Verdicts::of(state, options.election, now);
-        if verdicts != *self.context.verdicts || self.election.is_allocator != was_allocator {
+        let has_new_health = verdicts != *self.context.verdicts || *options.unsynced != self.context.unsynced;
+        // A new allocator needs all leaders, which it writes to the statuses.
+        if has_new_health || self.election.is_allocator != was_allocator {
             self.context.verdicts = Arc::new(verdicts);
+            self.context.unsynced.clone_from(options.unsynced);
             batch.vips.extend(self.vips.keys());
         }
         self.plan_vips(&mut batch.vips, may_fail_back(state), options, now);
@@ -180,6 +187,9 @@ impl Plan {
             }
             set(&mut self.election.vips, vip, plan.decision);
             set(&mut self.forwarding.vips, vip, plan.entry);
+            let unsynced = &mut self.forwarding.unsynced_frontends;
+            unsynced.extract_if(Frontend::all_of(vip), |_| true).for_each(drop);
+            unsynced.extend(plan.unsynced);
             routes.push((vip, plan.routes));
         }
         self.routes.update(routes, options.standing);

@@ -1,6 +1,6 @@
 //! Plans one VIP, in two stages. [`VipResolver`] reads the VIP's Services, and [`VipPlanner`] adds the nodes' health.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
 
@@ -8,7 +8,7 @@ use super::context::Context;
 use crate::{
     bgp::{Attraction, RoutePlanner, ServedAddress, VipRoutes},
     election::{Elector, PolicyIndex, VipDecision, VipProfile, VipTimers, additional_links},
-    forwarding::{FrontendResolver, Vip, VipFrontends},
+    forwarding::{Frontend, FrontendResolver, Vip, VipFrontends},
     state::{ClusterState, Moment, Resolver},
 };
 
@@ -41,7 +41,7 @@ impl<'c> VipResolver<'c> {
     pub(super) fn new(context: &'c Context) -> Self {
         Self {
             policies: PolicyIndex::new(&context.configuration),
-            frontends: FrontendResolver::new(&context.configuration, context.unsynced.clone()),
+            frontends: FrontendResolver::new(&context.configuration),
             attraction: Attraction::new(&context.configuration),
         }
     }
@@ -70,25 +70,30 @@ pub(super) struct VipPlan {
     pub(super) decision: Option<VipDecision>,
     /// `None` if no Service may use the VIP.
     pub(super) entry: Option<Vip>,
+    /// See [`Forwarding::unsynced_frontends`](crate::forwarding::Forwarding::unsynced_frontends).
+    pub(super) unsynced: Vec<Frontend>,
     pub(super) routes: VipRoutes,
 }
 
 /// Returns whether this node must not announce a VIP although it is elected to, because another host may be using it.
 pub type Withholds<'w> = &'w dyn Fn(IpAddr, &VipDecision) -> bool;
 
-/// Plans the VIPs of one reconcile. It cannot read the cluster state, so no plan has an input that marks no VIP.
+/// Plans the VIPs of one reconcile. It reads only the context, the resolved VIP, its timers, and whether it is withheld.
+/// A change of any of them marks the VIP.
 pub(super) struct VipPlanner<'c> {
     elector: Elector<'c>,
     routes: RoutePlanner<'c>,
+    unsynced: &'c BTreeSet<String>,
     withholds: Withholds<'c>,
 }
 
 impl<'c> VipPlanner<'c> {
     pub(super) fn new(context: &'c Context, withholds: Withholds<'c>, now: Moment) -> Self {
-        let Context { configuration, verdicts, .. } = context;
+        let Context { configuration, verdicts, unsynced } = context;
         Self {
             elector: Elector::new(configuration, verdicts, now),
             routes: RoutePlanner::new(configuration, verdicts),
+            unsynced,
             withholds,
         }
     }
@@ -116,6 +121,7 @@ impl<'c> VipPlanner<'c> {
         let served = served.iter().filter(|address| address.is_published || is_free);
         VipPlan {
             entry: frontends.entry(&decision),
+            unsynced: frontends.with_endpoints_on(self.unsynced),
             routes: self.routes.routes(vip, frontends.is_passthrough(), served),
             decision: Some(decision),
         }

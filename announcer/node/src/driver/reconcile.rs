@@ -5,7 +5,8 @@
 //!
 //! # A new Service
 //!
-//! Each line is one reconcile. No other VIP is visited in any of them.
+//! In layer 2 mode, each of these events starts a reconcile. None plans another VIP, unless the new one needs another
+//! interface. The writes to the API server run in other tasks.
 //!
 //! | Event | What happens |
 //! | --- | --- |
@@ -13,6 +14,10 @@
 //! | The Lease arrives. | Every node **resolves** the VIP and **writes** its frontends. The **plan** elects one node, but withholds the VIP, because another host may be using it. That node's **announce** step sends ARP probes. |
 //! | The probes time out. | **Observe** marks the VIP, and the node takes it over. It **claims** the VIP, **writes** its leadership, **announces** it, **records** it in the Lease, **advertises** its route, and **reports** the claim to the peers. |
 //! | The claim or the Lease's holder arrives. | The other nodes **advertise** the route too, and the allocator writes the IP to the Service's status. |
+//!
+//! [`AddressConflicts::withholds`](super::conflicts::AddressConflicts::withholds) delays the leader, the election's
+//! `awaits_probe` the route, and its `probe_verdict` the status. A VIP that only BGP advertises has no leader and is not
+//! probed, so its route and its status follow as soon as its Lease arrives.
 //!
 //! # A leader fails
 //!
@@ -117,7 +122,7 @@ impl<P: Platform> Driver<P> {
 
     /// Decides which Services the datapath has room for, and resolves the Services of the pending VIPs.
     fn resolve(&mut self, now: Moment) {
-        let specs = self.agent.plan.resolve(&mut self.agent.state, self.node_states.unsynced(), now);
+        let specs = self.agent.plan.resolve(&mut self.agent.state, now);
         // The allocator reports in a Service's conditions that it has no room.
         self.allocation.schedule.changed(ChangeSet { specs, ..ChangeSet::default() });
     }
@@ -141,8 +146,17 @@ impl<P: Platform> Driver<P> {
         let Agent { state, plan, maps, debounce, .. } = &mut self.agent;
         let withholds = |vip, decision: &VipDecision| self.conflicts.withholds(vip, decision, &maps.sync);
         let standing = Standing { epoch: self.route_epoch.get(), is_exiting: false };
-        let batch =
-            plan.update(state, PlanOptions { election: &election, datapath, standing, withholds: &withholds }, now);
+        let batch = plan.update(
+            state,
+            PlanOptions {
+                election: &election,
+                datapath,
+                standing,
+                unsynced: self.node_states.unsynced(),
+                withholds: &withholds,
+            },
+            now,
+        );
         if let Some(at) = plan.next_check(state, &election, now) {
             debounce.after_cooldown(at);
         }

@@ -24,7 +24,7 @@ pub(super) const NOW: Moment = Moment(Duration::from_secs(100));
 /// Plans the routes of a node in epoch 0. The node is still probing any VIP without a leader that it is elected for.
 fn plan(state: &ClusterState, _: &Forwarding, now: Moment) -> Option<BgpPlan> {
     let (mut copy, mut plan, settings) = (state.clone(), Plan::default(), ElectionSettings::default());
-    plan.resolve(&mut copy, &BTreeSet::new(), now);
+    plan.resolve(&mut copy, now);
     let withholds = |vip, _: &_| state.leader(vip).node.is_none();
     plan.update(&mut copy, PlanOptions { withholds: &withholds, ..options(&settings) }, now);
     plan.bgp(state, now)

@@ -85,7 +85,7 @@ fn node_failure_plans_all_vips_without_resolving_them() {
     let health = |liveness| DatapathHealth { liveness, ..DatapathHealth::default() };
     let verdicts = [(node(1), health(Liveness::Alive)), (node(2), health(Liveness::Dead))];
     agent.state.apply(StateEvent::Datapaths(verdicts.into()), at(100));
-    agent.plan.resolve(&mut agent.state, &BTreeSet::new(), at(100));
+    agent.plan.resolve(&mut agent.state, at(100));
     assert!(agent.state.pending.is_empty(), "{:?}", agent.state.pending);
     assert_eq!(agent.reconcile(), vips([0, 1, 2]));
     assert_eq!(agent.plan.forwarding.nodes["n2"].state, Some(NodeState::Suspect));

@@ -7,7 +7,9 @@ use super::*;
 use crate::election::VipDecision;
 
 pub(crate) fn options(election: &ElectionSettings) -> PlanOptions<'_> {
+    static NONE: BTreeSet<String> = BTreeSet::new();
     PlanOptions {
+        unsynced: &NONE,
         election,
         datapath: DatapathOptions::default(),
         standing: Standing::default(),
@@ -26,7 +28,7 @@ pub(crate) fn plan(state: &ClusterState, now: Moment) -> Plan {
 pub(crate) fn forwarding(state: &ClusterState, election: &Election) -> Forwarding {
     let (mut state, mut plan) = (state.clone(), Plan::default());
     state.mark_all();
-    plan.resolve(&mut state, &BTreeSet::new(), Moment::default());
+    plan.resolve(&mut state, Moment::default());
     let Plan { vips, mut forwarding, mut sources, .. } = plan;
     for (vip, known) in vips {
         let vacant = VipDecision { term: state.leader(vip).term, ..VipDecision::default() };
@@ -41,7 +43,7 @@ pub(crate) fn forwarding(state: &ClusterState, election: &Election) -> Forwardin
 impl Plan {
     /// Plans the pending VIPs with the default settings, and returns the batch.
     pub(crate) fn reconcile(&mut self, state: &mut ClusterState, now: Moment) -> Pending {
-        self.resolve(state, &BTreeSet::new(), now);
+        self.resolve(state, now);
         self.update(state, options(&ElectionSettings::default()), now)
     }
 
@@ -50,7 +52,7 @@ impl Plan {
         let mut state = state.clone();
         state.mark_all();
         state.pending.vips.extend(self.vips.keys());
-        self.resolve(&mut state, &BTreeSet::new(), now);
+        self.resolve(&mut state, now);
         self.update(&mut state, options(settings), now);
         self
     }

@@ -9,6 +9,7 @@ use super::*;
 use crate::{
     election::fixtures::{at, endpoint, node, port, report, service, state, vip},
     names,
+    plan::PlanOptions,
     state::{
         AllocatorLease, BgpPeerConfig, Block, DatapathHealth, Endpoint, Family, Ingress, Kind, Lease, Liveness, Policy,
         Pool, Protocol, Service, ServicePort, SliceEndpoints, StateEvent, TrafficPolicy, VipLease, WatchUpdate,
@@ -188,8 +189,10 @@ impl Agent {
     fn settle(&mut self) {
         for _ in 0..10 {
             let before = self.plan.forwarding.clone();
-            self.plan.resolve(&mut self.state, &self.unsynced, self.now);
-            let batch = self.plan.update(&mut self.state, options(&ElectionSettings::default()), self.now);
+            self.plan.resolve(&mut self.state, self.now);
+            let settings = ElectionSettings::default();
+            let options = PlanOptions { unsynced: &self.unsynced, ..options(&settings) };
+            let batch = self.plan.update(&mut self.state, options, self.now);
             for vip in (0..VIPS).map(vip).filter(|vip| !batch.vips.contains(vip)) {
                 let after = &self.plan.forwarding;
                 let is_same =
@@ -209,7 +212,8 @@ impl Agent {
 
     fn verify(&self) -> Result<(), TestCaseError> {
         let settings = ElectionSettings::default();
-        self.plan.verify(&self.state, options(&settings), self.now).map_err(TestCaseError::fail)?;
+        let options = PlanOptions { unsynced: &self.unsynced, ..options(&settings) };
+        self.plan.verify(&self.state, options, self.now).map_err(TestCaseError::fail)?;
         for (frontend, backend) in &self.plan.forwarding.services {
             let mut nodes = self.state.objects.endpoint_addresses(&backend.service).filter_map(|(_, node)| node);
             let is_unsynced = nodes.any(|node| self.unsynced.contains(node));

@@ -23,7 +23,7 @@ impl Plan {
         }
         let context = Context {
             configuration: copy.clone(),
-            unsynced: self.context.unsynced.clone(),
+            unsynced: options.unsynced.clone(),
             verdicts: Arc::new(Verdicts::of(state, options.election, now)),
         };
         let resolver = VipResolver::new(&context);
@@ -35,7 +35,7 @@ impl Plan {
         }
         fresh.context = context;
         fresh.forwarding.peer_tables.clone_from(&self.forwarding.peer_tables);
-        fresh.update(&mut copy, PlanOptions { standing: self.routes.standing(), ..options }, now);
+        fresh.update(&mut copy, PlanOptions { standing: self.routes.standing, ..options }, now);
 
         same("the VIPs", &Vec::from_iter(self.vips.keys()), &Vec::from_iter(fresh.vips.keys()))?;
         for vip in fresh.vips.keys() {

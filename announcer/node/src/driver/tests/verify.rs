@@ -42,6 +42,7 @@ impl<P: Platform> Driver<P> {
             election: &self.election_settings(),
             datapath: self.datapath_options(now),
             standing: Standing::default(),
+            unsynced: self.node_states.unsynced(),
             withholds: &|vip, decision: &VipDecision| self.conflicts.withholds(vip, decision, self.maps()),
         };
         self.agent.plan.verify(self.state(), options, now).map(|()| true)
