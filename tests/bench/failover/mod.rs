@@ -27,7 +27,9 @@ use crate::support::{
 
 const ARP_INTERVAL: Duration = Duration::from_millis(10);
 /// Timeout for the cluster to recover from a fault.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+///
+/// A new leader updates its Leases one at a time, which takes minutes for thousands of VIPs.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Options of `bench failover`.
 #[derive(Debug, Args)]
