@@ -185,8 +185,8 @@ impl Conflicts {
         is_new
     }
 
-    /// Returns whether `vip` must not be announced because conflict detection is pending or has found a conflict, or `None`
-    /// if it is not being checked.
+    /// Returns whether `vip` must not be announced because conflict detection is pending or has found a conflict, or
+    /// `None` if it is not being checked.
     #[must_use]
     pub fn withholds(&self, vip: IpAddr) -> Option<bool> {
         self.checks.get(&vip).map(|check| check.withheld && check.phase != Phase::Free)

@@ -81,8 +81,8 @@ impl Attraction {
         Self(own_peers(state).into_iter().map(|peer| peer.config).collect())
     }
 
-    /// Returns the aggregate routes that an advertisement selects for a VIP and one of this node's peers. For a selected
-    /// VIP in passthrough mode, the result also has its host prefix.
+    /// Returns the aggregate routes that an advertisement selects for a VIP and one of this node's peers. For a
+    /// selected VIP in passthrough mode, the result also has its host prefix.
     pub(crate) fn prefixes(&self, on_vip: &VipServices<'_>, is_passthrough: bool) -> Vec<IpNet> {
         let services: Vec<_> = on_vip.services.iter().map(ResolvedService::named).collect();
         let mut prefixes = Vec::new();

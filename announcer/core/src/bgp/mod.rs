@@ -155,8 +155,8 @@ impl BgpPlan {
     }
 }
 
-/// Computes this node's BGP sessions, with the routes in `table`. Returns `None` until the initial sync of all BGP objects
-/// has completed; the caller must then leave the sessions unchanged.
+/// Computes this node's BGP sessions, with the routes in `table`. Returns `None` until the initial sync of all BGP
+/// objects has completed; the caller must then leave the sessions unchanged.
 pub(crate) fn plan(state: &ClusterState, table: &RouteTable, now: Moment) -> Option<BgpPlan> {
     let has_ciliums = state.objects.bgp.clusters.keys().any(|name| names::cilium_name(name).is_some());
     if !state.objects.knows_bgp() || has_ciliums && state.objects.cilium.xdp == CiliumXdp::Unknown {

@@ -14,8 +14,8 @@ use super::{
 };
 use crate::state::{Counted, RouteAttributes};
 
-/// The attributes of each prefix that is advertised to one peer. The session's task shares the map, which is copied only
-/// when it changes.
+/// The attributes of each prefix that is advertised to one peer. The session's task shares the map, which is copied
+/// only when it changes.
 pub type Prefixes = Arc<BTreeMap<IpNet, RouteAttributes>>;
 
 /// The routes to VIPs that this node advertises.

@@ -230,7 +230,8 @@ impl<'a> Elector<'a> {
         report.links.iter().any(|link| report.is_working(link) && (is_off_link || link.is_on_link(profile.vip)))
     }
 
-    /// Whether this node announces a VIP because it has an endpoint of it, and reaches neither the leader nor anything else.
+    /// Whether this node announces a VIP because it has an endpoint of it, and reaches neither the leader nor anything
+    /// else.
     ///
     /// The leader may never have failed, so this node claims no term, and stops as soon as any peer answers. That is
     /// harmless only in `dsr` mode.

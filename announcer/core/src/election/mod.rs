@@ -3,8 +3,8 @@
 //! # The idea
 //!
 //! A vote needs a majority, and a Lease needs the API server. Both are slow, and either may be missing just when a node
-//! fails. There is therefore no vote: every node runs `Elector::elect` on its own copy of the cluster state, and nodes with the
-//! same state pick the same successor. That node acts first, and informs the others afterwards.
+//! fails. There is therefore no vote: every node runs `Elector::elect` on its own copy of the cluster state, and nodes
+//! with the same state pick the same successor. That node acts first, and informs the others afterwards.
 //!
 //! The price is that nodes with different states may pick different successors. In `dsr` mode, two leaders are
 //! harmless, because both forward a packet to the same pod, and the higher term soon ends the split brain. If each node
@@ -53,8 +53,8 @@
 //!    arrives first. The next election finds that the leader stays. Without either, n3 would claim the VIP after 1 s.
 //!
 //! Had n1 only lost its cable, it would return as the leader of term 4. n2 therefore keeps sending yield requests to
-//! n1's datapath, which stops answering when it sees term 5, even without an agent. The VIP stays on n2, unless a policy
-//! asks for failback.
+//! n1's datapath, which stops answering when it sees term 5, even without an agent. The VIP stays on n2, unless a
+//! policy asks for failback.
 //!
 //! To find out why a node did not take over, set `ANNOUNCER_LOG=debug`, and look for its [`Refusal`] in the log.
 //!
@@ -191,8 +191,8 @@ pub struct VipDecision {
     pub term: u64,
     /// The local interfaces on which this node announces the VIP. Empty if another node is the leader.
     pub leader_links: BTreeSet<String>,
-    /// The interfaces on which the datapath stays the leader for a `dsr` VIP, although none of them has carrier. The peers
-    /// may not know of the outage, and the agent may be absent when it ends.
+    /// The interfaces on which the datapath stays the leader for a `dsr` VIP, although none of them has carrier. The
+    /// peers may not know of the outage, and the agent may be absent when it ends.
     pub unplugged_links: BTreeSet<String>,
     /// The interfaces on which this node would announce the VIP if it were not [withheld](Self::withhold).
     pub withheld_links: BTreeSet<String>,

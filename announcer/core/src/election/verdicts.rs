@@ -1,7 +1,7 @@
 //! Reduces the evidence about the nodes' health to verdicts.
 //!
-//! The evidence changes with every heartbeat, and what it means changes as time passes. The verdicts change only when an
-//! election or a route may have to, so equal verdicts mean that no VIP needs a new plan.
+//! The evidence changes with every heartbeat, and what it means changes as time passes. The verdicts change only when
+//! an election or a route may have to, so equal verdicts mean that no VIP needs a new plan.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,12 +36,13 @@ pub(crate) struct Verdicts {
     pub(crate) is_watch_confirmed: bool,
     /// Whether this node reaches no other host.
     ///
-    /// Only a reply ends a Dead verdict. A node that loses the network just after its peers have fallen silent therefore
-    /// keeps its verdicts, and notices the loss only because its gateways stop answering too.
+    /// Only a reply ends a Dead verdict. A node that loses the network just after its peers have fallen silent
+    /// therefore keeps its verdicts, and notices the loss only because its gateways stop answering too.
     pub(super) is_cut_off: bool,
     pub(super) lost_all_peers_at: Option<Moment>,
     pub(super) rejoined_at: Moment,
-    /// Whether a node is starting, is leaving or has only just failed, so that a VIP without a candidate may soon have one.
+    /// Whether a node is starting, is leaving or has only just failed, so that a VIP without a candidate may soon have
+    /// one.
     pub(super) is_settling: bool,
 }
 
@@ -127,7 +128,8 @@ impl NodeVerdict {
     }
 }
 
-/// Returns the first time after `now` at which a timeout can change a verdict, or whose turn it is to become the allocator.
+/// Returns the first time after `now` at which a timeout can change a verdict, or whose turn it is to become the
+/// allocator.
 #[must_use]
 pub fn next_verdict_timeout(state: &ClusterState, settings: &ElectionSettings, now: Moment) -> Option<Moment> {
     let of_node = |node: &String| {

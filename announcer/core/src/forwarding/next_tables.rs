@@ -45,8 +45,8 @@ pub struct NextTables {
 }
 
 impl Forwarding {
-    /// Returns the desired Maglev tables of one frontend, or `None` if it needs neither an update nor a timer. `ticks` is
-    /// `now` in datapath ticks.
+    /// Returns the desired Maglev tables of one frontend, or `None` if it needs neither an update nor a timer. `ticks`
+    /// is `now` in datapath ticks.
     #[must_use]
     pub fn next_tables(
         &self,
@@ -109,8 +109,8 @@ impl Forwarding {
     }
 }
 
-/// Returns the next time at which age alone makes a previous table in `history` unnecessary, or a peer's table ready to be
-/// merged.
+/// Returns the next time at which age alone makes a previous table in `history` unnecessary, or a peer's table ready to
+/// be merged.
 fn next_timeout(history: &History, peers: Option<&PeerTableView>, inputs: &Inputs<'_>) -> Option<Moment> {
     let ends = history.earlier.iter().flat_map(|earlier| {
         let timeout = inputs.timeout.map(|timeout| earlier.superseded.wrapping_add(timeout).wrapping_add(1));

@@ -12,8 +12,8 @@ use crate::{
     state::{Counted, Protocol},
 };
 
-/// Sets and indexes over the frontends of all VIPs. Other threads get those that are in an [`Arc`], which is copied only
-/// when its content changes.
+/// Sets and indexes over the frontends of all VIPs. Other threads get those that are in an [`Arc`], which is copied
+/// only when its content changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Unions {
     /// The names of the interfaces on which packets to any VIP can arrive.

@@ -1,8 +1,8 @@
 //! This node's plan: each VIP's leader, frontends and routes. **The VIP is the unit of work.**
 //!
-//! A VIP's plan depends only on the *context*, which all VIPs share, and on the VIP's own Lease, Services, endpoints and
-//! timers. A reconcile therefore plans only the VIPs that are [pending](Pending), and a full pass is the same loop with
-//! all VIPs.
+//! A VIP's plan depends only on the *context*, which all VIPs share, and on the VIP's own Lease, Services, endpoints
+//! and timers. A reconcile therefore plans only the VIPs that are [pending](Pending), and a full pass is the same loop
+//! with all VIPs.
 //!
 //! | Change | Pending VIPs | Marked by |
 //! | --- | --- | --- |
@@ -213,7 +213,8 @@ impl Plan {
         self.routes.update([], standing);
     }
 
-    /// Whether the verdicts on the nodes differ from those of the last [`Self::update`]. They also change without an event.
+    /// Whether the verdicts on the nodes differ from those of the last [`Self::update`]. They also change without an
+    /// event.
     #[must_use]
     pub fn has_outdated_verdicts(&self, state: &ClusterState, settings: &ElectionSettings, now: Moment) -> bool {
         Verdicts::of(state, settings, now) != *self.context.verdicts
@@ -238,21 +239,22 @@ impl Plan {
         &self.forwarding
     }
 
-    /// Returns the BGP sessions and their routes, or `None` until the BGP objects have been listed. The caller must then
-    /// leave the sessions unchanged.
+    /// Returns the BGP sessions and their routes, or `None` until the BGP objects have been listed. The caller must
+    /// then leave the sessions unchanged.
     #[must_use]
     pub fn bgp(&self, state: &ClusterState, now: Moment) -> Option<BgpPlan> {
         bgp::plan(state, &self.routes, now)
     }
 
-    /// Returns the filter for aggregate routes, or `None` if the installed one must stay because the lists are incomplete.
+    /// Returns the filter for aggregate routes, or `None` if the installed one must stay because the lists are
+    /// incomplete.
     #[must_use]
     pub fn aggregate_filter(&self, state: &ClusterState) -> Option<AggregateFilter> {
         AggregateFilter::of(state, &self.attracted)
     }
 
-    /// Returns the names of the interfaces that the resolved VIPs, the BGP sessions and the peers need in addition to the
-    /// default interface.
+    /// Returns the names of the interfaces that the resolved VIPs, the BGP sessions and the peers need in addition to
+    /// the default interface.
     #[must_use]
     pub fn additional_links(&self, state: &ClusterState) -> BTreeSet<String> {
         self.additional_links.iter().cloned().chain(additional_links::needed_by_peers(state)).collect()

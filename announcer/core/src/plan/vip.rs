@@ -78,8 +78,8 @@ pub(super) struct VipPlan {
 /// Returns whether this node must not announce a VIP although it is elected to, because another host may be using it.
 pub type Withholds<'w> = &'w dyn Fn(IpAddr, &VipDecision) -> bool;
 
-/// Plans the VIPs of one reconcile. It reads only the context, the resolved VIP, its timers, and whether it is withheld.
-/// A change of any of them marks the VIP.
+/// Plans the VIPs of one reconcile. It reads only the context, the resolved VIP, its timers, and whether it is
+/// withheld. A change of any of them marks the VIP.
 pub(super) struct VipPlanner<'c> {
     elector: Elector<'c>,
     routes: RoutePlanner<'c>,
@@ -100,7 +100,8 @@ impl<'c> VipPlanner<'c> {
 
     /// Plans one VIP, and advances its `timers`.
     ///
-    /// `resolved` is `None` if the VIP has no Lease. `may_fail_back` is false while another VIP's failback is in progress.
+    /// `resolved` is `None` if the VIP has no Lease. `may_fail_back` is false while another VIP's failback is in
+    /// progress.
     pub(super) fn plan(
         &self,
         vip: IpAddr,

@@ -1,7 +1,7 @@
 //! Divides the cluster state into the configuration, which all VIPs share, and each VIP's own objects.
 //!
-//! A VIP is resolved from a state that has nothing else. A field that is missing here therefore has its default value in
-//! every plan, which any test of that field notices. It cannot leave a plan outdated after a rare change.
+//! A VIP is resolved from a state that has nothing else. A field that is missing here therefore has its default value
+//! in every plan, which any test of that field notices. It cannot leave a plan outdated after a rare change.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 

@@ -105,8 +105,8 @@ impl AddressConflicts {
         agent.perform(Action::RecordConflicts(records.collect()));
     }
 
-    /// Sends the duplicate address detection probes that are due. The maps must be programmed, so that the datapath reports
-    /// the replies.
+    /// Sends the duplicate address detection probes that are due. The maps must be programmed, so that the datapath
+    /// reports the replies.
     pub(super) fn probe(&mut self, agent: &mut Agent<impl Platform>, now: Moment) {
         let probes = self.detection.next_probes(now).into_iter().map(|query| {
             let links = agent.election().vips.get(&query.vip).into_iter().flat_map(VipDecision::elected_links);

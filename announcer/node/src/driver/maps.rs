@@ -57,8 +57,8 @@ impl<S: Store> Maps<S> {
         self.sync.deadline() <= nanos(uptime)
     }
 
-    /// Writes the `vips` of a forwarding plan, or all of it if the maps may differ elsewhere too. Returns `None` if a write
-    /// has failed.
+    /// Writes the `vips` of a forwarding plan, or all of it if the maps may differ elsewhere too. Returns `None` if a
+    /// write has failed.
     pub(super) fn apply(
         &mut self,
         plan: &Forwarding,

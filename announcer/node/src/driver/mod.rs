@@ -4,8 +4,8 @@
 //! [`Driver::next_wakeup`], until [`Driver::exit`] has a value. The driver reaches its node only through the traits
 //! [`Platform`] and [`Store`](crate::map_sync::Store).
 //!
-//! This file handles the events and the timers. `reconcile` has the steps that apply a change, and is the place to start
-//! reading. Most other files each own the state of one step.
+//! This file handles the events and the timers. `reconcile` has the steps that apply a change, and is the place to
+//! start reading. Most other files each own the state of one step.
 
 mod action;
 mod agent;
@@ -399,7 +399,8 @@ impl<P: Platform> Driver<P> {
         }
     }
 
-    /// Schedules a reconcile for the VIPs that were marked without one, and for verdicts that have changed without an event.
+    /// Schedules a reconcile for the VIPs that were marked without one, and for verdicts that have changed without an
+    /// event.
     fn schedule_remaining_work(&mut self, now: Moment) {
         let Agent { state, plan, maps, debounce, .. } = &self.agent;
         if maps.programmed_at.is_none() || debounce.has_change() {

@@ -16,8 +16,8 @@
 //! | The claim or the Lease's holder arrives. | The other nodes **advertise** the route too, and the allocator writes the IP to the Service's status. |
 //!
 //! [`AddressConflicts::withholds`](super::conflicts::AddressConflicts::withholds) delays the leader, the election's
-//! `awaits_probe` the route, and its `probe_verdict` the status. A VIP that only BGP advertises has no leader and is not
-//! probed, so its route and its status follow as soon as its Lease arrives.
+//! `awaits_probe` the route, and its `probe_verdict` the status. A VIP that only BGP advertises has no leader and is
+//! not probed, so its route and its status follow as soon as its Lease arrives.
 //!
 //! # A leader fails
 //!
@@ -25,7 +25,8 @@
 //! Suspect. No Service has changed, so nothing is **resolved**, but the verdicts on the nodes differ, and the **plan**
 //! elects a leader for every VIP. For the failed node's VIPs, each successor then **claims**, **writes** and
 //! **announces**, which restores the traffic in layer 2 mode. With BGP, **advertise** does, because the new route epoch
-//! gives this node's routes a lower MED. Neither waits for the API server. The other nodes learn the new leaders from the
+//! gives this node's routes a lower MED. Neither waits for the API server. The other nodes learn the new leaders from
+//! the
 //! **report** or the Leases, whichever arrives first. [`announcer_core::election`] explains the choice of the successor.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
@@ -44,8 +45,8 @@ use crate::peers::addresses;
 impl<P: Platform> Driver<P> {
     /// Plans the pending VIPs, and applies the result. Idempotent.
     ///
-    /// A VIP is first claimed, then forwarded, and only then announced, recorded in its Lease and advertised over BGP. Its
-    /// route is withdrawn before the datapath stops forwarding it.
+    /// A VIP is first claimed, then forwarded, and only then announced, recorded in its Lease and advertised over BGP.
+    /// Its route is withdrawn before the datapath stops forwarding it.
     pub(super) fn reconcile(&mut self, mut now: Moment) {
         debug_assert!(self.agent.state.is_complete(), "a plan from incomplete lists would remove Services");
         if self.is_starting() {
@@ -89,8 +90,8 @@ impl<P: Platform> Driver<P> {
         let are_known = destinations.iter().all(|ip| state.host.link_table.peer_routes.contains_key(ip));
         // Without the kernel's routes, it would replace the paths to the peers with guesses.
         let lacks_routes = platform.watch_routes(destinations) && !are_known;
-        // Without its programs, it would report the interfaces as unusable and give up its VIPs. Without Cilium's settings,
-        // it would plan as if Cilium were absent.
+        // Without its programs, it would report the interfaces as unusable and give up its VIPs. Without Cilium's
+        // settings, it would plan as if Cilium were absent.
         maps.programmed_at.is_none()
             && (lacks_routes || platform.is_loading() || state.objects.cilium.xdp == CiliumXdp::Unknown)
     }
@@ -190,7 +191,8 @@ impl<P: Platform> Driver<P> {
         }
     }
 
-    /// Writes the batch to the BPF maps. If that fails, the later steps attract no new traffic, and all VIPs are retried.
+    /// Writes the batch to the BPF maps. If that fails, the later steps attract no new traffic, and all VIPs are
+    /// retried.
     fn write_maps(&mut self, vips: &BTreeSet<IpAddr>, now: Moment) {
         let Agent { state, plan, maps, platform, debounce, .. } = &mut self.agent;
         let (started, was_programmed) = (platform.now(), maps.is_programmed());
@@ -276,7 +278,8 @@ impl<P: Platform> Driver<P> {
         let report = report::build(self, &problems, now);
         self.problem_log.update(problems);
         if self.agent.state.set_own_report(&report) {
-            // The Lease's watch event will not register as a change, but the plan and object statuses depend on the report.
+            // The Lease's watch event will not register as a change, but the plan and object statuses depend on the
+            // report.
             let change = ChangeSet { heartbeats: true, ..ChangeSet::default() };
             self.allocation.schedule.changed(change);
             self.snapshots.changed(change);

@@ -29,8 +29,8 @@ pub(super) fn of(
 }
 
 impl ServiceModes {
-    /// Stores the forwarding modes of some Services, and returns an Event for each change. A new Service gets an Event only
-    /// if it uses passthrough mode.
+    /// Stores the forwarding modes of some Services, and returns an Event for each change. A new Service gets an Event
+    /// only if it uses passthrough mode.
     pub(super) fn update(
         &mut self,
         state: &ClusterState,

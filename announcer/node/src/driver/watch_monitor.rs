@@ -115,7 +115,8 @@ impl WatchMonitor {
     }
 }
 
-/// The comparison of one watch's digest. Each watch has its own, so that changes on one cannot hide a stall of the other.
+/// The comparison of one watch's digest. Each watch has its own, so that changes on one cannot hide a stall of the
+/// other.
 #[derive(Debug, Default)]
 struct Comparison {
     health: WatchHealth,

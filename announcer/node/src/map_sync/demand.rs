@@ -1,5 +1,5 @@
-//! Counts how often the plan refers to each endpoint and to each bit of the Bloom filter. Several VIPs can share either,
-//! and a pass must know whether it is still needed without visiting the others.
+//! Counts how often the plan refers to each endpoint and to each bit of the Bloom filter. Several VIPs can share
+//! either, and a pass must know whether it is still needed without visiting the others.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -162,7 +162,8 @@ impl Endpoints {
         Ok(())
     }
 
-    /// Returns a free index. `held` is the number of endpoints in each namespace, or empty while there is plenty of room.
+    /// Returns a free index. `held` is the number of endpoints in each namespace, or empty while there is plenty of
+    /// room.
     fn allocate(&mut self, namespace: &str, held: &BTreeMap<&str, usize>) -> Option<u16> {
         if !self.reserve.grant(namespace, 1, self.indices.used() as usize, held.get(namespace).copied().unwrap_or(0)) {
             return None;

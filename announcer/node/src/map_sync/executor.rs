@@ -7,8 +7,8 @@
 //! 4. the filter without the bits of removed entries, then the removal of Services, VIPs, endpoints and nodes;
 //! 5. the reuse of removed indices, after a grace period.
 //!
-//! A pass visits only a batch of VIPs, and finishes each phase for all of them. [`MapSync`] keeps a copy of the maps, so
-//! that it writes only the differences and need not read them back.
+//! A pass visits only a batch of VIPs, and finishes each phase for all of them. [`MapSync`] keeps a copy of the maps,
+//! so that it writes only the differences and need not read them back.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -145,8 +145,8 @@ impl<S: Store> MapSync<S> {
         self.apply_vips(plan, &vips.chain(frontends).collect(), now, ticks)
     }
 
-    /// Updates the entries of `vips`, and those that belong to no VIP. The plan's other VIPs must be unchanged since they
-    /// were last written.
+    /// Updates the entries of `vips`, and those that belong to no VIP. The plan's other VIPs must be unchanged since
+    /// they were last written.
     ///
     /// # Errors
     /// Fails if a map cannot be written. The next call must be to [`Self::apply`].

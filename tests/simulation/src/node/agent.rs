@@ -282,7 +282,8 @@ impl Agent {
 
     /// Checks that planning all VIPs again would have changed nothing while the driver was asleep.
     ///
-    /// Only time passes between two iterations of the event loop, so the end of that interval stands for all of its steps.
+    /// Only time passes between two iterations of the event loop, so the end of that interval stands for all of its
+    /// steps.
     fn verify_plan(&mut self) {
         let at = (self.now().min(self.driver_due) - VERIFY_MARGIN).max(self.busy_until());
         // While an agent is stalled, its datapath accepts node states from the peers.

@@ -10,7 +10,8 @@ use crate::{
     },
 };
 
-/// The state and the plan of n0, in a cluster of three nodes. n1 is the leader for three VIPs, whose pods are on n1 and n2.
+/// The state and the plan of n0, in a cluster of three nodes. n1 is the leader for three VIPs, whose pods are on n1 and
+/// n2.
 struct Agent {
     state: ClusterState,
     plan: Plan,

@@ -48,8 +48,8 @@ impl<P: Platform> Driver<P> {
         self.agent.plan.verify(self.state(), options, now).map(|()| true)
     }
 
-    /// Checks that planning all VIPs again would change nothing, and that syncing them to the maps writes nothing. Returns
-    /// false if the check does not apply, because work is pending or due.
+    /// Checks that planning all VIPs again would change nothing, and that syncing them to the maps writes nothing.
+    /// Returns false if the check does not apply, because work is pending or due.
     ///
     /// # Errors
     /// Describes the first difference.

@@ -19,8 +19,8 @@
 //! A Service that is not admitted has no map entries. It is in passthrough mode if the service proxy admits exactly the
 //! same clients. Otherwise, no client is served.
 //!
-//! The order matters only if there is too little room. Running totals of what the Services request show whether there is,
-//! so most changes concern no other Service.
+//! The order matters only if there is too little room. Running totals of what the Services request show whether there
+//! is, so most changes concern no other Service.
 
 mod proxy_ranges;
 mod usage;
