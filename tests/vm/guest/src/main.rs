@@ -2,7 +2,7 @@
 
 use std::{env, process::ExitCode, thread};
 
-use announcer_tests::{lab::traffic::server, vm::inside};
+use announcer_tests::{support::lab::traffic::server, vm::inside};
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = env::args().skip(1).take(2).collect();
