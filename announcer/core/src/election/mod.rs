@@ -194,7 +194,7 @@ pub struct VipDecision {
     /// The interfaces on which the datapath stays the leader for a `dsr` VIP, although none of them has carrier. The
     /// peers may not know of the outage, and the agent may be absent when it ends.
     pub unplugged_links: BTreeSet<String>,
-    /// The interfaces on which this node would announce the VIP if it were not [withheld](Self::withhold).
+    /// The interfaces on which this node would announce the VIP if it did not withhold it.
     pub withheld_links: BTreeSet<String>,
     /// The interfaces that must receive the Neighbor Solicitations for an IPv6 VIP that this node may have to announce.
     pub solicitation_links: BTreeSet<String>,

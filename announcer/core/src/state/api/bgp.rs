@@ -194,7 +194,7 @@ pub struct RouteAttributes {
     pub large_communities: BTreeSet<[u32; 3]>,
     /// `LOCAL_PREF`, sent only to iBGP peers.
     pub local_preference: Option<u32>,
-    /// `MULTI_EXIT_DISC`. It is not configurable; the [plan](crate::bgp::plan) computes it.
+    /// `MULTI_EXIT_DISC`. It is not configurable; the [plan](crate::plan) computes it.
     pub med: Option<u32>,
 }
 
