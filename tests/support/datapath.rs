@@ -13,7 +13,10 @@ use announcer::datapath::{
     sync::{Counters, Datapath, Settings},
 };
 use announcer_core::{
-    forwarding::{Backend, Forwarding, ForwardingNode as Peer, Frontend, OwnLink, Source, Vip, maglev::Weights},
+    forwarding::{
+        Backend, Forwarding, ForwardingNode as Peer, Frontend, OwnLink, Source, Vip, maglev::Weights,
+        table_history::ADDITION_BATCH_DELAY,
+    },
     state::{AttachMode, Link, Moment, NodeName, ObjectName, Protocol, Reach},
 };
 use announcer_ebpf::abi::{DEFAULT_FLOWS, Outcome, SourceKind};
@@ -80,8 +83,9 @@ impl<'l> Machine<'l> {
 
     pub(crate) fn apply(&mut self, leader: u8, pods: &[&Pod]) -> anyhow::Result<Applied> {
         let mut applied = self.apply_once(leader, pods)?;
-        // Additions are batched for a second; wait for the batch to be applied.
-        while let Some(Moment(then)) = applied.recheck_at {
+        // Additions are batched for a second; wait for the batch to be applied. Later timers only expire old tables.
+        let is_batch = |Moment(then): &Moment| then.saturating_sub(datapath::monotonic()) <= ADDITION_BATCH_DELAY;
+        while let Some(Moment(then)) = applied.recheck_at.filter(is_batch) {
             std::thread::sleep(then.saturating_sub(datapath::monotonic()));
             applied = self.apply_once(leader, pods)?;
         }
