@@ -147,7 +147,7 @@ fn outage_behind_router(routed: &mut Routed, web: SocketAddr, newest: &str) -> R
     let clients = Clients::start(&routed.far.client, web, 100)?;
     let mut injector = Injector::new(None, Vec::new());
     injector.has_far_client = true;
-    for change in "at 0 for 1000 unplug n2".parse::<Schedule>()?.changes() {
+    for change in "cluster 3 bgp seed 1\nat 0 for 1000 unplug n2".parse::<Schedule>()?.changes() {
         injector.apply(&mut routed.cluster, change)?;
         clients.wait_recovered()?;
     }
