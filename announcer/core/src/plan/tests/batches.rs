@@ -93,6 +93,24 @@ fn node_failure_plans_all_vips_without_resolving_them() {
     assert!(before.iter().all(|(frontend, backend)| Arc::ptr_eq(backend, &agent.plan.forwarding.services[frontend])));
 }
 
+/// The node's agent had stopped before the node failed. Resolving all Services would delay the first gratuitous ARP.
+#[test]
+fn unsynced_node_marks_its_frontends_without_resolving_them() {
+    let mut agent = Agent::new();
+    place_pods(&mut agent.state, 0, &[1], at(100));
+    agent.reconcile();
+    let (settings, unsynced) = (ElectionSettings::default(), BTreeSet::from([node(2)]));
+    // Without an event, only another resolution would find this change.
+    agent.state.objects.services.get_mut(&service(1)).unwrap().ports.clear();
+    for expected in [vips([0, 1, 2]), vips([])] {
+        agent.plan.resolve(&mut agent.state, at(100));
+        let options = PlanOptions { unsynced: &unsynced, ..options(&settings) };
+        assert_eq!(agent.plan.update(&mut agent.state, options, at(100)).vips, expected);
+    }
+    let marked = agent.plan.forwarding.unsynced_frontends.iter().map(|frontend| frontend.vip);
+    assert_eq!(marked.collect::<BTreeSet<_>>(), vips([1, 2]));
+}
+
 #[test]
 fn recorded_lease_starts_failback_of_next_vip() {
     let mut agent = Agent::new();

@@ -7,18 +7,33 @@ use proptest::{bool::weighted, collection::vec, option, prelude::*, sample::sele
 
 use super::*;
 use crate::{
-    election::fixtures::{at, endpoint, node, port, report, service, state, vip},
+    election::fixtures::{self, at, endpoint, node, port, service, state},
     names,
     plan::PlanOptions,
     state::{
-        AllocatorLease, BgpPeerConfig, Block, DatapathHealth, Endpoint, Family, Ingress, Kind, Lease, Liveness, Policy,
-        Pool, Protocol, Service, ServicePort, SliceEndpoints, StateEvent, TrafficPolicy, VipLease, WatchUpdate,
+        AllocatorLease, BgpPeerConfig, Block, DatapathHealth, Endpoint, Family, Ingress, Kind, Lease, Liveness,
+        NodeReport, Policy, Pool, Protocol, Service, ServicePort, SliceEndpoints, StateEvent, TrafficPolicy, VipLease,
+        WatchUpdate,
     },
 };
 
 const NODES: usize = 3;
 const SERVICES: usize = 3;
-const VIPS: usize = 4;
+const VIPS: usize = 5;
+/// The index of the only IPv6 VIP.
+const IPV6_VIP: usize = VIPS - 1;
+
+/// Returns the VIP with the index `n`. The index [`VIPS`] yields an IP that has no Lease.
+fn vip(n: usize) -> IpAddr {
+    if n == IPV6_VIP { "2001:db8::4".parse().unwrap() } else { fixtures::vip(n) }
+}
+
+/// Returns the report of node `n`, which has an IP of each family.
+fn report(n: usize) -> NodeReport {
+    let mut report = fixtures::report(n);
+    report.links[0].addresses.push(format!("2001:db8::20{n}/64").parse().unwrap());
+    report
+}
 
 /// A change in the cluster. Services, VIPs and nodes are given by their index.
 #[derive(Debug, Clone)]
@@ -57,6 +72,8 @@ enum Change {
     Bfd(bool),
     /// Whether the Maglev tables of n2 may be missing.
     Unsynced(bool),
+    /// Whether the driver withholds this VIP, because another host may be using it.
+    Withhold(usize, bool),
     Wait(Duration),
 }
 
@@ -65,6 +82,7 @@ struct Agent {
     state: ClusterState,
     plan: Plan,
     unsynced: BTreeSet<String>,
+    withheld: BTreeSet<IpAddr>,
     now: Moment,
 }
 
@@ -80,7 +98,11 @@ impl Agent {
             node.pod_cidrs = vec![format!("10.244.{n}.0/24").parse().unwrap()];
         }
         (0..holders.len()).for_each(|n| state.objects.services.get_mut(&service(n)).unwrap().uid = service(n).name);
-        Self { state, plan: Plan::default(), unsynced: BTreeSet::new(), now }
+        state.host.links.get_mut("eth0").unwrap().addresses = report(0).links.remove(0).addresses;
+        let mut agent =
+            Self { state, plan: Plan::default(), unsynced: BTreeSet::new(), withheld: BTreeSet::new(), now };
+        agent.apply(Change::RenewLeases);
+        agent
     }
 
     fn apply(&mut self, change: Change) {
@@ -160,6 +182,12 @@ impl Agent {
                 self.unsynced = is_unsynced.then(|| node(2)).into_iter().collect();
                 return Vec::new();
             }
+            Change::Withhold(n, is_withheld) => {
+                self.withheld.remove(&vip(n));
+                self.withheld.extend(is_withheld.then(|| vip(n)));
+                self.state.pending.vips.insert(vip(n));
+                return Vec::new();
+            }
             Change::Wait(time) => {
                 self.now = self.now + time;
                 return Vec::new();
@@ -191,7 +219,8 @@ impl Agent {
             let before = self.plan.forwarding.clone();
             self.plan.resolve(&mut self.state, self.now);
             let settings = ElectionSettings::default();
-            let options = PlanOptions { unsynced: &self.unsynced, ..options(&settings) };
+            let withholds = |vip, _: &VipDecision| self.withheld.contains(&vip);
+            let options = PlanOptions { unsynced: &self.unsynced, withholds: &withholds, ..options(&settings) };
             let batch = self.plan.update(&mut self.state, options, self.now);
             for vip in (0..VIPS).map(vip).filter(|vip| !batch.vips.contains(vip)) {
                 let after = &self.plan.forwarding;
@@ -212,7 +241,8 @@ impl Agent {
 
     fn verify(&self) -> Result<(), TestCaseError> {
         let settings = ElectionSettings::default();
-        let options = PlanOptions { unsynced: &self.unsynced, ..options(&settings) };
+        let withholds = |vip, _: &VipDecision| self.withheld.contains(&vip);
+        let options = PlanOptions { unsynced: &self.unsynced, withholds: &withholds, ..options(&settings) };
         self.plan.verify(&self.state, options, self.now).map_err(TestCaseError::fail)?;
         for (frontend, backend) in &self.plan.forwarding.services {
             let mut nodes = self.state.objects.endpoint_addresses(&backend.service).filter_map(|(_, node)| node);
@@ -252,15 +282,17 @@ prop_compose! {
 }
 
 prop_compose! {
-    /// The IP is in a pod CIDR, outside them, or that of the router or of a node. The last node does not run announcer.
-    fn any_endpoint()(on in 0..=NODES, pod in 1..4_u8, place in 0..8, is_ready in weighted(0.8)) -> Endpoint {
+    /// The IP is in a pod CIDR, outside them, that of the router or of a node, or an IPv6 address. The last node does
+    /// not run announcer.
+    fn any_endpoint()(on in 0..=NODES, pod in 1..4_u8, place in 0..10, is_ready in weighted(0.8)) -> Endpoint {
         let ip = match place {
-            0 => [192, 0, 2, 254],
-            1 => [192, 0, 2, 202],
-            2 | 3 => [172, 20, 0, pod],
-            _ => [10, 244, on as u8, pod],
+            0 => IpAddr::from([192, 0, 2, 254]),
+            1 => IpAddr::from([192, 0, 2, 202]),
+            2 | 3 => IpAddr::from([172, 20, 0, pod]),
+            4 | 5 => IpAddr::from([0xfd00, on as u16, 0, 0, 0, 0, 0, pod.into()]),
+            _ => IpAddr::from([10, 244, on as u8, pod]),
         };
-        Endpoint { ip: ip.into(), ..endpoint(Some(on), is_ready) }
+        Endpoint { ip, ..endpoint(Some(on), is_ready) }
     }
 }
 
@@ -277,11 +309,12 @@ fn any_change() -> impl Strategy<Value = Change> {
         3 => (0..VIPS).prop_map(Change::Record),
         2 => (0..NODES).prop_map(Change::Fail),
         3 => Just(Change::RenewLeases),
-        1 => (0..VIPS).prop_map(|last| Change::Pool { last }),
+        1 => (0..IPV6_VIP).prop_map(|last| Change::Pool { last }),
         1 => (weighted(0.7), weighted(0.8)).prop_map(|(fail_back, load_balancer_ips)| Change::Policy { fail_back, load_balancer_ips }),
         1 => advertisement.prop_map(|(length, max_nodes, only_with_endpoints)| Change::Advertisement { length, max_nodes, only_with_endpoints }),
         1 => any::<bool>().prop_map(Change::Bfd),
         1 => any::<bool>().prop_map(Change::Unsynced),
+        2 => (0..VIPS, any::<bool>()).prop_map(|(n, is_withheld)| Change::Withhold(n, is_withheld)),
         3 => any_time().prop_map(Change::Wait),
     ]
 }
