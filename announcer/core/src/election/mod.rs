@@ -47,8 +47,8 @@
 //! 6. On n3, `Elector::check_take_over` returns [`Refusal::NotItsTurn`], and `FailoverBackoff` times n2's turn of
 //!    1 s. On n2, it passes every check, and the [`VipDecision`] has term 5.
 //! 7. On n2, the driver's `Leadership::claim` enters the claim in the local state. `Driver::reconcile` then writes the
-//!    maps and sends gratuitous ARP, which restores the traffic. After that, it passes the claim to the peers and
-//!    to the VIP Lease.
+//!    maps and sends gratuitous ARP, which restores the traffic. After that, it starts to write the claim to the VIP
+//!    Lease, and sends the claim to the peers without waiting for that write.
 //! 8. On n3, `Claims::adopt` accepts term 5 from n2's message or `Claims::leader` reads it from the Lease, whichever
 //!    arrives first. The next election finds that the leader stays. Without either, n3 would claim the VIP after 1 s.
 //!

@@ -14,7 +14,7 @@ use crate::map_sync::MapSync;
 
 /// The cluster state, the plan that follows from it, and the node to which the plan is applied.
 ///
-/// The other parts of the driver each own the state of one step. They share this, and do not call each other.
+/// The other parts of the driver each own the state of one step. They share this, and never change each other.
 pub(super) struct Agent<P: Platform> {
     pub(super) settings: Settings,
     pub(super) state: ClusterState,

@@ -1,7 +1,8 @@
 //! The reconcile, which brings this node and its API objects in line with the cluster state.
 //!
-//! Events only change the cluster state, and mark the VIPs that they concern as *pending*. [`Driver::reconcile`] plans
-//! those VIPs, and passes the same *batch* through all of its steps. [`announcer_core::plan`] lists what marks a VIP.
+//! An event plans no VIP. It changes the cluster state, and marks the VIPs that it concerns as *pending*.
+//! [`Driver::reconcile`] plans those VIPs, and passes the same *batch* through all of its steps.
+//! [`announcer_core::plan`] lists what marks a VIP.
 //!
 //! # A new Service
 //!
@@ -25,9 +26,12 @@
 //! Suspect. No Service has changed, so nothing is **resolved**, but the verdicts on the nodes differ, and the **plan**
 //! elects a leader for every VIP. For the failed node's VIPs, each successor then **claims**, **writes** and
 //! **announces**, which restores the traffic in layer 2 mode. With BGP, **advertise** does, because the new route epoch
-//! gives this node's routes a lower MED. Neither waits for the API server. The other nodes learn the new leaders from
-//! the
-//! **report** or the Leases, whichever arrives first. [`announcer_core::election`] explains the choice of the successor.
+//! gives this node's routes a lower MED. Neither waits for the API server. **Record** starts to write the Leases, and
+//! the other nodes learn the new leaders from those or from the **report**, whichever arrives first.
+//! [`announcer_core::election`] explains the choice of the successor.
+//!
+//! The silent node may only be partitioned, and may have announced this node's VIPs. [`Driver::doubt_announcements`]
+//! therefore repeats their announcements after the new ones, and holds back those in passthrough mode.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
