@@ -75,7 +75,7 @@ impl Nodes {
             }
             let Some(index) = self.index_by_rank(name).or_else(|| self.indices.take(1).map(|index| index as u16))
             else {
-                pass.refused.insert(CapacityError::Full {
+                pass.refuse_shared(CapacityError::Full {
                     of: "nodes",
                     most: MAX_NODES,
                     what: format!("node {name}"),

@@ -11,7 +11,7 @@ use announcer_ebpf::abi::Ticks;
 
 use super::{Applied, CapacityError};
 
-/// Delay before a VIP that did not fit is written again. The entries that were replaced until now are free by then.
+/// Delay before an entry that did not fit is written again. The entries that were replaced until now are free by then.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The VIPs and the time of a pass, and its result so far.
@@ -54,6 +54,12 @@ impl<'b> SyncPass<'b> {
     pub(super) fn refuse(&mut self, vip: IpAddr, error: CapacityError) {
         self.refused_vips.insert((vip, error));
         self.retry(vip);
+    }
+
+    /// Reports that an entry that belongs to no VIP does not fit. Removals come last, so this pass may still make room.
+    pub(super) fn refuse_shared(&mut self, error: CapacityError) {
+        self.applied.refused.insert(error);
+        self.recheck_at(self.now + RETRY_DELAY);
     }
 }
 

@@ -50,7 +50,7 @@ impl Sources {
             }
             let is_full = current.is_none() && self.0.len() >= MAX_SOURCES as usize;
             if is_full && (is_pod || !self.evict_pod(store, pass)?) {
-                pass.refused.insert(CapacityError::Full {
+                pass.refuse_shared(CapacityError::Full {
                     of: "node and pod prefixes",
                     most: MAX_SOURCES,
                     what: format!("source prefix {net}"),

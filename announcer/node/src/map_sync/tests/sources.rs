@@ -1,9 +1,10 @@
-//! Tests that a pod IP never evicts or replaces a BFD peer's entry in the `SOURCES` map.
+//! Tests of a full `SOURCES` map, and that a pod IP never evicts or replaces a BFD peer's entry in it.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use announcer_core::forwarding::{Forwarding, Source};
 use announcer_ebpf::abi::{MAX_SOURCES, SourceKind};
+use ipnet::IpNet;
 
 use super::{Agent, plan};
 
@@ -14,6 +15,10 @@ fn with_router_as(mut plan: Forwarding, kind: SourceKind) -> Forwarding {
     Forwarding { bfd_routers: (kind == SourceKind::Router).then(|| [ROUTER].into()), ..plan }
 }
 
+fn pod(n: u32) -> (IpNet, Source) {
+    (IpAddr::from(Ipv4Addr::from_bits(0xAC14_0000 + n)).into(), Source { kind: SourceKind::Pod, node: None })
+}
+
 fn is_router(agent: &Agent) -> bool {
     agent.fake.0.borrow().sources.get(&ROUTER.into()).is_some_and(|entry| entry.kind == SourceKind::Router as u16)
 }
@@ -21,14 +26,22 @@ fn is_router(agent: &Agent) -> bool {
 #[test]
 fn bfd_peer_address_evicts_pod_address_when_source_ip_map_is_full() {
     let (mut agent, mut full) = (Agent::new(), plan(&[]));
-    let pod = |n: u32| {
-        (IpAddr::from(Ipv4Addr::from_bits(0xAC14_0000 + n)).into(), Source { kind: SourceKind::Pod, node: None })
-    };
     full.sources.extend((0..MAX_SOURCES).map(pod));
     agent.apply(&full);
     agent.apply(&with_router_as(full, SourceKind::Router));
     assert!(is_router(&agent));
     assert_eq!(agent.fake.0.borrow().sources.len(), MAX_SOURCES as usize);
+}
+
+#[test]
+fn pod_address_that_replaces_another_in_full_map_is_retried() {
+    let (mut agent, mut full) = (Agent::new(), plan(&[]));
+    full.sources.extend((0..MAX_SOURCES - full.sources.len() as u32).map(pod));
+    agent.settle(&full);
+    full.sources.remove(&pod(0).0);
+    full.sources.extend([pod(MAX_SOURCES)]);
+    agent.settle(&full);
+    assert!(agent.fake.0.borrow().sources.contains_key(&pod(MAX_SOURCES).0));
 }
 
 #[test]
