@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use announcer_ebpf::abi::{
-    DISPLACED_FLOWS, DISPLACED_ON_SUSPECT, DISPLACED_ON_UNSYNCED, TICK_SHIFT, Ticks, UDP_TIMEOUT_MS, ticks_of_ms,
+    DISPLACED_FLOWS, DISPLACED_ON_SUSPECT, DISPLACED_ON_UNSYNCED, MAX_EARLIER_TABLES, TICK_SHIFT, Ticks,
+    UDP_TIMEOUT_MS, ticks_of_ms,
 };
 
 use super::{
@@ -88,6 +89,9 @@ impl Forwarding {
         if is_late || has_other_rows {
             next.changed |= next.history.assume_earlier_owners(ticks);
         }
+        if next.changed {
+            next.settle(current, peers, ticks);
+        }
         next.recheck_at = next.recheck_at.into_iter().chain(next_timeout(&next.history, peers, &inputs)).min();
         let is_same = written.is_some_and(|current| *current.history == next.history);
         (!is_same || next.changed || next.recheck_at.is_some()).then_some(next)
@@ -145,15 +149,43 @@ impl NextTables {
             recheck_at: step.recheck_at,
         }
     }
+
+    /// Makes a changed history final, so that another pass with the same inputs would keep it.
+    fn settle(&mut self, current: Option<CurrentTables<'_>>, peers: Option<&PeerTableView>, ticks: Ticks) {
+        let history = &mut self.history;
+        // A peer may have the new table in a larger size, or tables that only now fit. A history without any table
+        // would adopt a peer's newest one instead, although this node knows of no endpoints.
+        if let Some(peers) = peers.filter(|_| history.tables().any(|table| table.rows() > 0)) {
+            // Compaction may replace a table that a peer has used more recently, which the next merge brings back.
+            for _ in 0..MAX_EARLIER_TABLES {
+                let has_merged = history.merge_peers(peers, ticks);
+                if !has_merged {
+                    break;
+                }
+            }
+        }
+        // Compaction restores a single-node table that was just dropped as unused, which adds nothing.
+        let Some(CurrentTables { history: before, .. }) = current else { return };
+        if before.tables().eq(history.tables()) {
+            history.added = before.added;
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
+    use proptest::{collection::vec, prelude::*};
+
     use super::*;
     use crate::{
-        forwarding::{maglev::Weights, table_history::MaglevTable},
+        forwarding::{
+            ForwardingNode,
+            maglev::Weights,
+            table_history::{EarlierTable, MaglevTable},
+            table_sync::{OwnTables, view_of_peers},
+        },
         state::{NodeName, ObjectName},
     };
 
@@ -227,5 +259,80 @@ mod tests {
         assert_eq!(next.history.tables().count(), 2, "flows may still need the previous table");
         let written = CurrentTables { history: &next.history, is_written: true, ..before };
         assert_eq!(next_tables(&other, Some(written), at(2), 3), BTreeMap::new(), "keeping it needs no write");
+    }
+
+    /// The peer's table has kept its size from a time when the Service had pods on three nodes.
+    #[test]
+    fn new_table_gets_larger_size_of_peer_in_same_pass() {
+        let (frontend, mut plan) = plan(&["a", "b"]);
+        let (flows, mut published) = (&FlowCounts::default(), OwnTables::default());
+        let larger = MaglevTable::of(&weights(&["a", "b"]), MaglevTable::of(&weights(&["a", "b", "c"]), 0).rows());
+        assert_ne!(larger, MaglevTable::of(&weights(&["a", "b"]), 0));
+        published.insert(frontend, &History::adopted(larger.clone(), Vec::new(), 0), flows);
+        let lists = [("b".into(), Arc::clone(published.get()))].into();
+        plan.peer_tables = view_of_peers(&lists, "a", &["b".into()].into());
+        plan.nodes.extend(["a", "b"].map(|name| (name.into(), ForwardingNode::default())));
+
+        let history = &History::adopted(MaglevTable::single("c".into()), Vec::new(), 0);
+        let before = CurrentTables { history, flows, is_written: false, has_affinity: false, displaced_flows: 0 };
+        let next = &next_tables(&plan, Some(before), Moment::default(), 100)[&frontend];
+        assert_eq!(next.history.newest, larger);
+        let written = CurrentTables { history: &next.history, is_written: true, ..before };
+        assert!(next_tables(&plan, Some(written), Moment::default(), 100).values().all(|again| !again.changed));
+    }
+
+    /// The current time of the property test. The tables are up to 200 s older.
+    const NOW: Ticks = ticks_of_ms(200_000);
+
+    /// Returns a node's history and flow counts. The tables have up to four nodes, or also nodes that prevent compaction.
+    fn any_history(has_many_nodes: bool) -> impl Strategy<Value = (History, FlowCounts)> {
+        let table = (any_weights(has_many_nodes), any::<bool>());
+        let table = table.prop_map(|(weights, is_large)| MaglevTable::of(&weights, if is_large { 1_021 } else { 0 }));
+        let tables = prop_oneof![1..4_usize, Just(2 * MAX_EARLIER_TABLES)];
+        tables.prop_flat_map(move |count| vec((table.clone(), 0..=NOW, 0..2_u64), count)).prop_map(|mut tables| {
+            let (newest, added, _) = tables.remove(0);
+            let (mut history, mut flows) = (History::adopted(newest, Vec::new(), added), FlowCounts::default());
+            for (table, superseded, count) in tables {
+                let is_new = table.rows() > 0 && history.tables().all(|other| *other != table);
+                if is_new && history.earlier.len() < MAX_EARLIER_TABLES {
+                    flows.by_table.insert(table.clone(), count);
+                    history.earlier.push(EarlierTable { table, superseded });
+                }
+            }
+            history.earlier.sort_by_key(|earlier| std::cmp::Reverse(earlier.superseded));
+            (history, flows)
+        })
+    }
+
+    fn any_weights(has_many_nodes: bool) -> impl Strategy<Value = Weights> + Clone {
+        let nodes = if has_many_nodes { 12 } else { 4 };
+        vec((0..nodes, 1..3_u32), 0..4)
+            .prop_map(|pods| pods.into_iter().map(|(n, pods)| (format!("n{n}"), pods)).collect())
+    }
+
+    proptest! {
+        /// Nothing marks a VIP after its own tables were written, so a second pass must have nothing to write.
+        #[test]
+        fn second_pass_keeps_history_of_first(
+            ((history, mut flows), (of_peer, peer_flows), weights) in any::<bool>()
+                .prop_flat_map(|many| (any_history(many), any_history(many), any_weights(many))),
+        ) {
+            let (frontend, mut plan) = plan(&[]);
+            let mut published = OwnTables::default();
+            published.insert(frontend, &of_peer, &peer_flows);
+            let lists = [("n1".into(), Arc::clone(published.get()))].into();
+            plan.peer_tables = view_of_peers(&lists, "n0", &["n1".into()].into());
+            plan.nodes.extend(["n0", "n1"].map(|name| (name.into(), ForwardingNode::default())));
+            let backend = Backend { weights, ..(*plan.services[&frontend]).clone() };
+            let pass = |history: &History, flows: &FlowCounts| {
+                let current = CurrentTables { history, flows, is_written: false, has_affinity: false, displaced_flows: 0 };
+                plan.next_tables(&frontend, &backend, Some(current), Moment::default(), NOW).unwrap().history
+            };
+            let first = pass(&history, &flows);
+            if first != history {
+                flows.forget_outdated(&first);
+            }
+            prop_assert_eq!(&pass(&first, &flows), &first);
+        }
     }
 }

@@ -228,6 +228,9 @@ fn stage<S: Store>(
         next.entry = ServiceEntry { newest, earlier_len, earlier, table_added: next.history.added, ..next.entry };
         pass.dropped.extend(tables.lost_flows.map(|flows| DroppedTable { frontend: *frontend, flows }));
     }
+    if tables.changed {
+        next.flows.forget_outdated(&next.history);
+    }
     let mut local = local_indices(backend, frontend, access.endpoints);
     if local != next.local {
         let count = local.len();

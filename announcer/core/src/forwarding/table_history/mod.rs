@@ -113,6 +113,16 @@ impl FlowCounts {
     pub fn needing(&self, table: &MaglevTable) -> u64 {
         self.by_table.get(table).copied().unwrap_or(1)
     }
+
+    /// Forgets the counts that may be too low for `history`, which has just changed.
+    ///
+    /// A previous table that is the newest again gets new flows. After compaction, the single-node tables also stand for
+    /// the tables that they have replaced.
+    pub fn forget_outdated(&mut self, history: &History) {
+        // Compaction fills the history, except for the place of a single-node table that is the newest.
+        let may_be_compacted = history.earlier.len() >= MAX_EARLIER_TABLES - 1;
+        self.by_table.retain(|table, _| *table != history.newest && !(may_be_compacted && table.rows() == 1));
+    }
 }
 
 /// The inputs of [`History::advance`].

@@ -39,6 +39,26 @@ fn flow_that_received_unvalidated_rst_keeps_old_maglev_table_in_use() {
     assert_eq!(service.flows.by_table.values().copied().collect::<Vec<_>>(), [1]);
 }
 
+/// The pod returns between two scans, gets connections, and becomes unready again.
+#[test]
+fn table_that_was_newest_again_is_kept_despite_earlier_count_of_zero() {
+    let mut agent = Agent::new();
+    let on_only_node = |pods| {
+        let mut plan = plan(&[Pods(80, 1, pods)]);
+        plan.nodes.retain(|_, node| node.me);
+        plan
+    };
+    agent.settle(&on_only_node(1));
+    agent.settle(&on_only_node(0));
+    agent.map_sync.scan(agent.ticks(), 1_000).unwrap();
+    agent.settle(&on_only_node(0));
+    assert_eq!(agent.entry(80).earlier_len, 0);
+    for pods in [1, 0, 0] {
+        agent.settle(&on_only_node(pods));
+    }
+    assert_eq!(agent.entry(80).earlier_len, 1);
+}
+
 #[test]
 fn handshake_sample_omits_udp_and_idle_connections() {
     use announcer_core::state::Progress;
