@@ -2,11 +2,12 @@
 //!
 //! Three agents serve a growing number of Services, each with a pod on every node, first in layer 2 mode and then with
 //! BGP. At each size, the benchmark measures the CPU time that a new Service and a moved pod cost above the idle usage,
-//! and the outage when a node's cable is pulled.
+//! and the outage when a node's cable is pulled. A working leader keeps its VIPs, so in layer 2 mode each failover moves
+//! more of them than the previous one, until one node has all.
 
 use std::{
     collections::BTreeMap,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     ops::Range,
     thread::sleep,
     time::{Duration, Instant},
@@ -14,9 +15,9 @@ use std::{
 
 use announcer_core::names;
 use announcer_schedule::Schedule;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{cpu, failover, ipam, median, resident_mib};
 use crate::support::{
@@ -40,6 +41,8 @@ const SAMPLE_TIME: Duration = Duration::from_secs(5);
 const SETUP_TIMEOUT: Duration = Duration::from_secs(600);
 /// The Service whose only pod moves.
 const MOVING: &str = "moving";
+/// The pool of all Services except the measured one.
+const POOL: &str = "others";
 
 /// Options of `bench services`.
 #[derive(Debug, Args)]
@@ -53,6 +56,10 @@ pub struct Options {
     /// How clients reach the VIPs.
     #[arg(long, value_enum, num_args = 1.., default_values = ["layer2", "bgp"])]
     mode: Vec<Mode>,
+    /// In layer 2 mode, cut the leader's power instead of pulling its cable. Its agent then does not compete with the
+    /// others for this machine's CPUs.
+    #[arg(long)]
+    power_loss: bool,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -83,9 +90,11 @@ pub(super) fn run(options: &Options) -> Result<()> {
             add_services(stage.cluster(), count..size)?;
             count = count.max(size);
             wait_for_addresses(stage.cluster(), count)?;
+            eprintln!("measuring {size} Services");
             let mut column = costs(stage.cluster(), count)?;
             count += SAMPLES;
-            let outages = (0..options.repeat).map(|_| stage.outage(count)).collect::<Result<Vec<_>>>()?;
+            let outages =
+                (0..options.repeat).map(|_| stage.outage(count, options.power_loss)).collect::<Result<Vec<_>>>()?;
             column.extend(median(&outages).map(|outage| ("outage of the last VIP, ms".to_owned(), f64::from(outage))));
             eprintln!("{size} Services: outages of {outages:?} ms");
             columns.push(column);
@@ -118,7 +127,7 @@ impl Stage {
         };
         add_pool(stage.cluster())?;
         move_pod(stage.cluster(), 0)?;
-        stage.cluster().api().apply(&objects::service(MOVING))?;
+        stage.cluster().api().apply(&service(MOVING))?;
         Ok(stage)
     }
 
@@ -128,15 +137,43 @@ impl Stage {
         }
     }
 
-    /// Pulls a node's cable among `count` Services, and returns the outage of `web` in milliseconds.
-    fn outage(&mut self, count: u32) -> Result<u32> {
+    /// Makes a node fail among `count` Services, and returns the outage of `web` in milliseconds.
+    fn outage(&mut self, count: u32, loses_power: bool) -> Result<u32> {
         wait_until_idle(self.cluster())?;
         let outage = match self {
-            Self::Layer2(served) => failover::outage_of_pulled_cable(served)?.into(),
-            Self::Bgp(routed, web) => outage_behind_router(routed, *web, &format!("small-{}", count - 1))?.as_millis(),
+            Self::Layer2(served) => {
+                ensure_announced_last(&served.cluster, served.vip.into())?;
+                eprintln!("moving {} of {count} VIPs", vips_of(&served.cluster, &served.cluster.leader(served.vip)?)?);
+                failover::outage_of_lost_leader(served, loses_power)?.into()
+            }
+            Self::Bgp(routed, web) => {
+                ensure_announced_last(&routed.cluster, web.ip())?;
+                outage_behind_router(routed, *web, &format!("small-{}", count - 1))?.as_millis()
+            }
         };
         Ok(outage.try_into()?)
     }
+}
+
+/// Checks that `vip` is the highest of its family. Agents announce and advertise VIPs in ascending order.
+fn ensure_announced_last(cluster: &Cluster, vip: IpAddr) -> Result<()> {
+    let services = cluster.api().list(Kind::Service, None)?;
+    let ingress = services.iter().filter_map(|service| service["status"]["loadBalancer"]["ingress"].as_array());
+    let all = ingress.flatten().filter_map(|entry| entry["ip"].as_str()?.parse::<IpAddr>().ok());
+    let highest = all.filter(|ip| ip.is_ipv4() == vip.is_ipv4()).max();
+    ensure!(highest == Some(vip), "the measured VIP {vip} is not the last to be announced: {highest:?} is");
+    Ok(())
+}
+
+/// Returns the number of VIPs whose Lease names `node` as the leader.
+fn vips_of(cluster: &Cluster, node: &str) -> Result<usize> {
+    Ok(vip_leases(cluster)?.iter().filter(|lease| lease["spec"]["holderIdentity"] == node).count())
+}
+
+fn vip_leases(cluster: &Cluster) -> Result<Vec<Value>> {
+    let mut leases = cluster.api().list(Kind::Lease, Some(SYSTEM))?;
+    leases.retain(|lease| lease["metadata"]["labels"][names::KIND_LABEL] == names::KIND_VIP);
+    Ok(leases)
 }
 
 /// Returns the outage of `web` when one of its next hops loses its cable. `newest` is the last Service that was added.
@@ -147,12 +184,18 @@ fn outage_behind_router(routed: &mut Routed, web: SocketAddr, newest: &str) -> R
     let clients = Clients::start(&routed.far.client, web, 100)?;
     let mut injector = Injector::new(None, Vec::new());
     injector.has_far_client = true;
-    for change in "cluster 3 bgp seed 1\nat 0 for 1000 unplug n2".parse::<Schedule>()?.changes() {
-        injector.apply(&mut routed.cluster, change)?;
-        clients.wait_recovered()?;
-    }
+    let schedule: Schedule = "cluster 3 bgp seed 1\nat 0 for 1000 unplug n2".parse()?;
+    let [unplug, reconnect] = schedule.changes()[..] else { bail!("the schedule must have one fault") };
+    eprintln!("moving all routes away from n2");
+    injector.apply(&mut routed.cluster, unplug)?;
+    clients.wait_recovered()?;
+    // The node's return is no part of the failover.
+    let unreachable = routed.cluster.pods.iter().filter(|pod| pod.node == "n2").map(|pod| pod.name.clone());
+    let impact = clients.finish(&unreachable.collect::<Vec<_>>())?;
+    injector.apply(&mut routed.cluster, reconnect)?;
     routed.cluster.wait_agents()?;
-    Ok(clients.finish(&[])?.outage())
+    impact.ensure_none_broken()?;
+    Ok(impact.outage())
 }
 
 /// The CPU time of an agent, in milliseconds.
@@ -234,14 +277,21 @@ fn wait_for_addresses(cluster: &Cluster, count: u32) -> Result<()> {
 
 /// Adds a pool for 4,000 Services. Its IPs are lower than the measured VIP, so a new leader announces them first.
 pub(super) fn add_pool(cluster: &Cluster) -> Result<()> {
-    cluster.api().apply(&objects::pool("others", json!([{"cidr": "10.24.0.0/20"}]))).map(drop)
+    cluster.api().apply(&objects::pool(POOL, json!([{"cidr": "10.24.0.0/20"}]))).map(drop)
+}
+
+/// Returns a Service that requests its IP from [`POOL`].
+fn service(name: &str) -> Value {
+    let mut service = objects::service(name);
+    service["metadata"]["annotations"][names::POOL_ANNOTATION] = POOL.into();
+    service
 }
 
 /// Creates a Service for each of `numbers`, with all of the cluster's pods as its endpoints.
 pub(super) fn add_services(cluster: &Cluster, numbers: Range<u32>) -> Result<()> {
     let pods: Vec<_> = cluster.pods.iter().map(|pod| (pod, State::Ready)).collect();
     let names = numbers.map(|number| format!("small-{number}"));
-    cluster.api().apply_all(names.flat_map(|name| [objects::slice(&name, &pods), objects::service(&name)]).collect())
+    cluster.api().apply_all(names.flat_map(|name| [objects::slice(&name, &pods), service(&name)]).collect())
 }
 
 /// Waits until the Leases of `count` VIPs record a leader.
@@ -249,9 +299,8 @@ pub(super) fn wait_for_leaders(cluster: &Cluster, count: u32) -> Result<()> {
     wait_for("every VIP has a leader", SETUP_TIMEOUT, || {
         // Frequent lists would slow the API server down.
         sleep(Duration::from_secs(3));
-        let leases = cluster.api().list(Kind::Lease, Some(SYSTEM))?;
-        let of_vips = leases.iter().filter(|lease| lease["metadata"]["labels"][names::KIND_LABEL] == names::KIND_VIP);
-        Ok(of_vips.filter(|lease| lease["spec"]["holderIdentity"].is_string()).count() == count as usize)
+        Ok(vip_leases(cluster)?.iter().filter(|lease| lease["spec"]["holderIdentity"].is_string()).count()
+            == count as usize)
     })
 }
 

@@ -136,10 +136,11 @@ impl Stage {
     }
 }
 
-/// Pulls the leader's cable once, and returns the outage for new connections in milliseconds.
-pub(super) fn outage_of_pulled_cable(served: &mut Served) -> Result<u64> {
+/// Pulls the leader's cable or cuts its power once, and returns the outage for new connections in milliseconds.
+pub(super) fn outage_of_lost_leader(served: &mut Served, loses_power: bool) -> Result<u64> {
     const CONNECTIONS: u32 = 100;
-    let measured = once(served, Scenario::LeaderLink, Carrier::Lost, CONNECTIONS)?;
+    let scenario = if loses_power { Scenario::LeaderPower3 } else { Scenario::LeaderLink };
+    let measured = once(served, scenario, Carrier::Lost, CONNECTIONS)?;
     ensure!(measured.broken == 0, "connections to surviving pods broke: {measured}");
     Ok(measured.outage)
 }

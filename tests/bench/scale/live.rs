@@ -126,7 +126,7 @@ pub(super) fn run(synthetic: &Synthetic) -> Result<()> {
     let verdict = if load.percentile(99) <= GOAL { "met" } else { "MISSED" };
     println!("99 % of removals within {} ms: {verdict}", GOAL.as_millis());
 
-    // A change to a Service's spec causes a reconcile of all Services, which delays the endpoint changes.
+    // A change to a Service's spec also starts an IP allocation run, and must not delay the endpoint changes.
     println!("The same load, with a change to one Service's spec every {} s:", SPEC_CHANGE_INTERVAL.as_secs());
     measure(&cluster, agent, synthetic, true)?.print();
     Ok(())
