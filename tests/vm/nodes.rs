@@ -22,7 +22,7 @@ use super::{
 use crate::support::{
     cluster::{
         Cluster,
-        agent::{LOG, get, peer_key},
+        agent::{get, log_filter, peer_key},
         pool_address,
     },
     kube::{Kind, objects},
@@ -195,7 +195,7 @@ impl Nodes {
             [&kubeconfig, "--peer-key-file", &key],
         ];
         let arguments = usual.iter().flatten().chain(extra).map(|one| (*one).to_owned());
-        self.execute(name, &Order::Agent { arguments: arguments.collect(), log: LOG.to_owned() }).map(drop)
+        self.execute(name, &Order::Agent { arguments: arguments.collect(), log: log_filter() }).map(drop)
     }
 
     /// Executes a command on a node and returns its output.

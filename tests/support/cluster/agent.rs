@@ -94,8 +94,15 @@ fn own_clock(lab: &Lab) -> anyhow::Result<[(&'static str, PathBuf); 4]> {
     ])
 }
 
-/// The log filter for agents in tests: the default filter, plus debug logs for datapath upgrades.
-pub(crate) const LOG: &str = "info,announcer::datapath::upgrade=debug";
+/// Returns the log filter for agents in tests: the default filter, debug logs for datapath upgrades, and the directives
+/// in the test process's `ANNOUNCER_LOG`.
+pub(crate) fn log_filter() -> String {
+    const BASE: &str = "info,announcer::datapath::upgrade=debug";
+    match std::env::var("ANNOUNCER_LOG") {
+        Ok(directives) => format!("{BASE},{directives}"),
+        Err(_) => BASE.to_owned(),
+    }
+}
 
 /// Returns the path of the agent binary: `ANNOUNCER_BIN` if set, otherwise `announcer` in the test executable's
 /// directory.
@@ -126,7 +133,7 @@ impl Agent {
     fn start_build(build: Build, lab: &Lab, node: &Node, kubeconfig: &Path, extra: &[&str]) -> anyhow::Result<Self> {
         let (bpffs, run_dir) = (lab.bpffs(node), lab.run_dir(node));
         let mut command = command(&node.namespace, build)?;
-        command.env("ANNOUNCER_LOG", LOG);
+        command.env("ANNOUNCER_LOG", log_filter());
         if let Build::NextLayoutKilled(step) = build {
             command.env("ANNOUNCER_KILLED_WHEN", step);
         }
