@@ -220,10 +220,12 @@ pub(crate) fn run(workspace: &Workspace, named: &[Suite], selection: &Selection)
 /// Builds the binaries for the selected cases. `announcer-next` is a second build of the agent and of all its crates,
 /// so it is omitted if `--filter` selects no case that runs it.
 fn build_binaries(workspace: &Workspace, suites: &[Suite], selection: &Selection) -> Result<()> {
-    if !suites.contains(&Suite::Lab) && !suites.contains(&Suite::Networks) {
+    // A replayed schedule can contain the fault `upgrade-agent`.
+    let is_replay = selection.replay.is_some();
+    if !is_replay && !suites.contains(&Suite::Lab) && !suites.contains(&Suite::Networks) {
         return build::for_tests(workspace, Profile::Debug);
     }
-    if selection.filter.is_some() {
+    if !is_replay && selection.filter.is_some() {
         build::for_tests(workspace, Profile::Debug)?;
         if !selects_upgrade(workspace, selection)? {
             return build::remove_next_layout(workspace);
