@@ -67,7 +67,7 @@ pub(crate) fn bench(workspace: &Workspace, what: Bench, arguments: &[String]) ->
         Bench::Datapath => ("datapath", &[Need::Build], Profile::Debug),
         Bench::Lab => ("lab", &[Need::Build, Need::Kube, Need::Lab, Need::Proxy, Need::Load], Profile::Release),
         Bench::Scale => ("scale", &[Need::Build, Need::Kube, Need::Lab], Profile::Release),
-        Bench::Services => ("services", &[Need::Build, Need::Kube, Need::Lab], Profile::Release),
+        Bench::Services => ("services", &[Need::Build, Need::Kube, Need::Lab, Need::Routers], Profile::Release),
         Bench::Failover => ("failover", &[Need::Build, Need::Kube, Need::Lab], Profile::Release),
         Bench::Routes => {
             ("routes", &[Need::Build, Need::Kube, Need::Lab, Need::Routers, Need::Proxy], Profile::Release)

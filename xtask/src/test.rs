@@ -130,14 +130,17 @@ impl Suite {
         }
     }
 
+    /// Returns all dependencies of the suite. The workflows run each suite alone, in a container without these tools.
     fn needs(self) -> &'static [Need] {
         match self {
             Self::Simulation => &[],
             Self::Fuzz => &[Need::Fuzz],
-            Self::Unit | Self::Packets | Self::Image => &[Need::Build],
-            Self::Lab | Self::Networks => &[Need::Build, Need::Kube, Need::Lab, Need::Routers, Need::Proxy],
+            Self::Unit | Self::Image => &[Need::Build],
+            Self::Packets => &[Need::Build, Need::Lab],
+            Self::Lab | Self::Chaos | Self::Networks => {
+                &[Need::Build, Need::Kube, Need::Lab, Need::Routers, Need::Proxy]
+            }
             Self::Api => &[Need::Build, Need::Kube, Need::Lab],
-            Self::Chaos => &[Need::Build, Need::Kube, Need::Lab, Need::Proxy],
             Self::Vm => &[Need::Build, Need::Kube, Need::Lab, Need::Vm],
             Self::Ecosystem => &[Need::Build, Need::Kube, Need::Lab, Need::Routers, Need::Proxy, Need::Dns],
             Self::Kubelets => &[Need::Build, Need::Kube, Need::Lab, Need::Proxy, Need::Kubelets],
