@@ -19,7 +19,7 @@ use crate::support::{
 pub(crate) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "cleanup_removes_pins_and_detaches_programs", cleanup).group("agents"),
-        Case::new(Suite::Lab, "idle_api_request_rate_stays_low_with_26_services", idle).long().limit(150),
+        Case::new(Suite::Lab, "idle_api_request_rate_stays_low_with_26_services", idle).long().limit(240),
     ]
 }
 
@@ -72,7 +72,11 @@ fn idle(scope: &mut Scope) -> anyhow::Result<()> {
     }
     for number in 0..MANY {
         let vip = cluster.address(&format!("more-{number}"), Duration::from_secs(30))?;
-        cluster.leader(vip)?;
+        // A node that receives the Service before its EndpointSlice can become the leader. The pod's node takes over
+        // 30 s later, so the cluster is not idle until then.
+        wait_for("the pod's node is the leader", Duration::from_secs(60), || {
+            Ok(cluster.leader(vip)? == cluster.pods[0].node)
+        })?;
     }
     let many = rate(cluster, WINDOW)?;
     eprintln!("{} Services: {many:.3} requests/s per agent", MANY + 1);
