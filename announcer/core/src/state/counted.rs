@@ -45,6 +45,12 @@ impl<K: Ord> Counted<K> {
         self.0.contains_key(key)
     }
 
+    /// Returns the number of references to `key`.
+    #[must_use]
+    pub fn count(&self, key: &K) -> usize {
+        self.0.get(key).copied().unwrap_or(0)
+    }
+
     /// Returns each key once, in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = &K> {
         self.0.keys()

@@ -26,8 +26,9 @@ pub(super) struct Demand {
     /// The endpoints of the pods with egress.
     egress: Vec<EndpointKey>,
     endpoints: Counted<EndpointKey>,
-    /// The endpoints that accept new flows. One that serves several ports of a Service does if it does on any port.
-    ready: Counted<EndpointKey>,
+    /// The references in `endpoints` that accept no new flows. They are usually few, so this takes less memory than
+    /// counting the others.
+    unready: Counted<EndpointKey>,
     /// The numbers of the bits in [`BloomFilter::vips`].
     vip_bits: Counted<u32>,
     /// The numbers of the bits in [`BloomFilter::endpoints`].
@@ -50,7 +51,7 @@ impl Demand {
         for (frontend, backend) in self.local.extract_if(Frontend::all_of(vip), |_, _| true) {
             self.wildcards.remove(&frontend);
             self.endpoints.replace(keys(&frontend, &backend, false), Vec::new());
-            self.ready.replace(keys(&frontend, &backend, true), Vec::new());
+            self.unready.replace(keys(&frontend, &backend, true), Vec::new());
             self.endpoint_bits.replace(bits(&backend), Vec::new());
             released.extend(keys(&frontend, &backend, false));
         }
@@ -58,7 +59,7 @@ impl Demand {
             self.local.insert(*frontend, Arc::clone(backend));
             self.wildcards.extend(frontend.is_wildcard().then_some(*frontend));
             self.endpoints.replace(Vec::new(), keys(frontend, backend, false));
-            self.ready.replace(Vec::new(), keys(frontend, backend, true));
+            self.unready.replace(Vec::new(), keys(frontend, backend, true));
             self.endpoint_bits.replace(Vec::new(), bits(backend));
         }
     }
@@ -68,12 +69,15 @@ impl Demand {
         let bits = |keys: &[EndpointKey]| Vec::from_iter(keys.iter().map(|(pod, _)| bit_of(pod.ip())));
         self.endpoint_bits.replace(bits(&self.egress), bits(&keys));
         released.extend(&self.egress);
+        self.unready.replace(self.egress.clone(), keys.clone());
         self.endpoints.replace(std::mem::replace(&mut self.egress, keys.clone()), keys);
     }
 
-    /// Returns whether an endpoint accepts new flows, or `None` if nothing refers to it.
+    /// Returns whether an endpoint accepts new flows, or `None` if nothing refers to it. An endpoint that serves
+    /// several ports of a Service accepts them if it does on any port.
     pub(super) fn readiness(&self, key: &EndpointKey) -> Option<bool> {
-        self.endpoints.contains(key).then(|| self.ready.contains(key))
+        let references = self.endpoints.count(key);
+        (references > 0).then(|| references > self.unready.count(key))
     }
 
     /// Returns the frontends that have endpoints on this node.
@@ -96,9 +100,10 @@ impl Demand {
     }
 }
 
-fn keys(frontend: &Frontend, backend: &Backend, only_ready: bool) -> Vec<EndpointKey> {
+fn keys(frontend: &Frontend, backend: &Backend, only_unready: bool) -> Vec<EndpointKey> {
     let tag = tag(&backend.service, frontend);
-    backend.local.iter().filter(|(_, is_ready)| **is_ready || !only_ready).map(|(address, _)| (*address, tag)).collect()
+    let selected = backend.local.iter().filter(|(_, is_ready)| !only_unready || !**is_ready);
+    selected.map(|(address, _)| (*address, tag)).collect()
 }
 
 fn bits(backend: &Backend) -> Vec<u32> {

@@ -47,6 +47,22 @@ pub(super) fn of_frontends<'p>(frontends: impl Iterator<Item = (&'p Frontend, &'
     wanted
 }
 
+/// Returns the number of local endpoints in each namespace. To bound the memory, it counts only up to `limit`.
+fn count_by_namespace(demand: &Demand, limit: usize) -> BTreeMap<&str, usize> {
+    let mut keys_by_namespace = BTreeMap::<&str, BTreeSet<EndpointKey>>::new();
+    for (frontend, backend) in demand.local() {
+        let keys = keys_by_namespace.entry(&backend.service.namespace).or_default();
+        let tag = tag(&backend.service, frontend);
+        for address in backend.local.keys() {
+            if keys.len() == limit {
+                break;
+            }
+            keys.insert((*address, tag));
+        }
+    }
+    keys_by_namespace.into_iter().map(|(namespace, keys)| (namespace, keys.len())).collect()
+}
+
 /// Returns a hash of a Service's name and protocol. It is stored in the endpoint flags, so that a restarted agent can
 /// match endpoints to Services.
 ///
@@ -135,14 +151,12 @@ impl Endpoints {
         store: &mut impl Store,
         pass: &mut SyncPass<'_>,
     ) -> Result<(), Error> {
-        let mut held = BTreeMap::<&str, usize>::new();
-        if self.reserve.is_reached(self.indices.used() as usize + wanted.len()) {
-            of_frontends(demand.local())
-                .values()
-                .for_each(|(_, service)| *held.entry(&service.namespace).or_default() += 1);
-        }
-        let keys: BTreeSet<EndpointKey> = wanted.keys().chain(&self.released).copied().collect();
-        for key @ (address, tag) in keys {
+        let is_nearly_full = self.reserve.is_reached(self.indices.used() as usize + wanted.len());
+        let held = if is_nearly_full { count_by_namespace(demand, self.reserve.max_held()) } else { BTreeMap::new() };
+        // A pass can replace all endpoints, so copy only the keys that other VIPs still need.
+        let is_shared = |key: &&EndpointKey| !wanted.contains_key(key) && demand.readiness(key).is_some();
+        let shared: Vec<EndpointKey> = self.released.iter().filter(is_shared).copied().collect();
+        for &key @ (address, tag) in wanted.keys().chain(&shared) {
             let Some(is_ready) = demand.readiness(&key) else { continue };
             let flags = ENDPOINT_PRESENT | if is_ready { ENDPOINT_READY } else { 0 } | tag;
             if let Some(index) = self.index(&key) {

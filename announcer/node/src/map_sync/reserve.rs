@@ -39,6 +39,11 @@ impl Reserve {
         used > self.capacity - self.capacity / 8
     }
 
+    /// Returns the maximum number of entries of a namespace that may use the reserve.
+    pub(super) fn max_held(&self) -> usize {
+        self.capacity / 64
+    }
+
     /// Returns whether `namespace` may allocate `count` entries, and records the allocation if so.
     ///
     /// `used` is the number of entries in use or in their grace period. The reserve is available only while the
@@ -48,7 +53,7 @@ impl Reserve {
             return true;
         }
         let recent: usize = self.recent.iter().filter_map(|window| window.get(namespace)).sum();
-        if self.is_reached(used + count) && held + recent + count > self.capacity / 64 {
+        if self.is_reached(used + count) && held + recent + count > self.max_held() {
             return false;
         }
         *self.recent[0].entry(namespace.to_owned()).or_default() += count;
