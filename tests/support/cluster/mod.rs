@@ -293,12 +293,15 @@ impl Cluster {
         .map(drop)
     }
 
-    /// Returns the type, reason and note of each Event about the named object.
+    /// Returns the type, reason and note of each Event that announcer has published about the named object.
+    ///
+    /// The API server publishes Events too, such as a Warning if its repair controller sees a new Service before the
+    /// Service's IPAddress.
     pub fn events_about(&self, name: &str) -> anyhow::Result<Vec<(String, String, String)>> {
         let events = self.api().list(Kind::Event, None)?;
         Ok(events
             .iter()
-            .filter(|e| e["regarding"]["name"] == name)
+            .filter(|e| e["regarding"]["name"] == name && e["reportingController"] == names::REPORTER)
             .map(|e| ["type", "reason", "note"].map(|key| e[key].as_str().unwrap_or_default().to_owned()))
             .map(|[kind, reason, note]| (kind, reason, note))
             .collect())
