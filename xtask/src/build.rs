@@ -13,6 +13,7 @@ use crate::tally::Tally;
 use crate::toolchain;
 use crate::workspace::{Profile, Workspace};
 
+const AGENT_PACKAGES: [&str; 2] = ["announcer", "announcer-cli"];
 const TEST_PACKAGES: [&str; 3] = ["announcer", "announcer-tests", "announcer-cli"];
 
 /// Builds the eBPF object and prints its path (`cargo xtask build-ebpf`).
@@ -35,7 +36,7 @@ pub(crate) fn ebpf(workspace: &Workspace, log: bool) -> Result<()> {
 /// Fails if the build tools cannot be installed or compilation fails.
 pub(crate) fn agent(workspace: &Workspace, profile: Profile) -> Result<()> {
     setup::run(workspace, &[Need::Build])?;
-    cargo_build(workspace, profile, &["announcer", "announcer-cli"])?;
+    cargo_build(workspace, profile, &AGENT_PACKAGES)?;
     println!("{}", workspace.binary(profile, "announcer").display());
     Ok(())
 }
@@ -47,6 +48,15 @@ pub(crate) fn agent(workspace: &Workspace, profile: Profile) -> Result<()> {
 /// Fails if compilation fails.
 pub(crate) fn for_tests(workspace: &Workspace, profile: Profile) -> Result<()> {
     cargo_build(workspace, profile, &TEST_PACKAGES)
+}
+
+/// Builds the release agent for the lab cases that run it. The packages are those of `cargo xtask build --release`, so
+/// that the two share their compiled dependencies.
+///
+/// # Errors
+/// Fails if compilation fails.
+pub(crate) fn release_agent(workspace: &Workspace) -> Result<()> {
+    cargo_build(workspace, Profile::Release, &AGENT_PACKAGES)
 }
 
 /// Builds the agent and the demo, without the kubectl plugin and the test suites.

@@ -98,6 +98,7 @@ pub(crate) fn announcer_tests(workspace: &Workspace, profile: Profile) -> Result
         .current_dir(workspace.root())
         .env("ANNOUNCER_BIN", workspace.binary(profile, "announcer"))
         .env("ANNOUNCER_NEXT", workspace.binary(Profile::Debug, "announcer-next"))
+        .env("ANNOUNCER_RELEASE", workspace.binary(Profile::Release, "announcer"))
         .env("ANNOUNCER_GUEST", workspace.binary(profile, "announcer-guest"))
         .env("ANNOUNCER_KERNELS", workspace.kernels())
         .env("ANNOUNCER_IMAGES", workspace.binary(profile, ""))

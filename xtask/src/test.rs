@@ -230,7 +230,7 @@ fn build_binaries(workspace: &Workspace, suites: &[Suite], selection: &Selection
     }
     if !is_replay && selection.filter.is_some() {
         build::for_tests(workspace, Profile::Debug)?;
-        if !selects_upgrade(workspace, selection)? {
+        if !selects_case(workspace, selection, &["--only-upgrades"])? {
             return build::remove_next_layout(workspace);
         }
     }
@@ -238,10 +238,18 @@ fn build_binaries(workspace: &Workspace, suites: &[Suite], selection: &Selection
     build::for_tests(workspace, Profile::Debug)
 }
 
-/// Whether `selection` includes a case, of any suite, that runs `announcer-next`.
-fn selects_upgrade(workspace: &Workspace, selection: &Selection) -> Result<bool> {
+/// Builds the release agent if a selected case of `lab` runs it.
+fn build_release_agent(workspace: &Workspace, selection: &Selection) -> Result<()> {
+    if !selects_case(workspace, selection, &["lab", "--only-optimized"])? {
+        return Ok(());
+    }
+    build::release_agent(workspace)
+}
+
+/// Whether `selection` includes a case that also matches `restriction`, which are arguments of `announcer-tests run`.
+fn selects_case(workspace: &Workspace, selection: &Selection, restriction: &[&str]) -> Result<bool> {
     let mut command = lab::announcer_tests(workspace, Profile::Debug)?;
-    command.args(["run", "--list", "--only-upgrades"]).args(selection.arguments());
+    command.args(["run", "--list"]).args(restriction).args(selection.arguments());
     let output = command.output().context("cannot start announcer-tests")?;
     ensure!(output.status.success(), "cannot list the cases: {}", String::from_utf8_lossy(&output.stderr));
     Ok(!output.stdout.is_empty())
@@ -249,6 +257,7 @@ fn selects_upgrade(workspace: &Workspace, selection: &Selection) -> Result<bool>
 
 fn cases(workspace: &Workspace, suite: Suite, selection: &Selection) -> Result<Tally> {
     let prepared = match suite {
+        Suite::Lab => build_release_agent(workspace, selection),
         Suite::Vm => build::guest(workspace, "announcer-guest").map(drop),
         Suite::Kubelets => image::for_tests(workspace).and_then(|()| release::for_tests(workspace)),
         _ => Ok(()),

@@ -1,5 +1,7 @@
 //! A user who may only edit one namespace submits objects of the largest size that the API server accepts, and then
 //! fills the namespace's limits, while another namespace's Service rolls out under traffic.
+//!
+//! The agents are release builds, because the limits on memory and delay are claims about the build that users run.
 
 use std::{fs, net::Ipv4Addr, time::Duration};
 
@@ -8,7 +10,7 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
 use crate::support::{
-    cluster::Cluster,
+    cluster::{Build, Cluster},
     kube::{
         Kind, Rules, masquerade,
         objects::{self, CLASS},
@@ -23,8 +25,10 @@ use crate::support::{
 };
 
 const TENANT: &str = "tenant";
-/// A debug build takes seconds to parse one of the objects.
+/// The API server takes seconds to store one of the objects.
 const TIMEOUT: Duration = Duration::from_secs(90);
+/// Maximum time for which a new connection may wait for the other namespace's update.
+const MAX_DELAY: Duration = Duration::from_millis(4_500);
 
 pub(crate) fn cases() -> Vec<Case> {
     [
@@ -33,7 +37,7 @@ pub(crate) fn cases() -> Vec<Case> {
         ("largest_tenant_objects_do_not_disturb_nftables_rules_of_other_namespace", "Proxy", 192 << 20),
     ]
     .map(|(name, ip_mode, memory_limit)| {
-        Case::new(Suite::Lab, name, move |scope| attack(scope, ip_mode, memory_limit)).limit(600).alone().long()
+        Case::new(Suite::Lab, name, move |scope| attack(scope, ip_mode, memory_limit)).limit(600).alone().optimized()
     })
     .into()
 }
@@ -98,7 +102,7 @@ fn roll_out(served: &Served, ip_mode: &str, step: &mut usize) -> anyhow::Result<
     if ip_mode != "Proxy" {
         return apply(objects::State::Draining, &[&new.name]);
     }
-    // With nftables rules, a debug build can lag behind the other node for longer than a client waits. If the only
+    // With nftables rules, one node can apply an update much later than the other node does. If the only
     // ready pod is swapped in one step, SYNs are dropped in that time, so overlap the pods as a Deployment does.
     apply(objects::State::Ready, &[&old.name, &new.name])?;
     apply(objects::State::Draining, &[&new.name])?;
@@ -114,7 +118,8 @@ fn attack(scope: &mut Scope, ip_mode: &str, memory_limit: u64) -> anyhow::Result
     for node in [1, 2] {
         // On a node that masquerades, the agent also keeps its local endpoints in an nftables set.
         masquerade(cluster.lab.node(node), Rules::Nftables)?;
-        cgroups::with_memory_limit(run, &format!("agent{node}"), memory_limit, || cluster.start_agent(node, &[]))?;
+        let start = || cluster.start_build(Build::Release, node, &[]);
+        cgroups::with_memory_limit(run, &format!("agent{node}"), memory_limit, start)?;
     }
     cluster.start_pool()?;
     cluster.wait_agents()?;
@@ -132,7 +137,7 @@ fn attack(scope: &mut Scope, ip_mode: &str, memory_limit: u64) -> anyhow::Result
     let patch = json!({"metadata": {"annotations": annotations}});
     served.cluster.api().merge(Kind::Service, (Some(objects::NAMESPACE), "web"), patch, false)?;
     served.cluster.wait_served(served.vip)?;
-    let prober = Prober::start(served.cluster.lab.client(), served.http(), Duration::from_millis(50), TIMEOUT / 20);
+    let prober = Prober::start(served.cluster.lab.client(), served.http(), Duration::from_millis(50), MAX_DELAY);
     let (cluster, mut step) = (&served.cluster, 0);
 
     // etcd stores at most 1.5 MiB per object. A slice has at most 1,000 endpoints and 20,000 ports.
@@ -179,7 +184,7 @@ fn attack(scope: &mut Scope, ip_mode: &str, memory_limit: u64) -> anyhow::Result
 
     // A restart lists all objects at once.
     served.cluster.ensure_agents_run()?;
-    cgroups::with_memory_limit(run, "agent1", memory_limit, || served.cluster.start_agent(1, &[]))?;
+    cgroups::with_memory_limit(run, "agent1", memory_limit, || served.cluster.start_build(Build::Release, 1, &[]))?;
     served.cluster.agent("n1")?.wait_ready(TIMEOUT)?;
     roll_out(&served, ip_mode, &mut step)?;
     names.iter().try_for_each(|name| wait_reason(&served.cluster, name, StatusReason::Satisfied))?;

@@ -62,6 +62,8 @@ pub enum Build {
     NextLayoutKilled(&'static str),
     /// The normal build, run with a fake wall clock whose offset is controlled by `set_clock`.
     OwnClock,
+    /// The release build. Mark a case that runs it with `Case::optimized`.
+    Release,
 }
 
 /// Sets the wall clock offset of all [`Build::OwnClock`] agents.
@@ -114,6 +116,7 @@ pub(crate) fn binary_of(build: Build) -> anyhow::Result<PathBuf> {
     let (variable, name) = match build {
         Build::Usual | Build::OwnClock => ("ANNOUNCER_BIN", "announcer"),
         Build::NextLayout | Build::NextLayoutKilled(_) => ("ANNOUNCER_NEXT", "announcer-next"),
+        Build::Release => ("ANNOUNCER_RELEASE", "../release/announcer"),
     };
     let path = match std::env::var_os(variable) {
         Some(path) => PathBuf::from(path),
@@ -130,7 +133,13 @@ impl Agent {
         Self::start_build(Build::Usual, lab, node, kubeconfig, extra)
     }
 
-    fn start_build(build: Build, lab: &Lab, node: &Node, kubeconfig: &Path, extra: &[&str]) -> anyhow::Result<Self> {
+    pub(super) fn start_build(
+        build: Build,
+        lab: &Lab,
+        node: &Node,
+        kubeconfig: &Path,
+        extra: &[&str],
+    ) -> anyhow::Result<Self> {
         let (bpffs, run_dir) = (lab.bpffs(node), lab.run_dir(node));
         let mut command = command(&node.namespace, build)?;
         command.env("ANNOUNCER_LOG", log_filter());
@@ -159,11 +168,6 @@ impl Agent {
         command.args(extra);
         let process = Process::start(lab.run, &format!("agent-{}", node.name), command)?;
         Ok(Self { process, namespace: node.namespace.clone(), kubeconfig: kubeconfig.to_owned(), bpffs, run_dir })
-    }
-
-    /// Kills the agent if it is still running and starts it again.
-    pub(super) fn restart(self, lab: &Lab, node: &Node, extra: &[&str]) -> anyhow::Result<Self> {
-        self.replace(Build::Usual, lab, node, extra)
     }
 
     /// Kills the agent if it is still running and starts `build` in its place.

@@ -130,11 +130,16 @@ impl Cluster {
 
     /// Starts or restarts the agent of node `number` with `extra` flags, without waiting for it.
     pub fn start_agent(&mut self, number: u8, extra: &[&str]) -> anyhow::Result<()> {
+        self.start_build(Build::Usual, number, extra)
+    }
+
+    /// Starts or restarts a node's agent from `build`, with `extra` flags, without waiting for it.
+    pub fn start_build(&mut self, build: Build, number: u8, extra: &[&str]) -> anyhow::Result<()> {
         let node = self.lab.node(number);
         let flags = [self.flags, extra].concat();
         let agent = match self.agents.remove(&node.name) {
-            Some(agent) => agent.restart(&self.lab, node, &flags)?,
-            None => Agent::start(&self.lab, node, &self.control.agent_kubeconfig(&node.name)?, &flags)?,
+            Some(agent) => agent.replace(build, &self.lab, node, &flags)?,
+            None => Agent::start_build(build, &self.lab, node, &self.control.agent_kubeconfig(&node.name)?, &flags)?,
         };
         self.agents.insert(node.name.clone(), agent);
         Ok(())

@@ -102,6 +102,8 @@ pub struct Case {
     pub long: bool,
     /// Whether the case runs `announcer-next`, the agent with another BPF map layout.
     pub upgrades: bool,
+    /// Whether the case runs the release build of the agent.
+    pub optimized: bool,
     body: Body,
 }
 
@@ -128,6 +130,7 @@ impl Case {
             alone: false,
             long: false,
             upgrades: false,
+            optimized: false,
             body: Box::new(body),
         }
     }
@@ -166,6 +169,13 @@ impl Case {
     pub fn upgrades(mut self) -> Self {
         self.upgrades = true;
         self
+    }
+
+    /// Marks a case that runs the release build. That build takes minutes, so the case runs only with `--long`.
+    #[must_use]
+    pub fn optimized(mut self) -> Self {
+        self.optimized = true;
+        self.long()
     }
 
     /// Runs the case in this process. It also fails if one of the lab's [vital](crate::support::lab::vital) daemons has

@@ -46,6 +46,9 @@ pub struct Options {
     /// Run only the cases that need the binary announcer-next.
     #[arg(long)]
     pub only_upgrades: bool,
+    /// Run only the cases that need the release build of the agent.
+    #[arg(long)]
+    pub only_optimized: bool,
     /// List the cases without running them.
     #[arg(long)]
     pub list: bool,
@@ -116,6 +119,7 @@ pub fn run(registry: Vec<Case>, options: &Options) -> anyhow::Result<bool> {
         })
         .filter(|c| options.filter.is_empty() || options.filter.iter().any(|f| c.name.contains(f)))
         .filter(|c| c.upgrades || !options.only_upgrades)
+        .filter(|c| c.optimized || !options.only_optimized)
         .collect();
     if options.list {
         for case in &selected {
