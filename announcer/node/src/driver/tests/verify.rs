@@ -12,9 +12,6 @@ const TICK: Duration = Duration::from_nanos(1 << TICK_SHIFT);
 /// Maximum number of VIPs at which a running agent checks itself. An unoptimized full pass would delay a larger one.
 #[cfg(not(feature = "test-doubles"))]
 const MAX_VIPS: usize = 50;
-/// Maximum number of Service ports at which it does so. The second plan would also double the plan's memory.
-#[cfg(not(feature = "test-doubles"))]
-const MAX_FRONTENDS: usize = 500;
 
 impl<P: Platform> Driver<P> {
     /// Whether nothing is pending, and no timer of the plan is due.
@@ -27,9 +24,7 @@ impl<P: Platform> Driver<P> {
     /// Checks the plan of a small cluster before each flow table scan, so that every lab test covers the invariant.
     #[cfg(not(feature = "test-doubles"))]
     pub(super) fn verify_occasionally(&mut self, now: Moment) {
-        let is_small =
-            self.election().vips.len() <= MAX_VIPS && self.agent.forwarding().services.len() <= MAX_FRONTENDS;
-        if now < self.next_scan || !is_small {
+        if now < self.next_scan || self.election().vips.len() > MAX_VIPS {
             return;
         }
         self.schedule_remaining_work(now);
