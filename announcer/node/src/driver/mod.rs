@@ -241,7 +241,7 @@ impl<P: Platform> Driver<P> {
             let settings = self.election_settings();
             self.allocation.poll(&mut self.agent, settings);
         }
-        #[cfg(all(debug_assertions, not(feature = "test-doubles")))]
+        #[cfg(debug_assertions)]
         self.verify_occasionally(now);
         self.run_periodic_work(now);
         self.schedule_remaining_work(now);

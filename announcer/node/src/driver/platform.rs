@@ -25,6 +25,9 @@ pub trait Platform {
     /// The node's BPF maps.
     type Store: Store;
 
+    /// Whether a simulator runs the driver. A debug build then leaves the checks of its plan to that simulator.
+    const IS_SIMULATED: bool = false;
+
     /// Returns the time on the agent's clock, which may advance during a call into the driver.
     fn now(&self) -> Moment;
 

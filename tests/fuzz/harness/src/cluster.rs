@@ -166,6 +166,8 @@ pub(crate) struct FuzzPlatform {
 impl Platform for FuzzPlatform {
     type Store = MemoryStore;
 
+    const IS_SIMULATED: bool = true;
+
     fn now(&self) -> Moment {
         self.now
     }

@@ -35,6 +35,8 @@ pub(crate) struct SimulatedPlatform {
 impl Platform for SimulatedPlatform {
     type Store = MemoryStore;
 
+    const IS_SIMULATED: bool = true;
+
     fn now(&self) -> Moment {
         self.now
     }

@@ -10,7 +10,6 @@ use super::{Driver, Platform, maps::ticks};
 /// The datapath's clock is coarser than the agent's, so a timer of a Maglev table can fire this much too late.
 const TICK: Duration = Duration::from_nanos(1 << TICK_SHIFT);
 /// Maximum number of VIPs at which a running agent checks itself. An unoptimized full pass would delay a larger one.
-#[cfg(not(feature = "test-doubles"))]
 const MAX_VIPS: usize = 50;
 
 impl<P: Platform> Driver<P> {
@@ -22,9 +21,8 @@ impl<P: Platform> Driver<P> {
     }
 
     /// Checks the plan of a small cluster before each flow table scan, so that every lab test covers the invariant.
-    #[cfg(not(feature = "test-doubles"))]
     pub(super) fn verify_occasionally(&mut self, now: Moment) {
-        if now < self.next_scan || self.election().vips.len() > MAX_VIPS {
+        if P::IS_SIMULATED || now < self.next_scan || self.election().vips.len() > MAX_VIPS {
             return;
         }
         self.schedule_remaining_work(now);
