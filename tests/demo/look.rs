@@ -10,6 +10,7 @@ pub(super) fn keep(cluster: &mut Cluster, facts: &Facts) -> anyhow::Result<()> {
     let kubectl = cluster.control.kubectl_line();
     let agent = &cluster.agents[&facts.failover.next_leader];
     println!("\nThe lab is still running. Try these commands:\n");
+    let sudo = if std::env::var_os("SUDO_UID").is_some() { "sudo " } else { "" };
     for (what, line) in [
         ("Send a request from the client", format!("nsenter --net=/run/netns/{client} curl -s http://{}/", facts.vip)),
         ("See which node answers ARP", format!("nsenter --net=/run/netns/{client} arping -c 3 {}", facts.vip)),
@@ -22,7 +23,7 @@ pub(super) fn keep(cluster: &mut Cluster, facts: &Facts) -> anyhow::Result<()> {
         ("Read its metrics", format!("{} curl -s http://127.0.0.1:7962/metrics", agent.enter())),
         ("Read its log", format!("tail {}", agent.log_path().display())),
     ] {
-        println!("  # {what}\n  {line}\n");
+        println!("  # {what}\n  {sudo}{line}\n");
     }
     println!("To remove the lab, run: cargo xtask demo --clean");
     Ok(())

@@ -23,6 +23,7 @@ use crate::support::{
         traffic::{self, Clients, Prober},
         wire,
     },
+    sudo_user,
     wait::wait_until,
 };
 
@@ -307,6 +308,7 @@ fn pull_cable(
     if let Some(file) = record {
         let chart = chart::draw(&impact.requests.probes, cut, leader, outage)?;
         fs::write(file, chart).with_context(|| format!("cannot write {}", file.display()))?;
+        sudo_user::transfer(file)?;
     }
 
     // A reply would update the client's ARP cache and could shorten the outage, so this request comes after it.

@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeSet, path::Path, process::Command, thread, time::Duration};
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 
 use crate::support::{
     cluster::Cluster,
     kube::Binaries,
     lab::{Shape, traffic::udp_request, wire},
-    runner::{Case, Scope, Suite, skip},
+    runner::{Case, Scope, Suite},
     shared_cluster::{FETCH_TIMEOUT, Served},
 };
 
@@ -22,7 +22,7 @@ const PAYLOAD: [u8; 1_000] = [0x5A; 1_000];
 
 fn captured(scope: &mut Scope) -> anyhow::Result<()> {
     let Some(tshark) = Binaries::other("tshark") else {
-        return skip("tshark is not installed; run `cargo xtask test ecosystem` to fetch it");
+        bail!("tshark is not installed; run `cargo xtask test ecosystem` to fetch it");
     };
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 2, clients: 1 })?;
     cluster.force_xdp()?;

@@ -2,7 +2,7 @@
 
 use std::{net::Ipv4Addr, path::Path, time::Duration};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use serde_json::{Value, json};
 
 use super::browser::Browser;
@@ -14,7 +14,7 @@ use crate::support::{
         objects::{self, State},
     },
     lab::{GATEWAY, Process, Shape, traffic::Prober},
-    runner::{Case, Scope, Suite, skip},
+    runner::{Case, Scope, Suite},
     shared_cluster::FETCH_TIMEOUT,
     wait::{wait_for, wait_until},
 };
@@ -46,7 +46,7 @@ pub(super) fn cases() -> Vec<Case> {
 /// Starts the dashboard, and opens it in a browser.
 fn open(scope: &Scope, cluster: &Cluster, plugin: &Plugin) -> anyhow::Result<(Process, Browser)> {
     let Some(chromium) = Binaries::other("chromium-headless-shell") else {
-        return skip("chromium-headless-shell is not installed; run `cargo xtask test ecosystem` to fetch it");
+        bail!("chromium-headless-shell is not installed; run `cargo xtask test ecosystem` to fetch it");
     };
     let ui = Process::start(scope.run, "ui", plugin.command(&["ui", "0"])?)?;
     let url = wait_until("the plugin prints its URL", Duration::from_secs(30), || {
@@ -173,7 +173,9 @@ fn healthy(scope: &mut Scope) -> anyhow::Result<()> {
                 == true)
         })?;
         browser.emulate((1280, 880), "dark")?;
-        browser.screenshot(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file))?;
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file);
+        browser.screenshot(&path)?;
+        crate::support::sudo_user::transfer(&path)?;
     }
     ensure_selected_row_stays(&mut browser, "home-automation", "home-assistant")?;
     ensure_text_fits(&mut browser)?;

@@ -6,7 +6,7 @@ use std::{
 };
 
 use announcer_core::state::Family;
-use anyhow::Context;
+use anyhow::{Context, bail};
 use serde_json::{Value, json};
 
 use super::{
@@ -19,7 +19,7 @@ use crate::support::{
         objects::{self, State},
     },
     lab::{GATEWAY, Shape},
-    runner::{Scope, skip},
+    runner::Scope,
     wait::{wait_for, wait_until},
 };
 
@@ -44,7 +44,7 @@ impl Home {
     /// state.
     pub(super) fn of(scope: &mut Scope) -> anyhow::Result<&mut Self> {
         if [KubeProxy::program(), NameServer::program(), ExternalDns::program()].contains(&None) {
-            return skip("required binaries are missing; run `cargo xtask test ecosystem` to build them");
+            bail!("required binaries are missing; run `cargo xtask test ecosystem` to build them");
         }
         let home = scope.shared(Self::new)?;
         home.cluster.ensure_agents_run()?;

@@ -2,7 +2,7 @@
 
 use std::{fs, net::Ipv4Addr, path::PathBuf, time::Duration};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use serde_json::{Value, json};
 
 use crate::support::{
@@ -12,7 +12,7 @@ use crate::support::{
         objects::{self, CLASS},
     },
     lab::{Process, Shape, traffic::fetch, wire},
-    runner::{Scope, skip},
+    runner::Scope,
     wait::{wait_for, wait_until},
 };
 
@@ -95,7 +95,7 @@ fn apply(cluster: &Cluster, name: &str, items: &[Value]) -> anyhow::Result<()> {
 
 pub(super) fn takes_over(scope: &mut Scope) -> anyhow::Result<()> {
     let (Some(speaker), Some(_)) = (program(), KubeProxy::program()) else {
-        return skip("required binaries are missing; run `cargo xtask test ecosystem` to build them");
+        bail!("required binaries are missing; run `cargo xtask test ecosystem` to build them");
     };
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
     cluster.api().apply(&objects::pool("lan", json!([{"start": pool_address(0).to_string()}])))?;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use serde_json::{Value, json};
 
 use crate::support::{
@@ -14,7 +14,7 @@ use crate::support::{
         blocks::{ARGO_HEALTH, CHART_FROM_CHECKOUT, CHART_NAMESPACE, CHART_VALUES, WITHOUT_CRD},
         manifests::{self, Manifest},
     },
-    runner::{Case, Scope, Suite, skip},
+    runner::{Case, Scope, Suite},
     wait::wait_for,
 };
 
@@ -34,7 +34,7 @@ pub(super) fn cases() -> Vec<Case> {
 /// Returns a cluster with announcer installed as described in the Helm guide.
 fn cluster(scope: &mut Scope) -> anyhow::Result<&mut Cluster> {
     if let Some(missing) = ["helm", "lua5.1", CRDS].into_iter().find(|name| Binaries::other(name).is_none()) {
-        return skip(format!("{missing} is missing; run `cargo xtask test ecosystem` to fetch it"));
+        bail!("{missing} is missing; run `cargo xtask test ecosystem` to fetch it");
     }
     scope.shared(|scope| {
         let cluster = Cluster::bare(scope.run, Shape { nodes: 1, clients: 1 })?;

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use serde_json::{Value, json};
 
 use crate::support::{
@@ -21,7 +21,7 @@ use crate::support::{
     },
     lab::{GATEWAY, Process, Shape, node_address, traffic::Held},
     pages::blocks::SCRAPE_CONFIG,
-    runner::{Case, Scope, Suite, skip},
+    runner::{Case, Scope, Suite},
     wait::{wait_for, wait_until},
 };
 
@@ -53,7 +53,7 @@ struct Monitored {
 impl Monitored {
     fn of(scope: &mut Scope) -> anyhow::Result<&mut Self> {
         if Binaries::other("promtool").is_none() {
-            return skip("promtool is not installed; run `cargo xtask test ecosystem` to fetch it");
+            bail!("promtool is not installed; run `cargo xtask test ecosystem` to fetch it");
         }
         scope.shared(Self::new)
     }

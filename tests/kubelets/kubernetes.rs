@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use serde_json::{Value, json};
 
 use super::machine::{GUEST, Machine, program, programs, reference};
@@ -16,7 +16,7 @@ use crate::support::{
     cluster::{Cluster, SYSTEM},
     kube::{Components, ControlPlane, Etcd, KubeProxy, Rules, objects},
     lab::{Lab, Process, RunId, Shape, reaper},
-    runner::{Scope, skip},
+    runner::Scope,
     wait::{wait_for, wait_until},
 };
 
@@ -53,7 +53,7 @@ impl Kubernetes {
     /// etcd topology.
     pub(super) fn with(scope: &mut Scope, etcd: Etcd) -> anyhow::Result<&mut Self> {
         if let Err(missing) = programs() {
-            return skip(format!("{missing:#}"));
+            bail!("{missing:#}");
         }
         scope.shared(|scope| Self::new(scope.run, etcd))
     }

@@ -170,7 +170,7 @@ mod tests {
         Ok(())
     }
 
-    // The container determines the LLVM version that links the eBPF object.
+    // The container determines the C library that is linked into the agent.
     #[test]
     fn release_is_built_in_container_of_build_workflow() -> anyhow::Result<()> {
         let release: Value = serde_saphyr::from_str(RELEASE_WORKFLOW)?;

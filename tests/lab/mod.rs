@@ -11,6 +11,7 @@ mod harness;
 mod ipam;
 mod kubernetes;
 mod operations;
+mod quick;
 mod security;
 mod services;
 
@@ -100,5 +101,6 @@ pub fn all() -> Vec<Case> {
     .into_iter()
     .flatten()
     .map(api_suite::mark)
+    .map(quick::mark)
     .collect()
 }

@@ -15,23 +15,38 @@ pub mod verifier;
 use std::collections::BTreeSet;
 
 use announcer_ebpf::abi::Outcome;
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 
-use crate::support::runner::{Case, Scope, Suite, skip};
+use crate::support::{
+    lab::kernel,
+    runner::{Case, Scope, Suite, skip},
+};
 
 /// Name of the group of packet tests that share one process. The table-driven tests also share one loaded BPF object.
 const GROUP: &str = "packets";
+
+/// The rows that decapsulate a packet whose inner and outer IP families differ. With tc, that requires Linux 6.4.
+const MIXED_FAMILY_ROWS: [&str; 5] = [
+    "packet is decapsulated when inner and outer IP families differ",
+    // UDP tunnels have an outer IPv4 header.
+    "UDP tunnel packet from same L2 segment is delivered, over IPv6",
+    "packet redirected by another node through UDP tunnel is delivered to pod, over IPv6",
+    "node with outdated tables returns search through UDP tunnel, over IPv6",
+    "search from UDP tunnel is incomplete while Suspect node's tables are missing, over IPv6",
+];
 
 /// Returns all test cases of the `packets` suite.
 #[must_use]
 pub fn all() -> Vec<Case> {
     let rows = rows::all().into_iter().map(|row| {
         let name = row.name.clone();
-        case(name, move |scope| row.play(scope.shared(|_| rig::Rig::lan())?))
+        case(name, move |scope| {
+            require_kernel_for(&row)?;
+            row.play(scope.shared(|_| rig::Rig::lan())?)
+        })
     });
-    // Each check loads its own BPF object, so the checks can run concurrently. The long limit is for the check that
-    // rebuilds the object.
-    let checks = rows::CHECKS.iter().map(|(name, check)| alone(*name, |_| check()).limit(300));
+    // Each check loads its own BPF object, so the checks can run concurrently.
+    let checks = rows::CHECKS.iter().map(|(name, check)| alone(*name, |_| check()));
     let mut all: Vec<_> = rows.chain(checks).collect();
     all.push(alone(verifier::NAME, verifier::every_program_loads));
     let busy_day = "flows keep their pods throughout simulated day of heavy traffic";
@@ -43,18 +58,27 @@ pub fn all() -> Vec<Case> {
         Case::new(Suite::Packets, "every datapath outcome is covered by a packet test", |_| every_outcome_has_a_row())
             .group(GROUP),
     );
-    all
+    all.into_iter().map(Case::quick).collect()
 }
 
-/// Creates a case in the shared group. It is skipped if BPF programs cannot be loaded.
+/// Skips the current case if the running kernel is too old for `row`.
+fn require_kernel_for(row: &row::Row) -> Result<()> {
+    let is_mixed = MIXED_FAMILY_ROWS.iter().any(|name| row.name.starts_with(name)) && row.name.ends_with("via tc");
+    if is_mixed && kernel::version()? < (6, 4) {
+        return skip("tc can decapsulate a packet of another IP family only since Linux 6.4");
+    }
+    Ok(())
+}
+
+/// Creates a case in the shared group. It fails if BPF programs cannot be loaded.
 fn case(name: impl Into<String>, body: impl Fn(&mut Scope) -> Result<()> + 'static) -> Case {
     alone(name, body).group(GROUP)
 }
 
-/// Creates a case that runs in its own process. It is skipped if BPF programs cannot be loaded.
+/// Creates a case that runs in its own process. It fails if BPF programs cannot be loaded.
 fn alone(name: impl Into<String>, body: impl Fn(&mut Scope) -> Result<()> + 'static) -> Case {
     Case::new(Suite::Packets, name, move |scope| match rig::unavailable() {
-        Some(why) => skip(why),
+        Some(why) => bail!(why),
         None => body(scope),
     })
 }

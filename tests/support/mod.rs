@@ -3,6 +3,7 @@
 pub mod cluster;
 pub mod kube;
 pub mod lab;
+pub mod sudo_user;
 pub mod wait;
 
 #[cfg(feature = "suites")]

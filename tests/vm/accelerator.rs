@@ -1,7 +1,7 @@
 use std::{fs, path::Path, time::Duration};
 
 use super::{
-    kernel::{Kernel, directory},
+    kernel::Kernel,
     machine::{Machine, Nics, Place, VmConfig},
 };
 use crate::support::{
@@ -9,7 +9,7 @@ use crate::support::{
     runner::Scope,
 };
 
-/// Name of the file that caches the selected accelerator, so that KVM is probed only once per host boot.
+/// Name of the file in the log directory that caches the selected accelerator, so that a run probes KVM only once.
 const NOTE: &str = "accelerator";
 
 /// The QEMU accelerator.
@@ -24,15 +24,13 @@ pub(super) enum Accelerator {
 impl Accelerator {
     /// Selects KVM only if a VM boots with it, because `/dev/kvm` can be accessible and still not work.
     pub(super) fn choose(scope: &Scope, kernel: &Kernel) -> anyhow::Result<Self> {
-        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-        let path = directory()?.join(NOTE);
-        let noted = |chosen: Self| format!("{} {}\n", chosen.name(), boot.trim());
+        let path = scope.logs.join(NOTE);
         let note = fs::read_to_string(&path).unwrap_or_default();
-        if let Some(known) = [Self::Kvm, Self::Emulation].into_iter().find(|known| note == noted(*known)) {
+        if let Some(known) = [Self::Kvm, Self::Emulation].into_iter().find(|known| note == known.name()) {
             return Ok(known);
         }
         let chosen = if Path::new("/dev/kvm").exists() && boots(scope, kernel) { Self::Kvm } else { Self::Emulation };
-        fs::write(path, noted(chosen))?;
+        fs::write(path, chosen.name())?;
         Ok(chosen)
     }
 

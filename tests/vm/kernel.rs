@@ -8,7 +8,7 @@ use anyhow::Context;
 
 use crate::support::runner::skip;
 
-/// Names of the kernels that the tests boot, the oldest first. `cargo xtask setup` fetches them.
+/// Names of the kernels that the tests boot, the oldest first. `cargo xtask` fetches those that a run needs.
 pub(super) const KERNELS: [&str; 3] = ["6.1", "6.12", "newest"];
 /// Name of the kernel that also has the drivers of physical NICs.
 pub(super) const GENERIC: &str = "generic";
@@ -24,12 +24,13 @@ pub(super) struct Kernel {
 }
 
 impl Kernel {
-    /// Finds the kernel `name`, or skips the case if it is unavailable.
+    /// Finds the kernel `name`, or skips the case if the distribution cannot provide it.
     pub(super) fn find(name: &str) -> anyhow::Result<Self> {
         let dir = directory()?.join(name);
         let Ok(release) = fs::read_to_string(dir.join("release")) else {
-            let why = fs::read_to_string(dir.join("unavailable"));
-            return skip(format!("no kernel {name}: {}", why.as_deref().unwrap_or("run `cargo xtask setup`")));
+            let why = fs::read_to_string(dir.join("unavailable"))
+                .with_context(|| format!("no kernel {name}; run this case through `cargo xtask test vm`"))?;
+            return skip(format!("no kernel {name}: {why}"));
         };
         let needs = fs::read_to_string(dir.join("modules.dep")).context("reading the kernel's modules")?;
         Ok(Self { release: release.trim().to_owned(), needs: read_needs(&needs), dir })

@@ -25,7 +25,7 @@ use crate::{
     packets::verifier::OBJECT,
     support::{
         lab::{Namespace, RunId, reaper},
-        runner::{Verdict, skip},
+        runner::Verdict,
     },
 };
 
@@ -99,13 +99,13 @@ impl Model {
         }
     }
 
-    /// Returns a QEMU that emulates the model, or skips the case if there is none.
+    /// Returns the QEMU for the model. Debian 12's has no igb, so setup unpacks a newer one there.
     fn emulator(self) -> anyhow::Result<PathBuf> {
         if self != Self::Igb {
             return Ok(QEMU.into());
         }
         let newer = directory()?.join("qemu/usr/bin").join(QEMU);
-        if newer.is_file() { Ok(newer) } else { skip("no QEMU that emulates igb: run `cargo xtask setup`") }
+        Ok(if newer.is_file() { newer } else { QEMU.into() })
     }
 }
 

@@ -34,7 +34,7 @@ use std::time::Duration;
 
 pub use shell::{Options as ShellOptions, shell};
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, bail, ensure};
 
 use self::{
     accelerator::Accelerator,
@@ -56,17 +56,6 @@ const LIMIT: Duration = Duration::from_secs(240);
 /// reloaded after each failure.
 const MAX_FAILED_ROWS: usize = 5;
 
-/// Packet tests whose tc variants are skipped on the oldest kernel. They decapsulate a packet whose inner and outer IP
-/// families differ, which requires Linux 6.4.
-const NOT_ON_OLDEST: [&str; 5] = [
-    "packet is decapsulated when inner and outer IP families differ",
-    // UDP tunnels have an outer IPv4 header.
-    "UDP tunnel packet from same L2 segment is delivered, over IPv6",
-    "packet redirected by another node through UDP tunnel is delivered to pod, over IPv6",
-    "node with outdated tables returns search through UDP tunnel, over IPv6",
-    "search from UDP tunnel is incomplete while Suspect node's tables are missing, over IPv6",
-];
-
 const VM_CONFIG: VmConfig<'static> = VmConfig {
     modules: &["virtio_pci", "virtio_net", "veth", "sch_ingress", "cls_bpf"],
     programs: &[],
@@ -80,7 +69,13 @@ pub fn all() -> Vec<Case> {
     for kernel in KERNELS {
         // Cases on the same kernel share a VM until one fails.
         let case = |name: &str, body: Body| {
-            Case::new(Suite::Vm, format!("kernel {kernel}: {name}"), body).group(kernel).limit(300)
+            let case = Case::new(Suite::Vm, format!("kernel {kernel}: {name}"), body).group(kernel).limit(300);
+            match kernel {
+                _ if kernel == KERNELS[0] => case.quick(),
+                // The kernel of Debian sid changes without a commit.
+                _ if kernel == KERNELS[2] => case.long(),
+                _ => case,
+            }
         };
         for name in [packets::verifier::NAME].into_iter().chain(attach::NAMES) {
             let case = case(name, Box::new(move |scope| ordered(scope, kernel, name)));
@@ -89,7 +84,7 @@ pub fn all() -> Vec<Case> {
         }
         let tables: Body = Box::new(move |scope| packet_tables(scope, kernel, 1));
         all.push(case("all packet tests pass", tables).limit(1_200).long());
-        all.push(case("VM powers off cleanly", Box::new(power_off)));
+        all.push(case("VM powers off cleanly", Box::new(move |scope| power_off(scope, kernel))));
     }
     // This case has its own VM, because the group of the oldest kernel already takes the longest.
     let sample = format!("kernel {}: every 20th packet test passes", KERNELS[0]);
@@ -120,31 +115,28 @@ fn ordered(scope: &mut Scope, kernel: &'static str, name: &str) -> anyhow::Resul
 
 /// Runs every `nth` table-driven packet test in the VM.
 fn packet_tables(scope: &mut Scope, kernel: &'static str, nth: usize) -> anyhow::Result<()> {
-    let is_beyond = |name: &str| {
-        kernel == KERNELS[0] && NOT_ON_OLDEST.iter().any(|row| name.starts_with(row)) && name.ends_with("via tc")
-    };
-    let rows = packets::rows::all().into_iter().step_by(nth).filter(|row| !is_beyond(&row.name));
-    let rows: Vec<_> = rows.collect();
+    let rows: Vec<_> = packets::rows::all().into_iter().step_by(nth).collect();
     let vm = vm(scope, kernel)?;
-    let mut failed = Vec::new();
+    let (mut failed, mut skipped) = (Vec::new(), 0);
     for row in &rows {
-        if let (_, Verdict::Failed(why)) = vm.order(&Order::Case(row.name.to_owned()), LIMIT)? {
-            failed.push(format!("{}: {why}", row.name));
-            if failed.len() == MAX_FAILED_ROWS {
-                break;
-            }
+        let (_, verdict) = vm.order(&Order::Case(row.name.to_owned()), LIMIT)?;
+        match verdict {
+            Verdict::Passed => {}
+            Verdict::Skipped(_) => skipped += 1,
+            Verdict::Failed(why) => failed.push(format!("{}: {why}", row.name)),
+        }
+        if failed.len() == MAX_FAILED_ROWS {
+            break;
         }
     }
-    scope.note(format!("{} rows", rows.len()));
+    scope.note(format!("{} rows, of which {skipped} need a newer kernel", rows.len()));
     ensure!(failed.is_empty(), "rows failed: {}", failed.join("\n"));
     Ok(())
 }
 
-fn power_off(scope: &mut Scope) -> anyhow::Result<()> {
-    match scope.take_shared::<Machine>() {
-        Some(vm) => vm.power_off(),
-        None => skip("no VM is running"),
-    }
+fn power_off(scope: &mut Scope, kernel: &'static str) -> anyhow::Result<()> {
+    vm(scope, kernel)?;
+    scope.take_shared::<Machine>().context("no VM is running")?.power_off()
 }
 
 /// Returns the VM that the cases of a group share, or boots one with `kernel`.

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use super::{
     accelerator::Accelerator,
     inside,
-    kernel::{KERNELS, Kernel},
+    kernel::{GENERIC, KERNELS, Kernel},
     machine::{self, Nics, VmConfig},
     programs,
 };
@@ -26,7 +26,7 @@ const PROGRAMS: [&str; 25] = [
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// Kernel to boot
-    #[arg(long, default_value = KERNELS[1], value_parser = KERNELS)]
+    #[arg(long, default_value = KERNELS[1], value_parser = [KERNELS[0], KERNELS[1], KERNELS[2], GENERIC])]
     kernel: String,
 }
 

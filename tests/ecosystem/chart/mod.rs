@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use serde_json::{Value, json};
 
 use self::rendering::Renderer;
@@ -19,7 +19,7 @@ use crate::support::{
     cluster::{Cluster, SYSTEM, pool_address},
     kube::{Binaries, Kind, objects},
     lab::Shape,
-    runner::{Case, Scope, Suite, skip},
+    runner::{Case, Scope, Suite},
     wait::wait_for,
 };
 
@@ -59,7 +59,7 @@ fn chart_directory() -> PathBuf {
 
 fn cluster(scope: &mut Scope) -> anyhow::Result<&mut Cluster> {
     if Binaries::other("helm").is_none() {
-        return skip("helm is not installed; run `cargo xtask test ecosystem` to fetch it");
+        bail!("helm is not installed; run `cargo xtask test ecosystem` to fetch it");
     }
     scope.shared(|scope| Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 }))
 }
@@ -251,7 +251,7 @@ fn notes(cluster: &mut Cluster) -> anyhow::Result<()> {
 
 fn release_lifecycle(scope: &mut Scope) -> anyhow::Result<()> {
     if Binaries::other("helm").is_none() {
-        return skip("helm is not installed; run `cargo xtask test ecosystem` to fetch it");
+        bail!("helm is not installed; run `cargo xtask test ecosystem` to fetch it");
     }
     let mut cluster = Cluster::bare(scope.run, Shape { nodes: 1, clients: 1 })?;
     let values = json!({

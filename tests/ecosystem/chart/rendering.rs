@@ -2,12 +2,12 @@
 
 use std::{fs, os::unix::fs::symlink, path::PathBuf, process::Command};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::chart_directory;
-use crate::support::{cluster::SYSTEM, kube::Binaries, pages::flux, runner::skip};
+use crate::support::{cluster::SYSTEM, kube::Binaries, pages::flux};
 
 const NAME_LABEL: &str = "app.kubernetes.io/name";
 
@@ -21,7 +21,7 @@ pub(super) struct Renderer {
 impl Renderer {
     pub(super) fn new() -> anyhow::Result<Self> {
         let Some(helm) = Binaries::other("helm") else {
-            return skip("helm is not installed; run `cargo xtask test ecosystem` to fetch it");
+            bail!("helm is not installed; run `cargo xtask test ecosystem` to fetch it");
         };
         Ok(Self { helm, directory: TempDir::new()?, namespace: SYSTEM })
     }

@@ -28,7 +28,7 @@ use crate::support::{
         Far, Node, ROUTER, ping,
         traffic::{Held, fetch},
     },
-    runner::{Scope, skip},
+    runner::Scope,
     wait::wait_for,
 };
 
@@ -85,7 +85,7 @@ fn wait_proxy_reported(cluster: &Cluster) -> anyhow::Result<()> {
 
 pub(super) fn advertised(scope: &mut Scope) -> anyhow::Result<()> {
     if KubeProxy::program().is_none() {
-        return skip("kube-proxy is not installed; run `cargo xtask setup`");
+        bail!("kube-proxy is not installed; run `cargo xtask setup`");
     }
     let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &frr("")?);
     let mut routed = Routed::without_agents(scope.run, start)?;

@@ -15,7 +15,7 @@ use crate::support::{
         Kind,
         objects::{self, State},
     },
-    lab::Process,
+    lab::{Process, kernel},
     runner::{Case, Scope, Suite},
     shared_cluster::Served,
     wait::wait_for,
@@ -130,7 +130,8 @@ fn no_endpoints(scope: &mut Scope) -> anyhow::Result<()> {
     let has_failed = |service| log.lines().any(|line| line.starts_with("FAILED") && line.contains(service));
     ensure!(status.code() == Some(1) && SERVICES.into_iter().all(has_failed), "{status}: {log}");
     let node = concat!("| 1 | ", env!("CARGO_PKG_VERSION"), " | Talos 1.11.2 |");
-    let facts = ["Kubernetes: 1.", "Flannel 0.27.4", node, "arm64 | veth, MTU 1500, tcx", "FAILED", "NoEndpoints"];
+    let interface = format!("arm64 | veth, MTU 1500, {}", kernel::tc_mode_name());
+    let facts = ["Kubernetes: 1.", "Flannel 0.27.4", node, &interface, "FAILED", "NoEndpoints"];
     check_report(cluster, "no-endpoints", &facts)?;
     finalize(cluster)
 }

@@ -16,7 +16,7 @@ use crate::support::{
     lab::{
         Lab, Node, Pod, Shape,
         foreign::{Foreign, Place},
-        node_mac,
+        kernel, node_mac,
         traffic::{download, fetch, upload},
         wire::arp_answers,
     },
@@ -66,6 +66,9 @@ fn set_mtu(lab: &Lab, pods: &[Pod], mtu: u32) -> anyhow::Result<()> {
 
 /// Tests forwarding in one attach mode while the MTU changes from 1500 to 9000 and back.
 fn served(scope: &mut Scope, setting: ModeSetting, expected: AttachMode) -> anyhow::Result<()> {
+    if expected == AttachMode::Tcx {
+        kernel::require_tcx()?;
+    }
     let lab = Lab::new(scope.run, Shape { nodes: 2, clients: 1 })?;
     let pods = pods(&lab)?;
     if expected == AttachMode::NativeFrags {
@@ -113,7 +116,7 @@ fn without_xdp(scope: &mut Scope) -> anyhow::Result<()> {
     let link = own_link(node, "d0", 0xd0)?;
     let mut machine = Machine::start(&lab, node)?;
     let mode = machine.attach_to(&link)?;
-    ensure!(mode == AttachMode::Tcx, "a bridge is served in mode {mode:?}");
+    ensure!(mode == kernel::tc_mode(), "a bridge is served in mode {mode:?}");
     let shown = || node.namespace.text("ip -d link show dev d0");
     ensure!(!shown()?.contains("xdp"), "{}", shown()?);
     drop(machine);
@@ -121,7 +124,7 @@ fn without_xdp(scope: &mut Scope) -> anyhow::Result<()> {
     // The next agent adopts the existing attachment.
     let mut next = Datapath::open(settings(&lab, node))?;
     let mode = node.namespace.run(|| next.attach(&link))?;
-    ensure!(mode == AttachMode::Tcx, "adopted in mode {mode:?}");
+    ensure!(mode == kernel::tc_mode(), "adopted in mode {mode:?}");
     node.namespace.run(|| datapath::cleanup(&lab.bpffs(node), &lab.run_dir(node)))?;
     ensure!(!shown()?.contains("xdp"), "{}", shown()?);
     Ok(())
@@ -156,7 +159,7 @@ fn responsive(scope: &mut Scope) -> anyhow::Result<()> {
     // The agent loads the datapath for one interface at a time.
     for index in 1..=3 {
         wait_for("the datapath is attached", TIMEOUT, || {
-            Ok(agent.node_status()?["interfaces"][index]["mode"] == "tcx")
+            Ok(agent.node_status()?["interfaces"][index]["mode"] == kernel::tc_mode_name())
         })?;
     }
 
@@ -219,13 +222,14 @@ fn occupied(scope: &mut Scope) -> anyhow::Result<()> {
         let message =
             attached.and_then(|attached| attached.occupant.as_ref()).map_or("", |program| &program.description);
         ensure!(message.starts_with("foreign, id "), "{attached:?}");
-        ensure!(attached.is_some_and(|attached| attached.mode == AttachMode::Tcx), "{attached:?}");
+        ensure!(attached.is_some_and(|attached| attached.mode == kernel::tc_mode()), "{attached:?}");
     }
     fetch_some(&lab)
 }
 
 fn chained(scope: &mut Scope) -> anyhow::Result<()> {
     const PLACES: [Place; 2] = [Place::TcxIngress, Place::TcxEgress];
+    kernel::require_tcx()?;
     let lab = Lab::new(scope.run, Shape { nodes: 2, clients: 1 })?;
     let pods = pods(&lab)?;
     let all: Vec<&Pod> = pods.iter().collect();
@@ -260,7 +264,10 @@ fn unfinished(scope: &mut Scope) -> anyhow::Result<()> {
     for pod in [&pods[1], &pods[0]] {
         for machine in start(&lab, &[pod], ModeSetting::Native)? {
             let attached = machine.forwarder.attachments.attachment("eth0");
-            ensure!(attached.is_some_and(|attached| attached.secondary_mode == Some(AttachMode::Tcx)), "{attached:?}");
+            ensure!(
+                attached.is_some_and(|attached| attached.secondary_mode == Some(kernel::tc_mode())),
+                "{attached:?}"
+            );
         }
         for transfer in [upload(lab.client(), vip(), BYTES)?, download(lab.client(), vip(), BYTES)?] {
             ensure!(transfer.sent == transfer.received, "to {}: {transfer:?}", pod.name);

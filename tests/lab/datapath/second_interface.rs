@@ -22,7 +22,7 @@ use crate::{
             objects::{self, NAMESPACE},
         },
         lab::{
-            Namespace, RoadWarrior, Shape, lan_v6,
+            Namespace, RoadWarrior, Shape, kernel, lan_v6,
             traffic::{Held, download, fetch, udp_request},
         },
         runner::{Case, Scope, Suite},
@@ -270,7 +270,7 @@ fn by_subnet(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(report.broken.is_empty(), "{report:?}");
     for agent in cluster.agents.values() {
         let link = &agent.node_status()?["interfaces"][1];
-        ensure!(link["mode"] == "tcx" && link["attachReason"] == "additionalInterface", "{link}");
+        ensure!(link["mode"] == kernel::tc_mode_name() && link["attachReason"] == "additionalInterface", "{link}");
     }
 
     cluster.api().delete(Kind::Service, Some(NAMESPACE), "web")?;

@@ -15,7 +15,7 @@ use crate::support::{
     lab::{
         Lab, Shape,
         foreign::{Foreign, Place},
-        wire,
+        kernel, wire,
     },
     runner::{Case, Scope, Suite},
     shared_cluster::Served,
@@ -60,6 +60,7 @@ fn overtaken(scope: &mut Scope) -> anyhow::Result<()> {
 }
 
 fn missed(scope: &mut Scope) -> anyhow::Result<()> {
+    kernel::require_tcx()?;
     let lab = Lab::new(scope.run, Shape { nodes: 1, clients: 1 })?;
     let node = lab.node(1);
     let pins = lab.bpffs(node).join(format!("v{}/links/eth0", announcer_ebpf::abi::LAYOUT_VERSION));
@@ -110,10 +111,18 @@ fn healed(scope: &mut Scope) -> anyhow::Result<()> {
     for name in ["egress", "ingress", "xdp"] {
         let leader = served.cluster.leader(served.vip)?;
         let pins = pins(served, &leader)?;
-        // Removing the pin drops the last reference, which detaches the program.
-        std::fs::remove_file(pins.join(name)).with_context(|| format!("removing the pin {name}"))?;
+        let node = served.cluster.node(&leader)?;
+        let has_link = name == "xdp" || kernel::has_tcx();
+        if has_link {
+            // Removing the pin drops the last reference, which detaches the program.
+            std::fs::remove_file(pins.join(name)).with_context(|| format!("removing the pin {name}"))?;
+        } else {
+            node.namespace.text(&format!("tc filter del dev eth0 {name}"))?;
+        }
         let gone = Instant::now();
-        wait_for("the program is pinned again", Duration::from_secs(10), || Ok(pins.join(name).exists()))?;
+        wait_for("the program is attached again", Duration::from_secs(10), || {
+            Ok(if has_link { pins.join(name).exists() } else { node.programs("eth0")?.counts() == [1, 1, 1] })
+        })?;
         wait_for("the leader answers", Duration::from_secs(10), || Ok(answers(served)?.len() == 1))?;
         figures.push(format!("{name} back after {:.1} s", gone.elapsed().as_secs_f64()));
         served.cluster.wait_served(served.vip)?;

@@ -10,7 +10,7 @@ use crate::{
     support::{
         cluster::Cluster,
         lab::{
-            GATEWAY, GATEWAY_V6, Shape,
+            GATEWAY, GATEWAY_V6, Shape, kernel,
             traffic::{Held, Prober, UdpStream, fetch},
         },
         runner::{Case, Scope, Suite},
@@ -185,7 +185,10 @@ fn shown(scope: &mut Scope) -> anyhow::Result<()> {
     let agent = served.cluster.agents.get(&leader).context("the leader has no agent")?;
     let status = agent.node_status()?;
     ensure!(status["node"] == leader.as_str() && status["programmed"] == true, "{status}");
-    ensure!(status["interfaces"][0]["name"] == "eth0" && status["interfaces"][0]["mode"] == "tcx", "{status}");
+    ensure!(
+        status["interfaces"][0]["name"] == "eth0" && status["interfaces"][0]["mode"] == kernel::tc_mode_name(),
+        "{status}"
+    );
     ensure!(status["interfaces"][0]["attachReason"] == "softwareDevice", "{status}");
     let status = agent.json("status")?;
     ensure!(status["local"]["node"] == leader.as_str(), "{status}");

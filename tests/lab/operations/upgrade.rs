@@ -17,7 +17,7 @@ use crate::support::{
     cluster::{Agent, Build, Cluster, NATIVE_XDP, agent::binary_of},
     kube::{Kind, objects},
     lab::{
-        POD_PORT, Shape, cgroups,
+        POD_PORT, Shape, cgroups, kernel,
         traffic::{Held, Probe, Prober, UdpStream, fetch},
     },
     runner::{Case, Scope, Suite},
@@ -261,7 +261,7 @@ fn every_link(scope: &mut Scope) -> anyhow::Result<()> {
     // That is unrelated to upgrades, so do it before the clients start.
     served.cluster.node("n1")?.namespace.text("tc qdisc replace dev eth0 clsact")?;
     let load = Load::start(served, 100)?;
-    for (setting, mode) in [("native", "native-frags"), ("clsact", "clsact"), ("auto", "tcx")] {
+    for (setting, mode) in [("native", "native-frags"), ("clsact", "clsact"), ("auto", kernel::tc_mode_name())] {
         let flags = ["--attach-mode", setting, "--interface", "eth0", "--interface", "eth7"];
         for build in [Build::Usual, Build::NextLayout, Build::Usual] {
             replace(served, "n1", build, &flags)?;

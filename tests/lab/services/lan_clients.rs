@@ -9,12 +9,12 @@ use std::{
 
 use announcer::datapath::Pins;
 use announcer_ebpf::abi::{TAIL_CALL_KNOWN_REPLY, map};
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use aya::maps::{Array, Map, MapData};
 
 use crate::support::{
     lab::{Namespace, POD_PORT, client_address, ping, traffic, wire},
-    runner::{Case, Scope, Suite, skip},
+    runner::{Case, Scope, Suite},
     shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT, Served},
 };
 
@@ -120,7 +120,7 @@ fn arping(scope: &mut Scope) -> anyhow::Result<()> {
     let mac = served.cluster.node(&leader)?.mac.to_string();
     let client = served.cluster.lab.client();
     let Ok(output) = client.output(&format!("arping -c 5 -w 3 -I eth0 {}", served.vip)) else {
-        return skip("arping is not installed: apt-get install arping");
+        bail!("arping is not installed: apt-get install arping");
     };
     let text = String::from_utf8_lossy(&output.stdout).to_lowercase();
     let macs: BTreeSet<&str> = text

@@ -8,11 +8,12 @@ use std::{
         unix::ffi::OsStrExt,
     },
     path::{Path, PathBuf},
+    sync::atomic::{AtomicU32, Ordering},
 };
 
 use anyhow::Context;
 
-use super::Namespace;
+use super::{Namespace, RunId, kernel};
 
 // From <linux/bpf.h>.
 const BPF_MAP_CREATE: libc::c_long = 0;
@@ -30,6 +31,9 @@ const TC_ACT_UNSPEC: i32 = -1;
 const XDP_PASS: i32 = 2;
 
 /// The attach point of a simulated third-party program. The values are those of the kernel's `enum bpf_attach_type`.
+///
+/// On a kernel without tcx, a tc program becomes a clsact filter with priority 1, as Cilium's does
+/// (`pkg/datapath/loader/tc.go`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Place {
     Xdp = 37,
@@ -42,15 +46,26 @@ const FIRST: u32 = 1 << 3;
 
 /// A simulated third-party BPF program. Dropping this value detaches it.
 #[derive(Debug)]
-pub struct Foreign {
-    link: OwnedFd,
-    pin: Option<PathBuf>,
+pub struct Foreign(Attachment);
+
+#[derive(Debug)]
+enum Attachment {
+    Link {
+        link: OwnedFd,
+        pin: Option<PathBuf>,
+    },
+    /// A clsact filter, and the arguments by which `tc filter` identifies it.
+    Filter {
+        namespace: Namespace,
+        identity: String,
+    },
 }
 
 impl Drop for Foreign {
     fn drop(&mut self) {
-        if let Some(pin) = &self.pin {
-            let _ = fs::remove_file(pin);
+        match &self.0 {
+            Attachment::Link { pin, .. } => drop(pin.as_ref().map(fs::remove_file)),
+            Attachment::Filter { namespace, identity } => drop(namespace.text(&format!("tc filter del {identity}"))),
         }
     }
 }
@@ -98,10 +113,12 @@ impl Foreign {
         Self::with_flags(namespace, link, place, "foreign", FIRST)
     }
 
-    /// Pins the program's BPF link until this value is dropped.
+    /// Pins the program's BPF link until this value is dropped. A filter has no link to pin.
     pub fn pinned_at(mut self, path: PathBuf) -> anyhow::Result<Self> {
-        pin(&self.link, &path)?;
-        self.pin = Some(path);
+        if let Attachment::Link { link, pin: pinned } = &mut self.0 {
+            pin(link, &path)?;
+            *pinned = Some(path);
+        }
         Ok(self)
     }
 
@@ -139,8 +156,11 @@ impl Foreign {
             name,
             ..Load::default()
         };
+        let program = bpf(BPF_PROG_LOAD, &load).context("loading a foreign program")?;
+        if place != Place::Xdp && !kernel::has_tcx() {
+            return Self::add_filter(namespace, link, place, called, &program);
+        }
         namespace.run(|| {
-            let program = bpf(BPF_PROG_LOAD, &load).context("loading a foreign program")?;
             let attach = Attach {
                 program: program.as_raw_fd() as u32,
                 interface: nix::net::if_::if_nametoindex(link)?,
@@ -149,8 +169,29 @@ impl Foreign {
                 ..Attach::default()
             };
             let link = bpf(BPF_LINK_CREATE, &attach).with_context(|| format!("attaching it to {link} at {place:?}"))?;
-            Ok(Self { link, pin: None })
+            Ok(Self(Attachment::Link { link, pin: None }))
         })
+    }
+
+    /// Attaches `program` as a clsact filter, ahead of the other filters with its priority.
+    fn add_filter(
+        namespace: &Namespace,
+        link: &str,
+        place: Place,
+        called: &str,
+        program: &OwnedFd,
+    ) -> anyhow::Result<Self> {
+        static NEXT_HANDLE: AtomicU32 = AtomicU32::new(1);
+        let handle = NEXT_HANDLE.fetch_add(1, Ordering::Relaxed);
+        let direction = if place == Place::TcxIngress { "ingress" } else { "egress" };
+        let identity = format!("dev {link} {direction} priority 1 handle {handle} protocol all bpf");
+        // tc takes the program from a pin, and names the filter after it.
+        let run = RunId::of_namespace(namespace.name()).context("the namespace belongs to no lab")?;
+        let path = run.bpffs().join(format!("filter-{handle}/{called}"));
+        pin(program, &path)?;
+        namespace.text(&format!("tc qdisc replace dev {link} clsact"))?;
+        namespace.text(&format!("tc filter add {identity} direct-action object-pinned {}", path.display()))?;
+        Ok(Self(Attachment::Filter { namespace: namespace.clone(), identity }))
     }
 }
 

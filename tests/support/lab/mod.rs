@@ -8,6 +8,7 @@ pub mod capture;
 pub mod cgroups;
 pub mod foreign;
 mod guard;
+pub mod kernel;
 mod links;
 pub mod logs;
 mod machines;

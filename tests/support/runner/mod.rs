@@ -6,6 +6,8 @@
 mod child;
 mod parent;
 mod slots;
+mod stalls;
+mod without_tcx;
 
 use std::{
     any::Any,
@@ -98,6 +100,8 @@ pub struct Case {
     pub group: Option<&'static str>,
     /// Whether the case must run exclusively, because it measures time or load.
     pub alone: bool,
+    /// Whether the case is among those that `--quick` selects, unless it is long.
+    pub quick: bool,
     /// Whether the case runs only with `--long`.
     pub long: bool,
     /// Whether the case runs `announcer-next`, the agent with another BPF map layout.
@@ -128,6 +132,7 @@ impl Case {
             limit: Duration::from_secs(120),
             group: None,
             alone: false,
+            quick: false,
             long: false,
             upgrades: false,
             optimized: false,
@@ -156,6 +161,12 @@ impl Case {
     #[must_use]
     pub fn alone(mut self) -> Self {
         self.alone = true;
+        self
+    }
+
+    #[must_use]
+    pub fn quick(mut self) -> Self {
+        self.quick = true;
         self
     }
 
@@ -266,8 +277,10 @@ impl fmt::Display for Skip {
 
 impl std::error::Error for Skip {}
 
-/// Returns the error that marks the current test case as skipped, as in `return skip("tcpdump is not installed")`. The
-/// reason should tell the user what to fix.
+/// Returns the error that marks the current test case as skipped, as in `return skip("tcx requires Linux 6.6")`.
+///
+/// A case may be skipped only if the host's kernel is too old for it, or if the distribution cannot provide its VM.
+/// Anything else that is missing is a failure.
 pub fn skip<T>(why: impl Into<String>) -> anyhow::Result<T> {
     Err(Skip(why.into()).into())
 }

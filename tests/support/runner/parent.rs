@@ -23,8 +23,13 @@ use super::{
     Case, Inputs, Suite,
     child::{REPORT_FD, log_name, read_report},
     slots::{CpuSample, Slots},
+    stalls::StallMonitor,
+    without_tcx,
 };
-use crate::support::lab::{RunId, logs, reaper};
+use crate::support::{
+    lab::{RunId, logs, reaper},
+    sudo_user,
+};
 
 /// Number of log lines to print for a failed case. The full log is kept.
 const TAIL_LINES: usize = 60;
@@ -40,6 +45,9 @@ pub struct Options {
     /// Run only cases whose name contains this text. Repeat the flag to match any of several.
     #[arg(long)]
     pub filter: Vec<String>,
+    /// Run only the cases that `cargo xtask test` runs without --all.
+    #[arg(long, conflicts_with = "long")]
+    pub quick: bool,
     /// Include the cases that take minutes.
     #[arg(long)]
     pub long: bool,
@@ -55,6 +63,9 @@ pub struct Options {
     /// Keep all logs, and the labs of failed cases.
     #[arg(long)]
     pub keep: bool,
+    /// Make the kernel refuse tcx links, as Linux before 6.6 does.
+    #[arg(long)]
+    pub without_tcx: bool,
     /// Run everything this many times.
     #[arg(long, default_value_t = 1)]
     pub repeat: u32,
@@ -82,6 +93,8 @@ struct Running {
     child: Child,
     /// Start time of the current test case. Before the first case starts, this is the start time of the child process.
     since: Instant,
+    /// The runner's longest scheduling delay during the current test case.
+    longest_delay: Duration,
     limit: Duration,
     timed_out: bool,
     /// Whether the child reported a failure, after which it exits without running the rest of its group.
@@ -118,6 +131,7 @@ pub fn run(registry: Vec<Case>, options: &Options) -> anyhow::Result<bool> {
             options.suite.is_none_or(|suite| suite == c.suite || Some(suite) == c.also_in) && (options.long || !c.long)
         })
         .filter(|c| options.filter.is_empty() || options.filter.iter().any(|f| c.name.contains(f)))
+        .filter(|c| c.quick || !options.quick)
         .filter(|c| c.upgrades || !options.only_upgrades)
         .filter(|c| c.optimized || !options.only_optimized)
         .collect();
@@ -132,6 +146,9 @@ pub fn run(registry: Vec<Case>, options: &Options) -> anyhow::Result<bool> {
         // SAFETY: the handler only stores to an atomic.
         unsafe { sigaction(signal, &action) }.context("installing the interrupt handler")?;
     }
+    if options.without_tcx {
+        without_tcx::install()?;
+    }
     reaper::remove_stale();
     let logs = std::env::temp_dir().join(format!("announcer-tests-{}", std::process::id()));
     fs::create_dir_all(&logs).with_context(|| format!("creating {}", logs.display()))?;
@@ -144,12 +161,13 @@ pub fn run(registry: Vec<Case>, options: &Options) -> anyhow::Result<bool> {
         next: 0,
         tally: Tally::default(),
         slots: Slots::new(options.jobs, options.long),
+        stalls: StallMonitor::start(),
     };
     let begun = Instant::now();
-    if let Err(error) = runner.work() {
-        runner.stop_all();
-        return Err(error);
-    }
+    let result = runner.work();
+    runner.stop_all();
+    let transferred = sudo_user::transfer(&runner.logs);
+    result.and(transferred)?;
     let Tally { passed, failed, skipped } = runner.tally;
     println!("\n{:.0} s", begun.elapsed().as_secs_f64());
     if failed == 0 && !options.keep {
@@ -200,6 +218,7 @@ struct Runner<'a> {
     next: u32,
     tally: Tally,
     slots: Slots,
+    stalls: StallMonitor,
 }
 
 impl Runner<'_> {
@@ -211,7 +230,9 @@ impl Runner<'_> {
             }
             self.slots.record_sample(CpuSample::read()?);
             self.start_more(&events)?;
-            match inbox.recv_timeout(Duration::from_millis(200)) {
+            let event = inbox.recv_timeout(Duration::from_millis(200));
+            self.record_delay();
+            match event {
                 Ok(Event::Line(id, line)) => self.handle_report(id, &line),
                 Ok(Event::End(id)) => self.end(id),
                 Err(_) => {}
@@ -219,6 +240,13 @@ impl Runner<'_> {
             self.enforce_limits();
         }
         Ok(())
+    }
+
+    fn record_delay(&mut self) {
+        let delay = self.stalls.take_longest_delay();
+        for running in &mut self.running {
+            running.longest_delay = running.longest_delay.max(delay);
+        }
     }
 
     fn start_more(&mut self, events: &mpsc::Sender<Event>) -> anyhow::Result<()> {
@@ -252,7 +280,16 @@ impl Runner<'_> {
             let _ = events.send(Event::End(id));
         });
         let limit = unit.names.front().map_or(Duration::ZERO, |n| self.limit_of(n));
-        self.running.push(Running { unit, run, child, since: Instant::now(), limit, timed_out: false, failed: false });
+        self.running.push(Running {
+            unit,
+            run,
+            child,
+            since: Instant::now(),
+            longest_delay: Duration::ZERO,
+            limit,
+            timed_out: false,
+            failed: false,
+        });
         Ok(())
     }
 
@@ -282,6 +319,7 @@ impl Runner<'_> {
         running.unit.names.pop_front();
         let seconds = running.since.elapsed().as_secs_f64();
         running.since = Instant::now();
+        let delay = std::mem::take(&mut running.longest_delay).as_secs_f64();
         let log = self.logs.join(log_name(&running.run, name));
         match verb {
             "pass" => {
@@ -300,6 +338,7 @@ impl Runner<'_> {
                 running.failed = true;
                 self.tally.failed += 1;
                 println!("FAILED  {seconds:6.1} s  {name}: {text}");
+                println!("        the runner's longest scheduling delay during this case: {delay:.2} s");
                 show_tail(&log);
             }
         }

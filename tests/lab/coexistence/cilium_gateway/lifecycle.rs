@@ -22,6 +22,7 @@ use crate::support::{
     lab::{
         Shape,
         foreign::{Foreign, Place},
+        kernel,
         traffic::Prober,
         wire::answer_arp,
     },
@@ -88,6 +89,7 @@ pub(super) fn startup(scope: &mut Scope) -> anyhow::Result<()> {
 
 /// A traffic monitor attaches its program before Cilium does.
 pub(super) fn foreign_program(scope: &mut Scope) -> anyhow::Result<()> {
+    kernel::require_tcx()?;
     let cluster = &Served::on_one_node(scope)?.cluster;
     cilium::configure(cluster.api())?;
     let mut service = objects::service(NAME);

@@ -11,7 +11,7 @@ use std::{
 };
 
 use announcer_core::state::Family;
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
 
@@ -23,7 +23,7 @@ use crate::support::{
         objects::{self, State},
     },
     lab::{Namespace, Node, Shape, client_address, lan_v6, node_address, pod_v6, traffic},
-    runner::{Case, Scope, Suite, skip},
+    runner::{Case, Scope, Suite},
     shared_cluster::{FETCH_TIMEOUT, REPLY_TIMEOUT},
     wait::{wait_for, wait_until},
 };
@@ -95,7 +95,7 @@ impl KubeProxyCluster {
     /// Returns the test group's shared cluster, with kube-proxy running in the given mode.
     fn of(scope: &mut Scope, rules: Rules) -> anyhow::Result<&mut Self> {
         if KubeProxy::program().is_none() {
-            return skip("kube-proxy is not installed; run `cargo xtask setup`");
+            bail!("kube-proxy is not installed; run `cargo xtask setup`");
         }
         let fixture = scope.shared(|scope| {
             let mut cluster = Cluster::new(scope.run, Shape { nodes: 2, clients: 1 })?;
