@@ -9,7 +9,7 @@ FROM --platform=${BUILDPLATFORM:-local} ${BASE_IMAGE} AS build
 ARG TARGETARCH
 WORKDIR /src
 COPY . .
-# xtask installs what the base image lacks: LLVM, bpf-linker, rust-src and the cross linker.
+# xtask installs what the base image lacks: bpf-linker, rust-src and the cross linker.
 # COPY preserves modification times, so without `touch`, cargo could reuse a cached build of different sources.
 # The lock protects both caches. Podman 4.3 releases it only if it is on the last mount.
 RUN --mount=type=cache,id=announcer-crates,target=/usr/local/cargo/registry \

@@ -55,13 +55,14 @@ fn build(workspace: &Path) -> Vec<u8> {
         .filter_map(|(set, feature)| env::var_os(set).map(|_| feature))
         .collect();
     match toolchain::find(workspace) {
-        Ok(toolchain) => match toolchain.build(workspace, &features) {
-            Ok(built) => read_without_dwarf(&built).unwrap_or_else(|error| panic!("{}: {error}", built.display())),
-            Err(message) => {
+        Ok(toolchain) => {
+            println!("cargo::rerun-if-changed={}", toolchain.linker.display());
+            let built = toolchain.build(workspace, &features).unwrap_or_else(|message| {
                 eprintln!("{message}");
                 std::process::exit(1);
-            }
-        },
+            });
+            read_without_dwarf(&built).unwrap_or_else(|error| panic!("{}: {error}", built.display()))
+        }
         Err(missing) => {
             println!(
                 "cargo::warning=built without eBPF programs: {missing}; run `cargo xtask setup`, then build again"

@@ -73,6 +73,22 @@ jobs:
         if: matrix.suite == 'chaos'
         run: cargo xtask demo
 
+  # The README's first command as a new user runs it: without a container, without root, and without a cache.
+  demo-on-ubuntu:
+    if: ${{ !inputs.suites }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - run: cargo xtask demo
+      - name: Check that no file in the checkout or in the user's caches belongs to root
+        run: |
+          files=$(find . ~/.cache/announcer ~/.cargo/registry -user root)
+          echo "$files"
+          test -z "$files"
+
   # The plugin shares crates with the agent, so a Linux-only dependency in one of them breaks the other builds.
   plugin-for-windows:
     if: ${{ !inputs.suites }}

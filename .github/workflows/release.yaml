@@ -27,7 +27,7 @@ jobs:
     needs: plugin
     runs-on: ubuntu-24.04
     timeout-minutes: 120
-    # The container of the workflows `build` and `ci`, so that the tests' LLVM also links the released eBPF object.
+    # The container of the workflows `build` and `ci`, so that the tested toolchain also builds the release.
     container: rust:1.95.0-bookworm
     defaults:
       run:

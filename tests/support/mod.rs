@@ -11,7 +11,7 @@ pub(crate) mod bgp;
 #[cfg(feature = "suites")]
 pub(crate) mod datapath;
 #[cfg(feature = "suites")]
-pub mod ebpf_build;
+pub mod ebpf_object;
 #[cfg(feature = "suites")]
 pub(crate) mod faults;
 #[cfg(feature = "suites")]

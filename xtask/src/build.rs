@@ -22,12 +22,19 @@ const TEST_PACKAGES: [&str; 3] = ["announcer", "announcer-tests", "announcer-cli
 /// Fails if the BPF toolchain cannot be installed or compilation fails.
 pub(crate) fn ebpf(workspace: &Workspace, log: bool) -> Result<()> {
     setup::run(workspace, &[Need::Build])?;
+    println!("{}", ebpf_object(workspace, if log { &["log"] } else { &[] })?.display());
+    Ok(())
+}
+
+/// Builds the eBPF object with `features` and returns its path. The tests and benchmarks run as root, so they must not
+/// run cargo themselves.
+///
+/// # Errors
+/// Fails if the BPF toolchain is missing or compilation fails.
+pub(crate) fn ebpf_object(workspace: &Workspace, features: &[&str]) -> Result<PathBuf> {
     let toolchain = toolchain::find(workspace.root()).map_err(|missing| anyhow!("{missing}"))?;
     eprintln!("eBPF programs: compiled with {}", toolchain.origin);
-    let object =
-        toolchain.build(workspace.root(), if log { &["log"] } else { &[] }).map_err(|message| anyhow!(message))?;
-    println!("{}", object.display());
-    Ok(())
+    toolchain.build(workspace.root(), features).map_err(|message| anyhow!(message))
 }
 
 /// Builds the agent and the kubectl plugin, and prints the agent's path (`cargo xtask build`).

@@ -41,14 +41,13 @@ pub(crate) fn released_programs() -> [String; 2] {
 /// Builds or downloads the binaries and runs the demo.
 ///
 /// # Errors
-/// Fails if the user is not root, or if the build, the download or the demo fails.
+/// Fails if this machine cannot run a lab, or if the build, the download or the demo fails.
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
-    setup::require_root("cargo xtask demo")?;
     let fetched = workspace.binary(Profile::Release, "fetched");
     // --clean can use any existing demo binary, so it skips setup and the build.
     let has = |program: &Path| options.clean && program.is_file();
     let mut command = if let Some(url) = &options.release {
-        setup::run(workspace, &[Need::Kube, Need::Lab])?;
+        setup::run(workspace, &[Need::Root, Need::Kube, Need::Lab])?;
         fetch(url.trim_end_matches('/'), &fetched)?;
         of_release(workspace, &fetched)?
     } else if has(&fetched.join(&released_programs()[1])) {
@@ -56,7 +55,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     } else {
         let [agent, demo] = PROGRAMS.map(|name| workspace.binary(Profile::Debug, name));
         if !has(&demo) {
-            setup::run(workspace, &[Need::Build, Need::Kube, Need::Lab])?;
+            setup::run(workspace, &[Need::Root, Need::Build, Need::Kube, Need::Lab])?;
             build::for_demo(workspace)?;
         }
         demo_command(workspace, &agent, &demo)?
@@ -66,7 +65,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     if let Some(file) = &options.record {
         command.arg("--record").arg(workspace.root().join(file));
     }
-    lab::run(&mut command)
+    lab::run_as_root(command)
 }
 
 fn of_release(workspace: &Workspace, files: &Path) -> Result<Command> {

@@ -2,12 +2,12 @@
 
 use std::process::Command;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, ensure};
 use clap::ValueEnum;
 
-use crate::setup::{self, Need};
+use crate::setup::{self, Kernel, Need};
 use crate::workspace::{Profile, Workspace};
-use crate::{build, kube, test};
+use crate::{build, kube, root, test};
 
 /// A benchmark that `cargo xtask bench` can run.
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -39,28 +39,29 @@ pub(crate) enum Bench {
 pub(crate) enum Vm {
     /// Boot a VM with this terminal as its console; `exit` shuts it down, Ctrl-A X powers it off
     Shell {
-        /// Kernel to boot: 6.1, 6.12, newest, or generic (6.12 with the drivers of physical NICs)
+        /// Kernel to boot
         #[arg(long, default_value = "6.12")]
-        kernel: String,
+        kernel: Kernel,
     },
 }
 
 /// Opens a shell in a VM (`cargo xtask vm`).
 ///
 /// # Errors
-/// Fails if the user is not root, a build fails, or the VM does not boot.
+/// Fails if this machine cannot run a lab, a build fails, or the VM does not boot.
 pub(crate) fn vm(workspace: &Workspace, Vm::Shell { kernel }: &Vm) -> Result<()> {
-    setup::require_root("cargo xtask vm")?;
-    setup::run(workspace, &[Need::Build, Need::Lab, Need::Vm])?;
+    setup::run(workspace, &[Need::Root, Need::Build, Need::Lab, Need::Vm, Need::Kernel(*kernel)])?;
     build::for_tests(workspace, Profile::Debug)?;
     build::guest(workspace, "announcer-guest")?;
-    run(announcer_tests(workspace, Profile::Debug)?.args(["vm-shell", "--kernel", kernel]))
+    let mut command = announcer_tests(workspace, Profile::Debug)?;
+    command.args(["vm-shell", "--kernel", kernel.name()]);
+    run_as_root(command)
 }
 
 /// Runs a benchmark (`cargo xtask bench`).
 ///
 /// # Errors
-/// Fails if the user is not root, or if a build or the benchmark fails.
+/// Fails if this machine cannot run a lab, or if a build or the benchmark fails.
 pub(crate) fn bench(workspace: &Workspace, what: Bench, arguments: &[String]) -> Result<()> {
     let (what, needs, profile): (_, &[Need], _) = match what {
         // The kernel takes the measurement, so the build profile does not matter.
@@ -77,15 +78,17 @@ pub(crate) fn bench(workspace: &Workspace, what: Bench, arguments: &[String]) ->
         Bench::Idle => ("idle", &[Need::Build, Need::Kube, Need::Lab], Profile::Release),
         Bench::Nodes => return run(test::simulator(workspace).arg("--scale").args(arguments)),
     };
-    setup::require_root("cargo xtask bench")?;
-    setup::run(workspace, needs)?;
+    setup::run(workspace, &[&[Need::Root], needs].concat())?;
+    if what == "datapath" {
+        build::ebpf_object(workspace, &["bench"])?;
+    }
     if what == "routes" {
         build::next_layout(workspace)?;
     }
     build::for_tests(workspace, profile)?;
     let mut command = announcer_tests(workspace, profile)?;
     command.args(["bench", what]).args(arguments);
-    run(&mut command)
+    run_as_root(command)
 }
 
 /// Returns an `announcer-tests` command with the paths of the build artifacts in its environment.
@@ -100,10 +103,22 @@ pub(crate) fn announcer_tests(workspace: &Workspace, profile: Profile) -> Result
         .env("ANNOUNCER_NEXT", workspace.binary(Profile::Debug, "announcer-next"))
         .env("ANNOUNCER_RELEASE", workspace.binary(Profile::Release, "announcer"))
         .env("ANNOUNCER_GUEST", workspace.binary(profile, "announcer-guest"))
+        .env("ANNOUNCER_OBJECTS", workspace.bpf())
         .env("ANNOUNCER_KERNELS", workspace.kernels())
         .env("ANNOUNCER_IMAGES", workspace.binary(profile, ""))
         .env(kube::ASSETS, kube::assets(workspace)?);
     Ok(command)
+}
+
+/// Runs a command as root, with inherited standard input and output.
+///
+/// # Errors
+/// Fails if the user cannot use sudo, or the command cannot be started or exits with an error.
+pub(crate) fn run_as_root(command: Command) -> Result<()> {
+    let program = command.get_program().to_owned();
+    let status = root::command(command)?.status()?;
+    ensure!(status.success(), "{} failed ({status})", program.display());
+    Ok(())
 }
 
 /// Runs a command with inherited standard input and output.
@@ -112,8 +127,6 @@ pub(crate) fn announcer_tests(workspace: &Workspace, profile: Profile) -> Result
 /// Fails if the command cannot be started or exits with an error.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     let status = command.status()?;
-    if !status.success() {
-        bail!("{} failed ({status})", command.get_program().display());
-    }
+    ensure!(status.success(), "{} failed ({status})", command.get_program().display());
     Ok(())
 }

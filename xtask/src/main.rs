@@ -13,6 +13,7 @@ mod lab;
 mod lint;
 mod progress;
 mod release;
+mod root;
 mod setup;
 mod tally;
 mod test;
@@ -90,9 +91,9 @@ enum Command {
     KubeApiserver,
     /// Demonstrate a failover on a cluster in network namespaces
     Demo(demo::Options),
-    /// Run the default test suites, or the given ones
+    /// Run a selection of the tests, all default suites with --all, or the named suites in full
     Test {
-        /// Suites to run (default: unit, simulation, packets, lab, chaos and vm)
+        /// Suites to run (default: unit, simulation, packets, lab, vm and, with --all, chaos)
         suites: Vec<test::Suite>,
         #[command(flatten)]
         selection: test::Selection,

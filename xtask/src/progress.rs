@@ -22,7 +22,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(20);
 pub(crate) fn step(label: &str, command: &mut Command) -> Result<()> {
     let started = Instant::now();
     let (mut child, output) = spawn(command)?;
-    let mut line = StatusLine::new(label, started);
+    let mut line = StatusLine::new(label, started, command);
     let mut tail = VecDeque::with_capacity(TAIL_LINES);
     let lines = lines_of(output);
     loop {
@@ -109,8 +109,9 @@ struct StatusLine<'a> {
 }
 
 impl<'a> StatusLine<'a> {
-    fn new(label: &'a str, started: Instant) -> Self {
-        let terminal = io::stderr().is_terminal();
+    fn new(label: &'a str, started: Instant, command: &Command) -> Self {
+        // If sudo does not cache the password, it prompts again, and a redrawn line would erase the prompt.
+        let terminal = io::stderr().is_terminal() && command.get_program() != "sudo";
         if !terminal {
             eprintln!("  {label} ...");
         }

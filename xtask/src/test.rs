@@ -7,10 +7,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::ValueEnum;
 
-use crate::setup::{self, Need};
+use crate::setup::{self, Kernel, Need};
 use crate::tally::Tally;
 use crate::workspace::{Profile, Workspace};
-use crate::{build, fuzz, image, kube, lab, progress, release, unit};
+use crate::{build, fuzz, image, kube, lab, progress, release, root, unit};
+
+/// Simulated time for the random schedules of a quick run. Other runs simulate an hour.
+const QUICK_SIMULATION: &str = "5m";
 
 /// A test suite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -41,13 +44,16 @@ pub(crate) enum Suite {
     Fuzz,
 }
 
-/// Options for selecting test cases. Only `--filter` applies to `unit` and `image`.
+/// Options for selecting test cases. Only `--filter` and `--long` apply to `unit`, and only `--filter` to `image`.
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct Selection {
+    /// Run the default suites in full, as CI does. Naming a suite or selecting cases implies this
+    #[arg(long)]
+    all: bool,
     /// Run only cases whose name contains this text
     #[arg(long)]
     filter: Option<String>,
-    /// Run only cases for this kernel: 6.1, 6.12 or newest
+    /// Run only cases for this kernel: 6.1, 6.12 or, with --long, newest
     #[arg(long, conflicts_with = "filter")]
     kernel: Option<String>,
     /// Use the API server and kubectl of this Kubernetes version, and run the suite `api` if no suite is named
@@ -56,7 +62,7 @@ pub(crate) struct Selection {
     /// Keep all logs, and the lab of a failed case
     #[arg(long)]
     keep: bool,
-    /// Include the slow cases, and the suite `networks` if no suite is named
+    /// Like --all, but include the slow cases, and the suite `networks` if no suite is named
     #[arg(long)]
     long: bool,
     /// Seed of the random fault schedule, which is fixed by default. The suite `networks` runs this seed's pairwise set
@@ -71,15 +77,50 @@ pub(crate) struct Selection {
     /// Run only this combination of the suite `networks`, such as routed-node,ipv6
     #[arg(long, value_name = "VALUES", conflicts_with = "seed")]
     combination: Option<String>,
+    /// Make the kernel refuse tcx links, as Linux before 6.6 does. Virtual machines are not affected
+    #[arg(long)]
+    without_tcx: bool,
+}
+
+/// How many of a suite's cases run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Extent {
+    /// The cases for a first run. `simulation`, `lab` and `vm` are shortened, and `chaos` is left out.
+    Quick,
+    /// All cases that are not marked as long.
+    Full,
+    /// All cases.
+    Long,
 }
 
 impl Selection {
+    /// Returns [`Extent::Quick`] only if the command line names no suite and selects nothing.
+    fn extent(&self, named: &[Suite]) -> Extent {
+        if self.long {
+            return Extent::Long;
+        }
+        let has_selector = self.name_filter().is_some()
+            || self.kubernetes.is_some()
+            || self.combination.is_some()
+            || self.schedule_arguments().next().is_some();
+        if self.all || has_selector || !named.is_empty() { Extent::Full } else { Extent::Quick }
+    }
+
+    /// Returns the text that the name of a selected case contains.
+    fn name_filter(&self) -> Option<String> {
+        self.filter.clone().or_else(|| self.kernel.as_ref().map(|kernel| format!("kernel {kernel}:")))
+    }
+
     /// Returns the corresponding arguments for `announcer-tests run`.
-    fn arguments(&self) -> Vec<String> {
-        let on_kernel = self.kernel.as_ref().map(|kernel| format!("kernel {kernel}:"));
-        let filter = self.filter.clone().or(on_kernel);
-        let mut arguments: Vec<String> = filter.into_iter().flat_map(|text| ["--filter".to_owned(), text]).collect();
-        let flags = [(self.keep, "--keep"), (self.long, "--long")];
+    fn arguments(&self, extent: Extent) -> Vec<String> {
+        let mut arguments: Vec<String> =
+            self.name_filter().into_iter().flat_map(|text| ["--filter".to_owned(), text]).collect();
+        let flags = [
+            (self.keep, "--keep"),
+            (self.without_tcx, "--without-tcx"),
+            (extent == Extent::Quick, "--quick"),
+            (extent == Extent::Long, "--long"),
+        ];
         arguments.extend(flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag.to_owned()));
         arguments.extend(self.schedule_arguments());
         arguments.extend(self.combination.iter().map(|values| format!("--combination={values}")));
@@ -111,7 +152,7 @@ impl Suite {
         Self::Fuzz,
     ];
     /// Suites that run only if they are named on the command line.
-    const OPT_IN: [Self; 6] = [Self::Api, Self::Networks, Self::Ecosystem, Self::Kubelets, Self::Image, Self::Fuzz];
+    const OPT_IN: [Self; 5] = [Self::Api, Self::Ecosystem, Self::Kubelets, Self::Image, Self::Fuzz];
 
     fn name(self) -> &'static str {
         match self {
@@ -152,9 +193,24 @@ impl Suite {
     }
 }
 
-/// Returns the suites to run, in execution order. `is_long` adds `networks` to the default suites.
-fn chosen(named: &[Suite], is_long: bool) -> Vec<Suite> {
-    let is_default = |suite: &Suite| !Suite::OPT_IN.contains(suite) || (is_long && *suite == Suite::Networks);
+/// Returns the kernels that the suite `vm` boots, and the emulator that it needs in addition to the host's.
+fn vm_needs(extent: Extent) -> Vec<Need> {
+    let [oldest, stable, generic, newest] =
+        [Kernel::Oldest, Kernel::Stable, Kernel::Generic, Kernel::Newest].map(Need::Kernel);
+    match extent {
+        Extent::Quick => vec![oldest],
+        Extent::Full => vec![oldest, stable],
+        Extent::Long => vec![oldest, stable, generic, newest, Need::Igb],
+    }
+}
+
+/// Returns the suites to run, in execution order.
+fn chosen(named: &[Suite], extent: Extent) -> Vec<Suite> {
+    let is_default = |suite: &Suite| match suite {
+        Suite::Chaos => extent != Extent::Quick,
+        Suite::Networks => extent == Extent::Long,
+        _ => !Suite::OPT_IN.contains(suite),
+    };
     let wanted = |suite: &Suite| {
         (named.is_empty() && is_default(suite))
             || named.contains(suite)
@@ -163,28 +219,24 @@ fn chosen(named: &[Suite], is_long: bool) -> Vec<Suite> {
     Suite::ALL.into_iter().filter(wanted).collect()
 }
 
-/// Runs the named suites, or all except [`Suite::OPT_IN`] if none is named. Returns false if a test failed.
+/// Runs the named suites, or the default ones if none is named. Returns false if a test failed.
 ///
 /// # Errors
-/// Fails if a suite requires root and the user is not root, if setup fails, or if `--filter` selects no test.
+/// Fails if this machine cannot run a suite, if setup fails, or if `--filter` or `--kernel` selects no test.
 pub(crate) fn run(workspace: &Workspace, named: &[Suite], selection: &Selection) -> Result<bool> {
+    let extent = selection.extent(named);
     let is_version_test = named.is_empty() && selection.kubernetes.is_some();
-    let suites = if is_version_test { vec![Suite::Api] } else { chosen(named, selection.long) };
-    if suites.iter().any(|suite| suite.needs_root()) {
-        setup::require_root("cargo xtask test")?;
-    }
-    let mut needs: Vec<Need> = suites.iter().flat_map(|suite| suite.needs()).copied().collect();
-    needs.extend(selection.kubernetes.map(Need::KubeVersion));
-    let mut rows = Vec::new();
+    let suites = if is_version_test { vec![Suite::Api] } else { chosen(named, extent) };
+    let run = Run { workspace, selection, extent, suites };
     let started = Instant::now();
-    setup::run(workspace, &needs)?;
-    rows.push(Row { name: "setup", tally: None, time: started.elapsed() });
+    setup::run(workspace, &run.needs())?;
+    let mut rows = vec![Row { name: "setup", tally: None, time: started.elapsed() }];
     let mut built = None;
     let mut has_results = false;
-    for &suite in &suites {
+    for &suite in &run.suites {
         if suite.needs_root() && built.is_none() {
             let started = Instant::now();
-            let tally = counted(build_binaries(workspace, &suites, selection));
+            let tally = counted(run.build_binaries());
             built = Some(tally.failed == 0);
             rows.push(Row { name: "build", tally: Some(tally), time: started.elapsed() });
         }
@@ -194,11 +246,55 @@ pub(crate) fn run(workspace: &Workspace, named: &[Suite], selection: &Selection)
         }
         eprintln!("--- {}", suite.name());
         let started = Instant::now();
-        let tally = match suite {
-            Suite::Unit => unit::run(workspace, selection.filter.as_deref())?,
-            Suite::Simulation => simulation(workspace, selection)?,
-            Suite::Image => image::check::run(workspace, selection.filter.as_deref().unwrap_or_default()),
-            Suite::Fuzz => fuzz::run(workspace, selection.filter.as_deref(), selection.duration.as_deref())?,
+        let tally = run.suite(suite)?;
+        // Only the runner of the cases applies --kernel.
+        has_results |= tally != Tally::default() && (selection.kernel.is_none() || suite.needs_root());
+        rows.push(Row { name: suite.name(), tally: Some(tally), time: started.elapsed() });
+    }
+    if let Some(filter) = selection.name_filter()
+        && !has_results
+        && built != Some(false)
+    {
+        bail!("no test's name contains {filter:?}; check the name and the suite, or add --long for a slow case");
+    }
+    let total = print_table(&rows);
+    if extent == Extent::Quick && built == Some(true) {
+        run.print_omissions()?;
+    }
+    println!("{total}");
+    Ok(total.failed == 0)
+}
+
+/// One invocation of `cargo xtask test`.
+struct Run<'a> {
+    workspace: &'a Workspace,
+    selection: &'a Selection,
+    extent: Extent,
+    /// The suites, in execution order.
+    suites: Vec<Suite>,
+}
+
+impl Run<'_> {
+    fn needs(&self) -> Vec<Need> {
+        let mut needs: Vec<Need> = self.suites.iter().flat_map(|suite| suite.needs()).copied().collect();
+        needs.extend(self.selection.kubernetes.map(Need::KubeVersion));
+        if self.suites.iter().any(|suite| suite.needs_root()) {
+            needs.push(Need::Root);
+        }
+        if self.suites.contains(&Suite::Vm) {
+            needs.extend(vm_needs(self.extent));
+        }
+        needs
+    }
+
+    fn suite(&self, suite: Suite) -> Result<Tally> {
+        let Self { workspace, selection, .. } = self;
+        let filter = selection.filter.as_deref();
+        match suite {
+            Suite::Unit => unit::run(workspace, filter, self.extent == Extent::Long),
+            Suite::Simulation => self.simulation(),
+            Suite::Image => Ok(image::check::run(workspace, filter.unwrap_or_default())),
+            Suite::Fuzz => fuzz::run(workspace, filter, selection.duration.as_deref()),
             Suite::Packets
             | Suite::Lab
             | Suite::Api
@@ -206,71 +302,86 @@ pub(crate) fn run(workspace: &Workspace, named: &[Suite], selection: &Selection)
             | Suite::Networks
             | Suite::Vm
             | Suite::Ecosystem
-            | Suite::Kubelets => cases(workspace, suite, selection)?,
-        };
-        has_results |= tally != Tally::default();
-        rows.push(Row { name: suite.name(), tally: Some(tally), time: started.elapsed() });
-    }
-    if let Some(filter) = &selection.filter
-        && !has_results
-        && built != Some(false)
-    {
-        bail!("--filter {filter:?} selects no test; check the name and the suite, or add --long for a slow case");
-    }
-    Ok(print_summary(&rows).failed == 0)
-}
-
-/// Builds the binaries for the selected cases. `announcer-next` is a second build of the agent and of all its crates,
-/// so it is omitted if `--filter` selects no case that runs it.
-fn build_binaries(workspace: &Workspace, suites: &[Suite], selection: &Selection) -> Result<()> {
-    // A replayed schedule can contain the fault `upgrade-agent`.
-    let is_replay = selection.replay.is_some();
-    if !is_replay && !suites.contains(&Suite::Lab) && !suites.contains(&Suite::Networks) {
-        return build::for_tests(workspace, Profile::Debug);
-    }
-    if !is_replay && selection.filter.is_some() {
-        build::for_tests(workspace, Profile::Debug)?;
-        if !selects_case(workspace, selection, &["--only-upgrades"])? {
-            return build::remove_next_layout(workspace);
+            | Suite::Kubelets => self.cases(suite),
         }
     }
-    build::next_layout(workspace)?;
-    build::for_tests(workspace, Profile::Debug)
-}
 
-/// Builds the release agent if a selected case of `lab` runs it.
-fn build_release_agent(workspace: &Workspace, selection: &Selection) -> Result<()> {
-    if !selects_case(workspace, selection, &["lab", "--only-optimized"])? {
-        return Ok(());
+    /// Builds the binaries for the selected cases. `announcer-next` is a second build of the agent and of all its
+    /// crates, so it is omitted if no selected case runs it.
+    fn build_binaries(&self) -> Result<()> {
+        let workspace = self.workspace;
+        // A replayed schedule can contain the fault `upgrade-agent`.
+        let is_replay = self.selection.replay.is_some();
+        if !is_replay && !self.suites.contains(&Suite::Lab) && !self.suites.contains(&Suite::Networks) {
+            return build::for_tests(workspace, Profile::Debug);
+        }
+        if !is_replay && (self.selection.filter.is_some() || self.extent == Extent::Quick) {
+            build::for_tests(workspace, Profile::Debug)?;
+            if self.count_cases(&["--only-upgrades"], self.extent)? == 0 {
+                return build::remove_next_layout(workspace);
+            }
+        }
+        build::next_layout(workspace)?;
+        build::for_tests(workspace, Profile::Debug)
     }
-    build::release_agent(workspace)
-}
 
-/// Whether `selection` includes a case that also matches `restriction`, which are arguments of `announcer-tests run`.
-fn selects_case(workspace: &Workspace, selection: &Selection, restriction: &[&str]) -> Result<bool> {
-    let mut command = lab::announcer_tests(workspace, Profile::Debug)?;
-    command.args(["run", "--list"]).args(restriction).args(selection.arguments());
-    let output = command.output().context("cannot start announcer-tests")?;
-    ensure!(output.status.success(), "cannot list the cases: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(!output.stdout.is_empty())
-}
+    /// Builds what the selected cases of `suite` need in addition to [`Self::build_binaries`].
+    fn prepare(&self, suite: Suite) -> Result<()> {
+        let workspace = self.workspace;
+        let selects = |restriction: &[&str]| self.count_cases(restriction, self.extent).map(|count| count > 0);
+        match suite {
+            Suite::Packets if selects(&["packets"])? => build::ebpf_object(workspace, &["log"]).map(drop),
+            Suite::Lab if selects(&["lab", "--only-optimized"])? => build::release_agent(workspace),
+            Suite::Vm => build::guest(workspace, "announcer-guest").map(drop),
+            Suite::Kubelets => image::for_tests(workspace).and_then(|()| release::for_tests(workspace)),
+            _ => Ok(()),
+        }
+    }
 
-fn cases(workspace: &Workspace, suite: Suite, selection: &Selection) -> Result<Tally> {
-    let prepared = match suite {
-        Suite::Lab => build_release_agent(workspace, selection),
-        Suite::Vm => build::guest(workspace, "announcer-guest").map(drop),
-        Suite::Kubelets => image::for_tests(workspace).and_then(|()| release::for_tests(workspace)),
-        _ => Ok(()),
-    };
-    if let Err(error) = prepared {
-        return Ok(counted(Err(error)));
+    /// Returns the number of selected cases that also match `restriction`, which are arguments of `announcer-tests
+    /// run`.
+    fn count_cases(&self, restriction: &[&str], extent: Extent) -> Result<usize> {
+        let mut command = lab::announcer_tests(self.workspace, Profile::Debug)?;
+        command.args(["run", "--list"]).args(restriction).args(self.selection.arguments(extent));
+        let output = command.output().context("cannot start announcer-tests")?;
+        ensure!(output.status.success(), "cannot list the cases: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(String::from_utf8_lossy(&output.stdout).lines().count())
     }
-    let mut command = lab::announcer_tests(workspace, Profile::Debug)?;
-    if let Some(version) = selection.kubernetes {
-        command.env(kube::ASSETS, version.assets(workspace));
+
+    fn cases(&self, suite: Suite) -> Result<Tally> {
+        if let Err(error) = self.prepare(suite) {
+            return Ok(counted(Err(error)));
+        }
+        let mut command = lab::announcer_tests(self.workspace, Profile::Debug)?;
+        if let Some(version) = self.selection.kubernetes {
+            command.env(kube::ASSETS, version.assets(self.workspace));
+        }
+        command.args(["run", suite.name()]).args(self.selection.arguments(self.extent));
+        run_suite(suite, &mut root::command(command)?)
     }
-    command.args(["run", suite.name()]).args(selection.arguments());
-    run_suite(suite, &mut command)
+
+    fn simulation(&self) -> Result<Tally> {
+        let mut command = simulator(self.workspace);
+        command.args(self.selection.schedule_arguments());
+        command.args(self.selection.filter.iter().map(|text| format!("--filter={text}")));
+        if self.extent == Extent::Quick {
+            command.arg(format!("--duration={QUICK_SIMULATION}"));
+        }
+        run_suite(Suite::Simulation, &mut command)
+    }
+
+    /// Prints what a quick run has left out, and how to run it.
+    fn print_omissions(&self) -> Result<()> {
+        println!("This run left out:");
+        for suite in [Suite::Lab, Suite::Chaos, Suite::Vm] {
+            let [quick, full] = [Extent::Quick, Extent::Full].map(|extent| self.count_cases(&[suite.name()], extent));
+            let full = full?;
+            println!("  {} of the {full} cases of the suite `{}`", full - quick?, suite.name());
+        }
+        println!("  the simulator's random schedules after the first {QUICK_SIMULATION} of simulated time");
+        println!("To run these too, use `cargo xtask test --all`. With `--long`, the slow cases run as well.\n");
+        Ok(())
+    }
 }
 
 /// Returns a command that builds and runs the simulator. Further arguments are passed to the simulator.
@@ -278,12 +389,6 @@ pub(crate) fn simulator(workspace: &Workspace) -> Command {
     let mut command = workspace.cargo();
     command.args(["run", "--locked", "--profile", "simulation", "--package", "announcer-simulation", "--"]);
     command
-}
-
-fn simulation(workspace: &Workspace, selection: &Selection) -> Result<Tally> {
-    let mut command = simulator(workspace);
-    command.args(selection.schedule_arguments()).args(selection.filter.iter().map(|text| format!("--filter={text}")));
-    run_suite(Suite::Simulation, &mut command)
 }
 
 /// Runs a suite's binary, and returns the counts from its summary line.
@@ -323,8 +428,8 @@ struct Row {
     time: Duration,
 }
 
-/// Prints the results table and the summary line, and returns the total.
-fn print_summary(rows: &[Row]) -> Tally {
+/// Prints the results table, and returns the total.
+fn print_table(rows: &[Row]) -> Tally {
     println!("\n{:<13}{:>8}{:>8}{:>9}{:>16}", "suite", "passed", "failed", "skipped", "time");
     let mut sum = Tally::default();
     for Row { name, tally, time } in rows {
@@ -339,47 +444,70 @@ fn print_summary(rows: &[Row]) -> Tally {
     }
     let total = progress::elapsed(rows.iter().map(|row| row.time).sum());
     println!("{:<13}{:>8}{:>8}{:>9}{total:>16}\n", "all", sum.passed, sum.failed, sum.skipped);
-    println!("{sum}");
     sum
 }
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser;
+    use rstest::rstest;
+
     use super::*;
 
-    #[test]
-    fn default_test_run_skips_opt_in_suites_and_runs_fastest_first() {
-        assert_eq!(
-            chosen(&[], false),
-            [Suite::Unit, Suite::Simulation, Suite::Packets, Suite::Lab, Suite::Chaos, Suite::Vm]
-        );
-        assert_eq!(chosen(&[Suite::Ecosystem], true), [Suite::Ecosystem]);
+    #[derive(Parser)]
+    struct CommandLine {
+        suites: Vec<Suite>,
+        #[command(flatten)]
+        selection: Selection,
+    }
+
+    #[rstest]
+    #[case::nothing("", Extent::Quick)]
+    #[case::keep("--keep", Extent::Quick)]
+    #[case::all("--all", Extent::Full)]
+    #[case::suite("lab", Extent::Full)]
+    #[case::filter("--filter ping", Extent::Full)]
+    #[case::kernel("--kernel 6.12", Extent::Full)]
+    #[case::kubernetes("--kubernetes oldest", Extent::Full)]
+    #[case::seed("--seed 7", Extent::Full)]
+    #[case::duration("--duration 3m", Extent::Full)]
+    #[case::replay("--replay schedule", Extent::Full)]
+    #[case::combination("--combination ipv6", Extent::Full)]
+    #[case::long("--long", Extent::Long)]
+    #[case::all_and_long("--all --long", Extent::Long)]
+    fn run_is_quick_only_without_suite_or_selector(#[case] arguments: &str, #[case] expected: Extent) {
+        let line = CommandLine::parse_from(["test"].into_iter().chain(arguments.split_whitespace()));
+        assert_eq!(line.selection.extent(&line.suites), expected);
     }
 
     #[test]
-    fn long_test_run_includes_networks_suite() {
-        assert!(chosen(&[], true).contains(&Suite::Networks));
+    fn default_suites_depend_on_extent_and_run_fastest_first() {
+        use Suite::{Chaos, Lab, Networks, Packets, Simulation, Unit, Vm};
+        assert_eq!(chosen(&[], Extent::Quick), [Unit, Simulation, Packets, Lab, Vm]);
+        assert_eq!(chosen(&[], Extent::Full), [Unit, Simulation, Packets, Lab, Chaos, Vm]);
+        assert_eq!(chosen(&[], Extent::Long), [Unit, Simulation, Packets, Lab, Chaos, Networks, Vm]);
+        assert_eq!(chosen(&[Suite::Ecosystem], Extent::Long), [Suite::Ecosystem]);
     }
 
     #[test]
     fn selecting_lab_test_suite_also_runs_packet_tests() {
-        assert_eq!(chosen(&[Suite::Lab], false), [Suite::Packets, Suite::Lab]);
+        assert_eq!(chosen(&[Suite::Lab], Extent::Full), [Suite::Packets, Suite::Lab]);
     }
 
     #[test]
     fn kernel_filter_for_6_1_does_not_select_6_12_tests() {
         let selection = Selection { kernel: Some("6.1".to_owned()), keep: true, ..Selection::default() };
-        assert_eq!(selection.arguments(), ["--filter", "kernel 6.1:", "--keep"]);
+        assert_eq!(selection.arguments(Extent::Full), ["--filter", "kernel 6.1:", "--keep"]);
     }
 
     #[test]
     fn seed_and_duration_are_passed_to_suite() {
         let selection = Selection { seed: Some(7), duration: Some("3m".to_owned()), ..Selection::default() };
-        assert_eq!(selection.arguments(), ["--seed=7", "--duration=3m"]);
+        assert_eq!(selection.arguments(Extent::Full), ["--seed=7", "--duration=3m"]);
     }
 
     #[test]
     fn unit_and_simulation_suites_do_not_require_root() {
-        assert!(chosen(&[Suite::Unit, Suite::Simulation], false).iter().all(|suite| !suite.needs_root()));
+        assert!(chosen(&[Suite::Unit, Suite::Simulation], Extent::Full).iter().all(|suite| !suite.needs_root()));
     }
 }

@@ -18,7 +18,7 @@ pub(crate) struct Toolchain {
     /// Describes where the compiler came from, for messages.
     pub(crate) origin: &'static str,
     rustc: PathBuf,
-    linker: PathBuf,
+    pub(crate) linker: PathBuf,
 }
 
 /// The error for a component of the BPF toolchain that is not installed.

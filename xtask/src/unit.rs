@@ -13,18 +13,25 @@ const SMALL_PACKAGES: [(&str, &str); 2] =
 
 /// Runs all unit tests, or those whose name contains `filter`. A test's name includes its module path.
 ///
+/// The slow tests are marked `#[ignore]`. Like the long cases of other suites, they run only if `is_long` is set, and
+/// are otherwise not counted.
+///
 /// # Errors
 /// Fails if the checkout cannot be read, or cargo cannot be started.
-pub(crate) fn run(workspace: &Workspace, filter: Option<&str>) -> Result<Tally> {
+pub(crate) fn run(workspace: &Workspace, filter: Option<&str>, is_long: bool) -> Result<Tally> {
+    let package = match filter {
+        Some(filter) => only_package(&lint::text_files(workspace.root())?, filter),
+        None => None,
+    };
     let mut command = workspace.cargo();
     command.args(["test", "--locked", "--no-fail-fast"]);
-    let Some(filter) = filter else { return build::unit(command.arg("--workspace")) };
-    match only_package(&lint::text_files(workspace.root())?, filter) {
+    match package {
         Some(package) => command.args(["--package", package]),
         None => command.arg("--workspace"),
     };
     // `--tests` omits the doctests, for which cargo would compile each library a second time.
-    build::unit(command.args(["--tests", "--", filter]))
+    command.args(filter.map(|_| "--tests")).arg("--").args(filter).args(is_long.then_some("--include-ignored"));
+    Ok(Tally { skipped: 0, ..build::unit(&mut command)? })
 }
 
 /// Returns the one of [`SMALL_PACKAGES`] that has all the tests which `filter` can match, if there is one.

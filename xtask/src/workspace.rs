@@ -61,6 +61,11 @@ impl Workspace {
         self.target.join("tools")
     }
 
+    /// Returns the target directory of the eBPF build.
+    pub(crate) fn bpf(&self) -> PathBuf {
+        self.target.join("bpf")
+    }
+
     /// Returns the directory of the lab's Kubernetes binaries.
     pub(crate) fn kube(&self) -> PathBuf {
         self.target.join("kube")

@@ -36,12 +36,12 @@ pub struct Options {
 /// Measures every case and prints the report.
 ///
 /// # Errors
-/// Fails if the BPF object cannot be built or loaded, or if a packet has an unexpected outcome.
+/// Fails if the BPF object cannot be read or loaded, or if a packet has an unexpected outcome.
 pub(super) fn run(options: &Options) -> Result<()> {
     if let Some(why) = rig::unavailable() {
         bail!("cannot run the benchmark: {why}");
     }
-    let object = crate::support::ebpf_build::build("bench")?;
+    let object = crate::support::ebpf_object::with_feature("bench")?;
     let cpu = cpu::pin(options.cpu)?;
     let mut rows = Vec::new();
     for case in cases::all() {

@@ -16,7 +16,7 @@ use super::{
     },
     FROM, TO,
 };
-use crate::support::ebpf_build;
+use crate::support::ebpf_object;
 
 /// A logger that collects lines in memory.
 #[derive(Clone, Default)]
@@ -39,7 +39,7 @@ impl Log for Lines {
 /// Checks that a debug build of the datapath logs one line for each frame to a VIP, logs nothing for other frames, and
 /// forwards frames unchanged.
 pub fn debug_build_logs_each_vip_frame() -> Result<()> {
-    let object = ebpf_build::build("log")?;
+    let object = ebpf_object::with_feature("log")?;
     let mut loader = EbpfLoader::new();
     loader.override_global(LINK_GLOBAL, &LINK, true);
     let mut rig = Rig::load_with(loader, &object)?;

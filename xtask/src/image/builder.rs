@@ -42,7 +42,7 @@ impl Builder {
             Some(engine) => return Ok(engine),
         };
         let obstacle = if cfg!(target_os = "linux") {
-            let missing = setup::missing_build_packages(platforms)?;
+            let missing = setup::missing_build_packages(platforms);
             (!missing.is_empty()).then_some(Obstacle::MissingPackages(missing))
         } else {
             Some(Obstacle::NotLinux)
@@ -134,17 +134,17 @@ mod tests {
     use super::Builder::{Docker, Native, Podman};
     use super::*;
 
-    fn no_llvm() -> Obstacle {
-        Obstacle::MissingPackages(vec!["llvm-22-dev".to_owned()])
+    fn no_cross_linker() -> Obstacle {
+        Obstacle::MissingPackages(vec!["gcc-aarch64-linux-gnu".to_owned()])
     }
 
     #[rstest]
     #[case::tools_installed(None, Some(Docker), false, Ok(Native))]
     #[case::macos(Some(Obstacle::NotLinux), Some(Podman), false, Ok(Podman))]
     #[case::macos_without_engine(Some(Obstacle::NotLinux), None, false, Err(Obstacle::NotLinux))]
-    #[case::root_with_engine(Some(no_llvm()), Some(Docker), true, Ok(Docker))]
-    #[case::root_without_engine(Some(no_llvm()), None, true, Ok(Native))]
-    #[case::user_without_engine(Some(no_llvm()), None, false, Err(no_llvm()))]
+    #[case::apt_with_engine(Some(no_cross_linker()), Some(Docker), true, Ok(Docker))]
+    #[case::apt_without_engine(Some(no_cross_linker()), None, true, Ok(Native))]
+    #[case::neither_apt_nor_engine(Some(no_cross_linker()), None, false, Err(no_cross_linker()))]
     fn container_engine_builds_only_where_native_tools_are_missing(
         #[case] obstacle: Option<Obstacle>,
         #[case] engine: Option<Builder>,

@@ -11,10 +11,10 @@ use anyhow::{Context as _, Result, bail, ensure};
 use flate2::read::GzDecoder;
 
 use super::archive::sha256;
-use crate::setup::{self, Need};
+use crate::setup::{self, Kernel, Need};
 use crate::tally::Tally;
 use crate::workspace::{Profile, Workspace};
-use crate::{build, lab, progress};
+use crate::{build, lab, progress, root};
 
 /// The test case that loads every program of an object.
 const CASE: &str = "all BPF programs use at most a quarter of verifier instruction limit";
@@ -32,13 +32,13 @@ const OBJECT_START: &[u8] = b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0\x01\0\xf7\0"
 /// Loads the eBPF object of each platform in `archive` into each of the [`KERNELS`].
 ///
 /// # Errors
-/// Fails if the user is not root, a binary has no object, a build fails, or a kernel is unavailable or rejects a
+/// Fails if the user cannot use sudo, a binary has no object, a build fails, or a kernel is unavailable or rejects a
 /// program.
 pub(crate) fn run(workspace: &Workspace, archive: &Path) -> Result<()> {
     let image = fs::read(archive).with_context(|| format!("cannot read {}", archive.display()))?;
     let objects = objects_in(&image).with_context(|| format!("cannot verify {}", archive.display()))?;
-    setup::require_root("cargo xtask verify-image")?;
-    setup::run(workspace, &[Need::Build, Need::Kube, Need::Lab, Need::Vm])?;
+    let [oldest, stable] = [Kernel::Oldest, Kernel::Stable].map(Need::Kernel);
+    setup::run(workspace, &[Need::Root, Need::Build, Need::Kube, Need::Lab, Need::Vm, oldest, stable])?;
     build::for_tests(workspace, Profile::Debug)?;
     build::guest(workspace, "announcer-guest")?;
     let path = workspace.binary(Profile::Debug, "image-object");
@@ -48,7 +48,8 @@ pub(crate) fn run(workspace: &Workspace, archive: &Path) -> Result<()> {
         for (suite, prefix) in KERNELS {
             let mut command = lab::announcer_tests(workspace, Profile::Debug)?;
             command.env(OBJECT_VARIABLE, &path).args(["run", suite, "--filter", &format!("{prefix}{CASE}")]);
-            ensure_one_passed(&mut command).with_context(|| format!("cannot load {}", path.display()))?;
+            ensure_one_passed(&mut root::command(command)?)
+                .with_context(|| format!("cannot load {}", path.display()))?;
         }
     }
     Ok(())

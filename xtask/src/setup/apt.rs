@@ -1,13 +1,13 @@
 //! Finds and installs missing Debian packages.
 
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::progress;
+use super::host;
+use crate::{progress, root};
 
 /// Directories of system administration tools, which may not be in PATH.
 const ADMIN_DIRS: [&str; 3] = ["/usr/local/sbin", "/usr/sbin", "/sbin"];
@@ -17,7 +17,7 @@ const APT_GET: &str = "/usr/bin/apt-get";
 /// A required executable and the packages that provide it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Tool {
-    program: &'static str,
+    pub(super) program: &'static str,
     pub(crate) packages: &'static str,
 }
 
@@ -31,15 +31,14 @@ impl Tool {
     }
 }
 
-/// Searches PATH and the sbin directories for an executable.
-pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
-    let path = env::var_os("PATH").unwrap_or_default();
-    env::split_paths(&path).chain(ADMIN_DIRS.map(PathBuf::from)).map(|dir| dir.join(name)).find(|file| file.is_file())
+/// Returns the directories in PATH, followed by the sbin directories.
+pub(crate) fn search_path() -> Vec<PathBuf> {
+    env::split_paths(&env::var_os("PATH").unwrap_or_default()).chain(ADMIN_DIRS.map(PathBuf::from)).collect()
 }
 
-/// Returns whether the effective user is root, based on the owner of /proc/self.
-pub(crate) fn is_root() -> bool {
-    fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0)
+/// Searches PATH and the sbin directories for an executable.
+pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
+    search_path().into_iter().map(|dir| dir.join(name)).find(|file| file.is_file())
 }
 
 /// The apt package manager. Updates the package lists at most once.
@@ -53,47 +52,41 @@ impl Apt {
         Self { updated: false }
     }
 
-    /// Returns whether this process can install packages.
-    pub(crate) fn is_usable() -> bool {
-        Path::new(APT_GET).exists() && is_root()
+    /// Returns whether this system has apt.
+    pub(super) fn is_installed() -> bool {
+        Path::new(APT_GET).exists()
     }
 
-    /// Returns whether the local package lists contain `package`.
-    pub(crate) fn knows(&self, package: &str) -> bool {
-        let shown = Command::new("apt-cache").args(["show", "--no-all-versions", package]).output();
-        shown.is_ok_and(|output| output.status.success() && !output.stdout.is_empty())
+    /// Returns whether this process can try to install packages.
+    pub(crate) fn is_usable() -> bool {
+        Self::is_installed() && root::is_available()
     }
 
     /// Prints the package names and installs them. Returns false if the list is empty.
     ///
     /// # Errors
-    /// Fails if apt is not available, the user is not root, or the installation fails.
+    /// Fails if apt is not available, the user cannot use sudo, or the installation fails.
     pub(crate) fn install(&mut self, packages: &[String]) -> Result<bool> {
         if packages.is_empty() {
             return Ok(false);
         }
         let list = packages.join(" ");
-        if !Path::new(APT_GET).exists() {
+        if !Self::is_installed() {
             bail!(
-                "missing dependencies; install your distribution's equivalents of these Debian packages and try \
-                 again: {list}"
+                "install your distribution's equivalents of these Debian packages: {list}. {}",
+                host::container_remedy()
             );
         }
-        if !is_root() {
-            bail!(
-                "missing packages: {list}. Install them and try again:\n  sudo sh -c 'apt-get update && apt-get \
-                 install --yes --no-install-recommends {list}'"
-            );
-        }
+        root::authenticate(&format!("install these packages with apt: {list}"))?;
         eprintln!("setup: installing Debian packages: {list}");
-        self.update();
+        self.update()?;
         let mut command = Command::new("apt-get");
         command
             // Wait for the dpkg lock, which unattended upgrades may hold after boot.
             .args(["-o", "DPkg::Lock::Timeout=300", "install", "--yes", "--no-install-recommends"])
             .args(packages)
             .env("DEBIAN_FRONTEND", "noninteractive");
-        progress::step("apt-get install", &mut command)
+        progress::step("apt-get install", &mut root::command(command)?)
             .with_context(|| format!("cannot install {list}; fix the apt error below and try again"))?;
         Ok(true)
     }
@@ -103,7 +96,7 @@ impl Apt {
     /// # Errors
     /// Fails if apt is not available or the download fails.
     pub(crate) fn download(&mut self, packages: &[&str], to: &Path) -> Result<()> {
-        self.update();
+        self.update()?;
         fs::create_dir_all(to.join("partial")).with_context(|| format!("cannot create {}", to.display()))?;
         let mut command = Command::new("apt-get");
         command
@@ -114,14 +107,23 @@ impl Apt {
         progress::step(&format!("downloading {}", packages.join(", ")), &mut command)
     }
 
-    /// Updates the package lists. A failure is only a warning, because it may come from an unrelated repository.
-    pub(crate) fn update(&mut self) {
-        if !self.updated && is_root() {
-            self.updated = true;
-            if let Err(error) = progress::step("apt-get update", Command::new("apt-get").arg("update")) {
-                eprintln!("{error:#}\ncontinuing with the existing package lists");
-            }
+    /// Updates the package lists. If apt fails, that is only a warning, because an unrelated repository may be the
+    /// cause.
+    ///
+    /// # Errors
+    /// Fails if the user cannot use sudo.
+    pub(super) fn update(&mut self) -> Result<()> {
+        if self.updated {
+            return Ok(());
         }
+        root::authenticate("update apt's package lists")?;
+        self.updated = true;
+        let mut command = Command::new("apt-get");
+        command.arg("update");
+        if let Err(error) = progress::step("apt-get update", &mut root::command(command)?) {
+            eprintln!("{error:#}\ncontinuing with the existing package lists");
+        }
+        Ok(())
     }
 }
 

@@ -35,7 +35,7 @@ impl CargoTool {
     pub(crate) fn ensure(&self, workspace: &Workspace) -> Result<bool> {
         let Self { name, version, about } = self;
         let record = fs::read(workspace.tools().join(".crates2.json")).unwrap_or_default();
-        if Installed::find(&record, name, version).is_some() && workspace.tools().join("bin").join(name).is_file() {
+        if is_recorded(&record, name, version) && workspace.tools().join("bin").join(name).is_file() {
             return Ok(false);
         }
         eprintln!("setup: building {name} {version} into {} (about {about})", workspace.tools().display());
@@ -55,39 +55,23 @@ pub(crate) fn build_quickly(command: &mut Command) {
     }
 }
 
-/// An entry in the metadata that `cargo install` maintains.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Installed {
-    pub(crate) features: Vec<String>,
-}
-
-impl Installed {
-    /// Looks up an exact package version in `.crates2.json`.
-    pub(crate) fn find(record: &[u8], name: &str, version: &str) -> Option<Self> {
-        let record: Value = serde_json::from_slice(record).ok()?;
-        let prefix = format!("{name} {version} ");
-        let (_, entry) = record.get("installs")?.as_object()?.iter().find(|(key, _)| key.starts_with(&prefix))?;
-        let features = entry.get("features")?.as_array()?;
-        Some(Self { features: features.iter().filter_map(|f| f.as_str().map(String::from)).collect() })
-    }
+/// Returns whether `record`, the content of `.crates2.json`, lists this exact package version as installed.
+fn is_recorded(record: &[u8], name: &str, version: &str) -> bool {
+    let Ok(record) = serde_json::from_slice::<Value>(record) else { return false };
+    let prefix = format!("{name} {version} ");
+    record["installs"].as_object().is_some_and(|installs| installs.keys().any(|key| key.starts_with(&prefix)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const RECORD: &str =
-        r#"{"installs":{"bpf-linker 0.13.0 (registry+x)":{"bins":["bpf-linker"],"features":["llvm-22"]}}}"#;
+    const RECORD: &[u8] = br#"{"installs":{"mdbook 0.5.2 (registry+x)":{"bins":["mdbook"]}}}"#;
 
     #[test]
-    fn finds_installed_tool_and_its_features() {
-        let found = Installed::find(RECORD.as_bytes(), "bpf-linker", "0.13.0");
-        assert_eq!(found, Some(Installed { features: vec!["llvm-22".into()] }));
-    }
-
-    #[test]
-    fn cargo_tool_with_wrong_version_or_invalid_metadata_counts_as_not_installed() {
-        assert_eq!(Installed::find(RECORD.as_bytes(), "bpf-linker", "0.13"), None);
-        assert_eq!(Installed::find(b"{", "bpf-linker", "0.13.0"), None);
+    fn cargo_tool_counts_as_installed_only_with_exact_version() {
+        assert!(is_recorded(RECORD, "mdbook", "0.5.2"));
+        assert!(!is_recorded(RECORD, "mdbook", "0.5"));
+        assert!(!is_recorded(b"{", "mdbook", "0.5.2"));
     }
 }

@@ -8,26 +8,35 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 
+use super::apt::Apt;
 use super::io::{files, output, write};
-use super::separate_apt::SeparateApt;
+use super::separate_apt::{Archive, SeparateApt};
 use crate::workspace::Workspace;
+
+/// A kernel that the VM tests boot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Kernel {
+    /// Debian 12's kernel, the oldest that announcer is tested with
+    #[value(name = "6.1")]
+    Oldest,
+    /// Debian 13's kernel
+    #[value(name = "6.12")]
+    Stable,
+    /// Debian 13's kernel with the drivers of physical NICs
+    Generic,
+    /// Debian sid's kernel, which changes without a commit
+    Newest,
+}
 
 /// A kernel series and the Debian suite that has its latest version. The security suites are used because they are
 /// small and contain every kernel of their release.
 struct Series {
     name: &'static str,
-    archive: &'static str,
+    archive: Archive,
     suite: &'static str,
     /// The metapackage that depends on the latest kernel.
     package: &'static str,
 }
-
-const SERIES: [Series; 4] = [
-    Series { name: "6.1", archive: "debian-security", suite: "bookworm-security", package: CLOUD },
-    Series { name: "6.12", archive: "debian-security", suite: "trixie-security", package: CLOUD },
-    Series { name: "generic", archive: "debian-security", suite: "trixie-security", package: GENERIC },
-    Series { name: "newest", archive: "debian", suite: "sid", package: CLOUD },
-];
 
 /// The cloud kernel, which is small and boots quickly.
 const CLOUD: &str = "linux-image-cloud-amd64";
@@ -51,36 +60,54 @@ const MODULES: [&str; 14] = [
     "ip6_tunnel",
 ];
 
-/// Downloads missing kernels. Returns whether anything changed.
-///
-/// # Errors
-/// Fails if the target directory is not writable.
-pub(crate) fn ensure(workspace: &Workspace) -> Result<bool> {
-    let mut changed = false;
-    let modules = MODULES.join(" ");
-    for series in &SERIES {
+impl Kernel {
+    /// Returns the kernel's name on the command line and in the names of test cases.
+    pub(crate) fn name(self) -> &'static str {
+        self.series().name
+    }
+
+    fn series(self) -> Series {
+        use Archive::{Main, Security};
+        match self {
+            Self::Oldest => Series { name: "6.1", archive: Security, suite: "bookworm-security", package: CLOUD },
+            Self::Stable => Series { name: "6.12", archive: Security, suite: "trixie-security", package: CLOUD },
+            Self::Generic => Series { name: "generic", archive: Security, suite: "trixie-security", package: GENERIC },
+            Self::Newest => Series { name: "newest", archive: Main, suite: "sid", package: CLOUD },
+        }
+    }
+
+    /// Downloads the kernel if it is missing. Returns whether it was downloaded.
+    ///
+    /// # Errors
+    /// Fails if the target directory is not writable, or the user cannot update apt's package lists.
+    pub(super) fn ensure(self, workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
+        let (series, modules) = (self.series(), MODULES.join(" "));
         let dir = workspace.kernels().join(series.name);
         // Download again if the module list has changed since the last setup.
         let asked = dir.join("asked");
         if dir.join("release").is_file() && fs::read_to_string(&asked).is_ok_and(|asked| asked == modules) {
-            continue;
+            return Ok(false);
         }
-        changed = true;
+        if Apt::is_installed() {
+            // apt names the host's mirrors only after it has downloaded their package lists.
+            apt.update()?;
+        }
         eprintln!("setup: downloading kernel {} from Debian {} into {}", series.name, series.suite, dir.display());
         // Remove leftovers from an interrupted run.
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-        if let Err(error) = series.fetch(&dir) {
+        let fetched = series.fetch(&dir);
+        if let Err(error) = &fetched {
             let reason = format!("{error:#}");
-            eprintln!("kernel {} is unavailable: {reason}", series.name);
+            eprintln!("kernel {} is unavailable, so its cases will be skipped: {reason}", series.name);
             let first = reason.lines().next().unwrap_or_default();
             write(&dir.join("unavailable"), first)?;
         }
         write(&asked, &modules)?;
         // Keep only the files that the tests boot.
         let _ = fs::remove_dir_all(dir.join("fetched"));
+        Ok(fetched.is_ok())
     }
-    Ok(changed)
 }
 
 impl Series {

@@ -5,6 +5,7 @@ mod bpf_linker;
 mod cargo_tool;
 mod cross;
 mod go;
+mod host;
 mod io;
 mod kernels;
 mod qemu;
@@ -17,10 +18,12 @@ use std::time::Instant;
 
 use anyhow::{Result, bail};
 
-pub(crate) use apt::{Apt, Tool, find_program};
+pub(crate) use apt::{Apt, Tool, find_program, search_path};
 pub(crate) use cargo_tool::{CARGO_DENY, MDBOOK, MDBOOK_MERMAID};
 pub(crate) use cross::{emulator, ensure as cross, has_library};
 pub(crate) use go::Go;
+pub(crate) use kernels::Kernel;
+use unpacked::Unpacked;
 
 use crate::image::Platform;
 use crate::workspace::Workspace;
@@ -29,6 +32,8 @@ use crate::{kube, progress};
 /// A group of dependencies that a command requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need {
+    /// Permission to create network namespaces and load BPF programs, as root or with sudo.
+    Root,
     /// The tools for building the agent and its eBPF programs.
     Build,
     /// The binaries for running a Kubernetes API server.
@@ -45,8 +50,12 @@ pub(crate) enum Need {
     Dns,
     /// The kubelet, a container runtime and the other components for running real pods.
     Kubelets,
-    /// QEMU and the kernels for the VM tests.
+    /// QEMU, and the other tools for the VM tests.
     Vm,
+    /// A kernel for the VM tests.
+    Kernel(Kernel),
+    /// A QEMU that emulates an igb NIC.
+    Igb,
     /// The load generators and the web server of `bench lab`.
     Load,
     /// cargo-deny, which checks the dependencies' licences and sources.
@@ -58,24 +67,58 @@ pub(crate) enum Need {
 impl Need {
     /// The dependency groups that `cargo xtask setup` installs. The others are excluded, because only the lint, the
     /// opt-in test suites and the benchmarks need them.
-    pub(crate) const DEFAULT: [Self; 6] = [Self::Build, Self::Kube, Self::Lab, Self::Routers, Self::Proxy, Self::Vm];
+    pub(crate) const DEFAULT: [Self; 8] = [
+        Self::Build,
+        Self::Kube,
+        Self::Lab,
+        Self::Routers,
+        Self::Proxy,
+        Self::Vm,
+        Self::Kernel(Kernel::Oldest),
+        Self::Kernel(Kernel::Stable),
+    ];
+
+    /// Returns the group's programs that are installed on the host.
+    fn tools(self) -> &'static [Tool] {
+        match self {
+            Self::Build => BUILD_TOOLS,
+            Self::Lab => LAB_TOOLS,
+            Self::Proxy => PROXY_TOOLS,
+            Self::Dns => ECOSYSTEM_TOOLS,
+            Self::Vm => VM_TOOLS,
+            Self::Fuzz => FUZZ_TOOLS,
+            _ => &[],
+        }
+    }
+
+    /// Returns the group's programs that are unpacked into the target directory.
+    fn unpacked(self) -> &'static [Unpacked] {
+        use unpacked::*;
+        match self {
+            Self::Routers => &[ROUTERS, BGP, PROXIES, RANGE_SERVERS, CLOCK],
+            Self::Dns => &[KNOT, PROMETHEUS, WIRESHARK, CHROMIUM, FIREWALLD, CONTAINERD, LUA],
+            Self::Kubelets => &[CONTAINERD, REGISTRY],
+            Self::Load => &[LOAD],
+            _ => &[],
+        }
+    }
 }
 
 /// The C toolchain, which is needed to build the agent's `ring` dependency.
 const BUILD_TOOLS: &[Tool] = &[Tool::new("cc", "gcc libc6-dev")];
 /// The tools that the lab needs. `ip` creates the namespaces, `ethtool` configures offloads, `nft` provides the
-/// benchmark baseline, and clients use `arping` and `curl`.
+/// benchmark baseline, clients use `arping` and `curl`, and the migration cases commit with `git`.
 const LAB_TOOLS: &[Tool] = &[
     Tool::new("ip", "iproute2"),
     Tool::new("nft", "nftables"),
     Tool::new("ethtool", "ethtool"),
     Tool::new("arping", "arping"),
-    Tool::new("curl", "curl"),
+    Tool::new("curl", "curl ca-certificates"),
+    Tool::new("git", "git"),
 ];
-/// QEMU, the tools that unpack kernel packages, and the AppArmor profile loader.
+/// QEMU, the tool that unpacks kernel modules, and the AppArmor profile loader.
 const VM_TOOLS: &[Tool] = &[
     Tool::new("qemu-system-x86_64", "qemu-system-x86"),
-    Tool::new("dpkg-deb", "dpkg"),
     Tool::new("xz", "xz-utils"),
     Tool::new("apparmor_parser", "apparmor"),
 ];
@@ -89,80 +132,42 @@ const ECOSYSTEM_TOOLS: &[Tool] = &[Tool::new("/usr/bin/python3", "python3")];
 /// The compiler for libFuzzer.
 const FUZZ_TOOLS: &[Tool] = &[Tool::new("c++", "g++")];
 
-/// Installs the missing dependencies of `needs`.
+/// Installs the missing dependencies of `needs`. Every check, every password prompt and every apt download comes before
+/// the first build.
 ///
 /// # Errors
-/// Fails if a dependency cannot be installed. The error includes the command to install it manually.
+/// Fails if this machine cannot provide a dependency. The error says what to do instead.
 pub(crate) fn run(workspace: &Workspace, needs: &[Need]) -> Result<()> {
-    let started = Instant::now();
+    let needs = without_duplicates(needs);
+    if needs.iter().any(|need| matches!(need, Need::Root | Need::Build | Need::Lab)) {
+        host::require_linux()?;
+    }
     let _lock = workspace.lock()?;
     shared::take(workspace);
-    let mut apt = Apt::new();
-    let tools = |need: Need, tools: &'static [Tool]| if needs.contains(&need) { tools } else { &[] };
-    let wanted = [
-        tools(Need::Build, BUILD_TOOLS),
-        tools(Need::Lab, LAB_TOOLS),
-        tools(Need::Proxy, PROXY_TOOLS),
-        tools(Need::Dns, ECOSYSTEM_TOOLS),
-        tools(Need::Vm, VM_TOOLS),
-        tools(Need::Fuzz, FUZZ_TOOLS),
-    ];
-    let mut packages = missing_packages(&wanted.concat());
-    if needs.contains(&Need::Build) {
-        packages.extend(bpf_linker::missing_package(&apt)?);
+    if !Apt::is_installed() {
+        require_installed(workspace, &needs)?;
     }
-    let mut changed = apt.install(&packages)?;
+    if needs.contains(&Need::Root) {
+        host::require_lab_privileges()?;
+    }
+
+    let started = Instant::now();
+    let mut apt = Apt::new();
+    let mut changed = apt.install(&missing_packages(&needs))?;
+    let mut llvm = None;
     if needs.contains(&Need::Build) {
         changed |= rust_src::ensure(workspace, &mut apt)?;
-        changed |= bpf_linker::ensure(workspace, &mut apt)?;
+        llvm = Some(bpf_linker::Llvm::find()?);
     }
-    if needs.contains(&Need::Kube) {
-        changed |= kube::ensure(workspace, &mut apt)?;
+    for need in &needs {
+        changed |= download(workspace, &mut apt, *need)?;
     }
-    for need in needs {
-        if let Need::KubeVersion(version) = need {
-            changed |= version.ensure(workspace, &mut apt)?;
-        }
+    for need in &needs {
+        changed |= build(workspace, &mut apt, *need)?;
     }
-    if needs.contains(&Need::Routers) {
-        changed |= unpacked::ROUTERS.ensure(workspace, &mut apt)?;
-        changed |= unpacked::BGP.ensure(workspace, &mut apt)?;
-        changed |= unpacked::PROXIES.ensure(workspace, &mut apt)?;
-        changed |= unpacked::RANGE_SERVERS.ensure(workspace, &mut apt)?;
-        changed |= unpacked::CLOCK.ensure(workspace, &mut apt)?;
-    }
-    if needs.contains(&Need::Proxy) {
-        changed |= kube::ensure_proxy(workspace, &mut apt)?;
-    }
-    if needs.contains(&Need::Dns) {
-        changed |= unpacked::KNOT.ensure(workspace, &mut apt)?;
-        changed |= unpacked::PROMETHEUS.ensure(workspace, &mut apt)?;
-        changed |= unpacked::WIRESHARK.ensure(workspace, &mut apt)?;
-        changed |= unpacked::CHROMIUM.ensure(workspace, &mut apt)?;
-        changed |= unpacked::FIREWALLD.ensure(workspace, &mut apt)?;
-        changed |= unpacked::CONTAINERD.ensure(workspace, &mut apt)?;
-        changed |= unpacked::LUA.ensure(workspace, &mut apt)?;
-        changed |= kube::definitions::ensure(workspace, &mut apt)?;
-        changed |= kube::ensure_ecosystem(workspace, &mut apt)?;
-    }
-    if needs.contains(&Need::Kubelets) {
-        changed |= unpacked::CONTAINERD.ensure(workspace, &mut apt)?;
-        changed |= unpacked::REGISTRY.ensure(workspace, &mut apt)?;
-        changed |= kube::ensure_kubelets(workspace, &mut apt)?;
-        changed |= kube::ensure_release_tools(workspace)?;
-    }
-    if needs.contains(&Need::Vm) {
-        changed |= kernels::ensure(workspace)?;
-        changed |= qemu::ensure(workspace);
-    }
-    if needs.contains(&Need::Load) {
-        changed |= unpacked::LOAD.ensure(workspace, &mut apt)?;
-    }
-    if needs.contains(&Need::Lint) {
-        changed |= CARGO_DENY.ensure(workspace)?;
-    }
-    if needs.contains(&Need::Fuzz) {
-        changed |= cargo_tool::CARGO_FUZZ.ensure(workspace)?;
+    // The Go builds can need apt, so the linker comes last.
+    if let Some(llvm) = llvm {
+        changed |= bpf_linker::ensure(workspace, &llvm)?;
     }
     shared::keep(workspace, changed);
     if changed {
@@ -171,35 +176,71 @@ pub(crate) fn run(workspace: &Workspace, needs: &[Need]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the Debian packages that this host lacks to build the agent for `platforms`.
-///
-/// # Errors
-/// Fails if the Rust compiler's LLVM version is unknown or unsupported.
-pub(crate) fn missing_build_packages(platforms: &[Platform]) -> Result<Vec<String>> {
-    let mut packages = missing_packages(BUILD_TOOLS);
-    packages.extend(bpf_linker::missing_package(&Apt::new())?);
-    packages.extend(platforms.iter().copied().flat_map(cross::missing_packages));
-    Ok(packages)
+/// Unpacks the Debian packages of `need`. Returns whether anything changed.
+fn download(workspace: &Workspace, apt: &mut Apt, need: Need) -> Result<bool> {
+    let mut changed = match need {
+        Need::Kernel(kernel) => kernel.ensure(workspace, apt)?,
+        Need::Igb => qemu::ensure(workspace),
+        _ => false,
+    };
+    for programs in need.unpacked() {
+        changed |= programs.ensure(workspace, apt)?;
+    }
+    Ok(changed)
 }
 
-fn missing_packages(tools: &[Tool]) -> Vec<String> {
-    tools
-        .iter()
-        .filter(|tool| !tool.is_installed())
-        .flat_map(|tool| tool.packages.split(' ').map(String::from))
-        .collect()
+/// Installs the programs of `need` that may have to be compiled. Returns whether anything changed.
+fn build(workspace: &Workspace, apt: &mut Apt, need: Need) -> Result<bool> {
+    Ok(match need {
+        Need::Kube => kube::ensure(workspace, apt)?,
+        Need::KubeVersion(version) => version.ensure(workspace, apt)?,
+        Need::Proxy => kube::ensure_proxy(workspace, apt)?,
+        Need::Dns => kube::definitions::ensure(workspace, apt)? | kube::ensure_ecosystem(workspace, apt)?,
+        Need::Kubelets => kube::ensure_kubelets(workspace, apt)? | kube::ensure_release_tools(workspace)?,
+        Need::Lint => CARGO_DENY.ensure(workspace)?,
+        Need::Fuzz => cargo_tool::CARGO_FUZZ.ensure(workspace)?,
+        _ => false,
+    })
 }
 
-/// Checks that the process runs as root.
-///
-/// # Errors
-/// Fails if the process does not run as root. The error includes the sudo command to use.
-pub(crate) fn require_root(command: &str) -> Result<()> {
-    if apt::is_root() {
+/// Checks that a system without apt already has every program of `needs`, and lists all that it lacks.
+fn require_installed(workspace: &Workspace, needs: &[Need]) -> Result<()> {
+    let mut steps = Vec::new();
+    let tools = needs.iter().flat_map(|need| need.tools()).filter(|tool| !tool.is_installed());
+    let tools = without_duplicates(&tools.map(|tool| tool.program).collect::<Vec<_>>());
+    if !tools.is_empty() {
+        steps.push(format!("Install these programs with your package manager: {}.", tools.join(", ")));
+    }
+    let unpacked = needs.iter().flat_map(|need| need.unpacked());
+    let unpacked: Vec<&str> = unpacked.filter_map(|programs| programs.missing(workspace)).collect();
+    if !unpacked.is_empty() {
+        let bin = workspace.kube().join("bin");
+        steps.push(format!("Copy or link these programs into {}: {}.", bin.display(), unpacked.join("; ")));
+    }
+    if steps.is_empty() {
         return Ok(());
     }
     bail!(
-        "{command} requires root to create network namespaces and load eBPF programs. Run:\n  sudo \
-         --preserve-env=PATH,HOME,RUSTUP_HOME,CARGO_HOME {command}"
+        "cannot install what is missing, because this system has no apt.\n{}\n{}",
+        steps.join("\n"),
+        host::container_remedy()
     )
+}
+
+/// Returns the Debian packages that this host lacks to build the agent for `platforms`.
+pub(crate) fn missing_build_packages(platforms: &[Platform]) -> Vec<String> {
+    let mut packages = missing_packages(&[Need::Build]);
+    packages.extend(platforms.iter().copied().flat_map(cross::missing_packages));
+    packages
+}
+
+fn missing_packages(needs: &[Need]) -> Vec<String> {
+    let tools = needs.iter().flat_map(|need| need.tools()).filter(|tool| !tool.is_installed());
+    without_duplicates(&tools.flat_map(|tool| tool.packages.split(' ').map(String::from)).collect::<Vec<_>>())
+}
+
+/// Keeps the first occurrence of each item.
+fn without_duplicates<T: Clone + PartialEq>(items: &[T]) -> Vec<T> {
+    let is_first = |(index, item): &(usize, &T)| !items[..*index].contains(item);
+    items.iter().enumerate().filter(is_first).map(|(_, item)| item.clone()).collect()
 }

@@ -11,6 +11,13 @@ use crate::progress;
 
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
+/// One of Debian's package archives.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Archive {
+    Main,
+    Security,
+}
+
 /// An apt configuration with its own sources, package lists and caches.
 pub(super) struct SeparateApt {
     dir: PathBuf,
@@ -19,12 +26,11 @@ pub(super) struct SeparateApt {
 
 impl SeparateApt {
     /// Creates the configuration in `dir`, and downloads the package list of `suite`.
-    pub(super) fn create(dir: &Path, archive: &str, suite: &str) -> Result<Self> {
+    pub(super) fn create(dir: &Path, archive: Archive, suite: &str) -> Result<Self> {
         for part in ["lists/partial", "cache/archives/partial"] {
             fs::create_dir_all(dir.join(part)).with_context(|| format!("cannot create {}", dir.display()))?;
         }
-        let mirror = std::env::var("ANNOUNCER_DEBIAN_MIRROR").or_else(|_| mirror())?;
-        write(&dir.join("sources.list"), &format!("deb [signed-by={KEYRING}] {mirror}/{archive} {suite} main\n"))?;
+        write(&dir.join("sources.list"), &format!("deb [signed-by={KEYRING}] {} {suite} main\n", archive.uri()?))?;
         let at = |path: &str| dir.join(path).display().to_string();
         let options = [
             ("Dir::Etc::sourcelist", at("sources.list")),
@@ -70,12 +76,29 @@ impl SeparateApt {
     }
 }
 
-/// Returns the URL of the host's Debian mirror, without the trailing `/debian`.
-fn mirror() -> Result<String> {
-    let sites = text(Command::new("apt-get").args(["indextargets", "--format", "$(SITE)", "Created-By: Packages"]))?;
-    let mirror = sites.lines().find_map(|site| site.trim_end_matches('/').strip_suffix("/debian"));
-    mirror.map(str::to_owned).context(
-        "apt has no Debian mirror configured; set ANNOUNCER_DEBIAN_MIRROR to a mirror URL without the trailing \
-         /debian",
-    )
+impl Archive {
+    /// Returns the archive's URI: in `ANNOUNCER_DEBIAN_MIRROR`, in the host's sources, or next to the host's main
+    /// archive.
+    fn uri(self) -> Result<String> {
+        let (label, directory) = match self {
+            Self::Main => ("Debian", "debian"),
+            Self::Security => ("Debian-Security", "debian-security"),
+        };
+        if let Ok(mirror) = std::env::var("ANNOUNCER_DEBIAN_MIRROR") {
+            return Ok(format!("{mirror}/{directory}"));
+        }
+        let next_to_main = || Some(format!("{}/{directory}", source_with_label("Debian")?.strip_suffix("/debian")?));
+        source_with_label(label).or_else(next_to_main).context(
+            "this system has no Debian archive; to use one, install debian-archive-keyring and set \
+             ANNOUNCER_DEBIAN_MIRROR to a mirror's URL without the trailing /debian",
+        )
+    }
+}
+
+/// Returns the URI of the host's first source whose Release file has this label. On Debian's cloud images, the URI is
+/// that of a mirror list.
+fn source_with_label(label: &str) -> Option<String> {
+    let mut command = Command::new("apt-get");
+    command.args(["indextargets", "--format", "$(REPO_URI)", "Created-By: Packages", &format!("Label: {label}")]);
+    Some(text(&mut command).ok()?.lines().next()?.trim_end_matches('/').to_owned())
 }

@@ -131,24 +131,29 @@ root=$(dirname "$0")/../ROOT
 for libraries in "$root"/usr/lib/*-linux-gnu "$root"/usr/lib/*-linux-gnu/frr "$root"/usr/lib/*-linux-gnu/pulseaudio "$root"/lib/*-linux-gnu; do
     LD_LIBRARY_PATH=$libraries${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}
 done
+# The lab runs as root, so Python must not write its cache into the checkout.
+export PYTHONDONTWRITEBYTECODE=1
 export LD_LIBRARY_PATH PATH="$root/usr/lib/chromium:$root/usr/sbin:$root/sbin:$root/usr/bin:$root/usr/lib/frr:$PATH"
 exec PROGRAM "$@"
 "#;
 
 impl Unpacked {
+    /// Returns a description of the executables, unless all of them are in target/kube/bin and work.
+    pub(super) fn missing(&self, workspace: &Workspace) -> Option<&'static str> {
+        let bin = workspace.kube().join("bin");
+        self.programs.iter().any(|program| !starts(&bin.join(program))).then_some(self.about)
+    }
+
     /// Unpacks the packages and writes wrappers to target/kube/bin, unless working ones exist. Returns whether anything
     /// changed.
     ///
     /// # Errors
     /// Fails if the packages cannot be downloaded or an executable does not run.
     pub(crate) fn ensure(&self, workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
-        let bin = workspace.kube().join("bin");
-        if self.programs.iter().all(|program| starts(&bin.join(program))) {
+        if self.missing(workspace).is_none() {
             return Ok(false);
         }
-        if !Path::new("/usr/bin/apt-get").exists() {
-            bail!("missing dependencies: {}; copy or symlink them into {}", self.about, bin.display());
-        }
+        let bin = workspace.kube().join("bin");
         let root = workspace.kube().join(self.name);
         eprintln!("setup: unpacking Debian packages {} into {}", self.packages.join(", "), root.display());
         // Remove leftovers from an interrupted run.

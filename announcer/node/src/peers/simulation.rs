@@ -315,7 +315,7 @@ fn cluster_of_50_agents_detects_agent_failure_with_bounded_idle_traffic() {
 }
 
 #[test]
-#[ignore = "takes half a minute without optimization: cargo test --release -p announcer-node --lib -- --ignored"]
+#[ignore = "takes half a minute without optimization; run `cargo xtask test unit --long`"]
 fn cluster_of_200_agents_detects_agent_failure_with_bounded_idle_traffic() {
     measure_failure_detection(200);
 }

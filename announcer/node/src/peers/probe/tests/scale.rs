@@ -47,7 +47,7 @@ fn detection_time_and_probe_rate_stay_bounded_as_cluster_grows() {
 }
 
 #[test]
-#[ignore = "takes a minute without optimisation: cargo test --release -p announcer-node --lib -- --ignored"]
+#[ignore = "takes a minute without optimization; run `cargo xtask test unit --long`"]
 fn probe_rate_stays_bounded_with_200_nodes() {
     assert!(measure_failure_detection(200) < 550);
 }
