@@ -43,6 +43,10 @@ pub(crate) fn released_programs() -> [String; 2] {
 /// # Errors
 /// Fails if this machine cannot run a lab, or if the build, the download or the demo fails.
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
+    let chart = options.record.as_ref().map(|file| workspace.root().join(file));
+    if let Some(directory) = chart.as_deref().and_then(Path::parent) {
+        ensure!(directory.is_dir(), "--record: the directory {} does not exist", directory.display());
+    }
     let fetched = workspace.binary(Profile::Release, "fetched");
     // --clean can use any existing demo binary, so it skips setup and the build.
     let has = |program: &Path| options.clean && program.is_file();
@@ -62,8 +66,8 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     };
     let flags = [(options.keep, "--keep"), (options.clean, "--clean")];
     command.arg("demo").args(flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag));
-    if let Some(file) = &options.record {
-        command.arg("--record").arg(workspace.root().join(file));
+    if let Some(file) = chart {
+        command.arg("--record").arg(file);
     }
     lab::run_as_root(command)
 }

@@ -16,13 +16,12 @@ use crate::setup::{find_program, search_path};
 /// Interval at which sudo's cached credentials are renewed. It must be shorter than sudo's `timestamp_timeout`.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// The variables that a root command inherits, in addition to those that start with `ANNOUNCER_`.
-const INHERITED_VARIABLES: [&str; 6] =
-    ["http_proxy", "https_proxy", "no_proxy", "NO_COLOR", "RUST_BACKTRACE", "TMPDIR"];
+const INHERITED_VARIABLES: [&str; 5] = ["http_proxy", "https_proxy", "no_proxy", "NO_COLOR", "RUST_BACKTRACE"];
 
 static IS_AUTHENTICATED: AtomicBool = AtomicBool::new(false);
 
 /// Returns whether the effective user is root, based on the owner of /proc/self.
-fn is_root() -> bool {
+pub(crate) fn is_root() -> bool {
     fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0)
 }
 
@@ -106,13 +105,19 @@ fn has_terminal() -> bool {
     File::open("/dev/tty").is_ok()
 }
 
-/// Renews the cached credentials until that fails. A failure means that sudo needs no password, or that it does not
-/// cache one; in the second case, the next root command prompts again.
+/// Renews the cached credentials until xtask exits.
 fn renew_credentials() {
     let mut sudo = Command::new("sudo");
     sudo.args(["--non-interactive", "--validate"]).stdin(Stdio::null());
-    while sudo.output().is_ok_and(|output| output.status.success()) {
+    // If the first renewal fails, sudo needs no password, or does not cache one.
+    let is_cached = sudo.output().is_ok_and(|output| output.status.success());
+    if !is_cached {
+        return;
+    }
+    loop {
         thread::sleep(RENEWAL_INTERVAL);
+        // The credentials expire while the machine is suspended. Renewals succeed again after the next prompt.
+        let _expired = sudo.output();
     }
 }
 
@@ -141,7 +146,7 @@ mod tests {
     // With these variables, root's tools would write to the user's directories.
     #[test]
     fn root_command_does_not_inherit_user_directories() {
-        for name in ["HOME", "CARGO_HOME", "RUSTUP_HOME", "XDG_CACHE_HOME"] {
+        for name in ["HOME", "CARGO_HOME", "RUSTUP_HOME", "XDG_CACHE_HOME", "TMPDIR"] {
             assert!(!is_inherited(&name.into()), "{name}");
         }
         assert!(is_inherited(&"ANNOUNCER_LOG".into()));

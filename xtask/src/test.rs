@@ -53,8 +53,8 @@ pub(crate) struct Selection {
     /// Run only cases whose name contains this text
     #[arg(long)]
     filter: Option<String>,
-    /// Run only cases for this kernel: 6.1, 6.12 or, with --long, newest
-    #[arg(long, conflicts_with = "filter")]
+    /// Run only cases for this kernel; newest requires --long
+    #[arg(long, conflicts_with = "filter", value_parser = ["6.1", "6.12", "newest"], requires_if("newest", "long"))]
     kernel: Option<String>,
     /// Use the API server and kubectl of this Kubernetes version, and run the suite `api` if no suite is named
     #[arg(long, value_name = "VERSION")]

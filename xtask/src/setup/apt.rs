@@ -33,7 +33,9 @@ impl Tool {
 
 /// Returns the directories in PATH, followed by the sbin directories.
 pub(crate) fn search_path() -> Vec<PathBuf> {
-    env::split_paths(&env::var_os("PATH").unwrap_or_default()).chain(ADMIN_DIRS.map(PathBuf::from)).collect()
+    let path = env::var_os("PATH").unwrap_or_default();
+    // Root commands use this path too, and must not run a program from the working directory.
+    env::split_paths(&path).filter(|dir| dir.is_absolute()).chain(ADMIN_DIRS.map(PathBuf::from)).collect()
 }
 
 /// Searches PATH and the sbin directories for an executable.
@@ -80,7 +82,7 @@ impl Apt {
         root::authenticate(&format!("install these packages with apt: {list}"))?;
         eprintln!("setup: installing Debian packages: {list}");
         self.update()?;
-        let mut command = Command::new("apt-get");
+        let mut command = Command::new(APT_GET);
         command
             // Wait for the dpkg lock, which unattended upgrades may hold after boot.
             .args(["-o", "DPkg::Lock::Timeout=300", "install", "--yes", "--no-install-recommends"])
@@ -98,7 +100,7 @@ impl Apt {
     pub(crate) fn download(&mut self, packages: &[&str], to: &Path) -> Result<()> {
         self.update()?;
         fs::create_dir_all(to.join("partial")).with_context(|| format!("cannot create {}", to.display()))?;
-        let mut command = Command::new("apt-get");
+        let mut command = Command::new(APT_GET);
         command
             // No lock is needed, because the installed packages do not change.
             .args(["-o", "Debug::NoLocking=1", "-o", &format!("Dir::Cache::archives={}", to.display())])
@@ -118,7 +120,7 @@ impl Apt {
         }
         root::authenticate("update apt's package lists")?;
         self.updated = true;
-        let mut command = Command::new("apt-get");
+        let mut command = Command::new(APT_GET);
         command.arg("update");
         if let Err(error) = progress::step("apt-get update", &mut root::command(command)?) {
             eprintln!("{error:#}\ncontinuing with the existing package lists");

@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use super::apt::Apt;
 use crate::root;
+use crate::workspace::{Profile, Workspace};
 
 /// The oldest kernel of Debian or Ubuntu that can load the datapath.
 const MIN_KERNEL: (u32, u32) = (6, 1);
@@ -17,6 +18,8 @@ const KERNEL_BTF: &str = "/sys/kernel/btf/vmlinux";
 const CAPABILITIES: [(&str, u32); 3] = [("CAP_NET_ADMIN", 12), ("CAP_NET_RAW", 13), ("CAP_SYS_ADMIN", 21)];
 /// What every lab does first. This runs in new mount and network namespaces, so it changes nothing on the host.
 const LAB_PROBE: &str = "mount -t bpf bpf /sys/fs/bpf && echo 1 > /proc/sys/net/ipv4/ip_forward";
+/// The disk space that the tools and the demo's build need, in GB.
+const FIRST_BUILD_GB: u64 = 5;
 /// The image of the project's workflows.
 const CONTAINER_IMAGE: &str = concat!("docker.io/library/rust:", env!("CARGO_PKG_RUST_VERSION"), ".0-bookworm");
 
@@ -42,6 +45,27 @@ pub(super) fn require_lab_privileges() -> Result<()> {
          the container's host. {}",
         container_remedy()
     )
+}
+
+/// Checks that the disk has room for the first build. Does nothing if the agent has been built, or df(1) fails.
+///
+/// # Errors
+/// Fails if the target directory's file system is too full.
+pub(super) fn require_disk_space(workspace: &Workspace) -> Result<()> {
+    if workspace.binary(Profile::Debug, "announcer").exists() {
+        return Ok(());
+    }
+    let directory = workspace.binary(Profile::Debug, "");
+    let output = Command::new("df").args(["--output=avail", "--block-size=1GB"]).arg(&directory).output();
+    let text = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
+    let Some(free) = text.lines().last().and_then(|line| line.trim().parse::<u64>().ok()) else { return Ok(()) };
+    ensure!(
+        free >= FIRST_BUILD_GB,
+        "the first build needs {FIRST_BUILD_GB} GB, but {} has only {free} GB free; free some space, or set \
+         CARGO_TARGET_DIR to a directory on another disk",
+        directory.display()
+    );
+    Ok(())
 }
 
 fn require_kernel() -> Result<()> {
@@ -89,8 +113,11 @@ fn kernel_version(release: &str) -> Option<(u32, u32)> {
 /// Returns the advice to repeat the current command in a Debian container. The checkout is mounted read-only, so that
 /// the container leaves no files of root in it.
 pub(super) fn container_remedy() -> String {
-    let sudo = if cfg!(target_os = "linux") { "sudo " } else { "" };
-    let arguments: Vec<String> = env::args().skip(1).map(|argument| shell_word(&argument)).collect();
+    let sudo = if cfg!(target_os = "linux") && !root::is_root() { "sudo " } else { "" };
+    // The demo's options leave a lab or a file behind, which a temporary container cannot do.
+    let is_demo = env::args().nth(1).is_some_and(|command| command == "demo");
+    let arguments = env::args().skip(1).take(if is_demo { 1 } else { usize::MAX });
+    let arguments: Vec<String> = arguments.map(|argument| shell_word(&argument)).collect();
     format!(
         "To use a privileged container, run this in the checkout, with podman or docker:\n  {sudo}podman run --rm -it \
          --privileged --init --cgroupns=host -v \"$PWD:/src:ro\" -v announcer-target:/target -w /src \
@@ -109,7 +136,6 @@ mod tests {
     use rstest::rstest;
 
     use super::*;
-    use crate::workspace::Workspace;
 
     #[rstest]
     #[case::host("CapBnd:\t000001ffffffffff\n", &[])]

@@ -79,7 +79,7 @@ impl Kernel {
     /// Downloads the kernel if it is missing. Returns whether it was downloaded.
     ///
     /// # Errors
-    /// Fails if the target directory is not writable, or the user cannot update apt's package lists.
+    /// Fails if the target directory is not writable, the user cannot update apt's package lists, or the download fails.
     pub(super) fn ensure(self, workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
         let (series, modules) = (self.series(), MODULES.join(" "));
         let dir = workspace.kernels().join(series.name);
@@ -96,27 +96,31 @@ impl Kernel {
         // Remove leftovers from an interrupted run.
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-        let fetched = series.fetch(&dir);
-        if let Err(error) = &fetched {
-            let reason = format!("{error:#}");
+        if let Err(reason) = series.check_availability() {
             eprintln!("kernel {} is unavailable, so its cases will be skipped: {reason}", series.name);
-            let first = reason.lines().next().unwrap_or_default();
-            write(&dir.join("unavailable"), first)?;
+            write(&dir.join("unavailable"), &reason.to_string())?;
+            return Ok(false);
         }
+        series.fetch(&dir).with_context(|| format!("cannot download kernel {}; try again", series.name))?;
         write(&asked, &modules)?;
         // Keep only the files that the tests boot.
         let _ = fs::remove_dir_all(dir.join("fetched"));
-        Ok(fetched.is_ok())
+        Ok(true)
     }
 }
 
 impl Series {
-    /// Downloads the kernel, and writes `vmlinuz`, `modules/*.ko` and `modules.dep` to `dir`. Writes the `release` file
-    /// last, to mark the download as complete.
-    fn fetch(&self, dir: &Path) -> Result<()> {
+    /// Checks that this distribution can provide the kernel.
+    fn check_availability(&self) -> Result<()> {
         if std::env::consts::ARCH != "x86_64" {
             bail!("the kernels for the VM tests require an amd64 host");
         }
+        self.archive.uri().map(drop)
+    }
+
+    /// Downloads the kernel, and writes `vmlinuz`, `modules/*.ko` and `modules.dep` to `dir`. Writes the `release` file
+    /// last, to mark the download as complete.
+    fn fetch(&self, dir: &Path) -> Result<()> {
         let fetched = dir.join("fetched");
         let apt = SeparateApt::create(&fetched, self.archive, self.suite)?;
         let image = apt.depends(self.package)?.into_iter().find(|name| is_image(name));

@@ -148,6 +148,7 @@ pub(crate) fn run(workspace: &Workspace, needs: &[Need]) -> Result<()> {
         require_installed(workspace, &needs)?;
     }
     if needs.contains(&Need::Root) {
+        host::require_disk_space(workspace)?;
         host::require_lab_privileges()?;
     }
 
@@ -189,7 +190,7 @@ fn download(workspace: &Workspace, apt: &mut Apt, need: Need) -> Result<bool> {
     Ok(changed)
 }
 
-/// Installs the programs of `need` that may have to be compiled. Returns whether anything changed.
+/// Installs the tools of `need` that may have to be compiled. Returns whether anything changed.
 fn build(workspace: &Workspace, apt: &mut Apt, need: Need) -> Result<bool> {
     Ok(match need {
         Need::Kube => kube::ensure(workspace, apt)?,

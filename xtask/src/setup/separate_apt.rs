@@ -79,7 +79,7 @@ impl SeparateApt {
 impl Archive {
     /// Returns the archive's URI: in `ANNOUNCER_DEBIAN_MIRROR`, in the host's sources, or next to the host's main
     /// archive.
-    fn uri(self) -> Result<String> {
+    pub(super) fn uri(self) -> Result<String> {
         let (label, directory) = match self {
             Self::Main => ("Debian", "debian"),
             Self::Security => ("Debian-Security", "debian-security"),
