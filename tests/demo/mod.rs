@@ -307,8 +307,11 @@ fn pull_cable(
     let outage = impact.outage();
     if let Some(file) = record {
         let chart = chart::draw(&impact.requests.probes, cut, leader, outage)?;
+        let is_new = !file.exists();
         fs::write(file, chart).with_context(|| format!("cannot write {}", file.display()))?;
-        sudo_user::transfer(file)?;
+        if is_new {
+            sudo_user::transfer(&file.canonicalize()?)?;
+        }
     }
 
     // A reply would update the client's ARP cache and could shorten the outage, so this request comes after it.

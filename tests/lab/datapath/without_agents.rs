@@ -129,7 +129,9 @@ fn cleaned(scope: &mut Scope) -> anyhow::Result<()> {
     drop(machine);
     ensure!(node.programs("eth0")?.counts() == [1, 1, 1], "the datapath must stay attached after the agent exits");
 
-    let removed = datapath::cleanup(&lab.bpffs(node), &lab.run_dir(node))?;
+    // Without tcx, the datapath uses tc filters, which can be removed only in the node's network namespace.
+    let (bpffs, run_dir) = (lab.bpffs(node), lab.run_dir(node));
+    let removed = node.namespace.run(|| datapath::cleanup(&bpffs, &run_dir))?;
     ensure!(removed.links.len() == 3 && removed.maps.len() >= 10 && removed.files.len() == 1, "{removed:?}");
     ensure!(node.programs("eth0")?.counts() == [0; 3], "left: {:?}", node.programs("eth0")?);
     ensure!(!lab.bpffs(node).exists(), "the pin directory was not removed");

@@ -206,8 +206,15 @@ fn frr_daemon(inside: &Namespace, directory: &Path, daemon: &str) -> anyhow::Res
     command.args(["-u", "root", "-g", "root", "-P", "0", "--log", "stdout"]);
     command.arg("-z").arg(directory.join("zserv.api")).arg("--vty_socket").arg(directory);
     command.arg("-i").arg(directory.join(format!("{daemon}.pid"))).arg("-f").arg(directory.join(daemon));
-    if daemon == "bfdd" {
+    if daemon == "bfdd" && bfdd_has_control_socket()? {
         command.arg("--bfdctl").arg(directory.join("bfdd.sock"));
     }
     Ok(command)
+}
+
+/// Returns whether bfdd opens a control socket, which must not replace that of a bfdd on the host. FRR 8 of Debian 12
+/// opens one. FRR 10 of Debian 13 does not, and rejects the option for its path.
+fn bfdd_has_control_socket() -> anyhow::Result<bool> {
+    let help = Command::new(program("bfdd")?).arg("--help").output().context("running bfdd")?;
+    Ok(String::from_utf8_lossy(&help.stdout).contains("--bfdctl"))
 }

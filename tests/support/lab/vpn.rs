@@ -108,7 +108,7 @@ fn tunnel(machine: &Namespace, name: &str, mode: c_int) -> anyhow::Result<File> 
         // SAFETY: all zeros is a valid `ifreq`.
         let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
         for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
-            *to = from.cast_signed();
+            *to = libc::c_char::from_ne_bytes([from]);
         }
         request.ifr_ifru.ifru_flags = (mode | libc::IFF_NO_PI) as c_short;
         // SAFETY: the request takes an `ifreq`, which lives until the call returns.

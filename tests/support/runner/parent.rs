@@ -150,8 +150,8 @@ pub fn run(registry: Vec<Case>, options: &Options) -> anyhow::Result<bool> {
         without_tcx::install()?;
     }
     reaper::remove_stale();
-    let logs = std::env::temp_dir().join(format!("announcer-tests-{}", std::process::id()));
-    fs::create_dir_all(&logs).with_context(|| format!("creating {}", logs.display()))?;
+    // The name is unpredictable, so that no other user can prepare a directory for root to write to.
+    let logs = tempfile::TempDir::with_prefix("announcer-tests-").context("creating the log directory")?.keep();
     let mut runner = Runner {
         registry: &registry,
         options,
