@@ -18,7 +18,7 @@ rules:
     verbs: [list]
   - apiGroups: [""]
     resources: [configmaps]
-    resourceNames: [cilium-config, config, kubevip]
+    resourceNames: [cilium-config, config, bgpextras, kubevip]
     verbs: [list]
   - apiGroups: [cilium.io]
     resources:
@@ -36,6 +36,10 @@ rules:
     verbs: [list]
   - apiGroups: [metallb.io]
     resources: [ipaddresspools, addresspools, l2advertisements, bgppeers, bgpadvertisements, bfdprofiles]
+    verbs: [list]
+  # Other users of the FRR-K8s that MetalLB runs.
+  - apiGroups: [frrk8s.metallb.io]
+    resources: [frrconfigurations]
     verbs: [list]
   # The workloads of MetalLB and kube-vip, which are found by their image.
   - apiGroups: [apps]

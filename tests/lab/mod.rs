@@ -95,6 +95,7 @@ pub fn all() -> Vec<Case> {
         datapath::attach_modes::cases(),
         failover::failure_detector::cases(),
         operations::configuration_errors::cases(),
+        operations::other_kernels::cases(),
         operations::footprint::cases(),
         commands::plugin_cleanup::cases(),
     ]

@@ -362,7 +362,7 @@ impl Rig {
         let vip = vip.into();
         let addr = Addr::from(vip);
         self.vips.insert(addr);
-        self.maps.set_vip(index, &VipEntry { addr, leader_links: lead, flags, term: 1, link: 0 })?;
+        self.maps.set_vip(index, &VipEntry { addr, leader_links: lead, flags, term: 1, link: 0, is_taken: 0 })?;
         self.filter_vip(vip)
     }
 

@@ -102,7 +102,7 @@ records! {
     ServiceKey { addr, port, protocol, _pad }
     TableRef { base, rows }
     EarlierTable { table: TableRef, superseded }
-    VipEntry { addr, leader_links, flags, term, link }
+    VipEntry { addr, leader_links, flags, term, link, is_taken }
     NodeEntry { mac, flags, rank, #[cfg(feature = "next-layout")] _spare, addr, detour, mtu, _pad }
     EndpointEntry { addr, port, flags, generation }
     EgressPod { vip, budget, endpoint, vip_index, link, _pad, other_subnets: Subnet }

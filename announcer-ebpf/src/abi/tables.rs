@@ -35,12 +35,13 @@ pub struct Tables {
     pub slots: [u64; (MAX_SLOTS / SLOTS_PER_WORD) as usize],
 }
 
-/// Page size in bytes. Each map starts on a page boundary.
-pub const PAGE: usize = 4_096;
-/// Number of padding bytes between the end of the header and the next page boundary.
-const TO_PAGE: usize = PAGE - size_of::<TablesHeader>() % PAGE;
+/// The largest page size of arm64 and amd64 kernels, in bytes. Each map starts at a multiple of it, so that it can be
+/// mmapped with any page size.
+pub const MAX_PAGE_SIZE: usize = 65_536;
+/// Number of padding bytes between the end of the header and the next multiple of [`MAX_PAGE_SIZE`].
+const TO_PAGE: usize = MAX_PAGE_SIZE - size_of::<TablesHeader>() % MAX_PAGE_SIZE;
 
-/// Value of the `TABLES` map: the first 4.3 MiB of [`Tables`].
+/// Value of the `TABLES` map: the first 4.5 MiB of [`Tables`].
 #[repr(C)]
 #[expect(missing_debug_implementations, reason = "never held by value")]
 pub struct MainTables([u64; offset_of!(Tables, services) / 8]);
@@ -52,6 +53,7 @@ const _: () = {
         assert!(lengths[index].is_power_of_two());
         index += 1;
     }
-    assert!(offset_of!(Tables, services).is_multiple_of(PAGE) && offset_of!(Tables, slots).is_multiple_of(PAGE));
+    assert!(offset_of!(Tables, services).is_multiple_of(MAX_PAGE_SIZE));
+    assert!(offset_of!(Tables, slots).is_multiple_of(MAX_PAGE_SIZE));
     assert!(size_of::<MainTables>() < 5 << 20 && size_of::<Tables>().is_multiple_of(8));
 };

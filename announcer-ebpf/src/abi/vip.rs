@@ -19,6 +19,9 @@ pub struct VipEntry {
     pub term: u64,
     /// Slot of the interface in the VIP's subnet, plus 1. 0 if there is none.
     pub link: u64,
+    /// 1 if another host has the IP and announcer has left it to that host, otherwise 0. The entry then serves only to
+    /// report that host's claims. In every other respect, the IP is not a VIP.
+    pub is_taken: u64,
 }
 
 /// VIP flag: kube-proxy or Cilium handles at least one of the VIP's Services. Packets for unknown ports and protocols
@@ -105,7 +108,7 @@ pub struct VipCounters {
     pub dropped: u64,
 }
 
-plain!(VipEntry = 40, VipCounters = 64);
+plain!(VipEntry = 48, VipCounters = 64);
 
 #[cfg(test)]
 mod tests {

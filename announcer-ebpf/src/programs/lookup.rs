@@ -218,14 +218,29 @@ pub(super) fn vip_first_bucket(tables: *const Tables, addr_hash: u32, addr: Addr
     let index = index_first_bucket(tables, KeyHash::new(addr_hash, 0, 0));
     let vip = element!(tables, vips, VipEntry, MAX_VIPS, index);
     // SAFETY: the pointer refers to a valid map value.
-    if index != 0 && unsafe { (*vip).addr } == addr { Some((index, vip)) } else { find_vip(addr) }
+    if index != 0 && unsafe { (*vip).addr == addr && (*vip).is_taken == 0 } {
+        Some((index, vip))
+    } else {
+        find_vip(addr)
+    }
 }
 
-/// Looks up a VIP by its address, and returns its index and entry.
+/// Looks up a VIP by its address, and returns its index and entry. An IP that another host has is not a VIP.
 #[inline(always)]
 pub(super) fn find_vip(addr: Addr) -> Option<(u32, *const VipEntry)> {
+    find_vip_entry(addr, false)
+}
+
+/// Like [`find_vip`], but also finds an IP that another host has ([`VipEntry::is_taken`]).
+#[inline(always)]
+pub(super) fn find_vip_or_taken_ip(addr: Addr) -> Option<(u32, *const VipEntry)> {
+    find_vip_entry(addr, true)
+}
+
+#[inline(always)]
+fn find_vip_entry(addr: Addr, may_be_taken: bool) -> Option<(u32, *const VipEntry)> {
     let tables = tables()?;
-    match announcer_find_vip(addr.high, addr.low) {
+    match announcer_find_vip(addr.high, addr.low, may_be_taken.into()) {
         0 => None,
         index => Some((index, element!(tables, vips, VipEntry, MAX_VIPS, index))),
     }
@@ -249,17 +264,20 @@ pub(super) extern "C" fn announcer_find_service(key: *const ServiceKey) -> u32 {
     })
 }
 
-/// Returns the index of a VIP, or 0 if it is not found. `high` and `low` are the halves of its [`Addr`]. This is
-/// separate from the Service lookup because it needs less stack. This is a BPF global function; see [`super::hook`].
+/// Returns the index of a VIP, or 0 if it is not found. `high` and `low` are the halves of its [`Addr`].
+/// `max_taken` is the largest [`VipEntry::is_taken`] that matches.
+///
+/// This is separate from the Service lookup because it needs less stack. This is a BPF global function; see
+/// [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn announcer_find_vip(high: u64, low: u64) -> u32 {
+extern "C" fn announcer_find_vip(high: u64, low: u64, max_taken: u64) -> u32 {
     let Some(tables) = tables() else { return 0 };
     let addr = Addr { high, low };
     find_index(tables, KeyHash::new(hash_addr(addr), 0, 0), |index| {
         let vip = element!(tables, vips, VipEntry, MAX_VIPS, index);
         // SAFETY: the pointer refers to a valid map value.
-        index != 0 && unsafe { (*vip).addr } == addr
+        index != 0 && unsafe { (*vip).addr == addr && (*vip).is_taken <= max_taken }
     })
 }
 

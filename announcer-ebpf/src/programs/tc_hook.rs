@@ -127,6 +127,14 @@ extern "C" fn announcer_adjust_room(skb: *mut __sk_buff, bytes: i32, flags: u64)
     u32::from(bytes > 0 && (adjust(0) || adjust(fixed_size)))
 }
 
+/// Clears the receive queue's number in a packet that the ingress program sends out again. Cilium's bandwidth manager
+/// would take it for the ID of the sending pod, and apply that pod's limit (`bpf/lib/edt.h`).
+#[inline(always)]
+pub(super) fn forget_receive_queue(skb: *mut __sk_buff) {
+    // SAFETY: the kernel passes a valid context, and tc programs may write this field.
+    unsafe { (*skb).queue_mapping = 0 };
+}
+
 impl Hook for Tc {
     const TC: bool = true;
 
@@ -220,6 +228,7 @@ impl Hook for Tc {
     fn into_action(self, outcome: u32, restored: bool) -> i32 {
         let bit = 1_u64 << (outcome & 63);
         if TRANSMITS & bit != 0 {
+            forget_receive_queue(self.0);
             // SAFETY: the kernel passes a valid context, and the helper only records the redirect target.
             unsafe { bpf_redirect((*self.0).ifindex, 0) as i32 }
         } else if DROPS & bit != 0 {

@@ -104,9 +104,11 @@ pub enum ProblemKind {
     InvalidSourceRanges,
     /// Another host, or an interface of a node, also uses a VIP.
     AddressConflict,
+    /// A VIP is configured as a host address on a node, as kube-vip leaves it, so announcer does not serve it.
+    AddressOnNode,
     /// No node announces a VIP.
     NotAnnounced,
-    /// A VIP is outside the node subnets and is not advertised over BGP, so it needs a static route.
+    /// A VIP is outside the node subnets and is not advertised over BGP, so it needs another route.
     OutsideNodeSubnets,
     /// A Service has not been assigned an IP address yet.
     AddressPending,
@@ -172,6 +174,8 @@ pub enum ProblemKind {
     BGPConfigInvalid,
     /// A BGP session is not established.
     BGPSessionDown,
+    /// A BGP session waits, because another BGP speaker on the node has a session with the same peer.
+    BGPOtherSpeaker,
     /// A BGP session cannot carry the routes of one address family.
     BGPFamilyMissing,
     /// BFD is enabled, but no router sends BFD packets.
@@ -241,6 +245,8 @@ impl ProblemKind {
             | Self::AddressRefused
             | Self::UnknownClass
             | Self::AddressConflict
+            | Self::AddressOnNode
+            | Self::BGPOtherSpeaker
             | Self::NotAnnounced => Severity::Error,
             _ => Severity::Warning,
         }

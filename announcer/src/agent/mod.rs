@@ -41,7 +41,6 @@ pub fn run(settings: Settings) -> anyhow::Result<()> {
     exit_on_panic();
     configure_malloc();
     let lock = pid_lock::RunDirLock::take(&settings.paths.run_dir)?;
-    preflight::node()?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .max_blocking_threads(8)

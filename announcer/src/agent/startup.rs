@@ -1,9 +1,13 @@
 //! Starts the agent's components in order, then runs the event loop.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use announcer_core::state::StateEvent;
-use announcer_kube::{RequestCounter, client, watch};
+use announcer_kube::{
+    RequestCounter,
+    client::{self, ApiServer},
+    watch,
+};
 use announcer_node::{
     driver::{self, Driver},
     peers::probe::Timing,
@@ -13,8 +17,9 @@ use axum::http::header::DATE;
 use futures::FutureExt;
 use jiff::Timestamp;
 use tokio::{
-    signal::unix::{SignalKind, signal},
+    signal::unix::{Signal, SignalKind, signal},
     sync::mpsc,
+    time::timeout,
 };
 use tracing::{info, warn};
 
@@ -30,11 +35,11 @@ use super::{
     snapshot,
 };
 use crate::{
-    api_writers::{ConflictWriter, HolderWriter, ipam::Allocator, peer_secret},
+    api_writers::{ConflictWriter, HolderWriter, ipam::Allocator, peer_secret, withdraw_heartbeat},
     bgp::Speaker,
     config::{ConflictDetection, Reply, Settings, Tunnel, UnservedPorts},
     datapath::{
-        Sizes,
+        self, Sizes,
         sync::{self, Datapath},
     },
     dhcp::DhcpTask,
@@ -42,7 +47,7 @@ use crate::{
     l2::Announcer,
     links::{self, router_advertisements},
     nat::NatRules,
-    observe::{Observer, control, health::Health, http, metrics::Metrics, other_agents, remote_metrics},
+    observe::{Observer, Query, control, health::Health, http, metrics::Metrics, other_agents, remote_metrics},
     peers::{self, probe::Prober},
     proxy_health::ProxyMonitor,
 };
@@ -52,6 +57,8 @@ use crate::{
 const EVENT_CAPACITY: usize = 1_024;
 /// Capacity of the channel that carries control socket and metrics queries to the event loop.
 const QUERY_CAPACITY: usize = 16;
+/// How long a failed agent waits for the deletion of its heartbeat Lease. Its next start tries again.
+const LEASE_DELETION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum kernel version whose `bpf_skb_adjust_room` can decapsulate IPv6 from an IPv4 tunnel
 /// (`BPF_F_ADJ_ROOM_DECAP_L3_IPV6`).
 const V6_IN_V4: (u32, u32) = (6, 4);
@@ -61,8 +68,8 @@ const V6_IN_V4: (u32, u32) = (6, 4);
 /// Steps that can fail because of invalid settings run before the datapath is modified.
 pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
     let clock = Clock::start();
-    let mut terminate = signal(SignalKind::terminate()).context("cannot install the SIGTERM handler")?;
-    let mut interrupt = signal(SignalKind::interrupt()).context("cannot install the SIGINT handler")?;
+    let terminate = signal(SignalKind::terminate()).context("cannot install the SIGTERM handler")?;
+    let interrupt = signal(SignalKind::interrupt()).context("cannot install the SIGINT handler")?;
 
     let (query_sender, queries) = mpsc::channel(QUERY_CAPACITY);
     let observer =
@@ -78,13 +85,43 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
         date.into_iter().for_each(|date| health.compare_clock(date, Timestamp::now()));
     });
     let api = client::connect(settings.kubeconfig.clone(), request_counter).await?;
-    let datapath = Datapath::open(sync::Settings {
+    let outcome = serve(&settings, clock, api.clone(), observer, queries, [terminate, interrupt]).await;
+    if outcome.is_err() && datapath::is_absent(&settings.paths.bpffs) {
+        // A node counts as running announcer for as long as it has a heartbeat Lease. The other nodes would keep sending
+        // it the traffic for its pods, which nothing here delivers.
+        let deletion = withdraw_heartbeat(api.client, settings.namespace.clone(), settings.node_name.clone());
+        let _timed_out = timeout(LEASE_DELETION_TIMEOUT, deletion).await;
+    }
+    drop(std::fs::remove_file(socket));
+    outcome
+}
+
+/// Opens the datapath. If none is attached yet, also checks that the kernel accepts it, before the agent writes its
+/// heartbeat Lease or any nftables rule.
+fn open_datapath(settings: &Settings) -> anyhow::Result<Datapath> {
+    preflight::check_capabilities()?;
+    let mut datapath = Datapath::open(sync::Settings {
         bpffs: settings.paths.bpffs.clone(),
         run_dir: settings.paths.run_dir.clone(),
         node_name: settings.node_name.clone(),
         flows: settings.flows,
-    })?
-    .with_mode(settings.attach_mode);
+    })?;
+    if datapath.map_sync.attached().is_empty() {
+        datapath.attachments.preload()?;
+    }
+    Ok(datapath.with_mode(settings.attach_mode))
+}
+
+/// Starts the components that need the API server or the datapath, and runs the event loop.
+async fn serve(
+    settings: &Settings,
+    clock: Clock,
+    api: ApiServer,
+    observer: Observer,
+    queries: mpsc::Receiver<Query>,
+    [mut terminate, mut interrupt]: [Signal; 2],
+) -> anyhow::Result<()> {
+    let datapath = open_datapath(settings)?;
     let served: BTreeSet<String> = datapath.default_links().cloned().collect();
     let Datapath { map_sync, attachments } = datapath;
     let adopted = !map_sync.attached().is_empty();
@@ -191,7 +228,7 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
         metrics: Arc::clone(&observer.metrics),
     };
     let [max_flows, _] = map_sync.store().max_flows();
-    let mut driver = Driver::new(driver_settings(&settings, max_flows), map_sync, linux);
+    let mut driver = Driver::new(driver_settings(settings, max_flows), map_sync, linux);
     let outcome = event_loop::run(&mut driver, exit_request, state_events, queries, &settings.paths.bpffs).await;
     if let Ok(signal) = outcome {
         info!(signal, "agent exiting; the datapath keeps forwarding");
@@ -199,7 +236,6 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
     }
     driver.platform_mut().speaker.shut_down().await;
     link_watch.abort();
-    drop(std::fs::remove_file(socket));
     outcome.map(drop)
 }
 
@@ -221,7 +257,7 @@ fn driver_settings(settings: &Settings, max_flows: u32) -> driver::Settings {
         silent: settings.unserved_ports == UnservedPorts::Drop,
         reply_by_leader: settings.reply == Reply::Leader,
         reads_cilium_objects: settings.cilium_objects == watch::CiliumObjects::Read,
-        supports_ipv6_decap: preflight::has_kernel(V6_IN_V4),
+        supports_ipv6_decap: datapath::has_kernel_version(V6_IN_V4),
         max_flows,
     }
 }

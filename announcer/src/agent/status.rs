@@ -1,6 +1,7 @@
 //! Reads this node's status and metrics from the driver.
 
 use std::{
+    cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
 };
@@ -9,7 +10,7 @@ use announcer_core::{
     bgp::{RouteCheck, RouteStatus},
     election::Reason,
     forwarding::{Backend, Frontend, tunnels},
-    health::{is_idle, watch_problems},
+    health::{assess, is_idle, watch_problems},
     problem::{ObjectKind, Problem, ProblemKind},
     state::{
         ConflictingHost, ForwardingMode, HypervisorFirewall, Link, Liveness, ObjectName, PathState, Progress,
@@ -255,11 +256,13 @@ impl Inspector<'_> {
     fn vips_without_leader(&self) -> BTreeMap<&'static str, usize> {
         let (state, now) = (self.driver.state(), self.driver.platform().clock.now());
         let routes = RouteCheck::new(state, now);
+        let health = LazyCell::new(|| assess(state, now));
         let mut counts = BTreeMap::new();
         for (vip, decision) in self.driver.election().vips.iter().filter(|(_, decision)| decision.leader.is_none()) {
             let needs_no_leader = state.objects.served_vip_lease(*vip).is_some_and(|lease| {
                 lease.services.iter().all(|name| is_idle(state, name, now))
                     || matches!(routes.status(*vip, &lease.services), RouteStatus::AdvertisedBy(_))
+                    || lease.services.iter().all(|name| health.may_be_served_by_others(name))
             });
             if needs_no_leader {
                 continue;

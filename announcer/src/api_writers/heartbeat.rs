@@ -9,8 +9,8 @@ use announcer_core::{
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::{
-    Api, Client,
-    api::{DeleteParams, Patch, PatchParams},
+    Api, Client, ResourceExt,
+    api::{DeleteParams, ListParams, Patch, PatchParams},
 };
 use serde_json::{Value, json};
 use tokio::{
@@ -46,6 +46,23 @@ pub async fn delete_heartbeat(client: Client, namespace: String, node: String) {
     let api: Api<Lease> = Api::namespaced(client, &namespace);
     if let Err(error) = api.delete(&names::node_lease(&node), &DeleteParams::default()).await {
         debug!(node, %error, "cannot delete heartbeat Lease");
+    }
+}
+
+/// Tells the other agents that this node no longer runs announcer, if it has a heartbeat Lease. They forget a node at
+/// once only if its last report says that it is leaving, because an operator may also delete a Lease.
+pub async fn withdraw_heartbeat(client: Client, namespace: String, node: String) {
+    let api: Api<Lease> = Api::namespaced(client.clone(), &namespace);
+    // The agent's Role allows `list`, but not `get`.
+    let own = ListParams::default().fields(&format!("metadata.name={}", names::node_lease(&node)));
+    let Some(lease) = api.list(&own).await.ok().and_then(|list| list.items.into_iter().next()) else { return };
+    let last = lease.annotations().get(names::NODE_ANNOTATION).and_then(|text| serde_json::from_str(text).ok());
+    // The sequence number ranks this report above those that the previous agent sent directly.
+    let report = NodeReport { sequence: u64::MAX, ready: false, leaving: true, ..last.unwrap_or_default() };
+    // After a failed write, the Lease stays, so that the agent's next start tries again.
+    match write(&api, &node, &HeartbeatStatus { report, ..HeartbeatStatus::default() }).await {
+        Ok(()) => delete_heartbeat(client, namespace, node).await,
+        Err(error) => debug!(node, error, "cannot update heartbeat Lease"),
     }
 }
 

@@ -16,7 +16,7 @@ mod status;
 
 pub use self::{
     conflict::ConflictWriter,
-    heartbeat::{HeartbeatStatus, delete_heartbeat, spawn_heartbeat},
+    heartbeat::{HeartbeatStatus, delete_heartbeat, spawn_heartbeat, withdraw_heartbeat},
     holder::HolderWriter,
 };
 

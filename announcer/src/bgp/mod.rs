@@ -297,7 +297,8 @@ async fn keep_session(name: String, settings: SessionSettings, mut inputs: Sessi
         let is_pause = matches!(error, SessionError::ClosedBeforeEstablished) && !had_session;
         let text = refusal.take().filter(|_| is_pause).unwrap_or_else(|| error.to_string());
         refusal = (is_pause || error.needs_operator()).then(|| text.clone());
-        if set(SessionState { error: Some(text.clone()), ..SessionState::default() }) {
+        let is_waiting = matches!(error, SessionError::OtherSpeaker(_));
+        if set(SessionState { error: Some(text.clone()), is_waiting, ..SessionState::default() }) {
             warn!(session = name, router = %settings.address, "BGP session is down: {text}");
         }
         let longest =

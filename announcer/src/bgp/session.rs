@@ -71,8 +71,8 @@ pub(super) enum SessionError {
     ClosedBeforeEstablished,
     #[error(
         "another BGP speaker on this node already has a session with the peer (local address {0}); announcer will \
-         connect when that session ends. To run both, give announcer a different source IP with \
-         transport.sourceInterface in the BGPPeerConfig"
+         connect when that session ends. In a migration, commit 3 ends it. To keep both speakers instead, give \
+         announcer a different source IP with transport.sourceInterface in the BGPPeerConfig"
     )]
     OtherSpeaker(SocketAddr),
     #[error(
@@ -268,6 +268,7 @@ impl Connection {
             }
             let left_out = planned.prefixes.keys().find(|prefix| !wanted.contains_key(prefix));
             report(SessionState {
+                is_waiting: false,
                 routes: Some(wanted.len()),
                 pod_routes: planned.pod_cidrs.iter().filter(|cidr| wanted.contains_key(cidr)).count(),
                 error: None,

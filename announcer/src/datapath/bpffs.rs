@@ -18,8 +18,8 @@ const BPF_FS_MAGIC: u64 = 0xCAFE_4A11;
 /// are therefore incomplete.
 const UNFINISHED: &str = "unfinished";
 
-/// The paths of the pinned maps and BPF links of one BPF map layout version: `<bpffs>/v14/<MAP>` and
-/// `<bpffs>/v14/links/<interface>/{xdp,egress}`.
+/// The paths of the pinned maps and BPF links of one BPF map layout version: `<bpffs>/v15/<MAP>` and
+/// `<bpffs>/v15/links/<interface>/{xdp,egress}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pins {
     root: PathBuf,
@@ -96,7 +96,7 @@ impl Pins {
     /// created.
     pub fn create(&self) -> Result<(), Error> {
         let links = self.links();
-        let existing = links.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("/"));
+        let existing = existing_ancestor(&links);
         if !is_bpffs(existing).map_err(|source| Error::File { path: existing.to_owned(), source })? {
             let default_mount = Path::new("/sys/fs/bpf");
             let bpffs = self.root.parent().unwrap_or(&self.root);
@@ -197,6 +197,20 @@ pub(super) fn is_bpffs(path: &Path) -> io::Result<bool> {
     Ok(kind as u64 & 0xFFFF_FFFF == BPF_FS_MAGIC)
 }
 
+/// Returns the directory `path` or, if that does not exist, the directory under which it would be created.
+fn existing_ancestor(path: &Path) -> &Path {
+    path.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("/"))
+}
+
+/// Returns whether it is certain that no datapath is attached on this node: `bpffs` is on a BPF file system, and no
+/// layout version has a program pinned there.
+#[must_use]
+pub fn is_absent(bpffs: &Path) -> bool {
+    let is_unused = |pins: &Pins| pins.has_programs().is_ok_and(|has_programs| !has_programs);
+    is_bpffs(existing_ancestor(bpffs)).unwrap_or(false)
+        && Pins::all(bpffs).is_ok_and(|layouts| layouts.iter().all(is_unused))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -214,7 +228,7 @@ mod tests {
     #[test]
     fn dots_in_interface_names_are_escaped_in_pin_paths() {
         let pins = Pins::new(Path::new("/sys/fs/bpf/announcer"));
-        assert_eq!(pins.link("eth0.100"), Path::new("/sys/fs/bpf/announcer/v14/links/eth0%2E100"));
+        assert_eq!(pins.link("eth0.100"), Path::new("/sys/fs/bpf/announcer/v15/links/eth0%2E100"));
         assert_eq!(decoded(&encoded("a%2E.b")), "a%2E.b");
     }
 

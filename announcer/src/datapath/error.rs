@@ -1,6 +1,9 @@
 use std::{io, path::PathBuf, sync::Arc};
 
 use announcer_node::map_sync;
+use aya::{BtfError, EbpfError, programs::ProgramError};
+
+use super::kernel;
 
 /// Errors from the datapath's programs, maps and pins.
 #[derive(Debug, thiserror::Error)]
@@ -19,8 +22,10 @@ pub enum Error {
          pod, set securityContext.capabilities.add)"
     )]
     NotPermitted { what: String },
-    #[error("{what}: the kernel lacks a required feature (announcer needs Linux 6.1 or newer): {source}")]
+    #[error("{what}: {source}")]
     Kernel { what: String, source: anyhow::Error },
+    #[error("the kernel rejected the datapath while {what} ({cause}): {}", kernel::remedy())]
+    Rejected { what: String, cause: String },
     #[error(
         "the pinned BPF map {path} has {found}, but this version of announcer expects {expected}; run `announcer \
          cleanup` on this node, then restart the agent"
@@ -76,8 +81,7 @@ impl From<map_sync::Error> for Error {
 }
 
 impl Error {
-    /// Wraps a bpf(2) error. EPERM is reported as a missing capability, and any other error as a missing kernel
-    /// feature.
+    /// Wraps a bpf(2) error. EPERM is reported as a missing capability.
     pub(super) fn of_bpf(what: impl Into<String>, error: impl std::error::Error + Send + Sync + 'static) -> Self {
         let what = what.into();
         if os_error(&error) == Some(libc::EPERM) {
@@ -85,6 +89,34 @@ impl Error {
         } else {
             Self::Kernel { what, source: error.into() }
         }
+    }
+
+    /// Wraps an error from creating the maps or loading a program. Unless the kernel lacks a resource or the process a
+    /// capability, the kernel has rejected the datapath, and would do so again.
+    pub(super) fn of_load(what: impl Into<String>, error: impl Into<EbpfError>) -> Self {
+        let (what, error) = (what.into(), error.into());
+        let errno = os_error(&error);
+        let cause = match &error {
+            EbpfError::ProgramError(ProgramError::LoadError { io_error, verifier_log })
+            | EbpfError::BtfError(BtfError::LoadError { io_error, verifier_log }) => {
+                let log = verifier_log.to_string();
+                tracing::debug!(log, "the verifier failed");
+                verifier_error(&log).map_or_else(|| io_error.to_string(), str::to_owned)
+            }
+            other => other.to_string(),
+        };
+        match errno {
+            Some(libc::EPERM) => Self::NotPermitted { what },
+            Some(errno @ (libc::ENOMEM | libc::EAGAIN | libc::EINTR | libc::EMFILE | libc::ENFILE)) => {
+                Self::Kernel { what, source: io::Error::from_raw_os_error(errno).into() }
+            }
+            _ => Self::Rejected { what, cause },
+        }
+    }
+
+    /// Whether this agent can never load the datapath on this node, so that another attempt is pointless.
+    pub(super) fn is_permanent(&self) -> bool {
+        matches!(self, Self::Rejected { .. } | Self::NotPermitted { .. } | Self::NoObject)
     }
 
     /// Builds the error for a pinned map whose key or value size differs from what this version expects. `found` and
@@ -100,8 +132,37 @@ impl Error {
     }
 }
 
+/// Returns the line of a verifier log that states the error: the last one before the statistics.
+fn verifier_error(log: &str) -> Option<&str> {
+    log.lines().rfind(|line| !line.is_empty() && !line.starts_with("processed "))
+}
+
 /// Returns the first errno in an error's source chain.
 pub(super) fn os_error(error: &(dyn std::error::Error + 'static)) -> Option<i32> {
     std::iter::successors(Some(error), |error| error.source())
         .find_map(|error| error.downcast_ref::<io::Error>().and_then(io::Error::raw_os_error))
+}
+
+#[cfg(test)]
+mod tests {
+    use aya::maps::MapError;
+
+    use super::*;
+
+    #[test]
+    fn lack_of_memory_is_retried_but_rejection_is_not() {
+        let failed = |errno| {
+            let error = MapError::CreateError { name: "FLOWS".into(), io_error: io::Error::from_raw_os_error(errno) };
+            Error::of_load("creating the maps", error)
+        };
+        assert!(!failed(libc::ENOMEM).is_permanent());
+        assert!(failed(libc::EINVAL).is_permanent() && failed(libc::EPERM).is_permanent());
+    }
+
+    #[test]
+    fn verifier_error_is_last_line_before_statistics() {
+        let log = "7: (85) call pc+9\ninvalid mem access\nprocessed 7 insns\n";
+        assert_eq!(verifier_error(log), Some("invalid mem access"));
+        assert_eq!(verifier_error("processed 0 insns\n"), None);
+    }
 }

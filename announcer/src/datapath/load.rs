@@ -10,9 +10,9 @@ use announcer_ebpf::{
     packet::ethernet::Mac,
 };
 use aya::{
-    Ebpf, EbpfLoader,
+    Ebpf, EbpfLoader, VerifierLogLevel,
     maps::{MapInfo, ProgramArray},
-    programs::SchedClassifier,
+    programs::{ProgramError, SchedClassifier},
 };
 use tracing::warn;
 
@@ -89,7 +89,9 @@ pub(super) fn load(pins: &Pins, sizes: Sizes, globals: &[(&str, u32)]) -> Result
         }
         loader.map_pin_path(name, path);
     }
-    loader.load(OBJECT).map_err(|error| Error::of_bpf("loading the eBPF maps", error))
+    // The default level appends statistics, whose format changes between kernels, to the line with the error.
+    loader.verifier_log_level(VerifierLogLevel::DEBUG);
+    loader.load(OBJECT).map_err(|error| Error::of_load("creating its maps", error))
 }
 
 /// Loads the BPF program that the egress program tail-calls to translate replies on the fast path, and stores it in the
@@ -98,7 +100,7 @@ pub(super) fn load(pins: &Pins, sizes: Sizes, globals: &[(&str, u32)]) -> Result
 /// # Errors
 /// Fails if the kernel rejects the program.
 pub fn load_tail_calls(object: &mut Ebpf) -> Result<(), Error> {
-    let refused = |error| Error::of_bpf(format!("loading program {}", program::KNOWN_REPLY), error);
+    let refused = |error: ProgramError| Error::of_load(format!("loading program {}", program::KNOWN_REPLY), error);
     let callee = object.program_mut(program::KNOWN_REPLY).ok_or(Error::NoObject)?;
     let callee: &mut SchedClassifier = callee.try_into().map_err(refused)?;
     if callee.fd().is_ok() {

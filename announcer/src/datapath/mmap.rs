@@ -16,8 +16,7 @@ use std::{
 
 use announcer_ebpf::abi::{
     BUCKET_ENTRIES, BUCKETS, BloomFilter, DirectClients, EndpointEntry, LinkEntry, MAX_ENDPOINTS, MAX_LINKS, MAX_NODES,
-    MAX_SERVICES, MAX_SLOTS, MAX_VIPS, NodeEntry, PAGE, Quota, Runtime, SLOTS_PER_WORD, ServiceEntry, Tables, VipEntry,
-    map,
+    MAX_SERVICES, MAX_SLOTS, MAX_VIPS, NodeEntry, Quota, Runtime, SLOTS_PER_WORD, ServiceEntry, Tables, VipEntry, map,
 };
 use aya::{
     Pod,
@@ -92,11 +91,11 @@ pub(super) struct TablesInfo {
 
 impl MappedWords {
     /// Reserves `size` bytes of memory and mmaps each BPF map in `parts` at its offset, which must be a multiple of
-    /// [`PAGE`]. The gaps are private, zero-filled memory.
+    /// the running kernel's page size. The gaps are private, zero-filled memory.
     ///
     /// # Errors
-    /// Fails if mmap(2) fails (EINVAL or ENOTSUPP if the map is not mmappable), or with `InvalidData` if a part
-    /// overlaps the next one.
+    /// Fails if mmap(2) fails (EINVAL or ENOTSUPP if the map is not mmappable), or with `InvalidData` if a part is
+    /// misaligned or overlaps the next one.
     pub(super) fn new(parts: &[(MapData, usize)], size: usize) -> io::Result<Self> {
         let protection = libc::PROT_READ | libc::PROT_WRITE;
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
@@ -112,7 +111,7 @@ impl MappedWords {
             let info = map.info().map_err(io::Error::other)?;
             let bytes = info.value_size() as usize * info.max_entries() as usize;
             let end = parts.get(n + 1).map_or(size, |(_, next)| *next);
-            if !offset.is_multiple_of(PAGE) || offset + bytes > end {
+            if !offset.is_multiple_of(page_size()) || offset + bytes > end {
                 let message = format!(
                     "map of {bytes} bytes at offset {offset} is misaligned or overlaps the next map at offset {end}"
                 );
@@ -136,6 +135,12 @@ impl MappedWords {
         // word at a time.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.count) }
     }
+}
+
+/// Returns the running kernel's page size in bytes.
+fn page_size() -> usize {
+    // SAFETY: the call takes no pointer, and cannot fail for this name.
+    unsafe { libc::sysconf(libc::_SC_PAGESIZE) as usize }
 }
 
 impl WordStore for MappedWords {
@@ -319,6 +324,13 @@ pub(super) mod tests {
             if let Some(watcher) = &*self.watcher.borrow() {
                 watcher();
             }
+        }
+    }
+
+    #[test]
+    fn maps_are_aligned_for_every_page_size_of_arm64() {
+        for (name, offset) in PARTS {
+            assert!([4_096, 16_384, 65_536].iter().all(|size| offset.is_multiple_of(*size)), "{name} is at {offset}");
         }
     }
 

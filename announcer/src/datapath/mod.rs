@@ -11,6 +11,7 @@ mod device;
 mod dry_run;
 mod error;
 mod hash_index;
+mod kernel;
 mod load;
 mod maps;
 mod mmap;
@@ -26,13 +27,14 @@ mod upgrade;
 /// in the BPF maps refers to.
 pub const INDEX_JOURNAL: &str = "ledger.jsonl";
 
-pub use bpffs::Pins;
+pub use bpffs::{Pins, is_absent};
 pub use capture::{Captured, CapturedPackets};
 pub use cleanup::{Cleaned, cleanup, links_to_interrupt};
 pub use clock::{monotonic, ticks, ticks_at};
 pub use device::{has_rx_vlan_offload, interface_name, is_bridge};
 pub use dry_run::{DryRun, DryRunResult, LoadedCopies};
 pub use error::Error;
+pub use kernel::has_kernel_version;
 pub use load::{OBJECT, load_tail_calls};
 pub use maps::{Maps, pinned_id};
 pub use packet_log::with_outcome_name;

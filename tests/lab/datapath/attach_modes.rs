@@ -15,7 +15,7 @@ use crate::support::{
     datapath::{Machine, link, pods, settings, vip},
     lab::{
         Lab, Node, Pod, Shape,
-        foreign::{Foreign, Place},
+        foreign::{Foreign, Place, bandwidth_manager_program, receive_queue_program},
         kernel, node_mac,
         traffic::{download, fetch, upload},
         wire::arp_answers,
@@ -35,6 +35,7 @@ pub(crate) fn cases() -> Vec<Case> {
         case("datapath_falls_back_to_tcx_if_another_xdp_program_is_attached", occupied),
         case("datapath_attaches_first_in_tcx_ingress_and_egress_chains", chained),
         case("clients_on_same_host_work_with_checksum_offload", unfinished),
+        case("forwarded_packets_leave_without_number_of_receive_queue", receive_queue),
         case("agent_answers_queries_while_it_loads_programs", responsive),
         case("interface_without_xdp_support_stays_idle", idle_without_xdp).limit(300).long(),
         case("only_leader_answers_arp_even_if_all_nodes_have_vip_on_kube_ipvs0", ipvs),
@@ -252,6 +253,17 @@ fn chained(scope: &mut Scope) -> anyhow::Result<()> {
         "the foreign program did not terminate the tcx chain"
     );
     drop(start(&lab, &all, ModeSetting::Tcx)?);
+    fetch_some(&lab)
+}
+
+fn receive_queue(scope: &mut Scope) -> anyhow::Result<()> {
+    let lab = Lab::new(scope.run, Shape { nodes: 2, clients: 1 })?;
+    let pods = pods(&lab)?;
+    // The leader forwards every packet to the other node.
+    let _machines = start(&lab, &[&pods[1]], ModeSetting::Tc)?;
+    let leader = &lab.node(1).namespace;
+    let _driver = Foreign::attach_program_first(leader, "eth0", Place::TcxIngress, &receive_queue_program())?;
+    let _cilium = Foreign::attach_program_first(leader, "eth0", Place::TcxEgress, &bandwidth_manager_program())?;
     fetch_some(&lab)
 }
 

@@ -22,7 +22,7 @@ use crate::{
             objects::{self, NAMESPACE, State},
         },
         lab::{
-            Lab, Namespace, Shape,
+            Lab, Namespace, Shape, traffic,
             wire::{self, ArpWatch, ObservedArp},
         },
         runner::{Case, Scope, Suite},
@@ -134,6 +134,20 @@ impl ConflictLab {
         Ok(())
     }
 
+    /// Checks that the conflicting host can connect from `ip` to another Service, whichever node is its leader.
+    fn ensure_is_client(&self, ip: Ipv4Addr) -> anyhow::Result<()> {
+        let other = self.cluster.serve("other", &[0, 1, 2])?;
+        self.cluster.wait_served(other)?;
+        self.host().ip(&[format!("route add {other} dev eth0 src {ip}")])?;
+        for _ in 0..10 {
+            self.host().ip(&["neigh flush dev eth0".to_owned()])?;
+            let response = traffic::fetch(self.host(), (other, 80).into(), WITHIN)?;
+            ensure!(response.client.ip() == ip, "the pod saw {}", response.client);
+        }
+        self.host().ip(&[format!("route del {other}")])?;
+        self.cluster.remove("other")
+    }
+
     /// Returns the MAC addresses that answer an ARP request for `vip`.
     fn answers(&self, vip: Ipv4Addr) -> anyhow::Result<Vec<Mac>> {
         let answers = wire::arp_answers(self.cluster.lab.client(), vip, Duration::from_millis(300))?;
@@ -161,6 +175,7 @@ fn taken(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(asked > 0, "no ARP probe was sent");
     let holder = cluster.lease(vip)?.context("the VIP has no Lease")?["spec"]["holderIdentity"].clone();
     ensure!(holder.is_null(), "its Lease says that {holder} leads");
+    contest.ensure_is_client(vip)?;
 
     contest.host_has(vip.into(), false)?;
     wait_for("a node answers for it", RESOLVE_TIMEOUT, || {

@@ -4,5 +4,6 @@ pub(super) mod configuration_errors;
 pub(super) mod drain_and_uninstall;
 pub(super) mod footprint;
 pub(super) mod full_disk;
+pub(super) mod other_kernels;
 pub(super) mod upgrade;
 pub(super) mod user_docs;

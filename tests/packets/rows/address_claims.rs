@@ -4,8 +4,11 @@
 //! an announcement from another node makes the datapath stop answering for the VIP.
 
 use announcer_ebpf::abi::{
-    Event, EventKind, Outcome,
-    Outcome::{ArpAnswered, ArpForeignClaim, ArpSuppressed, NdpAnswered, NdpForeignClaim, NdpSuppressed},
+    Addr, Event, EventKind, Outcome,
+    Outcome::{
+        ArpAnswered, ArpForeignClaim, ArpSuppressed, DeliveredNew, DropMalformed, NdpAnswered, NdpForeignClaim,
+        NdpSuppressed,
+    },
     Runtime, VIP_CONFLICT_CHECK, VIP_PASSTHROUGH, VipEntry,
 };
 use announcer_node::map_sync::Store;
@@ -16,12 +19,15 @@ use super::{
     arp::{announcement, reply, request},
     ndp::{ALL_NODES, ALL_NODES_MAC, advertisement, solicitation, solicited_node},
     search::agent_silent_for,
+    select_endpoint::here,
 };
 use crate::packets::{
-    frames::{BROADCAST, Mac, arp},
+    frames::{BROADCAST, Mac, Packet, arp},
     rig::Rig,
-    row::{Row, answered, dropped_uncounted, pass},
-    scene::{CLIENT, CLIENT_MAC, LINK, Lan, NODE_MACS, OWN, STRANGER_MAC, V4, V6, VIP, VIP_INDEX, ago},
+    row::{Row, answered, delivered, dropped, dropped_uncounted, pass},
+    scene::{
+        CLIENT, CLIENT_MAC, LINK, Lan, NODE_MACS, OTHER_VIP_INDEX, OWN, STRANGER_MAC, V4, V6, VIP, VIP_INDEX, ago,
+    },
 };
 
 /// The ARP (IPv4) or NDP (IPv6) test frames, and the datapath outcomes that are expected for them.
@@ -72,7 +78,8 @@ fn v6() -> Frames {
 pub fn rows() -> Vec<Row> {
     let of = |frames: fn() -> Frames| {
         let lan = frames().lan;
-        let rows = || first(&frames()).into_iter().chain(lost(&frames())).map(|row| row.over(lan));
+        let rows =
+            || first(&frames()).into_iter().chain([taken(&frames())]).chain(lost(&frames())).map(|row| row.over(lan));
         rows().chain(rows().map(Row::by_tc)).collect::<Vec<_>>()
     };
     [of(v4), of(v6)].into_iter().flatten().collect()
@@ -100,6 +107,30 @@ fn first(frames: &Frames) -> Vec<Row> {
         Row::new("VIP is not announced during conflict detection", asks)
             .ingress(frames.asked.clone(), dropped_uncounted(frames.suppressed)),
     ]
+}
+
+/// Returns the packet test for a client whose own IP a Service has requested.
+fn taken(frames: &Frames) -> Row {
+    let lan = frames.lan;
+    let set_entry = |is_taken, flags| {
+        move |rig: &mut Rig| {
+            rig.vip(lan.client, OTHER_VIP_INDEX, false, flags)?;
+            let entry = VipEntry { addr: Addr::from(lan.client), flags, is_taken, ..VipEntry::default() };
+            Ok(rig.maps.set_vip(OTHER_VIP_INDEX, &entry)?)
+        }
+    };
+    let syn = Packet::syn(lan.from(), lan.to());
+    Row::new("host that has requested IP is ordinary client, and its claim is reported", here)
+        .then("its IP is a VIP in passthrough mode", set_entry(0, VIP_PASSTHROUGH))
+        .ingress(syn.clone(), dropped(DropMalformed))
+        .then("its IP is left to it", set_entry(1, VIP_CONFLICT_CHECK))
+        .ingress(syn.clone(), delivered(DeliveredNew, lan.at_pod(syn, 0)))
+        .ingress(frames.asked.clone(), answered(frames.answered, frames.answer.clone()))
+        .then("an ARP request is a claim", move |rig| {
+            let claims = rig.events().iter().filter(|event| event.addr == Addr::from(lan.client)).count();
+            ensure!(claims == usize::from(lan.client.is_ipv4()), "{claims} claims were reported");
+            Ok(())
+        })
 }
 
 /// Sets the agent's last heartbeat to `seconds` ago and installs `peer_keys`.

@@ -140,15 +140,26 @@ impl Agent {
         kubeconfig: &Path,
         extra: &[&str],
     ) -> anyhow::Result<Self> {
-        let (bpffs, run_dir) = (lab.bpffs(node), lab.run_dir(node));
         let mut command = command(&node.namespace, build)?;
-        command.env("ANNOUNCER_LOG", log_filter());
         if let Build::NextLayoutKilled(step) = build {
             command.env("ANNOUNCER_KILLED_WHEN", step);
         }
         if build == Build::OwnClock {
             command.envs(own_clock(lab)?);
         }
+        Self::start_command(command, lab, node, kubeconfig, extra)
+    }
+
+    /// Like [`Self::start`], with a `command` that runs an `announcer` binary in the node's namespace.
+    pub fn start_command(
+        mut command: Command,
+        lab: &Lab,
+        node: &Node,
+        kubeconfig: &Path,
+        extra: &[&str],
+    ) -> anyhow::Result<Self> {
+        let (bpffs, run_dir) = (lab.bpffs(node), lab.run_dir(node));
+        command.env("ANNOUNCER_LOG", log_filter());
         command.arg("agent");
         command.arg("--kubeconfig").arg(kubeconfig);
         command.arg("--run-dir").arg(&run_dir);

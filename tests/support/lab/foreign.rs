@@ -113,6 +113,16 @@ impl Foreign {
         Self::with_flags(namespace, link, place, "foreign", FIRST)
     }
 
+    /// Like [`Self::attach_program`], but attaches the program ahead of any existing programs.
+    pub fn attach_program_first(
+        namespace: &Namespace,
+        link: &str,
+        place: Place,
+        instructions: &[u64],
+    ) -> anyhow::Result<Self> {
+        Self::load(namespace, link, (place, FIRST), "foreign", instructions)
+    }
+
     /// Pins the program's BPF link until this value is dropped. A filter has no link to pin.
     pub fn pinned_at(mut self, path: PathBuf) -> anyhow::Result<Self> {
         if let Attachment::Link { link, pin: pinned } = &mut self.0 {
@@ -286,8 +296,32 @@ pub fn cilium_program() -> [u64; 19] {
 pub fn tc_index_program() -> [u64; 5] {
     // Offset in `struct __sk_buff`.
     const TC_INDEX: i16 = 44;
+    drop_unless_zero(TC_INDEX)
+}
+
+/// Offset of `queue_mapping` in `struct __sk_buff`.
+const QUEUE_MAPPING: i16 = 12;
+
+/// Returns a program that records receive queue 0 in every packet, as the drivers of physical NICs do.
+pub fn receive_queue_program() -> [u64; 4] {
+    const STORE_WORD_X: u8 = 0x63;
     [
-        op(LOAD_WORD, 2, 1, TC_INDEX, 0),
+        op(MOV, 2, 0, 0, 1),
+        op(STORE_WORD_X, 1, 2, QUEUE_MAPPING, 0),
+        op(MOV, 0, 0, 0, TC_ACT_UNSPEC),
+        op(EXIT, 0, 0, 0, 0),
+    ]
+}
+
+/// Returns a program that drops every packet whose `queue_mapping` is not 0. Cilium's bandwidth manager takes that
+/// field for the ID of the sending pod, and applies the pod's limit.
+pub fn bandwidth_manager_program() -> [u64; 5] {
+    drop_unless_zero(QUEUE_MAPPING)
+}
+
+fn drop_unless_zero(field: i16) -> [u64; 5] {
+    [
+        op(LOAD_WORD, 2, 1, field, 0),
         op(MOV, 0, 0, 0, TC_ACT_UNSPEC),
         op(IF_EQUAL, 2, 0, 1, 0),
         op(MOV, 0, 0, 0, TC_ACT_SHOT),

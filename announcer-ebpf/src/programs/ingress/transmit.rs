@@ -18,6 +18,7 @@ use crate::{
         next_hop,
         packet_context::{FROM_CLIENT, PacketContext},
         packet_pointer::PacketPointer,
+        tc_hook::forget_receive_queue,
     },
 };
 
@@ -32,6 +33,7 @@ const TOO_BIG: u64 = 1 << Outcome::RejectedTooBig as u64 | 1 << Outcome::Rejecte
 #[inline(never)]
 pub(super) extern "C" fn announcer_transmit(skb: *mut __sk_buff, outcome: u32) -> i32 {
     let (Some(tables), Some(packet)) = (tables(), PACKET_CONTEXT.get(0)) else { return TC_ACT_SHOT };
+    forget_receive_queue(skb);
     let is_error = TOO_BIG >> (outcome & 63) & 1 != 0;
     // An error is addressed to the previous hop. If that is a node, its conntrack has not seen the flow, and kube-proxy's
     // rules would drop the error as invalid.

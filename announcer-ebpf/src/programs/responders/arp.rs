@@ -2,9 +2,9 @@
 //!
 //! The leader of a VIP on this interface answers requests for it: broadcast, unicast, and probes with sender 0.0.0.0.
 //! All other nodes drop them, because a kernel that has the address on any interface would answer. They pass requests
-//! up only while Cilium may still announce a VIP that has no leader ([`VIP_PASS_REQUESTS`]). A message whose sender
-//! claims a VIP is passed up and never answered. If another MAC claims a VIP that this node leads or is probing, the
-//! agent is notified of the address conflict.
+//! up only while Cilium may still announce a VIP that has no leader ([`VIP_PASS_REQUESTS`]). If another MAC claims
+//! a VIP that this node leads or is probing, the agent is notified of the address conflict, and the message is passed
+//! up unanswered. The exception is a host to which announcer has left the IP: its requests for VIPs are answered.
 
 use announcer_ebpf::{
     abi::{
@@ -20,7 +20,10 @@ use crate::{
         counters::{count_vip, now},
         hook::Hook,
         ingress::handover_receive::find_peer,
-        lookup::{find_vip, link, link_slot, maybe_peer, maybe_vip, own_mac, tables, tables_header, vip_first_bucket},
+        lookup::{
+            find_vip, find_vip_or_taken_ip, link, link_slot, maybe_peer, maybe_vip, own_mac, tables, tables_header,
+            vip_first_bucket,
+        },
     },
 };
 
@@ -45,7 +48,8 @@ pub(crate) fn arp<H: Hook>(hook: H) -> u32 {
     }
     if maybe_vip(tables_header, hash_addr_v4(message.sender)) {
         let conflict = check_conflict(Addr::v4(message.sender), message.sender_mac);
-        if conflict != Outcome::NotOurs as u32 {
+        let is_client = || message.wants_reply() && find_vip(Addr::v4(message.sender)).is_none();
+        if conflict != Outcome::NotOurs as u32 && !is_client() {
             return if conflict == CONFLICT { Outcome::ArpForeignClaim as u32 } else { conflict };
         }
     }
@@ -96,7 +100,7 @@ pub(crate) const CONFLICT: u32 = 64;
 /// The notification is lost if the ring buffer is full, but the other host will repeat its claim.
 #[inline(always)]
 pub(crate) fn check_conflict(addr: Addr, mac: Mac) -> u32 {
-    let Some((_, vip)) = find_vip(addr) else { return Outcome::NotOurs as u32 };
+    let Some((_, vip)) = find_vip_or_taken_ip(addr) else { return Outcome::NotOurs as u32 };
     // SAFETY: the pointer refers to a valid map value.
     let (leader_links, flags) = unsafe { ((*vip).leader_links, (*vip).flags) };
     let is_leader = leader_links >> link_slot() & 1 != 0;

@@ -18,11 +18,14 @@ pub(super) fn disable(objects: &[Value]) -> Commit {
     let is_best_effort = of_kind(objects, "ConfigMap").any(|map| map["data"]["bpf-lb-acceleration"] == "best-effort");
     let previous = if is_best_effort { "best-effort" } else { "native" };
     let text = "Disable the acceleration in Cilium's Helm values. Cilium restarts, and open connections are reset. \
-         Each NIC can lose its link for seconds, twice, so restart one control plane node at a time \
-         (Cilium's updateStrategy).";
-    let values = json!({"loadBalancer": {"acceleration": "disabled"}, "rollOutCiliumPods": true});
-    let settings =
-        ["disabled", previous].map(|mode| format!("loadBalancer.acceleration={mode} --set rollOutCiliumPods=true"));
+         Each NIC can lose its link for seconds, twice, so the values make Cilium restart on one node at a time.";
+    let values = json!({
+        "loadBalancer": {"acceleration": "disabled"},
+        "rollOutCiliumPods": true,
+        "updateStrategy": {"rollingUpdate": {"maxUnavailable": 1}},
+    });
+    let rollout = "--set rollOutCiliumPods=true --set updateStrategy.rollingUpdate.maxUnavailable=1";
+    let settings = ["disabled", previous].map(|mode| format!("loadBalancer.acceleration={mode} {rollout}"));
     Commit {
         directory: "4-disable-acceleration",
         subject: "Disable Cilium's XDP acceleration (optional)".to_owned(),

@@ -24,7 +24,7 @@ pub(super) const CILIUM: [&str; 4] = [CILIUM_CLUSTER, CILIUM_PEER, CILIUM_ADVERT
 pub(super) const POD_CIDR: &str = "PodCIDR";
 
 pub(super) const METALLB_PEER: &str = "BGPPeer";
-const METALLB_ADVERTISEMENT: &str = "BGPAdvertisement";
+pub(super) const METALLB_ADVERTISEMENT: &str = "BGPAdvertisement";
 const METALLB_BFD: &str = "BFDProfile";
 pub(super) const METALLB: [&str; 3] = [METALLB_PEER, METALLB_ADVERTISEMENT, METALLB_BFD];
 
@@ -243,15 +243,19 @@ fn metallb_peer(
     cluster.into_iter().chain(config).collect()
 }
 
+/// Whether a community of a BGPAdvertisement is a name that one of MetalLB's Community objects defines.
+pub(super) fn is_alias(community: &str) -> bool {
+    !community.starts_with("large:") && !community.chars().all(|c| c.is_ascii_digit() || c == ':')
+}
+
 fn metallb_advertisement(advertisement: &Value, objects: &[Value], notes: &mut Vec<Note>) -> Option<Value> {
     let spec = &advertisement["spec"];
     let (pools, pool_selector) = pool_selection::convert(advertisement, objects, notes);
     let all = spec["communities"].as_array().map(Vec::as_slice).unwrap_or_default();
     let all: Vec<&str> = all.iter().filter_map(Value::as_str).collect();
-    let is_number = |text: &&&str| text.chars().all(|c| c.is_ascii_digit() || c == ':');
     let large = all.iter().filter_map(|text| text.strip_prefix("large:")).collect::<Vec<_>>();
-    let standard: Vec<_> = all.iter().filter(is_number).collect();
-    for alias in all.iter().filter(|text| !text.starts_with("large:") && !is_number(text)) {
+    let standard: Vec<_> = all.iter().filter(|text| !text.starts_with("large:") && !is_alias(text)).collect();
+    for alias in all.iter().filter(|text| is_alias(text)) {
         notes.push(Note::on(
             advertisement,
             format!("community {alias} is a MetalLB alias; replace it with its numeric value"),

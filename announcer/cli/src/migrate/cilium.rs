@@ -60,9 +60,12 @@ pub(super) fn convert(objects: &[Value]) -> Migration {
     migration
 }
 
-/// Disables LB IPAM. Only the operator restarts.
+/// Disables LB IPAM. That changes Cilium's ConfigMap, which restarts its agents if `rollOutCiliumPods` is set.
 pub(super) fn stop_allocator() -> Vec<Change> {
-    let text = "Disable LB IPAM in Cilium's Helm values. Keep Cilium's pools.";
+    let text = "Disable LB IPAM in Cilium's Helm values. Keep Cilium's pools. With rollOutCiliumPods: true, this \
+         change and its rollback also restart Cilium's agents. Each node's BGP routes, to its pods and to Local \
+         Services, are then missing for 7 to 19 s, which is the longest interruption of the migration. Enable \
+         Cilium's BGP graceful restart beforehand to avoid it.";
     let values = json!({"enableLBIPAM": false, "operator": {"rollOutPods": true}});
     let settings = [false, true].map(|enabled| format!("enableLBIPAM={enabled} --set operator.rollOutPods=true"));
     vec![set_values(text, values, settings)]

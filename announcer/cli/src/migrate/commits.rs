@@ -127,8 +127,8 @@ fn adopt(migration: &Migration, context: &Context<'_>) -> Commit {
     let mut commands = vec![format!("kubectl -n {namespace} rollout status ds/announcer")];
     commands.extend(waits(&migration.services));
     commands.push("kubectl announcer status".to_owned());
-    let text = "Wait until announcer serves every Service. The status must show no problem, except for IPs that still \
-                need a BGP route.";
+    let text = "Wait until announcer serves every Service. Open connections break. The status must show no Service as \
+                unreachable. An IP that the old load balancer still routes or has on a node is shown as unknown.";
     Commit {
         directory: "2-adopt",
         subject: "Let announcer adopt the Services".to_owned(),
@@ -169,7 +169,8 @@ fn retire(migration: &Migration, context: &Context<'_>, deferred: Vec<Value>) ->
     let sessions = if migration.bgp.is_empty() {
         ""
     } else {
-        " The agents take over the BGP sessions within seconds, even without the API server."
+        " The routes are missing for a few seconds, until the agents have taken over the BGP sessions. They do so even \
+         without the API server."
     };
     Commit {
         directory: "3-retire",

@@ -61,6 +61,17 @@ mod tests {
         migrate(Provider::Cilium, &objects(&yaml), &state(&yaml))
     }
 
+    #[test]
+    fn dual_stack_manifest_without_ip_families_keeps_both_requested_ips() {
+        let migration = plan(
+            "{kind: CiliumLoadBalancerIPPool, metadata: {name: v6}, spec: {blocks: [{cidr: 'fd00::/120'}]}}\n---\n\
+             {apiVersion: v1, kind: Service, spec: {type: LoadBalancer, ipFamilyPolicy: RequireDualStack, ports: [{port: 80}]}, \
+             metadata: {namespace: shop, name: web, annotations: {lbipam.cilium.io/ips: '10.0.0.5,fd00::5'}}}",
+        );
+        assert!(migration.is_safe(), "{:?}", migration.address_changes);
+        assert_eq!(migration.services[0].ips.len(), 2);
+    }
+
     fn manifest(annotation: &str, port: &str) -> String {
         format!(
             "{{apiVersion: v1, kind: Service, metadata: {{namespace: shop, name: web, annotations: {{{annotation}}}}}, \

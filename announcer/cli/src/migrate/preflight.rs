@@ -74,7 +74,10 @@ pub(super) fn check(migration: &mut Migration, migrated: &ClusterState, settings
             |ip: &&IpAddr| !is_on_lan(migrated, name, service, **ip) && !is_advertised(migrated, name, service, **ip);
         let silent: Vec<&IpAddr> = ips.iter().filter(is_silent).collect();
         report.changes.extend(silent.iter().map(|ip| {
-            format!("{ip} will not be announced: no L2AnnouncementPolicy or BGPServiceAdvertisement selects it")
+            format!(
+                "{ip} will not be announced: no L2AnnouncementPolicy or BGPServiceAdvertisement selects it, so it works \
+                 only if another program advertises it or it has a static route"
+            )
         }));
         if is_passthrough {
             report.changes.push(format!("passthrough mode: {}", forwarding.reason));

@@ -11,9 +11,18 @@ use serde_json::Value;
 
 use super::{
     Note,
-    bgp::{CILIUM_ADVERTISEMENT, CILIUM_CLUSTER, CILIUM_PEER, METALLB_PEER, POD_CIDR, with_modern_kinds},
+    bgp::{
+        CILIUM_ADVERTISEMENT, CILIUM_CLUSTER, CILIUM_PEER, METALLB_ADVERTISEMENT, METALLB_PEER, POD_CIDR, is_alias,
+        with_modern_kinds,
+    },
+    metallb::FRR_CONFIGURATION,
     name_of, of_kind, peering_policy,
 };
+
+/// The blocker for a configuration of MetalLB's FRR that announcer does not take over.
+const SECOND_JOB: &str = "FRR also runs this configuration, which MetalLB did not generate. If FRR stopped, the nodes \
+     would lose the routes that it receives or advertises. Move it to another routing daemon or delete it, and run \
+     migrate again";
 
 /// Returns the reasons why routes or announcements would be lost if the old load balancer stopped. `migrated` is the
 /// cluster state after the migration.
@@ -59,6 +68,9 @@ fn why_unconverted(object: &Value, migrated: &ClusterState) -> Option<&'static s
     let spec = &object["spec"];
     let is_unreadable = match object["kind"].as_str()? {
         METALLB_PEER => return why_session_differs(spec, migrated),
+        METALLB_ADVERTISEMENT => return why_communities_differ(spec),
+        FRR_CONFIGURATION => return (!is_generated_by_metallb(object)).then_some(SECOND_JOB),
+        "ConfigMap" if name_of(object) == "bgpextras" => return has_extra_configuration(object).then_some(SECOND_JOB),
         POLICY => policy_spec(object).is_err(),
         CILIUM_CLUSTER => BGPClusterConfigSpec::deserialize(spec).is_err(),
         CILIUM_PEER => BGPPeerConfigSpec::deserialize(spec).is_err(),
@@ -67,6 +79,25 @@ fn why_unconverted(object: &Value, migrated: &ClusterState) -> Option<&'static s
     };
     is_unreadable.then_some(
         "the object cannot be parsed, so its announcements would be lost. Correct or delete it, and run migrate again",
+    )
+}
+
+/// Whether an FRRConfiguration is the one that MetalLB's speaker writes for its node (`internal/bgp/frrk8s`).
+fn is_generated_by_metallb(configuration: &Value) -> bool {
+    let node = configuration["spec"]["nodeSelector"]["matchLabels"]["kubernetes.io/hostname"].as_str();
+    node.is_some() && name_of(configuration).strip_prefix("metallb-") == node
+}
+
+/// Whether the ConfigMap `bgpextras` has text that MetalLB appends to its FRR configuration.
+fn has_extra_configuration(map: &Value) -> bool {
+    map["data"]["extras"].as_str().is_some_and(|text| !text.trim().is_empty())
+}
+
+/// Returns why the routes of the MetalLB BGPAdvertisement with this `spec` would lose a community, or `None`.
+fn why_communities_differ(spec: &Value) -> Option<&'static str> {
+    spec["communities"].as_array()?.iter().filter_map(Value::as_str).any(is_alias).then_some(
+        "its routes would lose a community that is given as an alias, and the router could then pass them on. Replace \
+         each alias with its numeric value, and run migrate again",
     )
 }
 

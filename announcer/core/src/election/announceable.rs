@@ -42,7 +42,7 @@ pub(crate) enum ProbeVerdict {
 pub enum Unannounceable {
     /// No policy selects the Service and its pool.
     NoPolicy,
-    /// The policy of this name selects the Service, but enables neither `loadBalancerIPs` nor `externalIPs`.
+    /// The policy of this name selects the Service, but does not enable `loadBalancerIPs`.
     SilentPolicy(String),
     /// A policy selects the Service, but no node is a candidate. Contains a description of each node's obstacle.
     NoCandidate(String),
@@ -57,8 +57,8 @@ impl Unannounceable {
                  policies' serviceSelector, pools and poolSelector"
             ),
             Self::SilentPolicy(policy) => format!(
-                "{vip} is not announced: L2AnnouncementPolicy {policy} selects this Service but announces nothing; \
-                 set loadBalancerIPs to true"
+                "{vip} is not announced: L2AnnouncementPolicy {policy} selects this Service but does not announce \
+                 load balancer IPs; set loadBalancerIPs to true"
             ),
             Self::NoCandidate(obstacles) => format!("no node can announce {vip}: {obstacles}"),
         }
@@ -107,15 +107,15 @@ impl<'a> AnnounceableCheck<'a> {
         self.state.leader(vip).node.filter(|leader| self.index.verdicts.node(leader).eligibility.is_ok())
     }
 
-    /// Returns the name of a policy that selects one of the Services but enables neither `loadBalancerIPs` nor
-    /// `externalIPs`.
-    fn silent_policy(&self, services: &BTreeSet<ObjectName>) -> Option<&'a String> {
-        let services = services.iter().filter_map(|name| Some((name, self.state.objects.services.get(name)?)));
-        let labels: Vec<_> = services.map(|(name, service)| service.selectable_labels(name)).collect();
+    /// Returns the name of a policy that would announce `vip` for one of the Services if it enabled `loadBalancerIPs`.
+    fn silent_policy(&self, vip: IpAddr, services: &BTreeSet<ObjectName>) -> Option<&'a String> {
+        let services = services.iter().filter_map(|name| self.state.objects.named_service(name));
+        let services = services.filter(|named| named.service.load_balancer);
+        let labels: Vec<_> = services.map(|named| named.service.selectable_labels(named.name)).collect();
         let is_silent = |policy: &Policy| {
             !policy.load_balancer_ips
-                && !policy.external_ips
                 && policy.errors.is_empty()
+                && policy.pools.contains(self.state, vip)
                 && labels.iter().any(|labels| policy.service_selector.matches(labels))
         };
         self.state.objects.policies.iter().find(|(_, policy)| is_silent(policy)).map(|(name, _)| name)
@@ -128,7 +128,7 @@ impl<'a> AnnounceableCheck<'a> {
         let on_vip = self.resolver.services_on(vip, &lease);
         match self.check_candidates(&on_vip) {
             Ok(()) => Announceable::Yes,
-            Err(Reason::NoPolicy) => Announceable::No(match self.silent_policy(services) {
+            Err(Reason::NoPolicy) => Announceable::No(match self.silent_policy(vip, services) {
                 Some(policy) => Unannounceable::SilentPolicy(policy.clone()),
                 None => Unannounceable::NoPolicy,
             }),
@@ -247,6 +247,8 @@ mod tests {
         let silent = Policy { load_balancer_ips: false, ..Policy::default() };
         state.objects.policies.insert("silent".to_owned(), silent);
         assert!(text(&state, NOW).contains("L2AnnouncementPolicy silent"));
+        state.objects.policies.get_mut("silent").unwrap().external_ips = true;
+        assert!(text(&state, NOW).contains("loadBalancerIPs"));
         state.objects.policies.clear();
         assert_eq!(check(&state, NOW), Announceable::Yes);
     }
@@ -259,7 +261,9 @@ mod tests {
         state.objects.policies = [("all".to_owned(), only_eth9)].into();
         state.objects.nodes.remove(&node(2));
         let text = text(&state, NOW);
-        for part in ["n0: node condition NetworkUnavailable", "n1: no L2AnnouncementPolicy", "n2: Node object"] {
+        for part in
+            ["n0: node condition NetworkUnavailable", "n1: no L2AnnouncementPolicy", "--interface", "n2: Node object"]
+        {
             assert!(text.contains(part), "{part}: {text}");
         }
     }

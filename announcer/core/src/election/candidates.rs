@@ -89,7 +89,8 @@ impl fmt::Display for Obstacle {
             ),
             Self::NoLink => f.write_str(
                 "no L2AnnouncementPolicy selects an interface of this node in the VIP's subnet; check the policy's \
-                 spec.interfaces",
+                 spec.interfaces. If the agents do not use that interface, such as a second bridge, add it with \
+                 --interface",
             ),
             Self::LinkDown => f.write_str("interface is down, or the datapath is not attached to it"),
             Self::NotExposed => f.write_str(

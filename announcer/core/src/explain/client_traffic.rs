@@ -49,6 +49,19 @@ pub(super) fn failure(state: &ClusterState, path: &Path, client: IpAddr, all: &O
     Some(stalled(state, place, observed, progress, serving_nodes(all).next().is_some()))
 }
 
+/// Reports a client that cannot use a VIP's BGP route, because it is in the VIP's subnet.
+pub(super) fn bypasses_route(state: &ClusterState, path: &Path, client: IpAddr) -> Option<Message> {
+    let vip = path.vip;
+    let link = link_of(state, &path.leader, vip).filter(|_| path.is_routed)?;
+    let subnet = link.networks().find(|subnet| subnet.contains(&vip) && subnet.contains(&client))?;
+    Some(cause!(
+        Problem(NotAnnounced),
+        "{client} and {vip} are both in {subnet}, so the client uses ARP or NDP instead of the BGP route, but no node \
+         announces the IP on the LAN. Select the Service in an L2AnnouncementPolicy. If one selects it, check that \
+         policy's nodeSelector and interfaces."
+    ))
+}
+
 /// Returns the reasons why the packets of `client` reach no node, the most likely first.
 pub(super) fn lost_requests(state: &ClusterState, path: &Path, client: IpAddr) -> [Hypothesis; 2] {
     if path.is_routed || Hypothesis::RouterRoute.is_reported(Place::on(path, &path.leader)) {
@@ -79,6 +92,9 @@ pub fn of_client(state: &ClusterState, path: &Path, client: IpAddr, all: &Observ
              failed since, its packets do not reach the nodes: check the routers and firewalls on its path."
         );
         return Check::passed(Step::Client, text);
+    }
+    if let Some(text) = bypasses_route(state, path, client) {
+        return Check::broken(Step::Client, text);
     }
     let link = link_of(state, leader, *vip).filter(|_| !path.is_routed);
     let [first, second] = lost_requests(state, path, client);

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::{Advice, Path, Remedy};
-use crate::problem::ProblemKind::{AddressConflict, AgentDown, OutsideNodeSubnets, ProxyNotReady};
+use crate::problem::ProblemKind::{AddressConflict, AddressOnNode, AgentDown, OutsideNodeSubnets, ProxyNotReady};
 
 /// Maximum number of candidates for one symptom.
 const MAX_CANDIDATES: usize = 3;
@@ -110,7 +110,7 @@ impl Hypothesis {
     /// Whether a finding of health states this cause. Findings about other nodes do not count.
     pub(super) fn is_reported(self, Place { path, node, .. }: Place<'_>) -> bool {
         path.problems.iter().any(|problem| match (self, problem.kind) {
-            (Self::RouterRoute, OutsideNodeSubnets) | (Self::AddressOnNode, AddressConflict) => true,
+            (Self::RouterRoute, OutsideNodeSubnets) | (Self::AddressOnNode, AddressConflict | AddressOnNode) => true,
             (Self::ServiceProxy, ProxyNotReady) | (Self::AgentBehind, AgentDown) => problem.object.name == node,
             _ => false,
         })

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     Check, CheckResult, Hypothesis, Path, Place, Step,
     client::inside,
-    client_traffic::{failure, lost_requests, serving_nodes},
+    client_traffic::{bypasses_route, failure, lost_requests, serving_nodes},
     connections::{ConnectResult, ObservationsByNode},
     forwarding_mode::untracked_client,
     join,
@@ -72,6 +72,7 @@ pub fn judge(state: &ClusterState, path: &Path, attempt: &Attempt, observed: &Ob
             return skipped(&format!("the source ranges exclude {source}"));
         }
         None if failed == results.len() && !reaches_node => return skipped("it reaches neither that IP nor the nodes"),
+        None if let Some(text) = bypasses_route(state, path, source) => (text, failed == results.len()),
         None => {
             let text = symptom!(
                 MachineCannotConnect,

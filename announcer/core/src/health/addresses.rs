@@ -27,12 +27,22 @@ pub(super) fn unmanaged(state: &ClusterState, name: &ObjectName, service: &Servi
         }
         return (ProblemKind::NotLoadBalancer, "Service is not of type LoadBalancer, so it gets no IP".to_owned());
     }
-    let classless = state.allocator_report().map_or(Classless::Yes, |report| report.classless);
-    let is_served = match &service.class {
+    if is_class_served(state, service) {
+        return (ProblemKind::AddressPending, PENDING.to_owned());
+    }
+    unserved_class(service, classless(state))
+}
+
+fn classless(state: &ClusterState) -> Classless {
+    state.allocator_report().map_or(Classless::Yes, |report| report.classless)
+}
+
+/// Whether the agents' settings select the Service's `loadBalancerClass`, or its lack of one.
+fn is_class_served(state: &ClusterState, service: &Service) -> bool {
+    match &service.class {
         Some(class) => state.membership.heartbeats().values().any(|heartbeat| heartbeat.report.classes.contains(class)),
-        None => classless == Classless::Yes,
-    };
-    if is_served { (ProblemKind::AddressPending, PENDING.to_owned()) } else { unserved_class(service, classless) }
+        None => classless(state) == Classless::Yes,
+    }
 }
 
 /// Describes a pending Service that the allocator ignores because of its class.
@@ -75,7 +85,17 @@ pub(super) fn unserved_ip(
         return None;
     }
     if !service.external_ips.contains(&ip) {
-        let message = format!("{ip} is in the Service's status, but announcer did not assign it and does not serve it");
+        let is_of_node = state.objects.nodes.values().any(|node| node.addresses.contains(&ip));
+        let allocator = if is_of_node { "k3s ServiceLB" } else { "Cilium, MetalLB or kube-vip" };
+        let setting = match &service.class {
+            _ if is_class_served(state, service) && state.allocator_report().is_some() => String::new(),
+            Some(class) => format!(", and run all agents with --classes {class}"),
+            None => ", and run all agents with --classless yes".to_owned(),
+        };
+        let message = format!(
+            "{ip} was assigned by another load balancer, such as {allocator}, so announcer does not serve it; to let \
+             announcer take over the Service, disable that load balancer{setting}"
+        );
         return Some((ProblemKind::ForeignAddress, message));
     }
     Some(match owners {
@@ -88,4 +108,24 @@ pub(super) fn unserved_ip(
             format!("no L2AnnouncementPolicy with `externalIPs: true` selects {ip} in `spec.externalIPs`"),
         ),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        ipam::fixtures::{having, ip, name, service},
+        state::Node,
+    };
+
+    #[test]
+    fn node_ip_in_status_names_servicelb_and_classless_setting() {
+        let mut state = ClusterState::default();
+        state.objects.nodes.insert("n1".to_owned(), Node { addresses: vec![ip("192.0.2.1")], ..Node::default() });
+        let (name, service) = (name("web"), having(Service { class: None, ..service() }, &["192.0.2.1"]));
+        let (kind, message) =
+            unserved_ip(&state, NamedService { name: &name, service: &service }, ip("192.0.2.1")).unwrap();
+        assert_eq!(kind, ProblemKind::ForeignAddress);
+        assert!(message.contains("ServiceLB") && message.contains("--classless yes"), "{message}");
+    }
 }

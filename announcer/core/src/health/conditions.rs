@@ -142,7 +142,7 @@ impl HealthConditions {
         for (name, service) in &health.services {
             let problem = health.findings_of(name).next().map(|finding| &finding.problem);
             let wanted = match (service.verdict, problem) {
-                (Verdict::Unknown, Some(problem)) if problem.kind != ProblemKind::OutsideNodeSubnets => continue,
+                (Verdict::Unknown, Some(_)) if !health.may_be_served_by_others(name) => continue,
                 (Verdict::Unreachable, Some(problem)) => reason(problem.kind).map(|reason| {
                     let text = problem.to_string();
                     (reason, text.chars().filter(|c| !c.is_control()).take(MAX_MESSAGE_CHARS).collect::<String>())

@@ -2,7 +2,9 @@
 //! state. Each message includes the fix.
 
 use announcer_ebpf::abi;
+use std::cell::LazyCell;
 
+use super::host_addresses::HostAddresses;
 use super::{cluster::firewall_warning, path_problems::failed_paths};
 use crate::{
     bgp,
@@ -265,14 +267,21 @@ pub fn session_problems(name: &str, error: Option<&str>, missing: Option<Family>
     problems
 }
 
-/// Reports a Service that the forwarding plan refuses. The problem's object is the Service, whose health it therefore
-/// affects.
-#[must_use]
-pub fn refused_service(refusal: &ServiceRefusal) -> Problem {
-    let (ServiceRefusal::NotForServices { service, .. }
-    | ServiceRefusal::PortTaken { service, .. }
-    | ServiceRefusal::SourceRanges { service, .. }) = refusal;
-    Problem::new(ProblemKind::ForwardingRefused, ObjectKind::Service.named(service), refusal.to_string())
+/// Reports the Services that the forwarding plan refuses. Each problem's object is the Service, whose health it
+/// therefore affects. A VIP that another load balancer may have left on a node is omitted, because it has a finding of
+/// its own.
+pub fn refused_services<'r>(state: &ClusterState, refusals: impl Iterator<Item = &'r ServiceRefusal>) -> Vec<Problem> {
+    let host_addresses = LazyCell::new(|| HostAddresses::of(state));
+    let problem = |refusal: &ServiceRefusal| {
+        let service = match refusal {
+            ServiceRefusal::NotForServices { vip, .. } if !host_addresses.holders(*vip).is_empty() => return None,
+            ServiceRefusal::NotForServices { service, .. }
+            | ServiceRefusal::PortTaken { service, .. }
+            | ServiceRefusal::SourceRanges { service, .. } => service,
+        };
+        Some(Problem::new(ProblemKind::ForwardingRefused, ObjectKind::Service.named(service), refusal.to_string()))
+    };
+    refusals.filter_map(problem).collect()
 }
 
 /// Returns a warning if another controller keeps overwriting a Service's status.

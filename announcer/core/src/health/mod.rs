@@ -19,6 +19,7 @@ mod endpoints;
 mod findings;
 mod gateways;
 pub mod handshakes;
+mod host_addresses;
 mod idle;
 mod lease_ages;
 pub mod local;

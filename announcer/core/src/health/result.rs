@@ -66,6 +66,16 @@ pub struct Health {
 }
 
 impl Health {
+    /// Whether the Service's verdict is unknown because its IP may work without announcer's help: through a node's own
+    /// address, a static route, or another BGP speaker.
+    #[must_use]
+    pub fn may_be_served_by_others(&self, name: &ObjectName) -> bool {
+        use crate::problem::ProblemKind::{AddressOnNode, BGPOtherSpeaker, OutsideNodeSubnets};
+        let cause = self.findings_of(name).next().map(|finding| finding.problem.kind);
+        self.services.get(name).is_some_and(|service| service.verdict == Verdict::Unknown)
+            && matches!(cause, Some(AddressOnNode | OutsideNodeSubnets | BGPOtherSpeaker))
+    }
+
     /// Returns the findings that affect `service`, most severe first.
     pub fn findings_of<'h>(&'h self, service: &ObjectName) -> impl Iterator<Item = &'h Finding> + use<'h> {
         let indexes = self.services.get(service).into_iter().flat_map(|health| &health.findings);

@@ -16,6 +16,7 @@ use super::{
     whole_ip,
 };
 use crate::{
+    election::announceable::Unannounceable,
     forwarding::local_proxy,
     names,
     problem::{ObjectKind, Problem, ProblemKind},
@@ -231,7 +232,9 @@ impl ServiceCheck<'_, '_> {
     fn check_vip(&self, subject: &mut Subject<'_>, vip: IpAddr) -> bool {
         let health = self.vips.check(vip, subject.name);
         subject.effects.extend(self.nodes.reported_about(&ObjectKind::Vip.named(vip)));
-        if let Some(conflict) = self.vips.conflict(vip) {
+        let is_on_node = !self.vips.host_addresses.holders(vip).is_empty();
+        // The host that answers the probes for such a VIP is that node.
+        if let Some(conflict) = self.vips.conflict(vip).filter(|_| !is_on_node) {
             subject.add_vip_fault(vip, conflict, Verdict::Degraded);
         }
         let mut resolved = Resolver::new(self.state).resolve(subject.name, subject.service, Some(vip));
@@ -252,11 +255,34 @@ impl ServiceCheck<'_, '_> {
         } else {
             self.check_endpoints(subject, &resolved, &entries)
         };
+        let served_by_holder = self.check_host_address(subject, &resolved, vip);
         // With this policy, a VIP can lack a leader only because it lacks an endpoint.
         if !has_endpoint && subject.service.traffic_policy == TrafficPolicy::Local {
             return false;
         }
-        self.check_announcement(subject, &resolved, vip, health) && has_endpoint
+        served_by_holder.unwrap_or_else(|| self.check_announcement(subject, &resolved, vip, health)) && has_endpoint
+    }
+
+    /// Reports each node that has `vip` as its own address. Returns whether such a node may serve the clients, or
+    /// `None` if they depend on announcer.
+    fn check_host_address(
+        &self,
+        subject: &mut Subject<'_>,
+        resolved: &ResolvedService<'_>,
+        vip: IpAddr,
+    ) -> Option<bool> {
+        let holders = self.vips.host_addresses.holders(vip);
+        // A cordoned node also counts as off if only its agent has left, and its kernel then still serves the VIP.
+        let may_be_up = |node| !self.nodes.is_off(node) || self.nodes.is_in_maintenance(node);
+        let may_serve = holders.iter().any(|one| may_be_up(one.node) && can_deliver(subject, resolved, one.node));
+        // announcer does not take such a VIP over, even if the holder is down.
+        let is_refused = holders.iter().any(|holder| holder.blocks_all_nodes());
+        let is_cause = is_refused && !may_serve && resolved.accepting().next().is_some();
+        for holder in holders {
+            let id = subject.findings.add(holder.problem(vip));
+            subject.effects.push((id, if is_cause { Verdict::Unreachable } else { Verdict::Unknown }));
+        }
+        (may_serve || is_refused).then_some(may_serve)
     }
 
     /// Adds one finding for each kind of failure that nodes have observed on `vips`. Clients can spoof these failures,
@@ -284,12 +310,34 @@ impl ServiceCheck<'_, '_> {
         vip: IpAddr,
         health: VipHealth<'_>,
     ) -> bool {
-        let lacks_route = health.lacks_route();
-        for problem in health.route_problems {
-            subject.add_shared(problem, if lacks_route { Verdict::Unreachable } else { Verdict::Degraded });
+        if health.lacks_route() {
+            let other_speakers = self.vips.waiting_nodes(vip, subject.name);
+            let may_be_routed = other_speakers.into_iter().any(|node| can_deliver(subject, resolved, node));
+            for problem in health.route_problems {
+                subject.add_shared(problem, if may_be_routed { Verdict::Unknown } else { Verdict::Unreachable });
+            }
+            return may_be_routed;
         }
-        if lacks_route || health.route == BgpResult::Advertised {
-            return !lacks_route;
+        for problem in health.route_problems {
+            subject.add_shared(problem, Verdict::Degraded);
+        }
+        if health.route == BgpResult::Advertised {
+            return true;
+        }
+        // No client sends ARP requests for such a VIP, so a missing policy does not show that it is unreachable.
+        let is_unselected = matches!(
+            health.layer2,
+            Layer2::Failed(VipFault::Unannounceable(Unannounceable::NoPolicy | Unannounceable::SilentPolicy(_)))
+        );
+        if health.is_outside && is_unselected {
+            subject.add_vip_fault(vip, self.vips.outside_subnets(vip), Verdict::Unknown);
+            return true;
+        }
+        // During the first election, the previous load balancer or the clients' ARP caches may still deliver traffic.
+        let is_first_term = self.state.objects.vip_leases.get(&vip).is_some_and(|lease| lease.term == 0);
+        if is_first_term && health.layer2 == Layer2::Pending && self.state.leader(vip).node.is_none() {
+            subject.add_vip_fault(vip, VipFault::NoLeader, Verdict::Unknown);
+            return true;
         }
         // If no node has taken over from a failed leader, that leader's fault is the cause.
         let leader = self.state.leader(vip).node;
@@ -407,4 +455,11 @@ impl ServiceCheck<'_, '_> {
         }
         is_usable && is_reachable
     }
+}
+
+/// Whether the service proxy of `node` has an endpoint for the traffic that another load balancer sends there. With
+/// `externalTrafficPolicy: Local`, the endpoint must be on that node.
+fn can_deliver(subject: &Subject<'_>, resolved: &ResolvedService<'_>, node: &str) -> bool {
+    let is_local = subject.service.traffic_policy == TrafficPolicy::Local && !subject.service.is_cilium_proxy();
+    !is_local || resolved.accepting().any(|endpoint| endpoint.node == Some(node))
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
 
-use super::{bgp_sessions::BgpSessions, findings::name_some, mtu};
+use super::{bgp_sessions::BgpSessions, findings::name_some, host_addresses::HostAddresses, mtu};
 use crate::{
     address_conflict::describe_conflict,
     bgp::{RouteCheck, RouteStatus, backend_nodes},
@@ -54,8 +54,9 @@ impl VipFault {
             Self::OutsideSubnets(subnets) => (
                 ProblemKind::OutsideNodeSubnets,
                 format!(
-                    "{vip} is outside the node subnets ({}) and is not advertised over BGP, so clients, and the \
-                     responses to any egress from it, need a static route; use a pool within these subnets, or select \
+                    "{vip} is outside the node subnets ({}) and announcer does not advertise it over BGP, so \
+                     clients, and the responses to any egress from it, need a static route or the route of another BGP \
+                     speaker; use a pool within these subnets, or select \
                      the Service in a BGPServiceAdvertisement",
                     name_some(subnets.iter())
                 ),
@@ -96,6 +97,7 @@ pub(crate) struct VipCheck<'c, 's> {
     state: &'s ClusterState,
     pub(super) announceable: &'c AnnounceableCheck<'s>,
     pub(super) sessions: BgpSessions<'s>,
+    pub(super) host_addresses: HostAddresses<'s>,
     routes: RouteCheck<'s>,
     subnets: BTreeSet<IpNet>,
     uplink_mismatches: Vec<Problem>,
@@ -111,7 +113,17 @@ impl<'c, 's> VipCheck<'c, 's> {
         let sessions = BgpSessions::new(state, announceable.now());
         let routes = RouteCheck::new(state, announceable.now());
         let uplink_mismatches = mtu::uplink_mismatches(state);
-        Self { state, announceable, sessions, routes, subnets, uplink_mismatches, has_local_advertisement }
+        let host_addresses = HostAddresses::of(state);
+        Self {
+            state,
+            announceable,
+            sessions,
+            host_addresses,
+            routes,
+            subnets,
+            uplink_mismatches,
+            has_local_advertisement,
+        }
     }
 
     /// Checks `vip` for the Service `name`. The VIP does not have to be allocated to that Service yet.
@@ -169,6 +181,12 @@ impl<'c, 's> VipCheck<'c, 's> {
             }
             _ => Vec::new(),
         }
+    }
+
+    /// Returns the nodes on which a session for the Service's `vip` waits for the session of another BGP speaker to end.
+    pub(super) fn waiting_nodes(&self, vip: IpAddr, name: &ObjectName) -> Vec<&'s str> {
+        let sessions = self.routes.session_names(vip, &[name.clone()].into());
+        sessions.iter().flat_map(|session| self.sessions.waiting_nodes(session)).copied().collect()
     }
 
     /// Returns the address conflict that the VIP's Lease records.

@@ -61,7 +61,7 @@ pub(crate) fn asking(ips: &str) -> Service {
 }
 
 /// Puts addresses into the Service's status.
-pub(super) fn having(mut service: Service, ips: &[&str]) -> Service {
+pub(crate) fn having(mut service: Service, ips: &[&str]) -> Service {
     service.ingress = ips.iter().map(|text| Ingress { ip: ip(text), ip_mode: Some("VIP".into()) }).collect();
     service
 }
@@ -150,6 +150,7 @@ pub(super) fn write(state: &mut ClusterState, write: &Write, version: &mut u64) 
             let object = state.objects.services.get_mut(service).filter(|object| object.uid == *uid).ok_or("gone")?;
             object.annotations.retain(|key, _| !annotations.contains(&key.as_str()));
             object.conditions.retain(|condition| !conditions.contains(&condition.kind.as_str()));
+            object.has_cleanup_finalizer = false;
         }
         Write::SetPool { name, status, .. } => {
             let pool = state.objects.pools.get_mut(name).ok_or("gone")?;

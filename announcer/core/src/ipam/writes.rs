@@ -174,6 +174,7 @@ impl Steps {
                 self.grants.push(step);
             }
             Transition::Release => {
+                step.writes.extend(change.writes_before_status());
                 change.add_final_status(&mut step, conditions);
                 step.writes.extend(change.deletes);
                 self.releases.push(step);
@@ -303,7 +304,8 @@ impl<'c> ServiceChange<'c> {
         let mut writes = Vec::new();
         // Only on adoption: an allocator that still manages the Service would keep restoring its marks.
         let is_adopted = !self.creates.is_empty() || ipam_condition(service).is_none();
-        if is_adopted && !service.deleting {
+        // The finalizer would block the deletion for ever, because its controller no longer manages the Service.
+        if is_adopted && (!service.deleting || service.has_cleanup_finalizer) {
             writes.extend(unmark(self.claim.named));
         }
         writes.extend_from_slice(&self.creates);
@@ -372,10 +374,10 @@ fn set_service(NamedService { name, service }: NamedService<'_>, status: Service
     }
 }
 
-/// The write that removes another allocator's annotations and conditions, if there are any.
+/// The write that removes another allocator's annotations, conditions and finalizer, if there are any.
 fn unmark(NamedService { name, service }: NamedService<'_>) -> Option<Write> {
     let [annotations, conditions] = foreign_marks(service);
-    if annotations.is_empty() && conditions.is_empty() {
+    if annotations.is_empty() && conditions.is_empty() && !service.has_cleanup_finalizer {
         return None;
     }
     Some(Write::Unmark { service: name.clone(), uid: service.uid.clone(), annotations, conditions })

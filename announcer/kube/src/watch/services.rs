@@ -36,24 +36,36 @@ pub(super) fn read(object: core::Service) -> Service {
     let has_room = size + MAX_STATUS_ANNOTATION_BYTES <= MAX_ANNOTATIONS_BYTES;
     let status_annotation = annotations.remove(announcer_core::names::ANNOUNCED_ANNOTATION).filter(|_| has_room);
     annotations.remove(LAST_APPLIED);
+    let family_policy = match spec.ip_family_policy.as_deref() {
+        Some("PreferDualStack") => FamilyPolicy::PreferDualStack,
+        Some("RequireDualStack") => FamilyPolicy::RequireDualStack,
+        _ => FamilyPolicy::SingleStack,
+    };
+    let mut families: Vec<Family> = spec.ip_families.iter().flatten().filter_map(|text| family(text)).collect();
+    // A manifest has no UID, and lacks the families that the API server of a dual-stack cluster adds.
+    if meta.uid.is_none() && family_policy != FamilyPolicy::SingleStack {
+        let missing: Vec<Family> = [Family::V4, Family::V6].into_iter().filter(|one| !families.contains(one)).collect();
+        families.extend(missing);
+    }
     Service {
         uid: meta.uid.unwrap_or_default(),
         resource_version: meta.resource_version.unwrap_or_default(),
         generation: meta.generation.unwrap_or_default(),
         created: meta.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
         deleting: meta.deletion_timestamp.is_some(),
+        has_cleanup_finalizer: meta
+            .finalizers
+            .iter()
+            .flatten()
+            .any(|name| name == announcer_core::names::CLEANUP_FINALIZER),
         labels: meta.labels.unwrap_or_default(),
         annotations,
         status_annotation,
         load_balancer: spec.type_.as_deref() == Some("LoadBalancer"),
         class: spec.load_balancer_class,
         cluster_ips,
-        families: spec.ip_families.iter().flatten().filter_map(|text| family(text)).collect(),
-        family_policy: match spec.ip_family_policy.as_deref() {
-            Some("PreferDualStack") => FamilyPolicy::PreferDualStack,
-            Some("RequireDualStack") => FamilyPolicy::RequireDualStack,
-            _ => FamilyPolicy::SingleStack,
-        },
+        families,
+        family_policy,
         ports: spec.ports.iter().flatten().filter_map(service_port).collect(),
         load_balancer_ip: spec.load_balancer_ip.filter(|text| !text.is_empty()),
         external_ips: addresses(spec.external_ips.iter().flatten()).into_iter().collect(),

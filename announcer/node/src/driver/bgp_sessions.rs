@@ -27,6 +27,8 @@ pub struct SessionState {
     pub pod_routes: usize,
     /// The cause of the last failure, and its remedy.
     pub error: Option<String>,
+    /// Whether that cause is another BGP speaker on the node, which has a session with the peer.
+    pub is_waiting: bool,
     /// An address family that this session cannot carry, although there are routes of that family to advertise. `None`
     /// if there is no such family.
     pub missing_family: Option<Family>,
@@ -34,6 +36,13 @@ pub struct SessionState {
     pub advertised_families: BTreeSet<Family>,
     /// The peer's BGP Identifier, or `None` if the session is not Established.
     pub router_id: Option<Ipv4Addr>,
+}
+
+impl SessionState {
+    /// Whether the first connection attempt has not finished.
+    fn is_connecting(&self) -> bool {
+        self.routes.is_none() && self.error.is_none()
+    }
 }
 
 /// The sessions of the BGP speaker, by name.
@@ -52,7 +61,7 @@ impl BgpSessions {
 
     /// Whether any session's first connection attempt has not finished.
     pub(super) fn is_connecting(&self) -> bool {
-        self.running.values().any(|session| session.routes.is_none() && session.error.is_none())
+        self.running.values().any(SessionState::is_connecting)
     }
 
     /// Returns the state of each configured session.
@@ -72,6 +81,17 @@ impl BgpSessions {
             }
         }
         report
+    }
+
+    /// Returns the sessions that wait for another BGP speaker. As in [`Self::for_report`], the heartbeat Lease applies
+    /// until a session's first connection attempt finishes.
+    pub(super) fn waiting(&self, state: &ClusterState) -> BTreeSet<String> {
+        let heartbeat = state.membership.heartbeats().get(&state.node_name);
+        let was_waiting = |name: &str| heartbeat.is_some_and(|old| old.report.bgp_waiting_sessions.contains(name));
+        let is_waiting = |(name, session): &(&String, &SessionState)| {
+            session.is_waiting || session.is_connecting() && was_waiting(name)
+        };
+        self.running.iter().filter(is_waiting).map(|(name, _)| name.clone()).collect()
     }
 
     /// Returns the sessions that have not negotiated a required address family, each with that family.

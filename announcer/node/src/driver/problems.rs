@@ -22,7 +22,7 @@ pub(super) fn of(driver: &Driver<impl Platform>) -> BTreeSet<Problem> {
     problems.extend(driver.agent.maps.problems(&node));
     problems.extend(driver.interfaces.problems(driver.state()));
     problems.extend(driver.reply_rules.problems(&node));
-    problems.extend(driver.forwarding().refused.iter().map(health::local::refused_service));
+    problems.extend(health::local::refused_services(driver.state(), driver.forwarding().refused.iter()));
     problems.extend(Problem::each(ProblemKind::BGPConfigInvalid, &node, &driver.bgp_problems));
     problems.extend(Problem::each(ProblemKind::AllocatorFailed, &node, driver.agent.platform.allocation_error()));
     problems.extend(Problem::each(ProblemKind::WatchStalled, &node, driver.watches.health.problem()));

@@ -84,6 +84,7 @@ pub(super) fn build(driver: &Driver<impl Platform>, all_problems: &BTreeSet<Prob
 
         bgp_sessions: sessions.for_report(state),
         is_bgp_connecting: sessions.is_connecting(),
+        bgp_waiting_sessions: sessions.waiting(state),
         bgp_missing_families: sessions.missing_families(),
         // The heartbeat writer adds these, because they change too often for a reconcile.
         bgp_statistics: Default::default(),

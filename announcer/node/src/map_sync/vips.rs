@@ -113,12 +113,13 @@ fn entry(addr: Addr, vip: &Vip, slots: &BTreeMap<String, u32>) -> VipEntry {
     VipEntry {
         addr,
         leader_links: vip.leader_links.iter().filter_map(|link| slots.get(link)).fold(0, |lead, slot| lead | 1 << slot),
-        flags: if vip.passthrough || vip.is_taken { VIP_PASSTHROUGH } else { 0 }
+        flags: if vip.passthrough { VIP_PASSTHROUGH } else { 0 }
             | if vip.check_conflict { VIP_CONFLICT_CHECK } else { 0 }
             | if vip.leader.is_some() { VIP_HAS_LEADER } else { 0 }
             | if vip.pass_requests { VIP_PASS_REQUESTS } else { 0 },
         term: vip.term,
         link: vip.link.as_ref().and_then(|link| slots.get(link)).map_or(0, |slot| u64::from(slot + 1)),
+        is_taken: vip.is_taken.into(),
     }
 }
 

@@ -23,6 +23,9 @@ use crate::datapath::{Error, Pins, Sizes, load::load, load_tail_calls, packet_lo
 /// Delay before a failed load is repeated. The cause can be temporary, such as a lack of memory.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
+/// The slot that the first interface gets in new maps.
+const FIRST_SLOT: u32 = 0;
+
 /// The loaded programs for one interface slot.
 #[derive(Debug)]
 pub struct Programs {
@@ -45,19 +48,29 @@ impl Programs {
         link: &str,
         xdp: Option<AttachMode>,
     ) -> Result<Self, Error> {
+        Self::load_tc(pins, sizes, slot)?.complete(link, xdp)
+    }
+
+    /// Loads the tc programs for `slot`, which do not depend on the interface.
+    fn load_tc(pins: &Pins, sizes: Sizes, slot: u32) -> Result<Self, Error> {
         let started = Instant::now();
         let mut programs = Self { object: load(pins, sizes, &[("LINK", slot)])?, xdp: None };
-        packet_log::follow(&mut programs.object, link);
         load_tail_calls(&mut programs.object)?;
         for name in [program::INGRESS, program::EGRESS, program::L3_EGRESS] {
-            programs.tc(name)?.load().map_err(|error| Error::of_bpf(format!("loading program {name}"), error))?;
+            programs.tc(name)?.load().map_err(|error| Error::of_load(format!("loading program {name}"), error))?;
         }
-        if let Some(mode) = xdp {
-            let loaded = programs.xdp(mode)?.load();
-            programs.xdp = Some((mode, loaded.map_err(|error| Error::of_bpf("loading the XDP program", error).into())));
-        }
-        info!(link, seconds = format!("{:.2}", started.elapsed().as_secs_f32()), "loaded the BPF programs");
+        info!(slot, seconds = format!("{:.2}", started.elapsed().as_secs_f32()), "loaded the BPF programs");
         Ok(programs)
+    }
+
+    /// Assigns the tc programs to the interface `link`, and loads the XDP program for the mode `xdp`, if any.
+    fn complete(mut self, link: &str, xdp: Option<AttachMode>) -> Result<Self, Error> {
+        packet_log::follow(&mut self.object, link);
+        if let Some(mode) = xdp {
+            let loaded = self.xdp(mode)?.load();
+            self.xdp = Some((mode, loaded.map_err(|error| Error::of_bpf("loading the XDP program", error).into())));
+        }
+        Ok(self)
     }
 
     /// Returns the tc program with this name.
@@ -85,6 +98,8 @@ pub(in crate::datapath) struct Loader {
     pins: Pins,
     sizes: Sizes,
     loaded: BTreeMap<u32, Programs>,
+    /// The tc programs for [`FIRST_SLOT`], from [`Self::preload`] until the first request.
+    preloaded: Option<Programs>,
     /// The slot whose programs are being loaded, and the thread that loads them.
     running: Option<(u32, JoinHandle<Result<Programs, Error>>)>,
     /// The time and the error of the last failed load.
@@ -94,7 +109,20 @@ pub(in crate::datapath) struct Loader {
 impl Loader {
     /// Creates a loader. `loaded` has the BPF programs that a layout upgrade has already loaded, by slot.
     pub(in crate::datapath) fn new(pins: Pins, sizes: Sizes, loaded: BTreeMap<u32, Programs>) -> Self {
-        Self { pins, sizes, loaded, running: None, failure: None }
+        Self { pins, sizes, loaded, preloaded: None, running: None, failure: None }
+    }
+
+    /// Loads the tc programs for the first interface in advance. Blocks until the verifier has finished.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects a program. After a temporary failure, [`Self::request`] tries again.
+    pub(in crate::datapath) fn preload(&mut self) -> Result<(), Error> {
+        match Programs::load_tc(&self.pins, self.sizes, FIRST_SLOT) {
+            Ok(programs) => self.preloaded = Some(programs),
+            Err(error) if error.is_permanent() => return Err(error),
+            Err(_) => {}
+        }
+        Ok(())
     }
 
     /// Returns the BPF programs for the interface `link` in `slot`, including the XDP program for the mode `xdp`, if any.
@@ -119,7 +147,11 @@ impl Loader {
         if self.running.is_none() {
             let (pins, sizes, link) = (self.pins.clone(), self.sizes, link.to_owned());
             let thread = thread::Builder::new().name("bpf-loader".to_owned());
-            let thread = thread.spawn(move || Programs::load(&pins, sizes, slot, &link, xdp));
+            let preloaded = self.preloaded.take().filter(|_| slot == FIRST_SLOT);
+            let thread = thread.spawn(move || match preloaded {
+                Some(programs) => programs.complete(&link, xdp),
+                None => Programs::load(&pins, sizes, slot, &link, xdp),
+            });
             self.running = Some((slot, thread.map_err(Error::LoaderThread)?));
         }
         Ok(None)

@@ -65,6 +65,15 @@ impl Attachments {
         Ok(Some(attached))
     }
 
+    /// Checks that the kernel accepts the tc programs, and keeps them for the first interface. Blocks until the verifier
+    /// has finished.
+    ///
+    /// # Errors
+    /// Fails if this node can never run the datapath. A lack of memory is not an error here, because attaching retries.
+    pub fn preload(&mut self) -> Result<(), Error> {
+        self.loader.preload()
+    }
+
     /// Whether BPF programs are being loaded in the background.
     #[must_use]
     pub fn is_loading(&self) -> bool {

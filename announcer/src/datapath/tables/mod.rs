@@ -125,7 +125,7 @@ impl<W: WordStore> Tables<W> {
             self.memory.write(VIPS, index, entry);
             return hash_index::insert(&mut self.memory, &key, index).map(drop);
         }
-        self.memory.write_part(VIPS, index, offset_of!(VipEntry, term), &[entry.term, entry.link]);
+        self.memory.write_part(VIPS, index, offset_of!(VipEntry, term), &[entry.term, entry.link, entry.is_taken]);
         self.memory.write_part(VIPS, index, offset_of!(VipEntry, leader_links), &[entry.leader_links, entry.flags]);
         Ok(())
     }

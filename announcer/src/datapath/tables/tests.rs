@@ -171,8 +171,8 @@ fn election_term_is_written_to_bpf_map_before_node_becomes_leader() {
     let view = ProgramView::new();
     let mut tables = view.tables();
     let addr: Addr = Ipv4Addr::new(10, 25, 150, 222).into();
-    let follower = VipEntry { addr, leader_links: 0, flags: 1, term: 4, link: 0 };
-    let leader = VipEntry { addr, leader_links: 5, flags: 0, term: 6, link: 0 };
+    let follower = VipEntry { addr, leader_links: 0, flags: 1, term: 4, link: 0, is_taken: 0 };
+    let leader = VipEntry { addr, leader_links: 5, flags: 0, term: 6, link: 0, is_taken: 0 };
     tables.set_vip(3, &follower).unwrap();
     let found_states = Rc::new(RefCell::new(Vec::new()));
     let (watcher_view, watcher_found) = (view.clone(), Rc::clone(&found_states));

@@ -9,7 +9,9 @@ use anyhow::{Context, ensure};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use super::{WITHIN, adopt, commands, install, installation::cilium, items, run, write_commits};
+use super::{
+    WITHIN, adopt, commands, install, installation::cilium, items, run, verdicts::ensure_truthful, write_commits,
+};
 use crate::{
     lab::coexistence::cilium_gateway::{Slice, gateway_labels},
     support::{
@@ -73,9 +75,11 @@ pub(super) fn migrate(scope: &mut Scope) -> anyhow::Result<()> {
 
     let commits: Vec<Value> = items(&write_commits(&terminal, "cilium")?["commits"]).cloned().collect();
     ensure!(commits.len() == 3, "{commits:?}");
-    adopt(&mut cluster, &terminal, &commits)?;
+    let client = cluster.lab.client().clone();
+    adopt(&mut cluster, &terminal, &commits, &client)?;
     run(&terminal, commands(&commits[2]))?;
     set_announced_by_cilium(&cluster, false)?;
+    ensure_truthful(&cluster, &client, "commit 3")?;
 
     for address in cilium_ips.into_iter().chain([envoys]) {
         let leader = cluster.node(&cluster.leader(address)?)?;

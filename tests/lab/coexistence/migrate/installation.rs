@@ -25,7 +25,8 @@ pub(super) struct Installation {
     pub(super) services: Vec<ExistingService>,
     /// The names of the objects that `migrate` is expected to generate.
     pub(super) expected_objects: &'static [&'static str],
-    /// Whether the load balancer adds its VIPs to a node's interface while it is installed.
+    /// Whether the load balancer adds its VIPs to a node's interface as /32 addresses, relies on kube-proxy to forward
+    /// them, and leaves them there when it stops serving Services.
     pub(super) on_link: bool,
 }
 

@@ -7,20 +7,25 @@ mod installation;
 mod pod_routes;
 mod preflight;
 mod routed_api;
+mod verdicts;
 
 use std::time::Duration;
 
+use announcer_core::names;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use self::installation::{ExistingService, Installation, cilium_with_bgp, kube_vip, metallb};
+use self::{
+    installation::{ExistingService, Installation, cilium_with_bgp, kube_vip, metallb},
+    verdicts::{ensure_truthful, wait_check_passes},
+};
 use crate::support::{
     cluster::{Cluster, agent, pool_address},
     kube::{
         Kind,
         objects::{self, NAMESPACE},
     },
-    lab::{Shape, node_address},
+    lab::{Namespace, Shape, node_address},
     pages::{
         Terminal,
         blocks::{FROM_K3S, MIGRATE_PREFLIGHT, STOP_AGENTS},
@@ -164,21 +169,41 @@ fn restart_agents(cluster: &mut Cluster, terminal: &Terminal) -> anyhow::Result<
     cluster.restart_agents(&agent_flags(terminal)?.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
-/// Runs the commands of the first two commits, and the checks after the second.
-fn adopt(cluster: &mut Cluster, terminal: &Terminal, commits: &[Value]) -> anyhow::Result<()> {
-    run(terminal, commits[..2].iter().flat_map(commands))?;
+/// Runs the commands of the first two commits, and the checks after the second. `client` connects to the Services.
+fn adopt(cluster: &mut Cluster, terminal: &Terminal, commits: &[Value], client: &Namespace) -> anyhow::Result<()> {
+    run(terminal, commands(&commits[0]))?;
+    ensure_truthful(cluster, client, "commit 1")?;
+    run(terminal, commands(&commits[1]))?;
     restart_agents(cluster, terminal)?;
-    run(terminal, items(&commits[1]["verify"]["commands"]).filter_map(Value::as_str))
+    run(terminal, items(&commits[1]["verify"]["commands"]).filter_map(Value::as_str))?;
+    ensure_truthful(cluster, client, "commit 2")
+}
+
+/// Checks that the last check fails while kube-vip's IPs remain on a node, and removes them as `status` advises.
+fn remove_leftover_addresses(cluster: &Cluster, services: usize) -> anyhow::Result<()> {
+    let status = verdicts::status(cluster)?;
+    ensure!(!status.passes_check, "the check passes, although announcer cannot fail the IPs over");
+    let findings = items(&status.view["findings"]).filter(|finding| finding["problem"]["kind"] == "AddressOnNode");
+    let messages: Vec<&str> = findings.filter_map(|finding| finding["problem"]["message"].as_str()).collect();
+    ensure!(messages.len() == services, "{}", status.view["findings"]);
+    for message in messages {
+        ensure!(message.contains("n1"), "{message}");
+        cluster.lab.node(1).namespace.text(message.split('`').nth(1).context("the finding has no command")?)?;
+    }
+    Ok(())
 }
 
 fn migrate(scope: &mut Scope, installation: &Installation) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 2, clients: 1 })?;
     let terminal = install(&cluster, installation)?;
     let before = settings(&terminal)?;
-    let vips: Vec<String> = installation.services.iter().map(|old| format!("{}/32 dev eth0", old.address)).collect();
-    let on_link = |what: &str| vips.iter().map(|vip| format!("addr {what} {vip}")).collect::<Vec<_>>();
+    let client = cluster.lab.client().clone();
     if installation.on_link {
-        cluster.lab.node(1).namespace.ip(&on_link("add"))?;
+        let add = |old: &ExistingService| format!("addr add {}/32 dev eth0", old.address);
+        cluster.lab.node(1).namespace.ip(&installation.services.iter().map(add).collect::<Vec<_>>())?;
+        for node in ["n1", "n2"] {
+            cluster.start_kube_proxy(node)?;
+        }
     }
 
     // Follow the guide: install announcer, convert the objects, apply them, and run the printed steps.
@@ -195,17 +220,25 @@ fn migrate(scope: &mut Scope, installation: &Installation) -> anyhow::Result<()>
     let classes = classes.join(",");
     let pods = cluster.add_pods(&[1, 2])?;
     installation.services.iter().try_for_each(|old| cluster.set_pods(old.name, &pods))?;
-    adopt(&mut cluster, &terminal, &commits)?;
+    if installation.on_link {
+        installation.services.iter().try_for_each(|old| cluster.wait_served(old.address))?;
+    }
+    adopt(&mut cluster, &terminal, &commits, &client)?;
     run(&terminal, earlier[2..].iter().flat_map(commands))?;
     wait_for("announcer has adopted the IP of every Service", WITHIN, || {
         installation.services.iter().try_fold(true, |all, old| Ok(all && is_claimed(&cluster, old)?))
     })?;
 
+    ensure_truthful(&cluster, &client, "the last commit before commit 3")?;
+
     // Remove the other load balancer.
-    if installation.on_link {
-        cluster.lab.node(1).namespace.ip(&on_link("del"))?;
-    }
     run(&terminal, commands(retire))?;
+    ensure_truthful(&cluster, &client, "commit 3")?;
+    if installation.on_link {
+        remove_leftover_addresses(&cluster, installation.services.len())?;
+    }
+    wait_check_passes(&cluster)?;
+    ensure_truthful(&cluster, &client, "the check of commit 3")?;
     ensure!(settings(&terminal)? != before, "the other load balancer's configuration did not change");
     for old in &installation.services {
         cluster.wait_served(old.address).with_context(|| format!("Service {}", old.name))?;
@@ -243,8 +276,14 @@ fn roll_back(
     let without_class = json!({"spec": {"loadBalancerClass": null}});
     let changed = cluster.api().merge(Kind::Service, (Some(NAMESPACE), "own"), without_class, false);
     ensure!(changed.is_err(), "loadBalancerClass could be removed, but the docs say that it is immutable");
-    run(terminal, undo(commits))?;
-    restart_agents(cluster, terminal)?;
+    for commit in commits.iter().rev() {
+        let flags = agent_flags(terminal)?;
+        run(terminal, undo(std::slice::from_ref(commit)))?;
+        if agent_flags(terminal)? != flags {
+            restart_agents(cluster, terminal)?;
+        }
+        ensure_truthful(cluster, cluster.lab.client(), &format!("reverting {}", commit["directory"]))?;
+    }
     wait_for("announcer no longer serves the old load balancer's class", WITHIN, || {
         let mut classed = installation.services.iter().filter(|old| old.class.is_some());
         classed.try_fold(true, |all, old| Ok(all && cluster.condition(old.name)?.is_none()))
@@ -266,6 +305,7 @@ fn from_k3s(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
     let mut service = objects::service("web");
     service["spec"]["loadBalancerClass"] = Value::Null;
+    service["metadata"]["finalizers"] = json!([names::CLEANUP_FINALIZER]);
     cluster.api().apply(&service)?;
     let status = json!({"status": {"loadBalancer": {"ingress": [{"ip": node_address(1), "ipMode": "VIP"}]}}});
     cluster.api().merge(Kind::Service, (Some(NAMESPACE), "web"), status, true)?;
@@ -276,7 +316,10 @@ fn from_k3s(scope: &mut Scope) -> anyhow::Result<()> {
     wait_for("the Service has only the pool's IP", WITHIN, || Ok(cluster.addresses("web")? == [pool_address(0)]))?;
     let pods = cluster.add_pods(&[1])?;
     cluster.set_pods("web", &pods)?;
-    cluster.wait_served(pool_address(0))
+    cluster.wait_served(pool_address(0))?;
+    ensure_truthful(&cluster, cluster.lab.client(), "the adoption")?;
+    wait_check_passes(&cluster)?;
+    terminal.run("kubectl delete service web --timeout=30s").map(drop)
 }
 
 /// Returns whether announcer has adopted the Service's IP. Fails if the Service's IPs have changed.

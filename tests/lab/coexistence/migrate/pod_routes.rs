@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::{
     WITHIN, adopt, check_guide, commands, install,
     installation::{self, Installation, cilium_bgp, definition},
-    items, preflight, run, undo, write_commits,
+    items, preflight, run, undo, verdicts, write_commits,
 };
 use crate::support::{
     bgp::{Daemon, NODES_AS, ROUTER_AS, Routed, SERVICES, router::Router},
@@ -71,10 +71,16 @@ pub(super) fn migrate(scope: &mut Scope) -> anyhow::Result<()> {
     preflight::check(&site.routed.cluster, &site.terminal, "cilium", &report)?;
     check_guide(&installation, &commits)?;
 
-    adopt(&mut site.routed.cluster, &site.terminal, &commits)?;
+    adopt(&mut site.routed.cluster, &site.terminal, &commits, &site.routed.far.client)?;
     site.run(commands(connect))?;
     site.wait_mode("passthrough")?;
     site.wait_routes(&NODES, "bird")?;
+    wait_for("the check of commit 3 fails because of Cilium's sessions", WITHIN, || {
+        let status = verdicts::status(&site.routed.cluster)?;
+        let mut findings = items(&status.view["findings"]);
+        Ok(!status.passes_check && findings.any(|finding| finding["problem"]["kind"] == "BGPOtherSpeaker"))
+    })?;
+    site.ensure_truthful("commit 2b")?;
 
     let pods = &site.routed.cluster.pods;
     let between_pods = Clients::start(&pods[0].namespace, (pods[2].address, POD_PORT).into(), 10)?;
@@ -84,15 +90,13 @@ pub(super) fn migrate(scope: &mut Scope) -> anyhow::Result<()> {
     let handover = between_pods.finish(&[])?;
     handover.ensure_none_broken()?;
     ensure!(handover.outage() < MAX_GAP, "the pods were cut off for {:.2?}", handover.outage());
-    wait_for("the check of commit 3 passes", WITHIN, || {
-        let status = site.routed.cluster.agents["n1"].exec(&["status", "--check"])?;
-        ensure!(status.status.success(), "{status:?}");
-        Ok(true)
-    })?;
+    verdicts::wait_check_passes(&site.routed.cluster)?;
+    site.ensure_truthful("commit 3")?;
 
     site.run(commands(disable))?;
     site.wait_mode("dsr")?;
     site.wait_routes(&NODES, "announcer")?;
+    site.ensure_truthful("commit 4")?;
     let failover = site.fail_first_node()?;
     scope.note(format!("the pods were cut off for {:.2?}; the failover took {failover:.2?}", handover.outage()));
     ensure!(failover <= MAX_FAILOVER, "new connections failed for {failover:.2?}");
@@ -102,7 +106,8 @@ pub(super) fn migrate(scope: &mut Scope) -> anyhow::Result<()> {
         site.routed.cluster.agent(node)?.terminate(WITHIN)?;
     }
     site.run(undo(&commits[2..]))?;
-    site.wait_routes(&NODES[1..], "bird")
+    site.wait_routes(&NODES[1..], "bird")?;
+    site.ensure_truthful("the rollback without agents")
 }
 
 /// Returns a node's pod CIDRs in its CiliumNode. They differ from those in its Node, which Cilium ignores.
@@ -206,6 +211,10 @@ impl Site {
         self.react()
     }
 
+    fn ensure_truthful(&self, step: &str) -> anyhow::Result<()> {
+        verdicts::ensure_truthful(&self.routed.cluster, &self.routed.far.client, step)
+    }
+
     /// Does what Cilium would do about its objects and Helm values.
     fn react(&mut self) -> anyhow::Result<()> {
         let lab = &self.routed.cluster.lab;
@@ -222,6 +231,7 @@ impl Site {
         }
         if is_disabled {
             ensure!(values.contains("rollOutCiliumPods=true"), "Cilium does not restart: {values}");
+            ensure!(values.contains("maxUnavailable=1"), "Cilium restarts on several nodes at once: {values}");
             self.xdp_programs.clear();
         } else {
             let attach = |node: &Node| Foreign::named(&node.namespace, "eth0", Place::Xdp, "cil_xdp_entry");

@@ -18,6 +18,7 @@ use super::{
     git::{Repository, cilium_config},
     installation::{cilium_bgp, definition},
     items,
+    verdicts::{ensure_truthful, wait_check_passes},
 };
 use crate::support::{
     bgp::{NODES_AS, ROUTER_AS, Routed, frr, router::Router},
@@ -82,7 +83,9 @@ pub(super) fn migrate(scope: &mut Scope) -> anyhow::Result<()> {
         }
         ensure!(site.routed.cluster.lease(API_VIP)?.is_some() == is_adopted, "after {}", commit["directory"]);
         site.wait_sessions(sessions)?;
+        ensure_truthful(&site.routed.cluster, &site.routed.far.client, &commit["directory"].to_string())?;
     }
+    wait_check_passes(&site.routed.cluster)?;
     ensure!(site.speakers.is_empty(), "Cilium's speakers still run");
     site.routed.wait_next_hops(API_VIP.into(), &NODES)?;
     // Without Cilium's datapath, only announcer can forward the requests.
@@ -94,7 +97,9 @@ pub(super) fn migrate(scope: &mut Scope) -> anyhow::Result<()> {
 
     for commit in commits.iter().rev() {
         repository.revert(commit)?;
-        site.settle(&repository).with_context(|| format!("after reverting {}", commit["directory"]))?;
+        let step = format!("reverting {}", commit["directory"]);
+        site.settle(&repository).with_context(|| format!("after {step}"))?;
+        ensure_truthful(&site.routed.cluster, &site.routed.far.client, &step)?;
     }
     let cluster = &mut site.routed.cluster;
     ensure!(cluster.api().list(Kind::Pool, None)?.is_empty(), "announcer's pool was not pruned");

@@ -58,15 +58,25 @@ pub(in crate::migrate) fn stop_allocator(objects: &[Value]) -> Vec<Change> {
     providers.iter().map(|provider| Change::scale_down(provider.object, text)).collect()
 }
 
-/// Disables kube-vip for Services. kube-vip is never deleted, because it may hold the control plane VIP.
+/// Disables kube-vip for Services, and has the user remove the IPs that it leaves on the nodes when it exits.
 pub(in crate::migrate) fn stop_announcing(objects: &[Value]) -> Vec<Change> {
+    let cleanup = Change::manual(
+        "When kube-vip has restarted on every node, remove the Services' IPs that it has left on their interfaces: \
+         `kubectl announcer status` prints the `ip addr del` command and the node for each. Until then, announcer \
+         cannot fail these IPs over. Removing an IP resets its open connections. Never remove the control plane VIP.",
+    );
+    vec![disable_services(objects), cleanup]
+}
+
+/// kube-vip is never deleted, because it may hold the control plane VIP.
+fn disable_services(objects: &[Value]) -> Change {
     let text = "Disable kube-vip for Services (use either file). It restarts and keeps the control plane VIP.";
     let serving = workloads::find(objects, "DaemonSet", IMAGE).into_iter().find(|one| one.is_enabled("svc_enable"));
     let Some(daemon_set) = serving else {
-        return vec![Change::manual(
+        return Change::manual(
             "Set svc_enable to false in kube-vip's manifest; for static pods, one node at a time. Do not delete \
              kube-vip if cp_enable is true.",
-        )];
+        );
     };
     let object = daemon_set.object;
     let container = json!({"name": daemon_set.container["name"], "env": [{"name": "svc_enable", "value": "false"}]});
@@ -74,5 +84,5 @@ pub(in crate::migrate) fn stop_announcing(objects: &[Value]) -> Vec<Change> {
     let values = json!({"env": {"svc_enable": "false"}});
     let change = Change { text: text.to_owned(), files: vec![], commands, undo }
         .with_patch(object, json!({"template": {"spec": {"containers": [container]}}}));
-    vec![change.with_file(Action::Values, "kube-vip-values.yaml", vec![values])]
+    change.with_file(Action::Values, "kube-vip-values.yaml", vec![values])
 }

@@ -28,10 +28,12 @@ const fn query(kind: &'static str) -> ObjectQuery {
 const POOL: &str = "IPAddressPool";
 /// The Kubernetes kind of address pools in MetalLB versions before 0.13.
 const OLD_POOL: &str = "AddressPool";
+/// The kind that configures FRR-K8s. MetalLB generates one object for each node, and users can add others.
+pub(super) const FRR_CONFIGURATION: &str = "FRRConfiguration";
 /// Name of the policy that keeps IPs unannounced if MetalLB has no advertisement for them.
 const SILENT_POLICY: &str = "metallb-unannounced";
 
-pub(super) const QUERIES: [ObjectQuery; 10] = [
+pub(super) const QUERIES: [ObjectQuery; 12] = [
     query(POOL),
     query(OLD_POOL),
     query("L2Advertisement"),
@@ -40,6 +42,8 @@ pub(super) const QUERIES: [ObjectQuery; 10] = [
     query(bgp::METALLB[2]),
     ObjectQuery::all("", "Namespace"),
     ObjectQuery { group: "", kind: "ConfigMap", fields: "metadata.namespace=metallb-system,metadata.name=config" },
+    ObjectQuery { group: "", kind: "ConfigMap", fields: "metadata.name=bgpextras" },
+    ObjectQuery::all("frrk8s.metallb.io", FRR_CONFIGURATION),
     workloads::DEPLOYMENTS,
     workloads::DAEMON_SETS,
 ];

@@ -188,3 +188,30 @@ status: {addresses: [{type: InternalIP, address: 10.0.0.7}]}
     assert_eq!(migration.address_changes[0].service, "shop/web");
     assert!(migration.address_changes[0].reasons[0].contains("n1"), "{:?}", migration.address_changes);
 }
+
+#[test]
+fn second_job_of_frr_or_community_alias_omits_commit_3() {
+    const BGP: &str = "
+{kind: IPAddressPool, metadata: {name: lan}, spec: {addresses: [10.0.0.0/28]}}
+---
+{kind: BGPPeer, metadata: {name: tor}, spec: {myASN: 64500, peerASN: 64501, peerAddress: 10.0.0.1}}
+---
+{kind: BGPAdvertisement, metadata: {name: all}, spec: {communities: ['65535:65281', 'large:1:2:3']}}
+---
+{kind: FRRConfiguration, metadata: {name: metallb-n1}, spec: {nodeSelector: {matchLabels: {kubernetes.io/hostname: n1}}}}
+---
+{kind: ConfigMap, metadata: {name: bgpextras}, data: {extras: ''}}";
+    let retires = |yaml: &str| {
+        let migration = migrate(Provider::Metallb, &objects(yaml), &state(yaml));
+        assert!(migration.is_safe());
+        migration.commits.iter().any(|commit| commit.number() == "3")
+    };
+    assert!(retires(BGP));
+    for object in [
+        "{kind: FRRConfiguration, metadata: {name: metallb-receive}, spec: {bgp: {routers: [{asn: 64500}]}}}",
+        "{kind: ConfigMap, metadata: {name: bgpextras}, data: {extras: route-map in permit 20}}",
+        "{kind: BGPAdvertisement, metadata: {name: private}, spec: {communities: [no-export]}}",
+    ] {
+        assert!(!retires(&format!("{BGP}\n---\n{object}")), "{object}");
+    }
+}

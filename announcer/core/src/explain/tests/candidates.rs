@@ -127,3 +127,18 @@ fn bypassed_router_has_only_remedy_of_ip_in_node_subnet() {
         assert_eq!((first(check.clone()), remedies(check)), (Hypothesis::RouterBypassed, vec![Remedy::UseNodeSubnet]));
     }
 }
+
+#[test]
+fn client_in_subnet_of_vip_with_only_bgp_route_gets_cause_instead_of_candidates() {
+    let state = working();
+    let (path, unseen) = (Path { is_routed: true, ..path(&state) }, BTreeMap::new());
+    let checks = |client| {
+        let results = [(8, ConnectResult::TimedOut)].into();
+        let attempt = Attempt { to: path.address(), source: Some(client), results, reaches_node: true };
+        [local_machine::judge(&state, &path, &attempt, &unseen), of_client(&state, &path, client, &unseen)]
+    };
+    for check in checks(ip("192.0.2.77")) {
+        assert!(check.is("NotAnnounced 192.0.2.77 L2AnnouncementPolicy"), "{check:?}");
+    }
+    assert_eq!(checks(ip("203.0.113.7")).map(first), [Hypothesis::RouterRoute; 2]);
+}

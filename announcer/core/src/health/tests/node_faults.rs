@@ -141,14 +141,62 @@ fn gateway_is_unreachable_only_if_no_receiving_node_serves_it() {
     }
 }
 
+/// Makes every node report what its forwarding plan refuses.
+fn report_refusals(state: &mut ClusterState) {
+    let plan = crate::plan::tests::forwarding(state, &Default::default());
+    assert_eq!(plan.refused.iter().count(), 1, "the VIP is served");
+    let problems = local::refused_services(state, plan.refused.iter());
+    for node in ["n1", "n2", "n3"] {
+        report(state, node).problems.clone_from(&problems);
+    }
+}
+
+// kube-vip leaves the Services' IPs on the nodes.
 #[test]
-fn vip_on_interface_of_node_degrades_only_its_service() {
+fn vip_that_is_host_address_of_node_is_unknown_and_fails_check() {
+    let mut state = cluster(3, 2, LAN);
+    report(&mut state, "n3").links[0].addresses.push(vip(LAN, 0).into());
+    report_refusals(&mut state);
+    let host = ConflictingHost { mac: Mac([2, 0, 0, 0, 0, 3]), node: "n1".to_owned(), link: "eth0".to_owned() };
+    let lease = state.objects.vip_leases.get_mut(&vip(LAN, 0)).unwrap();
+    (lease.holder, lease.conflict) = (None, Some(host));
+    let health = expect(&state, NOW, Verdict::Unknown, &[(AddressOnNode, 1)]);
+    let message = &health.findings[0].problem.message;
+    assert!(message.contains("`ip addr del 10.0.1.0/32 dev eth0` on n3") && health.has_errors(), "{message}");
+    assert_eq!(health.services[&name(1)].verdict, Verdict::Healthy);
+
+    let mut without_pod = state.clone();
+    fail_readiness_probe(&mut without_pod, 0);
+    assert_eq!(assess(&without_pod, NOW).services[&name(0)].verdict, Verdict::Unreachable);
+    // The Service's only pod is on n2.
+    let mut local = state.clone();
+    first_service(&mut local).traffic_policy = TrafficPolicy::Local;
+    expect(&local, NOW, Verdict::Unreachable, &[(AddressOnNode, 1)]);
+    report(&mut state, "n1").dead_nodes.insert("n3".to_owned());
+    report(&mut state, "n2").dead_nodes.insert("n3".to_owned());
+    let now = age(&mut state, &[("n3", 60)]);
+    assert_eq!(assess(&state, now).services[&name(0)].verdict, Verdict::Unreachable);
+}
+
+// In BGP mode, kube-vip adds the IPs to `lo`.
+#[test]
+fn vip_on_unused_interface_of_node_is_unknown() {
+    let mut state = cluster(3, 1, LAN);
+    report(&mut state, "n3").other_addresses.insert(vip(LAN, 0));
+    expect(&state, NOW, Verdict::Unknown, &[(AddressOnNode, 1)]);
+    // The other nodes serve the VIP without n3.
+    report(&mut state, "n1").dead_nodes.insert("n3".to_owned());
+    report(&mut state, "n2").dead_nodes.insert("n3".to_owned());
+    let now = age(&mut state, &[("n3", 60)]);
+    assert_ne!(assess(&state, now).services[&name(0)].verdict, Verdict::Unreachable);
+}
+
+#[test]
+fn vip_that_is_address_of_node_object_gets_no_advice_to_remove_it() {
     let mut state = cluster(3, 2, LAN);
     report(&mut state, "n2").links[0].addresses.push(vip(LAN, 0).into());
-    let plan = crate::plan::tests::forwarding(&state, &Default::default());
-    for node in ["n1", "n2", "n3"] {
-        report(&mut state, node).problems = plan.refused.iter().map(local::refused_service).collect();
-    }
+    state.objects.nodes.get_mut("n2").unwrap().addresses.push(vip(LAN, 0));
+    report_refusals(&mut state);
     let health = expect(&state, NOW, Verdict::Degraded, &[(ForwardingRefused, 1)]);
     assert!(health.findings[0].problem.message.contains("n2"));
 }

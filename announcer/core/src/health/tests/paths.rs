@@ -165,3 +165,55 @@ fn recurring_oversized_datagrams_are_reported_for_their_vip_unless_silenced() {
     first_service(&mut state).annotations.insert(names::TRAFFIC_CHECK_ANNOTATION.to_owned(), "disabled".to_owned());
     assert!(reported_at(&state, 30).is_empty());
 }
+
+/// Returns a cluster whose BGP session is down on all nodes, and waits for another speaker on those in `waiting`.
+fn with_other_speaker(waiting: &[&str]) -> ClusterState {
+    let mut state = cluster(3, 1, ELSEWHERE);
+    peer(&mut state, &["n1", "n2", "n3"]);
+    for node in waiting {
+        report(&mut state, node).bgp_waiting_sessions.insert("lab/router".to_owned());
+    }
+    state
+}
+
+#[test]
+fn vip_is_unknown_and_check_fails_while_other_speaker_has_sessions() {
+    let mut state = with_other_speaker(&["n1", "n2", "n3"]);
+    let health = expect(&state, NOW, Verdict::Unknown, &[(BGPOtherSpeaker, 1)]);
+    assert!(health.has_errors() && health.may_be_served_by_others(&name(0)));
+    fail_readiness_probe(&mut state, 0);
+    assert_eq!(assess(&state, NOW).services[&name(0)].verdict, Verdict::Unreachable);
+}
+
+// The Service's only pod is on n2.
+#[test]
+fn other_speaker_without_endpoint_does_not_hide_outage_of_local_service() {
+    for (waiting, verdict) in [("n1", Verdict::Unreachable), ("n2", Verdict::Unknown)] {
+        let mut state = with_other_speaker(&[waiting]);
+        first_service(&mut state).traffic_policy = TrafficPolicy::Local;
+        assert_eq!(assess(&state, NOW).services[&name(0)].verdict, verdict, "{waiting}");
+    }
+}
+
+// Another program, such as Calico, may advertise the pool.
+#[test]
+fn vip_that_nothing_selects_is_unknown_only_outside_node_subnets() {
+    for (network, verdict, kind) in
+        [(ELSEWHERE, Verdict::Unknown, OutsideNodeSubnets), (LAN, Verdict::Unreachable, NotAnnounced)]
+    {
+        let mut state = cluster(3, 1, network);
+        state.objects.policies.insert("silent".to_owned(), Policy { load_balancer_ips: false, ..Policy::default() });
+        state.objects.vip_leases.get_mut(&vip(network, 0)).unwrap().holder = None;
+        assert_eq!(expect(&state, NOW, verdict, &[(kind, 1)]).has_errors(), network == LAN);
+    }
+}
+
+#[test]
+fn vip_without_leader_is_unknown_only_before_its_first_term() {
+    for (term, verdict) in [(0, Verdict::Unknown), (1, Verdict::Unreachable)] {
+        let mut state = cluster(3, 1, LAN);
+        let lease = state.objects.vip_leases.get_mut(&vip(LAN, 0)).unwrap();
+        (lease.holder, lease.term) = (None, term);
+        assert!(expect(&state, NOW, verdict, &[(NotAnnounced, 1)]).has_errors());
+    }
+}

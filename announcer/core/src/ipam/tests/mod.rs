@@ -334,6 +334,37 @@ fn previous_allocator_annotations_are_removed_once_when_service_is_adopted() {
     assert!(plan(&state, &settings).is_done(), "annotations that another allocator restores must not be removed again");
 }
 
+// k3s ServiceLB leaves its finalizer, but no annotation or condition.
+#[test]
+fn cleanup_finalizer_is_removed_once_and_only_from_adopted_service() {
+    let settings = IpamSettings { classless: Classless::Yes, ..IpamSettings::default() };
+    for (deleting, disabled) in [(false, false), (true, false), (false, true)] {
+        let mut state = state([("lan", Pool { disabled, ..pool(&["10.0.0.0/24"]) })]);
+        let web = Service { class: None, has_cleanup_finalizer: true, deleting, ..service() };
+        state.objects.services.insert(name("web"), having(web, &["192.0.2.1"]));
+        let has_finalizer = |state: &ClusterState| state.objects.services[&name("web")].has_cleanup_finalizer;
+        settle(&mut state);
+        assert!(has_finalizer(&state), "by default the Service is left to the other allocator");
+        let mut version = 0;
+        let mut run = |state: &mut ClusterState| {
+            for _ in 0..4 {
+                let plan = plan(state, &settings);
+                for one in plan.releases.iter().chain(&plan.grants).flat_map(|step| &step.writes) {
+                    // A second write to one Service conflicts, and the next plan repeats it.
+                    let _conflict = write(state, one, &mut version);
+                }
+            }
+        };
+        run(&mut state);
+        assert!(!has_finalizer(&state), "deleting: {deleting}, pool disabled: {disabled}");
+        if !deleting {
+            state.objects.services.get_mut(&name("web")).unwrap().has_cleanup_finalizer = true;
+            run(&mut state);
+            assert!(has_finalizer(&state), "a finalizer that another controller restores must not be removed again");
+        }
+    }
+}
+
 #[test]
 fn ip_in_status_of_two_services_stays_with_service_listed_in_its_lease() {
     let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);

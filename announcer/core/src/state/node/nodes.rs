@@ -232,6 +232,8 @@ pub struct NodeReport {
     pub connectivity: BTreeMap<String, Connectivity>,
     /// The state of each configured BGP session, by name.
     pub bgp_sessions: BTreeMap<String, ReportedSession>,
+    /// The sessions in `bgp_sessions` that are down because another BGP speaker on the node has a session with the peer.
+    pub bgp_waiting_sessions: BTreeSet<String>,
     /// Whether a session's first connection attempt has not finished. Its state in `bgp_sessions` is then that of the
     /// previous agent, whose routes the router may have removed.
     pub is_bgp_connecting: bool,

@@ -108,6 +108,8 @@ pub struct Service {
     /// order Services.
     pub created: i64,
     pub deleting: bool,
+    /// Whether the Service has the finalizer [`CLEANUP_FINALIZER`](crate::names::CLEANUP_FINALIZER).
+    pub has_cleanup_finalizer: bool,
     pub labels: BTreeMap<String, String>,
     pub annotations: BTreeMap<String, String>,
     /// Whether `spec.type` is LoadBalancer.

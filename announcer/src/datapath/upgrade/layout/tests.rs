@@ -157,7 +157,7 @@ fn forwarding_tables_round_trip_through_different_map_layout() {
     let key = ServiceKey { addr, port: 80, protocol: 6, ..ServiceKey::default() };
     let service = ServiceEntry { key, newest: TableRef { base: 4, rows: 251 }, vip: 3, ..ServiceEntry::default() };
     tables.set_service(&service, 0).unwrap();
-    tables.set_vip(3, &VipEntry { addr, leader_links: 1, flags: 0, term: 9, link: 1 }).unwrap();
+    tables.set_vip(3, &VipEntry { addr, leader_links: 1, flags: 0, term: 9, link: 1, is_taken: 0 }).unwrap();
     let endpoint = EndpointEntry { addr, port: 8080, flags: 3, generation: 5 };
     tables.set_endpoint(ENDPOINTS.len() - 1, &endpoint);
     tables.write_slots(MAX_SLOTS - 4, &[1, 2, 3, 4]);
