@@ -165,7 +165,11 @@ fn acceleration_is_disabled_only_after_old_load_balancer_is_retired() {
             plan(Provider::Cilium, &[CILIUM_POOL, PEERING_POLICY, &ACCELERATION.replace("native", mode)], "");
         assert_eq!((numbers(&migration), has_cost(&migration)), (vec!["1", "2", "2b", "3", "4"], true));
         let [change] = &migration.commits[4].changes[..] else { panic!("{:#?}", migration.commits) };
-        let values = json!({"loadBalancer": {"acceleration": "disabled"}, "rollOutCiliumPods": true});
+        let values = json!({
+            "loadBalancer": {"acceleration": "disabled"},
+            "rollOutCiliumPods": true,
+            "updateStrategy": {"rollingUpdate": {"maxUnavailable": 1}},
+        });
         assert_eq!(change.files[0].documents, [values]);
         assert!(change.undo.concat().contains(&format!("--set loadBalancer.acceleration={mode} ")), "{change:?}");
     }

@@ -48,11 +48,11 @@ fn cause_counts_problems_that_report_omits() {
 }
 
 #[test]
-fn policy_is_blamed_only_if_it_selects_service_and_announces_nothing() {
+fn policy_is_blamed_only_if_it_selects_service_and_omits_load_balancer_ips() {
     let other = Selector { match_labels: [("app".into(), "other".into())].into(), ..Default::default() };
     for (policy, is_blamed) in [
         (Policy::default(), true),
-        (Policy { external_ips: true, ..Default::default() }, false),
+        (Policy { external_ips: true, ..Default::default() }, true),
         (Policy { errors: vec!["invalid".to_owned()], ..Default::default() }, false),
         (Policy { service_selector: other, ..Default::default() }, false),
     ] {
