@@ -54,7 +54,4 @@ pub mod program {
     pub const EGRESS_FLOOR: &str = "bench_egress_floor";
 }
 
-const _: () = assert!(size_of::<BenchFrame>() == 96);
-// SAFETY: the type is repr(C) and Copy, holds only integers, and has explicit padding.
-#[cfg(feature = "user")]
-unsafe impl aya::Pod for BenchFrame {}
+crate::abi::plain!(BenchFrame = 96);

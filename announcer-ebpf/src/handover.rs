@@ -19,6 +19,13 @@ pub mod wire {
     /// flow. The value is IEEE 802 Local Experimental EtherType 2, in network byte order.
     pub const ETHER_TYPE_NEW_FLOW: u16 = 0x88B6_u16.to_be();
 
+    /// Returns whether announcer's nodes send frames with this EtherType to each other.
+    #[inline(always)]
+    #[must_use]
+    pub const fn is_between_nodes(ether_type: u16) -> bool {
+        ether_type == ETHER_TYPE_HANDOVER || ether_type == ETHER_TYPE_NEW_FLOW
+    }
+
     /// The IP protocol number that replaces [`ETHER_TYPE_HANDOVER`] in a tunnel. It is reserved for experiments (RFC
     /// 3692 2.1).
     pub const PROTOCOL_HANDOVER: u8 = 253;
@@ -105,9 +112,9 @@ pub mod wire {
         (if protocol & 0x10 == 0 { PROTOCOL_HANDOVER } else { PROTOCOL_NEW_FLOW }, protocol << 4 | first_byte & 0x0F)
     }
 
-    /// Returns the first byte of a coalesced handover in standard IP-in-IP, whose protocol number gives only the family.
-    /// The Version field carries the handover's `protocol` and the state in its `encoded` first byte. It is 8 to 15 for
-    /// [`PROTOCOL_HANDOVER`], and 0 to 3 for [`PROTOCOL_NEW_FLOW`], which never has the highest state bit.
+    /// Returns the first byte of a coalesced handover in standard IP-in-IP, whose protocol number gives only the
+    /// family. The Version field carries the handover's `protocol` and the state in its `encoded` first byte. It is 8
+    /// to 15 for [`PROTOCOL_HANDOVER`], and 0 to 3 for [`PROTOCOL_NEW_FLOW`], which never has the highest state bit.
     #[inline(always)]
     #[must_use]
     pub const fn encode_in_version(protocol: u8, encoded: u8) -> u8 {

@@ -6,6 +6,7 @@
 //! `u16::from_ne_bytes(bytes)`. Everything else (counts, indices, times) is in host byte order.
 
 #![cfg_attr(not(test), no_std)]
+#![deny(unsafe_code)]
 
 pub mod abi;
 #[cfg(feature = "bench")]

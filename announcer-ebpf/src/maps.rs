@@ -1,59 +1,31 @@
-//! All BPF maps. The agent pins them by name, except those that are private to each loaded instance, and can change
-//! `max_entries` at load time.
+//! The BPF maps that the agent pins by name. It can change `max_entries` at load time. Maps that are private to each
+//! loaded instance are declared where they are used.
 //!
 //! Maps with `BPF_F_NO_PREALLOC` allocate on demand, so their size is a limit rather than memory in use.
 
-use crate::programs::PacketContext;
 use announcer_ebpf::abi::{
-    self, Addr, AffinityEntry, CapturedPacket, DEFAULT_FLOWS, EVENTS_BYTES, EgressPod, FlowEntry, FlowKey,
-    FlowTableKey, FragmentEntry, FragmentKey, HALF_OPEN_FLOWS, HalfOpenFlow, KnownReply, MAX_AFFINITIES,
-    MAX_DIRECT_SENDERS, MAX_EGRESS_PODS, MAX_FRAGMENTS, MAX_NODE_PORTS, MAX_OUTCOMES, MAX_PEERS, MAX_RANGES,
-    MAX_SERVICES, MAX_SLOTS, MAX_SOURCES, MAX_VIPS, MainTables, PeerEntry, PeerKey, RangeKey, SLOTS_PER_WORD,
-    ServiceEntry, SourceEntry, Ticks, VipCounters,
+    self, Addr, AffinityEntry, DEFAULT_FLOWS, EVENTS_BYTES, EgressPod, FlowEntry, FlowKey, FlowTableKey, FragmentEntry,
+    FragmentKey, HALF_OPEN_FLOWS, HalfOpenFlow, KnownReply, MAX_AFFINITIES, MAX_DIRECT_SENDERS, MAX_EGRESS_PODS,
+    MAX_FRAGMENTS, MAX_NODE_PORTS, MAX_OUTCOMES, MAX_PEERS, MAX_RANGES, MAX_SERVICES, MAX_SLOTS, MAX_SOURCES, MAX_VIPS,
+    MainTables, PeerEntry, PeerKey, RangeKey, SLOTS_PER_WORD, ServiceEntry, SourceEntry, Ticks, VipCounters,
 };
 use aya_ebpf::Global;
 use aya_ebpf::bindings::{BPF_F_MMAPABLE, BPF_F_NO_PREALLOC};
 use aya_ebpf::macros::map;
-use aya_ebpf::maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerfEventByteArray, ProgramArray, RingBuf};
+use aya_ebpf::maps::{Array, HashMap, LpmTrie, LruHashMap, PerfEventByteArray, ProgramArray, RingBuf};
+
+use crate::kernel::PerCpu;
 
 /// Index of the interface that this program instance is attached to, less than `MAX_LINKS`. Set by the loader.
+#[expect(unsafe_code, reason = "the loader finds the variable by its name")]
 #[unsafe(no_mangle)]
 pub(crate) static LINK: Global<u32> = Global::new(0);
 
 /// The source MAC that marks a frame as already delivered, as a `Mac` word. The loader sets a random one, so that no
 /// host on the LAN can send a marked frame.
+#[expect(unsafe_code, reason = "the loader finds the variable by its name")]
 #[unsafe(no_mangle)]
 pub(crate) static DELIVERY_MARK: Global<u64> = Global::new(0);
-
-/// Holds the state of the packet that the slow path is processing.
-///
-/// This map is private to each loaded instance, so it is neither pinned nor part of the versioned map layout. One value
-/// per CPU is enough, because programs on one hook do not preempt each other.
-#[map]
-pub(crate) static PACKET_CONTEXT: PerCpuArray<PacketContext> = PerCpuArray::with_max_entries(1, 0);
-
-/// Counts the TCP resets and ICMP errors that this CPU sends; see `reject`.
-#[derive(Clone, Copy)]
-#[repr(C)]
-pub(crate) struct RejectBudget {
-    /// Start of the current one-second rate limit window.
-    pub(crate) since: u32,
-    pub(crate) sent: u32,
-}
-
-/// Per-CPU rate limiter for rejections. Not pinned, like `PACKET_CONTEXT`.
-#[map]
-pub(crate) static REJECT_BUDGET: PerCpuArray<RejectBudget> = PerCpuArray::with_max_entries(1, 0);
-
-/// Buffer for the part of a packet whose checksum is being computed. Not pinned, like `PACKET_CONTEXT`.
-#[map]
-pub(crate) static SCRATCH: PerCpuArray<[u8; SCRATCH_LEN as usize]> = PerCpuArray::with_max_entries(1, 0);
-/// Size of the buffer in [`SCRATCH`], in bytes.
-pub(crate) const SCRATCH_LEN: u32 = 512;
-
-/// The packet that is being captured. Not pinned, like `PACKET_CONTEXT`.
-#[map]
-pub(crate) static CAPTURED: PerCpuArray<CapturedPacket> = PerCpuArray::with_max_entries(1, 0);
 
 #[map]
 pub(crate) static CAPTURES: PerfEventByteArray = PerfEventByteArray::new(0);
@@ -62,11 +34,12 @@ pub(crate) static TABLES: Array<MainTables> = Array::with_max_entries(1, BPF_F_M
 #[map]
 pub(crate) static SERVICES: Array<ServiceEntry> = Array::with_max_entries(MAX_SERVICES, BPF_F_MMAPABLE);
 #[map]
-pub(crate) static SLOTS: Array<u64> = Array::with_max_entries(MAX_SLOTS / SLOTS_PER_WORD, BPF_F_MMAPABLE);
+pub(crate) static SLOTS: Array<[u16; SLOTS_PER_WORD as usize]> =
+    Array::with_max_entries(MAX_SLOTS / SLOTS_PER_WORD, BPF_F_MMAPABLE);
 #[map]
-pub(crate) static VIP_COUNTERS: PerCpuArray<VipCounters> = PerCpuArray::with_max_entries(MAX_VIPS, 0);
+pub(crate) static VIP_COUNTERS: PerCpu<VipCounters> = PerCpu::with_max_entries(MAX_VIPS);
 #[map]
-pub(crate) static OUTCOMES: PerCpuArray<u64> = PerCpuArray::with_max_entries(MAX_OUTCOMES, 0);
+pub(crate) static OUTCOMES: PerCpu<u64> = PerCpu::with_max_entries(MAX_OUTCOMES);
 #[map]
 pub(crate) static PEERS: HashMap<PeerKey, PeerEntry> = HashMap::with_max_entries(MAX_PEERS, BPF_F_NO_PREALLOC);
 #[map]
@@ -97,6 +70,6 @@ pub(crate) static FRAGMENTS: LruHashMap<FragmentKey, FragmentEntry> = LruHashMap
 #[map]
 pub(crate) static TAIL_CALLS: ProgramArray = ProgramArray::with_max_entries(1, 0);
 #[map]
-pub(crate) static KNOWN_REPLY: PerCpuArray<KnownReply> = PerCpuArray::with_max_entries(1, 0);
+pub(crate) static KNOWN_REPLY: PerCpu<KnownReply> = PerCpu::with_max_entries(1);
 #[map]
 pub(crate) static EVENTS: RingBuf = RingBuf::with_byte_size(EVENTS_BYTES, 0);

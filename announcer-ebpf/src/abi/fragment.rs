@@ -70,7 +70,7 @@ impl FragmentEntry {
 #[repr(u8)]
 pub enum PacketRoute {
     /// Delivered to a local pod or, at egress, sent to the client.
-    Local = 1,
+    Local = 0,
     /// Forwarded by the leader to the backend node.
     Forwarded = 2,
     /// This node has no entry for the flow, so the packet is forwarded to another node that may have one.

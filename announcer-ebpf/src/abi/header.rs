@@ -64,6 +64,17 @@ pub struct Runtime {
     pub _pad: u32,
 }
 
+impl Runtime {
+    /// Returns whether one of [`Self::peer_keys`] is set. Comparing the arrays would call `memcmp`, which takes a stack
+    /// frame.
+    #[inline(always)]
+    #[must_use]
+    pub const fn has_peer_key(&self) -> bool {
+        let [[a, b], [c, d]] = self.peer_keys;
+        a | b | c | d != 0
+    }
+}
+
 /// Runtime flag: the datapath has stopped forwarding, because the agent did not extend `deadline` in time. The datapath
 /// sets this flag, and the agent clears it after extending the deadline.
 pub const RUNTIME_EXPIRED: u32 = 1 << 0;

@@ -140,15 +140,39 @@ pub mod program {
     pub const PASS: &str = "announcer_pass";
 }
 
-/// Asserts the size of each type at compile time, and marks the types as plain data so that the agent can read and
-/// write them in BPF maps.
+/// Plain data, which can be copied to and from a packet or a map.
+///
+/// # Safety
+/// Every bit pattern must be a valid value, and the type must have no implicit padding.
+#[expect(unsafe_code, reason = "the compiler cannot check this property")]
+pub unsafe trait Pod: Copy + 'static {}
+
+#[expect(unsafe_code, reason = "implements `Pod`")]
+// SAFETY: an array has no bytes other than those of its elements.
+unsafe impl<T: Pod, const N: usize> Pod for [T; N] {}
+
+macro_rules! integers {
+    ($($name:ty),+) => {$(
+        #[expect(unsafe_code, reason = "implements `Pod`")]
+        // SAFETY: the type is an integer.
+        unsafe impl Pod for $name {}
+    )+};
+}
+integers!(u8, u16, u32, u64, i64);
+
+/// Asserts the size of each type at compile time, and implements [`Pod`] for the datapath and `aya::Pod` for the agent.
 macro_rules! plain {
     ($($name:ty = $size:expr),+ $(,)?) => {$(
-        const _: () = assert!(core::mem::size_of::<$name>() == $size);
-        // SAFETY: the type is repr(C) and Copy, holds only integers, and has explicit padding (the size assertion
-        // checks it).
-        #[cfg(feature = "user")]
-        unsafe impl aya::Pod for $name {}
+        #[expect(unsafe_code, reason = "implements `Pod`")]
+        const _: () = {
+            assert!(core::mem::size_of::<$name>() == $size);
+            // SAFETY: the type is repr(C), holds only integers, and has explicit padding (the size assertion checks
+            // it).
+            unsafe impl $crate::abi::Pod for $name {}
+            // SAFETY: `aya::Pod` has the same requirements as `Pod`.
+            #[cfg(feature = "user")]
+            unsafe impl aya::Pod for $name {}
+        };
     )+};
 }
 pub(crate) use plain;

@@ -147,11 +147,11 @@ outcomes! {
     /// Received a message in which a peer reports the health of another node. The datapath applies it only while this
     /// node's agent is not running.
     StateReceived = "state_received",
-    /// Rejected with ICMP "packet too big": an IPv6 fragment, or an IPv4 request without the Don't Fragment flag, exceeds
-    /// the MTU of the tunnel to the backend node. The datapath does not fragment, so the sender must.
+    /// Rejected with ICMP "packet too big": an IPv6 fragment, or an IPv4 request without the Don't Fragment flag,
+    /// exceeds the MTU of the tunnel to the backend node. The datapath does not fragment, so the sender must.
     RejectedFragmentable = "rejected_fragmentable",
-    /// Dropped at egress: the packet would open an outgoing flow, but another flow already uses that port of the VIP with
-    /// the same remote IP and port.
+    /// Dropped at egress: the packet would open an outgoing flow, but another flow already uses that port of the VIP
+    /// with the same remote IP and port.
     DropEgressPortTaken = "drop_egress_port_taken",
     /// Dropped at egress: the packet would open an outgoing flow, but the pod has used up its share of the flow table.
     DropEgressFlowLimit = "drop_egress_flow_limit",
@@ -226,18 +226,72 @@ impl Outcome {
             | Self::DropReplyMalformed => Verdict::Drop,
         }
     }
+}
 
-    /// Returns the outcomes that have this verdict, as a bit set. In BPF, a bit test is cheaper than a jump table.
+impl From<Outcome> for u32 {
+    /// Returns the outcome's index in `OUTCOMES`.
+    #[inline(always)]
+    fn from(outcome: Outcome) -> Self {
+        outcome as Self
+    }
+}
+
+/// A set of outcomes, with one bit for each. In BPF, a bit test is cheaper than a chain of comparisons.
+#[derive(Debug, Clone, Copy)]
+pub struct OutcomeSet(u64);
+
+impl OutcomeSet {
+    /// The outcomes with [`Verdict::Drop`].
+    pub const DROPS: Self = Self::with_verdict(Verdict::Drop);
+    /// The outcomes with [`Verdict::Transmit`].
+    pub const TRANSMITS: Self = Self::with_verdict(Verdict::Transmit);
+    /// The outcomes of packets that are sent to another node.
+    pub const TO_NODE: Self =
+        Self::of(&[Outcome::Forwarded, Outcome::Tunnelled, Outcome::HandoverForwarded, Outcome::HandoverNewFlow]);
+    /// The outcomes of packets that continue to a local endpoint.
+    pub const DELIVERIES: Self = Self::of(&[
+        Outcome::DeliveredKnown,
+        Outcome::DeliveredNew,
+        Outcome::DeliveredUnknown,
+        Outcome::DeliveredFragment,
+        Outcome::DeliveredError,
+    ]);
+
     #[must_use]
-    pub const fn set_of(verdict: Verdict) -> u64 {
+    pub const fn of(outcomes: &[Outcome]) -> Self {
+        match outcomes {
+            [] => Self(0),
+            [first, rest @ ..] => Self::of(rest).and(Self::only(*first)),
+        }
+    }
+
+    /// Returns the union of two sets.
+    #[must_use]
+    pub const fn and(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+
+    #[inline(always)]
+    #[must_use]
+    pub const fn contains(self, outcome: Outcome) -> bool {
+        self.0 & Self::only(outcome).0 != 0
+    }
+
+    #[inline(always)]
+    const fn only(outcome: Outcome) -> Self {
+        Self(1 << outcome as u32)
+    }
+
+    #[must_use]
+    pub const fn with_verdict(verdict: Verdict) -> Self {
         let (mut set, mut index) = (0, 0);
-        while index < Self::ALL.len() {
-            if Self::ALL[index].verdict() as u32 == verdict as u32 {
+        while index < Outcome::ALL.len() {
+            if Outcome::ALL[index].verdict() as u32 == verdict as u32 {
                 set |= 1 << index;
             }
             index += 1;
         }
-        set
+        Self(set)
     }
 }
 

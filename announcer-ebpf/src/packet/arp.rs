@@ -1,7 +1,7 @@
 //! ARP for IPv4 over Ethernet (RFC 826, RFC 5227). All functions take a frame slice that starts at the ARP header.
 
-use super::Frame;
 use super::ethernet::Mac;
+use super::{Field, Frame};
 
 /// Length of an ARP message in bytes.
 pub const LEN: usize = 28;
@@ -10,11 +10,11 @@ pub const LEN: usize = 28;
 const ETHERNET_IPV4: [u8; 6] = [0, 1, 8, 0, 6, 4];
 const REQUEST: u16 = 1_u16.to_be();
 const REPLY: u16 = 2_u16.to_be();
-const OPERATION: usize = 6;
+const OPERATION: Field<u16> = Field::at(6);
 const SENDER_MAC: usize = 8;
-const SENDER: usize = 14;
+const SENDER: Field<u32> = Field::at(14);
 const TARGET_MAC: usize = 18;
-const TARGET: usize = 24;
+const TARGET: Field<u32> = Field::at(24);
 
 /// A parsed ARP request or reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,41 +38,29 @@ impl ArpMessage {
 }
 
 /// Parses a message. `None` for other hardware types, protocol types or operations.
-///
-/// # Safety
-/// The frame slice must be at least [`LEN`] bytes long.
 #[inline(always)]
-pub unsafe fn parse(arp: impl Frame) -> Option<ArpMessage> {
-    // SAFETY: guaranteed by the caller.
-    unsafe {
-        let operation: u16 = arp.load(OPERATION);
-        if Mac::load(arp, 0) != Mac::new(ETHERNET_IPV4) || (operation != REQUEST && operation != REPLY) {
-            return None;
-        }
-        Some(ArpMessage {
-            is_request: operation == REQUEST,
-            sender_mac: Mac::load(arp, SENDER_MAC),
-            sender: arp.load(SENDER),
-            target: arp.load(TARGET),
-        })
+pub fn parse(arp: impl Frame) -> Option<ArpMessage> {
+    let operation: u16 = arp.load(OPERATION);
+    if Mac::load(arp, 0) != Mac::new(ETHERNET_IPV4) || (operation != REQUEST && operation != REPLY) {
+        return None;
     }
+    Some(ArpMessage {
+        is_request: operation == REQUEST,
+        sender_mac: Mac::load(arp, SENDER_MAC),
+        sender: arp.load(SENDER),
+        target: arp.load(TARGET),
+    })
 }
 
 /// Turns a request into a reply that maps the requested address to `mac`. In the reply to a probe, the target address
 /// is 0 like the probe's sender address.
-///
-/// # Safety
-/// The frame slice must be at least [`LEN`] bytes long.
 #[inline(always)]
-pub unsafe fn write_reply(arp: impl Frame, request: ArpMessage, mac: Mac) {
-    // SAFETY: guaranteed by the caller.
-    unsafe {
-        arp.store(OPERATION, REPLY);
-        mac.store(arp, SENDER_MAC);
-        arp.store(SENDER, request.target);
-        request.sender_mac.store(arp, TARGET_MAC);
-        arp.store(TARGET, request.sender);
-    }
+pub fn write_reply(arp: impl Frame, request: ArpMessage, mac: Mac) {
+    arp.store(OPERATION, REPLY);
+    mac.store(arp, SENDER_MAC);
+    arp.store(SENDER, request.target);
+    request.sender_mac.store(arp, TARGET_MAC);
+    arp.store(TARGET, request.sender);
 }
 
 #[cfg(test)]
@@ -85,8 +73,7 @@ mod tests {
         [0, 1, 8, 0, 6, 4, 0, 1, 2, 0, 0, 0, 0, 7, 192, 168, 1, 7, 0, 0, 0, 0, 0, 0, 192, 168, 1, 222];
 
     fn parsed(mut bytes: [u8; 28]) -> Option<ArpMessage> {
-        // SAFETY: the buffer has 28 bytes.
-        unsafe { parse(Buffer::new(&mut bytes)) }
+        parse(Buffer::new(&mut bytes))
     }
 
     #[test]
@@ -94,8 +81,7 @@ mod tests {
         let mut bytes = REQUEST_BYTES;
         let asked = parsed(bytes).unwrap();
         assert!(asked.wants_reply());
-        // SAFETY: the buffer has 28 bytes.
-        unsafe { write_reply(Buffer::new(&mut bytes), asked, Mac::new([2, 0, 0, 0, 0, 9])) };
+        write_reply(Buffer::new(&mut bytes), asked, Mac::new([2, 0, 0, 0, 0, 9]));
         let expected = [0, 1, 8, 0, 6, 4, 0, 2, 2, 0, 0, 0, 0, 9, 192, 168, 1, 222, 2, 0, 0, 0, 0, 7, 192, 168, 1, 7];
         assert_eq!(bytes, expected);
         assert!(!parsed(bytes).unwrap().wants_reply(), "a reply must not be answered");

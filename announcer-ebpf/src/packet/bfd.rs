@@ -44,34 +44,28 @@ const fn state_after(theirs: u8) -> u8 {
 ///
 /// This node sends one reply for each packet that it receives, so the reply advertises the same transmit interval as
 /// the router.
-///
-/// # Safety
-/// The frame slice must be at least [`LEN`] bytes long.
 #[inline(always)]
 #[must_use]
-pub unsafe fn answer(packet: impl Frame) -> bool {
-    // SAFETY: guaranteed by the caller.
-    unsafe {
-        let [version, flags, multiplier, len]: [u8; 4] = packet.load(0);
-        let [theirs, ours, interval]: [u32; 3] = [packet.load(4), packet.load(8), packet.load(12)];
-        if version & 0xE0 != VERSION
-            || len as usize != LEN
-            || flags & (AUTHENTICATED | MULTIPOINT) != 0
-            || multiplier == 0
-            || theirs == 0
-            || (ours != 0 && ours != DISCRIMINATOR)
-        {
-            return false;
-        }
-        let is_final = if flags & POLL != 0 { FINAL } else { 0 };
-        packet.store(0, [VERSION, state_after(flags >> 6) << 6 | is_final | INDEPENDENT, multiplier, len]);
-        packet.store(4, DISCRIMINATOR);
-        packet.store(8, theirs);
-        packet.store(16, interval);
-        // No echo packets.
-        packet.store(20, 0_u32);
-        true
+pub fn answer(packet: impl Frame) -> bool {
+    let [version, flags, multiplier, len]: [u8; 4] = packet.read(0);
+    let [theirs, ours, interval]: [u32; 3] = [packet.read(4), packet.read(8), packet.read(12)];
+    if version & 0xE0 != VERSION
+        || len as usize != LEN
+        || flags & (AUTHENTICATED | MULTIPOINT) != 0
+        || multiplier == 0
+        || theirs == 0
+        || (ours != 0 && ours != DISCRIMINATOR)
+    {
+        return false;
     }
+    let is_final = if flags & POLL != 0 { FINAL } else { 0 };
+    packet.write(0, [VERSION, state_after(flags >> 6) << 6 | is_final | INDEPENDENT, multiplier, len]);
+    packet.write(4, DISCRIMINATOR);
+    packet.write(8, theirs);
+    packet.write(16, interval);
+    // No echo packets.
+    packet.write(20, 0_u32);
+    true
 }
 
 #[cfg(test)]
@@ -80,8 +74,7 @@ mod tests {
     use crate::packet::buffer::Buffer;
 
     fn answered(packet: &mut [u8; LEN]) -> bool {
-        // SAFETY: the buffer has LEN bytes.
-        unsafe { answer(Buffer::new(packet)) }
+        answer(Buffer::new(packet))
     }
 
     /// Returns a control packet from a router in `state`, with `ours` as Your Discriminator.

@@ -3,7 +3,7 @@
 
 use core::cell::Cell;
 
-use super::Frame;
+use super::{Frame, Pod};
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Buffer<'a>(&'a [Cell<u8>]);
@@ -19,7 +19,7 @@ impl Frame for Buffer<'_> {
         self.0.len() >= len
     }
 
-    unsafe fn part(self, offset: usize) -> Self {
+    fn part(self, offset: usize) -> Self {
         Self(self.0.get(offset..).unwrap_or_default())
     }
 
@@ -28,16 +28,16 @@ impl Frame for Buffer<'_> {
         Self(self.0.get(offset..).unwrap_or_default())
     }
 
-    unsafe fn load<T: Copy>(self, offset: usize) -> T {
+    fn read<T: Pod>(self, offset: usize) -> T {
         let bytes = &self.0[offset..offset + size_of::<T>()];
-        // SAFETY: the slice has the value's size. Callers read only integers and byte arrays, for which any bits are
-        // valid.
+        // SAFETY: the slice has the value's size, and any bits are a valid `Pod`.
         unsafe { bytes.as_ptr().cast::<T>().read_unaligned() }
     }
 
-    unsafe fn store<T: Copy>(self, offset: usize, value: T) {
+    fn write<T: Pod>(self, offset: usize, value: T) {
         let bytes = &self.0[offset..offset + size_of::<T>()];
-        // SAFETY: the slice has the value's size, and its cells may be written through a shared reference.
+        // SAFETY: the slice has the value's size, its cells may be written through a shared reference, and a `Pod`
+        // has no uninitialized bytes.
         unsafe { bytes.as_ptr().cast::<T>().cast_mut().write_unaligned(value) }
     }
 }

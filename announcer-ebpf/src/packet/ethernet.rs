@@ -1,11 +1,11 @@
 //! Ethernet II, and the constants of VLAN tags.
 
-use super::Frame;
+use super::{Field, Frame};
 
 /// Length of the Ethernet header in bytes.
 pub const LEN: usize = 14;
-/// Offset of the EtherType.
-pub const ETHER_TYPE: usize = 12;
+/// The EtherType.
+pub const ETHER_TYPE: Field<u16> = Field::at(12);
 
 /// EtherType of IPv4, in network byte order.
 pub const IPV4: u16 = 0x0800_u16.to_be();
@@ -61,27 +61,17 @@ impl Mac {
         self.0
     }
 
-    /// Reads the MAC at `offset`.
-    ///
-    /// # Safety
-    /// The frame must be at least `offset + 8` bytes long.
+    /// Reads the MAC at `offset`. The frame must have two more bytes after it.
     #[inline(always)]
-    pub unsafe fn load(frame: impl Frame, offset: usize) -> Self {
-        // SAFETY: guaranteed by the caller.
-        Self::from_word(unsafe { frame.load(offset) })
+    pub fn load(frame: impl Frame, offset: usize) -> Self {
+        Self::from_word(frame.read(offset))
     }
 
     /// Writes the MAC at `offset`.
-    ///
-    /// # Safety
-    /// The frame must be at least `offset + 6` bytes long.
     #[inline(always)]
-    pub unsafe fn store(self, frame: impl Frame, offset: usize) {
-        // SAFETY: guaranteed by the caller.
-        unsafe {
-            frame.store(offset, self.0 as u32);
-            frame.store(offset + 4, (self.0 >> 32) as u16);
-        }
+    pub fn store(self, frame: impl Frame, offset: usize) {
+        frame.write(offset, self.0 as u32);
+        frame.write(offset + 4, (self.0 >> 32) as u16);
     }
 
     /// Returns the MAC's bit in the Bloom filter of peers.
@@ -100,51 +90,32 @@ impl Mac {
 }
 
 /// Copies the Ethernet header.
-///
-/// # Safety
-/// Both frames must be at least [`LEN`] bytes long.
 #[inline(always)]
-pub unsafe fn copy<F: Frame>(from: F, to: F) {
-    // SAFETY: guaranteed by the caller. Read whole before it is written, as the two may overlap.
-    unsafe {
-        let (a, b, c): (u64, u32, u16) = (from.load(0), from.load(8), from.load(12));
-        to.store(0, a);
-        to.store(8, b);
-        to.store(12, c);
-    }
+pub fn copy<F: Frame>(from: F, to: F) {
+    // The two headers may overlap, so all bytes are read before any is written.
+    let (a, b, c): (u64, u32, u16) = (from.read(0), from.read(8), from.read(12));
+    to.write(0, a);
+    to.write(8, b);
+    to.write(12, c);
 }
 
 /// Returns the destination MAC.
-///
-/// # Safety
-/// The frame must be at least [`LEN`] bytes long.
 #[inline(always)]
-pub unsafe fn destination(frame: impl Frame) -> Mac {
-    // SAFETY: guaranteed by the caller.
-    unsafe { Mac::load(frame, 0) }
+pub fn destination(frame: impl Frame) -> Mac {
+    Mac::load(frame, 0)
 }
 
 /// Returns the source MAC.
-///
-/// # Safety
-/// The frame must be at least [`LEN`] bytes long.
 #[inline(always)]
-pub unsafe fn source(frame: impl Frame) -> Mac {
-    // SAFETY: guaranteed by the caller.
-    unsafe { Mac::load(frame, 6) }
+pub fn source(frame: impl Frame) -> Mac {
+    Mac::load(frame, 6)
 }
 
 /// Writes both MACs.
-///
-/// # Safety
-/// The frame must be at least [`LEN`] bytes long.
 #[inline(always)]
-pub unsafe fn set_addresses(frame: impl Frame, destination: Mac, source: Mac) {
-    // SAFETY: guaranteed by the caller.
-    unsafe {
-        frame.store(0, destination.0 | source.0 << 48);
-        frame.store(8, (source.0 >> 16) as u32);
-    }
+pub fn set_addresses(frame: impl Frame, destination: Mac, source: Mac) {
+    frame.write(0, destination.0 | source.0 << 48);
+    frame.write(8, (source.0 >> 16) as u32);
 }
 
 #[cfg(test)]
@@ -157,12 +128,9 @@ mod tests {
     fn macs_are_read_and_written_in_wire_order() {
         let mut bytes = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 8, 0];
         let frame = Buffer::new(&mut bytes);
-        // SAFETY: the buffer has 14 bytes.
-        unsafe {
-            assert_eq!(destination(frame).bytes(), [1, 2, 3, 4, 5, 6]);
-            assert_eq!(source(frame), Mac::new([7, 8, 9, 10, 11, 12]));
-            set_addresses(frame, source(frame), Mac::new([0xAA; 6]));
-        }
+        assert_eq!(destination(frame).bytes(), [1, 2, 3, 4, 5, 6]);
+        assert_eq!(source(frame), Mac::new([7, 8, 9, 10, 11, 12]));
+        set_addresses(frame, source(frame), Mac::new([0xAA; 6]));
         assert_eq!(bytes, [7, 8, 9, 10, 11, 12, 0xAA, 0xAA, 0xAA, 0xAA, 0xAA, 0xAA, 8, 0]);
         assert_eq!(Mac::from_word(u64::from_ne_bytes([2, 0, 0, 1, 2, 3, 9, 9])), Mac::new([2, 0, 0, 1, 2, 3]));
         assert!(Mac::new([0xFF; 6]).is_group() && Mac::new([1, 0, 0x5E, 0, 0, 1]).is_group());

@@ -1,13 +1,19 @@
 //! ICMP and ICMPv6 echo and error messages (RFC 792, RFC 4443). All functions take a frame slice that starts at the
 //! ICMP header.
 
-use super::Frame;
+use super::{Field, Frame};
 use crate::checksum;
 
 /// Length of the ICMP header in bytes.
 pub const LEN: usize = 8;
-/// Offset of the checksum.
-pub const CHECKSUM: usize = 2;
+/// The message type.
+pub const TYPE: Field<u8> = Field::at(0);
+/// The message type and the code.
+pub const TYPE_AND_CODE: Field<u16> = Field::at(0);
+/// The last four bytes of the header, whose meaning depends on the type.
+pub const REST: Field<u32> = Field::at(4);
+/// The checksum.
+pub const CHECKSUM: Field<u16> = Field::at(2);
 
 /// Returns the type and code of an echo request and of an echo reply, each as one word in network byte order.
 const fn echo(v6: bool) -> (u16, u16) {
@@ -15,31 +21,21 @@ const fn echo(v6: bool) -> (u16, u16) {
 }
 
 /// Returns whether this is an echo request.
-///
-/// # Safety
-/// The frame slice must be at least [`LEN`] bytes long.
 #[inline(always)]
-pub unsafe fn is_echo_request(icmp: impl Frame, v6: bool) -> bool {
-    // SAFETY: guaranteed by the caller.
-    unsafe { icmp.load::<u16>(0) == echo(v6).0 }
+pub fn is_echo_request(icmp: impl Frame, v6: bool) -> bool {
+    icmp.load(TYPE_AND_CODE) == echo(v6).0
 }
 
 /// Turns an echo request into its reply. The checksum is updated incrementally, so a corrupt request produces a reply
 /// with an invalid checksum.
-///
-/// # Safety
-/// The frame slice must be at least [`LEN`] bytes long.
 #[inline(always)]
-pub unsafe fn answer_echo(icmp: impl Frame, v6: bool) {
+pub fn answer_echo(icmp: impl Frame, v6: bool) {
     let (request, reply) = echo(v6);
-    // SAFETY: guaranteed by the caller.
-    unsafe {
-        icmp.store(0, reply);
-        let check = checksum::update16(icmp.load(CHECKSUM), request, reply);
-        // In one's complement 0 and 0xFFFF are the same sum, and the update cannot tell which is right. 0xFFFF is valid
-        // for every message, 0 is not if the message is all zeros.
-        icmp.store(CHECKSUM, if check == 0 { u16::MAX } else { check });
-    }
+    icmp.store(TYPE_AND_CODE, reply);
+    let check = checksum::update16(icmp.load(CHECKSUM), request, reply);
+    // In one's complement 0 and 0xFFFF are the same sum, and the update cannot tell which is right. 0xFFFF is valid
+    // for every message, 0 is not if the message is all zeros.
+    icmp.store(CHECKSUM, if check == 0 { u16::MAX } else { check });
 }
 
 /// Returns whether messages of this type are errors that quote a packet. In IPv4 these are unreachable, source quench,
@@ -71,7 +67,7 @@ impl Error {
             (true, false) => [4, 1],
         };
         // A parameter problem points to the field in question: here the "next header" field.
-        let rest = if v6 && !has_ports { (super::ipv6::NEXT_HEADER as u32).to_be() } else { 0 };
+        let rest = if v6 && !has_ports { (super::ipv6::NEXT_HEADER.offset as u32).to_be() } else { 0 };
         Self { type_and_code: u16::from_ne_bytes(type_and_code), rest }
     }
 
@@ -97,12 +93,9 @@ mod tests {
             let check = checksum::of(&message).to_ne_bytes();
             message[2..4].copy_from_slice(&check);
             let icmp = Buffer::new(&mut message);
-            // SAFETY: the buffer has 12 bytes.
-            unsafe {
-                assert!(is_echo_request(icmp, v6) && !is_echo_request(icmp, !v6));
-                answer_echo(icmp, v6);
-                assert!(!is_echo_request(icmp, v6));
-            }
+            assert!(is_echo_request(icmp, v6) && !is_echo_request(icmp, !v6));
+            answer_echo(icmp, v6);
+            assert!(!is_echo_request(icmp, v6));
             let rest = &[0x12, 0x34, 0, 1, b'p', b'i', b'n', b'g'][..];
             assert_eq!((message[0], message[1], &message[4..]), (reply, 0, rest));
             assert_eq!(checksum::of(&message), 0);
@@ -112,8 +105,7 @@ mod tests {
     #[test]
     fn all_zero_echo_reply_has_valid_checksum() {
         let mut message = [8, 0, 0xF7, 0xFF, 0, 0, 0, 0];
-        // SAFETY: the buffer has 8 bytes.
-        unsafe { answer_echo(Buffer::new(&mut message), false) };
+        answer_echo(Buffer::new(&mut message), false);
         assert_eq!(checksum::of(&message), 0);
     }
 

@@ -1,6 +1,10 @@
 //! The IP header fields that the datapath needs, for both families.
 
+use super::{Field, Frame, ethernet, ipv4, ipv6};
 use crate::abi::Addr;
+
+/// The byte that holds the version and, in IPv4, the header length.
+pub const FIRST_BYTE: Field<u8> = Field::at(0);
 
 /// An IP header, as parsed by [`super::ipv4::header`] or [`super::ipv6::header`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,3 +49,50 @@ pub const MAX_LEN: u32 = 252;
 
 /// TTL or hop limit of packets that announcer itself sends; the same as Linux's default.
 pub const DEFAULT_TTL: u8 = 64;
+
+/// Returns the length in bytes of a header without options or extensions.
+#[inline(always)]
+#[must_use]
+pub const fn min_len(v6: bool) -> usize {
+    if v6 { ipv6::LEN } else { ipv4::MIN_LEN }
+}
+
+/// Returns the field that holds the TTL or the hop limit.
+#[inline(always)]
+#[must_use]
+pub const fn ttl_field(v6: bool) -> Field<u8> {
+    if v6 { ipv6::HOP_LIMIT } else { ipv4::TTL }
+}
+
+/// Returns the protocol that directly follows the fixed header.
+#[inline(always)]
+pub fn protocol(ip: impl Frame, v6: bool) -> u8 {
+    ip.load(if v6 { ipv6::NEXT_HEADER } else { ipv4::PROTOCOL })
+}
+
+/// Returns the source address.
+#[inline(always)]
+pub fn source(ip: impl Frame, v6: bool) -> Addr {
+    if v6 { ip.load(ipv6::SOURCE) } else { Addr::v4(ip.load(ipv4::SOURCE)) }
+}
+
+/// Returns the destination address.
+#[inline(always)]
+pub fn destination(ip: impl Frame, v6: bool) -> Addr {
+    if v6 { ip.load(ipv6::DESTINATION) } else { Addr::v4(ip.load(ipv4::DESTINATION)) }
+}
+
+/// Returns the destination address of the packet in an Ethernet frame, or `None` if the frame has another EtherType or
+/// is too short.
+#[inline(always)]
+pub fn destination_in(frame: impl Frame) -> Option<Addr> {
+    if !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
+        return None;
+    }
+    let ip = frame.part(ethernet::LEN);
+    match frame.load(ethernet::ETHER_TYPE) {
+        ethernet::IPV4 => Some(destination(ip, false)),
+        ethernet::IPV6 if frame.has(ethernet::LEN + ipv6::LEN) => Some(destination(ip, true)),
+        _ => None,
+    }
+}

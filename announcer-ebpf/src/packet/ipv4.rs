@@ -1,34 +1,40 @@
 //! The IPv4 header (RFC 791). All functions take a frame slice that starts at this header.
 
-use super::Frame;
-use super::ip::{DEFAULT_TTL, FIRST_FRAGMENT, Header, LATER_FRAGMENT, UNFRAGMENTED};
+use super::ip::{DEFAULT_TTL, FIRST_BYTE, FIRST_FRAGMENT, Header, LATER_FRAGMENT, UNFRAGMENTED};
+use super::{Field, Frame};
 use crate::abi::Addr;
 use crate::checksum;
 
 /// Length in bytes of an IPv4 header without options.
 pub const MIN_LEN: usize = 20;
-/// Offset of the source address; the destination follows it.
-pub const SOURCE: usize = 12;
-/// Offset of the destination address.
-pub const DESTINATION: usize = 16;
-/// Offset of the header's checksum.
-pub const CHECKSUM: usize = 10;
-/// Offset of the TTL; the protocol follows it.
-pub const TTL: usize = 8;
-/// Offset of the protocol.
-pub const PROTOCOL: usize = 9;
+/// The first byte of a header without options: version 4, and a length of five words.
+pub const NO_OPTIONS: u8 = 0x45;
+/// The Total Length field.
+pub const TOTAL_LEN: Field<u16> = Field::at(2);
+/// The Identification field.
+const ID: Field<u16> = Field::at(4);
+/// The source address; the destination follows it.
+pub const SOURCE: Field<u32> = Field::at(12);
+/// The destination address.
+pub const DESTINATION: Field<u32> = Field::at(16);
+/// The header's checksum.
+pub const CHECKSUM: Field<u16> = Field::at(10);
+/// The TTL; the protocol follows it.
+pub const TTL: Field<u8> = Field::at(8);
+/// The protocol.
+pub const PROTOCOL: Field<u8> = Field::at(9);
 
 /// Mask of the Fragment Offset field in the 16-bit word that it shares with the IPv4 flags, in network byte order.
-const FRAGMENT_OFFSET: u16 = 0x1FFF_u16.to_be();
+pub const FRAGMENT_OFFSET: u16 = 0x1FFF_u16.to_be();
 /// The More Fragments (MF) flag, in network byte order.
 const MORE_FRAGMENTS: u16 = 0x2000_u16.to_be();
 /// The Don't Fragment (DF) flag, in network byte order.
 const DONT_FRAGMENT: u16 = 0x4000_u16.to_be();
-/// Byte offset of the 16-bit word that holds the IPv4 flags and the Fragment Offset field.
-pub const FLAGS: usize = 6;
+/// The 16-bit word that holds the IPv4 flags and the Fragment Offset field.
+pub const FLAGS: Field<u16> = Field::at(6);
 /// Mask of the More Fragments flag and the Fragment Offset field, in network byte order. All of these bits are 0 in an
 /// unfragmented packet.
-pub const FRAGMENT_BITS: u16 = FRAGMENT_OFFSET | MORE_FRAGMENTS;
+const FRAGMENT_BITS: u16 = FRAGMENT_OFFSET | MORE_FRAGMENTS;
 
 /// Parses the header. `None` if this is not IPv4 or its lengths are inconsistent.
 #[inline(always)]
@@ -43,18 +49,9 @@ pub fn header_of(ip: impl Frame, big_tcp_len: u32) -> Option<Header> {
     if !ip.has(MIN_LEN) {
         return None;
     }
-    // SAFETY: the length was checked above.
-    let (first_byte, total_len, id, flags, protocol, source, destination) = unsafe {
-        (
-            ip.load::<u8>(0),
-            ip.load::<u16>(2),
-            ip.load::<u16>(4),
-            ip.load::<u16>(FLAGS),
-            ip.load::<u8>(PROTOCOL),
-            ip.load::<u32>(SOURCE),
-            ip.load::<u32>(DESTINATION),
-        )
-    };
+    let (first_byte, total_len) = (ip.load(FIRST_BYTE), ip.load(TOTAL_LEN));
+    let (id, flags, protocol) = (ip.load(ID), ip.load(FLAGS), ip.load(PROTOCOL));
+    let (source, destination) = (ip.load(SOURCE), ip.load(DESTINATION));
     // 0x45 to 0x4F: checks the version and the minimum length with one comparison.
     if first_byte.wrapping_sub(0x45) > 0x0A {
         return None;
@@ -74,78 +71,52 @@ pub fn header_of(ip: impl Frame, big_tcp_len: u32) -> Option<Header> {
 }
 
 /// Returns whether the packet must not be fragmented. If it is too big, its sender must get an ICMP error.
-///
-/// # Safety
-/// The frame slice must be at least [`MIN_LEN`] bytes long.
 #[inline(always)]
-pub unsafe fn has_dont_fragment(ip: impl Frame) -> bool {
-    // SAFETY: guaranteed by the caller.
-    unsafe { ip.load::<u16>(FLAGS) & DONT_FRAGMENT != 0 }
+pub fn has_dont_fragment(ip: impl Frame) -> bool {
+    ip.load(FLAGS) & DONT_FRAGMENT != 0
 }
 
-/// Returns the TTL.
-///
-/// # Safety
-/// The frame slice must be at least [`MIN_LEN`] bytes long.
+/// Returns whether the header has no options and the packet is not a fragment.
 #[inline(always)]
-pub unsafe fn ttl(ip: impl Frame) -> u8 {
-    // SAFETY: guaranteed by the caller.
-    unsafe { ip.load(TTL) }
+pub fn is_plain(ip: impl Frame) -> bool {
+    ip.load(FIRST_BYTE) == NO_OPTIONS && ip.load(FLAGS) & FRAGMENT_BITS == 0
 }
 
 /// Decrements the TTL, which must not be 0, and updates the checksum.
-///
-/// # Safety
-/// The frame slice must be at least [`MIN_LEN`] bytes long.
 #[inline(always)]
-pub unsafe fn decrement_ttl(ip: impl Frame, ttl: u8) {
-    // SAFETY: guaranteed by the caller.
-    unsafe {
-        ip.store(TTL, ttl.wrapping_sub(1));
-        ip.store(CHECKSUM, checksum::ttl_decremented(ip.load(CHECKSUM)));
-    }
+pub fn decrement_ttl(ip: impl Frame, ttl: u8) {
+    ip.store(TTL, ttl.wrapping_sub(1));
+    ip.store(CHECKSUM, checksum::ttl_decremented(ip.load(CHECKSUM)));
 }
 
 /// Writes an IPv4 header with the DF flag and no options, for a `protocol` payload of `len` bytes.
-///
-/// # Safety
-/// The frame slice must be at least [`MIN_LEN`] bytes long.
 #[inline(always)]
-pub unsafe fn write(ip: impl Frame, source: u32, destination: u32, (ttl, protocol): (u8, u8), len: u32) {
+pub fn write(ip: impl Frame, source: u32, destination: u32, (ttl, protocol): (u8, u8), len: u32) {
     let total = ((MIN_LEN as u32 + len) as u16).to_be();
     let first = u32::from_ne_bytes([0x45, 0, 0, 0]) | (total as u32) << 16;
     let second = (DONT_FRAGMENT as u32) << 16;
     let ttl = u16::from_ne_bytes([ttl, protocol]);
     let sum = first as u64 + second as u64 + ttl as u64 + source as u64 + destination as u64;
-    // SAFETY: guaranteed by the caller.
-    unsafe {
-        ip.store(0, first);
-        ip.store(4, second);
-        ip.store(TTL, ttl);
-        ip.store(CHECKSUM, checksum::complete(sum));
-        ip.store(SOURCE, source);
-        ip.store(DESTINATION, destination);
-    }
+    ip.write(0, first);
+    ip.write(4, second);
+    ip.write(TTL.offset, ttl);
+    ip.store(CHECKSUM, checksum::complete(sum));
+    ip.store(SOURCE, source);
+    ip.store(DESTINATION, destination);
 }
 
 /// Turns an IPv4 header into that of a reply: swaps the source and destination addresses, resets the TTL to the
 /// default, and updates the checksum.
-///
-/// # Safety
-/// The frame slice must be at least [`MIN_LEN`] bytes long.
 #[inline(always)]
-pub unsafe fn turn_into_reply(ip: impl Frame) {
-    // SAFETY: guaranteed by the caller.
-    unsafe {
-        let (source, destination): (u32, u32) = (ip.load(SOURCE), ip.load(DESTINATION));
-        ip.store(SOURCE, destination);
-        ip.store(DESTINATION, source);
-        // TTL and protocol are one word of the checksum.
-        let [old_ttl, protocol]: [u8; 2] = ip.load(TTL);
-        let (old, new) = (u16::from_ne_bytes([old_ttl, protocol]), u16::from_ne_bytes([DEFAULT_TTL, protocol]));
-        ip.store(TTL, DEFAULT_TTL);
-        ip.store(CHECKSUM, checksum::update16(ip.load(CHECKSUM), old, new));
-    }
+pub fn turn_into_reply(ip: impl Frame) {
+    let (source, destination) = (ip.load(SOURCE), ip.load(DESTINATION));
+    ip.store(SOURCE, destination);
+    ip.store(DESTINATION, source);
+    // TTL and protocol are one word of the checksum.
+    let [old_ttl, protocol]: [u8; 2] = ip.read(TTL.offset);
+    let (old, new) = (u16::from_ne_bytes([old_ttl, protocol]), u16::from_ne_bytes([DEFAULT_TTL, protocol]));
+    ip.store(TTL, DEFAULT_TTL);
+    ip.store(CHECKSUM, checksum::update16(ip.load(CHECKSUM), old, new));
 }
 
 /// Restores the version/IHL byte, which a node overwrites when it forwards a packet for which it has no flow entry.
@@ -153,21 +124,15 @@ pub unsafe fn turn_into_reply(ip: impl Frame) {
 /// If the kernel or a NIC segmented a GRO packet in transit, it computed the header checksum from the overwritten byte.
 /// In that case, this function also corrects the checksum. Only headers without IP options need this correction,
 /// because GRO packets have no options.
-///
-/// # Safety
-/// The frame slice must be at least [`MIN_LEN`] bytes long.
 #[inline(always)]
-pub unsafe fn restore_first_byte(ip: impl Frame, first_byte: u8) {
-    // SAFETY: guaranteed by the caller.
-    unsafe {
-        let old: [u8; 2] = ip.load(0);
-        let words: [u32; 5] = [ip.load(0), ip.load(4), ip.load(8), ip.load(SOURCE), ip.load(DESTINATION)];
-        let sum = words[0] as u64 + words[1] as u64 + words[2] as u64 + words[3] as u64 + words[4] as u64;
-        ip.store(0, first_byte);
-        if first_byte == 0x45 && checksum::complete(sum) == 0 {
-            let (old, new) = (u16::from_ne_bytes(old), u16::from_ne_bytes([first_byte, old[1]]));
-            ip.store(CHECKSUM, checksum::update16(ip.load(CHECKSUM), old, new));
-        }
+pub fn restore_first_byte(ip: impl Frame, first_byte: u8) {
+    let old: [u8; 2] = ip.read(0);
+    let words: [u32; 5] = [ip.read(0), ip.read(4), ip.read(8), ip.load(SOURCE), ip.load(DESTINATION)];
+    let sum = words[0] as u64 + words[1] as u64 + words[2] as u64 + words[3] as u64 + words[4] as u64;
+    ip.store(FIRST_BYTE, first_byte);
+    if first_byte == NO_OPTIONS && checksum::complete(sum) == 0 {
+        let (old, new) = (u16::from_ne_bytes(old), u16::from_ne_bytes([first_byte, old[1]]));
+        ip.store(CHECKSUM, checksum::update16(ip.load(CHECKSUM), old, new));
     }
 }
 
@@ -243,8 +208,7 @@ mod tests {
                 let check = checksum::of(&bytes).to_ne_bytes();
                 bytes[10..12].copy_from_slice(&check);
             }
-            // SAFETY: the buffer has 20 bytes.
-            unsafe { restore_first_byte(Buffer::new(&mut bytes), 0x45) };
+            restore_first_byte(Buffer::new(&mut bytes), 0x45);
             assert_eq!(bytes, packet(), "checksum computed over the encoded byte: {made_over_mark}");
         }
     }
@@ -253,8 +217,7 @@ mod tests {
     fn removing_forwarding_metadata_does_not_repair_corrupt_ipv4_checksum() {
         let mut bytes = packet();
         (bytes[0], bytes[10]) = (0x25, bytes[10] ^ 0x10);
-        // SAFETY: the buffer has 20 bytes.
-        unsafe { restore_first_byte(Buffer::new(&mut bytes), 0x45) };
+        restore_first_byte(Buffer::new(&mut bytes), 0x45);
         assert_ne!(checksum::of(&bytes), 0);
     }
 
@@ -267,14 +230,10 @@ mod tests {
             let check = checksum::of(&bytes).to_ne_bytes();
             bytes[10..12].copy_from_slice(&check);
             let ip = Buffer::new(&mut bytes);
-            // SAFETY: the buffer has 20 bytes.
-            unsafe {
-                decrement_ttl(ip, ttl(ip));
-                assert_eq!(ttl(ip), from - 1);
-            }
+            decrement_ttl(ip, ip.load(TTL));
+            assert_eq!(ip.load(TTL), from - 1);
             assert_eq!(checksum::of(&bytes), 0);
-            // SAFETY: the buffer has 20 bytes.
-            unsafe { turn_into_reply(Buffer::new(&mut bytes)) };
+            turn_into_reply(Buffer::new(&mut bytes));
             assert_eq!((bytes[8], checksum::of(&bytes)), (64, 0));
             assert_eq!((&bytes[12..16], &bytes[16..]), (&[10, 25, 150, 222][..], &[192, 168, 1, 7][..]));
         }
@@ -284,8 +243,7 @@ mod tests {
     fn ipv4_header_round_trips_with_valid_checksum() {
         let mut bytes = [0xFF; 20];
         let (from, to) = (u32::from_ne_bytes([192, 168, 1, 7]), u32::from_ne_bytes([10, 25, 150, 222]));
-        // SAFETY: the buffer has 20 bytes.
-        unsafe { write(Buffer::new(&mut bytes), from, to, (DEFAULT_TTL, TCP), 1_000) };
+        write(Buffer::new(&mut bytes), from, to, (DEFAULT_TTL, TCP), 1_000);
         let header = parsed(bytes).unwrap();
         assert_eq!((header.source, header.destination), (Addr::v4(from), Addr::v4(to)));
         assert_eq!((header.total_len, header.protocol, header.fragment, bytes[8]), (1_020, TCP, UNFRAGMENTED, 64));

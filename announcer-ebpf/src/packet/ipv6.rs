@@ -1,21 +1,21 @@
 //! The IPv6 header and extension headers (RFC 8200). All functions take a frame slice that starts at the IPv6 header.
 
-use super::Frame;
 use super::ip::{self, FIRST_FRAGMENT, Header, LATER_FRAGMENT, MAX_LEN, UNFRAGMENTED};
+use super::{Field, Frame};
 use crate::abi::Addr;
 
 /// Length of the fixed IPv6 header in bytes.
 pub const LEN: usize = 40;
-/// Offset of the Payload Length field.
-pub const PAYLOAD_LEN: usize = 4;
-/// Offset of the Next Header field.
-pub const NEXT_HEADER: usize = 6;
-/// Offset of the hop limit.
-pub const HOP_LIMIT: usize = 7;
-/// Offset of the source address; the destination follows it.
-pub const SOURCE: usize = 8;
-/// Offset of the destination address.
-pub const DESTINATION: usize = 24;
+/// The Payload Length field.
+pub const PAYLOAD_LEN: Field<u16> = Field::at(4);
+/// The Next Header field.
+pub const NEXT_HEADER: Field<u8> = Field::at(6);
+/// The hop limit.
+pub const HOP_LIMIT: Field<u8> = Field::at(7);
+/// The source address; the destination follows it.
+pub const SOURCE: Field<Addr> = Field::at(8);
+/// The destination address.
+pub const DESTINATION: Field<Addr> = Field::at(24);
 
 const HOP_BY_HOP: u8 = 0;
 const ROUTING: u8 = 43;
@@ -29,29 +29,6 @@ const MAX_EXTENSIONS: u32 = 6;
 const FRAGMENT_OFFSET: u16 = 0xFFF8_u16.to_be();
 /// The M (more fragments) flag, in network byte order.
 const MORE_FRAGMENTS: u16 = 1_u16.to_be();
-
-/// Reads an address.
-///
-/// # Safety
-/// The frame slice must be at least `offset + 16` bytes long.
-#[inline(always)]
-pub unsafe fn addr(ip: impl Frame, offset: usize) -> Addr {
-    // SAFETY: guaranteed by the caller.
-    unsafe { Addr { high: ip.load(offset), low: ip.load(offset + 8) } }
-}
-
-/// Writes an address.
-///
-/// # Safety
-/// The frame slice must be at least `offset + 16` bytes long.
-#[inline(always)]
-pub unsafe fn set_addr(ip: impl Frame, offset: usize, addr: Addr) {
-    // SAFETY: guaranteed by the caller.
-    unsafe {
-        ip.store(offset, addr.high);
-        ip.store(offset + 8, addr.low);
-    }
-}
 
 /// Returns whether a Next Header value is one of the extension headers that [`header`] skips. If a parsed header's
 /// protocol is one, the packet has more of them than the parser's limit, or is a later fragment.
@@ -74,16 +51,8 @@ pub fn header_of(ip: impl Frame, big_tcp_len: u32) -> Option<Header> {
     if !ip.has(LEN) {
         return None;
     }
-    // SAFETY: the length was checked above.
-    let (first_byte, payload_len, next_header, source, destination) = unsafe {
-        (
-            ip.load::<u8>(0),
-            ip.load::<u16>(PAYLOAD_LEN),
-            ip.load::<u8>(NEXT_HEADER),
-            addr(ip, SOURCE),
-            addr(ip, DESTINATION),
-        )
-    };
+    let (first_byte, payload_len, next_header) = (ip.load(ip::FIRST_BYTE), ip.load(PAYLOAD_LEN), ip.load(NEXT_HEADER));
+    let (source, destination) = (ip.load(SOURCE), ip.load(DESTINATION));
     if first_byte >> 4 != 6 {
         return None;
     }
@@ -111,22 +80,19 @@ pub fn header_of(ip: impl Frame, big_tcp_len: u32) -> Option<Header> {
         if !extension.has(8) {
             return None;
         }
-        // SAFETY: the length was checked above.
-        unsafe {
-            header.protocol = extension.load(0);
-            if is_fragment {
-                let offset_and_flags: u16 = extension.load(2);
-                header.id = extension.load(4);
-                header.header_len += 8;
-                if offset_and_flags & FRAGMENT_OFFSET != 0 {
-                    header.fragment = LATER_FRAGMENT;
-                    break;
-                }
-                // A fragment without an offset and without more fragments is a whole packet (RFC 6946).
-                header.fragment = if offset_and_flags & MORE_FRAGMENTS != 0 { FIRST_FRAGMENT } else { UNFRAGMENTED };
-            } else {
-                header.header_len += 8 + u32::from(extension.load::<u8>(1)) * 8;
+        header.protocol = extension.read(0);
+        if is_fragment {
+            let offset_and_flags: u16 = extension.read(2);
+            header.id = extension.read(4);
+            header.header_len += 8;
+            if offset_and_flags & FRAGMENT_OFFSET != 0 {
+                header.fragment = LATER_FRAGMENT;
+                break;
             }
+            // A fragment without an offset and without more fragments is a whole packet (RFC 6946).
+            header.fragment = if offset_and_flags & MORE_FRAGMENTS != 0 { FIRST_FRAGMENT } else { UNFRAGMENTED };
+        } else {
+            header.header_len += 8 + u32::from(extension.read::<u8>(1)) * 8;
         }
         if header.header_len > MAX_LEN {
             return None;
@@ -137,35 +103,23 @@ pub fn header_of(ip: impl Frame, big_tcp_len: u32) -> Option<Header> {
 }
 
 /// Writes an IPv6 header without extension headers, for a `protocol` payload of `len` bytes.
-///
-/// # Safety
-/// The frame slice must be at least [`LEN`] bytes long.
 #[inline(always)]
-pub unsafe fn write(ip: impl Frame, source: Addr, destination: Addr, protocol: u8, len: u32) {
-    // SAFETY: guaranteed by the caller.
-    unsafe {
-        ip.store(0, u32::from_ne_bytes([0x60, 0, 0, 0]));
-        ip.store(PAYLOAD_LEN, (len as u16).to_be());
-        ip.store(NEXT_HEADER, u16::from_ne_bytes([protocol, ip::DEFAULT_TTL]));
-        set_addr(ip, SOURCE, source);
-        set_addr(ip, DESTINATION, destination);
-    }
+pub fn write(ip: impl Frame, source: Addr, destination: Addr, protocol: u8, len: u32) {
+    ip.write(0, u32::from_ne_bytes([0x60, 0, 0, 0]));
+    ip.store(PAYLOAD_LEN, (len as u16).to_be());
+    ip.write(NEXT_HEADER.offset, u16::from_ne_bytes([protocol, ip::DEFAULT_TTL]));
+    ip.store(SOURCE, source);
+    ip.store(DESTINATION, destination);
 }
 
 /// Turns an IPv6 header into that of a reply: swaps the source and destination addresses, which does not change any
 /// checksum, and resets the hop limit to the default.
-///
-/// # Safety
-/// The frame slice must be at least [`LEN`] bytes long.
 #[inline(always)]
-pub unsafe fn turn_into_reply(ip: impl Frame) {
-    // SAFETY: guaranteed by the caller.
-    unsafe {
-        let (source, destination) = (addr(ip, SOURCE), addr(ip, DESTINATION));
-        set_addr(ip, SOURCE, destination);
-        set_addr(ip, DESTINATION, source);
-        ip.store(HOP_LIMIT, ip::DEFAULT_TTL);
-    }
+pub fn turn_into_reply(ip: impl Frame) {
+    let (source, destination) = (ip.load(SOURCE), ip.load(DESTINATION));
+    ip.store(SOURCE, destination);
+    ip.store(DESTINATION, source);
+    ip.store(HOP_LIMIT, ip::DEFAULT_TTL);
 }
 
 #[cfg(test)]
@@ -183,7 +137,7 @@ mod tests {
         extensions.iter().for_each(|extension| bytes.extend(*extension));
         bytes.resize(bytes.len() + rest, 0);
         let payload = (bytes.len() - LEN) as u16;
-        bytes[PAYLOAD_LEN..PAYLOAD_LEN + 2].copy_from_slice(&payload.to_be_bytes());
+        bytes[PAYLOAD_LEN.offset..][..2].copy_from_slice(&payload.to_be_bytes());
         bytes
     }
 
@@ -234,11 +188,8 @@ mod tests {
         let (from, to) = (Addr { high: 1, low: 2 }, Addr { high: 3, low: 4 });
         let mut bytes = vec![0xFF; 60];
         let ip = Buffer::new(&mut bytes);
-        // SAFETY: the buffer has 60 bytes.
-        unsafe {
-            write(ip, from, to, TCP, 20);
-            turn_into_reply(ip);
-        }
+        write(ip, from, to, TCP, 20);
+        turn_into_reply(ip);
         let read = header(ip);
         let header = Header {
             source: to,
@@ -249,7 +200,7 @@ mod tests {
             protocol: TCP,
             fragment: UNFRAGMENTED,
         };
-        assert_eq!((read, bytes[HOP_LIMIT]), (Some(header), 64));
+        assert_eq!((read, bytes[HOP_LIMIT.offset]), (Some(header), 64));
     }
 
     #[test]

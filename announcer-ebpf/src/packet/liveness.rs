@@ -42,8 +42,8 @@ pub const fn is_liveness_message(first_byte: u8) -> bool {
     first_byte & 0x8F < 5 && first_byte & 0x70 == 0
 }
 
-/// Returns the value of [`LivenessMessage::term`] in a message that is routed to `addr`: an IPv4 address in network byte
-/// order, or a non-zero digest of an IPv6 address.
+/// Returns the value of [`LivenessMessage::term`] in a message that is routed to `addr`: an IPv4 address in network
+/// byte order, or a non-zero digest of an IPv6 address.
 #[inline(always)]
 #[must_use]
 pub const fn routed_term(addr: Addr) -> u64 {
@@ -107,43 +107,31 @@ impl LivenessMessage {
     }
 
     /// Writes the message and its tag.
-    ///
-    /// # Safety
-    /// The frame slice must be at least [`LEN`] bytes long.
     #[inline(always)]
-    pub unsafe fn write(&self, frame: impl Frame, tag: u64) {
-        // SAFETY: guaranteed by the caller.
-        unsafe {
-            frame.store(0, self.first_word());
-            frame.store(8, self.nonce);
-            frame.store(16, self.vip.high);
-            frame.store(24, self.vip.low);
-            frame.store(32, self.term);
-            frame.store(40, tag);
-            frame.store(48, 0_u64);
-        }
+    pub fn write(&self, frame: impl Frame, tag: u64) {
+        frame.write(0, self.first_word());
+        frame.write(8, self.nonce);
+        frame.write(16, self.vip.high);
+        frame.write(24, self.vip.low);
+        frame.write(32, self.term);
+        frame.write(40, tag);
+        frame.write(48, 0_u64);
     }
 
     /// Reads a message and its tag.
-    ///
-    /// # Safety
-    /// The frame slice must be at least [`LEN`] bytes long.
     #[inline(always)]
     #[must_use]
-    pub unsafe fn read(frame: impl Frame) -> (Self, u64) {
-        // SAFETY: guaranteed by the caller.
-        unsafe {
-            let first_word: u64 = frame.load(0);
-            let vip = Addr { high: frame.load(16), low: frame.load(24) };
-            let message = Self {
-                kind: first_word as u8,
-                silence: (first_word >> 32) as u32,
-                nonce: frame.load(8),
-                vip,
-                term: frame.load(32),
-            };
-            (message, frame.load(40))
-        }
+    pub fn read(frame: impl Frame) -> (Self, u64) {
+        let first_word: u64 = frame.read(0);
+        let vip = Addr { high: frame.read(16), low: frame.read(24) };
+        let message = Self {
+            kind: first_word as u8,
+            silence: (first_word >> 32) as u32,
+            nonce: frame.read(8),
+            vip,
+            term: frame.read(32),
+        };
+        (message, frame.read(40))
     }
 }
 
@@ -163,8 +151,7 @@ mod tests {
             LivenessMessage { kind: YIELD_REQUEST, silence: 7, nonce: 8, vip: Addr { high: 9, low: 10 }, term: 11 };
         let mut bytes = [0xFF; LEN];
         let tag = message.tag(KEY, A, B);
-        // SAFETY: the buffer has LEN bytes.
-        let read = unsafe {
+        let read = {
             message.write(Buffer::new(&mut bytes), tag);
             LivenessMessage::read(Buffer::new(&mut bytes))
         };

@@ -2,7 +2,7 @@
 //! the part that begins with the ICMPv6 header.
 
 use super::ethernet::Mac;
-use super::{Frame, ip, ipv6};
+use super::{Field, Frame, icmp, ip, ipv6};
 use crate::abi::Addr;
 use crate::checksum;
 
@@ -13,9 +13,9 @@ pub const ADVERTISEMENT_LEN: usize = 32;
 
 const SOLICITATION: u16 = u16::from_ne_bytes([135, 0]);
 const ADVERTISEMENT: u16 = u16::from_ne_bytes([136, 0]);
-const CHECKSUM: usize = 2;
-const FLAGS: usize = 4;
-const TARGET: usize = 8;
+const FLAGS: Field<u32> = Field::at(4);
+/// The Target Address field.
+pub const TARGET: Field<Addr> = Field::at(8);
 const OPTIONS: usize = 24;
 
 const SOLICITED: u32 = u32::from_ne_bytes([0x40, 0, 0, 0]);
@@ -44,26 +44,11 @@ pub struct NdpMessage {
     pub target: Addr,
 }
 
-/// Returns the target address of a message.
-///
-/// # Safety
-/// `message` must be at least [`MIN_LEN`] bytes long.
-#[inline(always)]
-pub unsafe fn target(message: impl Frame) -> Addr {
-    // SAFETY: guaranteed by the caller.
-    unsafe { ipv6::addr(message, TARGET) }
-}
-
 /// Parses a message. `None` for other messages, and for those that hosts must ignore (wrong hop limit, code, checksum
-/// or length).
-///
-/// # Safety
-/// `ip` must be at least [`ipv6::LEN`] bytes long, and `message` at least [`MIN_LEN`].
+/// or length). `message` must have at least [`MIN_LEN`] bytes.
 #[inline(always)]
-pub unsafe fn parse<F: Frame>(ip: F, message: F, header: &ip::Header) -> Option<NdpMessage> {
-    // SAFETY: guaranteed by the caller.
-    let (kind, hop_limit, target) =
-        unsafe { (message.load::<u16>(0), ip.load::<u8>(ipv6::HOP_LIMIT), target(message)) };
+pub fn parse<F: Frame>(ip: F, message: F, header: &ip::Header) -> Option<NdpMessage> {
+    let (kind, hop_limit, target) = (message.load(icmp::TYPE_AND_CODE), ip.load(ipv6::HOP_LIMIT), message.load(TARGET));
     let len = header.total_len.wrapping_sub(header.header_len);
     if (kind != SOLICITATION && kind != ADVERTISEMENT) || hop_limit != HOP_LIMIT || len < MIN_LEN as u32 {
         return None;
@@ -77,8 +62,7 @@ pub unsafe fn parse<F: Frame>(ip: F, message: F, header: &ip::Header) -> Option<
         if !words.has(8) {
             return None;
         }
-        // SAFETY: the length was checked above.
-        unsafe { sum += u64::from(words.load::<u32>(0)) + u64::from(words.load::<u32>(4)) };
+        sum += u64::from(words.read::<u32>(0)) + u64::from(words.read::<u32>(4));
         offset += 8;
     }
     if offset != len || checksum::complete(sum) != 0 {
@@ -89,32 +73,26 @@ pub unsafe fn parse<F: Frame>(ip: F, message: F, header: &ip::Header) -> Option<
 
 /// Overwrites a solicitation with an advertisement that maps `target` to `mac`. Duplicate address detection sends
 /// solicitations from the unspecified address (RFC 4862 5.4); the reply then goes to all nodes.
-///
-/// # Safety
-/// `ip` must be at least [`ipv6::LEN`] plus [`ADVERTISEMENT_LEN`] bytes long.
 #[inline(always)]
-pub unsafe fn write_advertisement(ip: impl Frame, target: Addr, requester: Addr, mac: Mac) {
+pub fn write_advertisement(ip: impl Frame, target: Addr, requester: Addr, mac: Mac) {
     let solicited = !requester.is_unspecified();
     let to = if solicited { requester } else { ALL_NODES };
-    // SAFETY: guaranteed by the caller.
-    unsafe {
-        ipv6::write(ip, target, to, ip::ICMPV6, ADVERTISEMENT_LEN as u32);
-        ip.store(ipv6::HOP_LIMIT, HOP_LIMIT);
-        let message = ip.part(ipv6::LEN);
-        message.store(0, ADVERTISEMENT);
-        message.store(CHECKSUM, 0_u16);
-        message.store(FLAGS, if solicited { SOLICITED | OVERRIDE } else { OVERRIDE });
-        ipv6::set_addr(message, TARGET, target);
-        message.store(OPTIONS, TARGET_MAC);
-        mac.store(message, OPTIONS + 2);
-        let mut sum = u64::from(checksum::pseudo_header(target, to, ip::ICMPV6, ADVERTISEMENT_LEN as u32));
-        let mut offset = 0;
-        while offset < ADVERTISEMENT_LEN {
-            sum += u64::from(message.load::<u32>(offset));
-            offset += 4;
-        }
-        message.store(CHECKSUM, checksum::complete(sum));
+    ipv6::write(ip, target, to, ip::ICMPV6, ADVERTISEMENT_LEN as u32);
+    ip.store(ipv6::HOP_LIMIT, HOP_LIMIT);
+    let message = ip.part(ipv6::LEN);
+    message.store(icmp::TYPE_AND_CODE, ADVERTISEMENT);
+    message.store(icmp::CHECKSUM, 0_u16);
+    message.store(FLAGS, if solicited { SOLICITED | OVERRIDE } else { OVERRIDE });
+    message.store(TARGET, target);
+    message.write(OPTIONS, TARGET_MAC);
+    mac.store(message, OPTIONS + 2);
+    let mut sum = u64::from(checksum::pseudo_header(target, to, ip::ICMPV6, ADVERTISEMENT_LEN as u32));
+    let mut offset = 0;
+    while offset < ADVERTISEMENT_LEN {
+        sum += u64::from(message.read::<u32>(offset));
+        offset += 4;
     }
+    message.store(icmp::CHECKSUM, checksum::complete(sum));
 }
 
 #[cfg(test)]
@@ -152,8 +130,7 @@ mod tests {
     fn read(mut bytes: Vec<u8>) -> Option<NdpMessage> {
         let ip = Buffer::new(&mut bytes);
         let header = ipv6::header(ip).unwrap();
-        // SAFETY: the tests' packets are whole.
-        unsafe { parse(ip, ip.part(40), &header) }
+        parse(ip, ip.part(40), &header)
     }
 
     #[test]
@@ -189,10 +166,8 @@ mod tests {
         for (from, to, flags) in [("fe80::7", "fe80::7", 0x60), ("::", "ff02::1", 0x20)] {
             let mut bytes = vec![0; 72];
             let ip = Buffer::new(&mut bytes);
-            // SAFETY: the buffer has 72 bytes.
-            unsafe { write_advertisement(ip, target, Addr::from(from.parse::<Ipv6Addr>().unwrap()), mac) };
-            // SAFETY: the buffer has 72 bytes.
-            let read = unsafe { parse(ip, ip.part(40), &ipv6::header(ip).unwrap()) };
+            write_advertisement(ip, target, Addr::from(from.parse::<Ipv6Addr>().unwrap()), mac);
+            let read = parse(ip, ip.part(40), &ipv6::header(ip).unwrap());
             assert_eq!(read, Some(NdpMessage { is_solicitation: false, target }));
             let header = Ipv6Header::from_slice(&bytes).unwrap().0;
             assert_eq!(Ipv6Addr::from(header.destination), to.parse::<Ipv6Addr>().unwrap());

@@ -1,6 +1,6 @@
 //! TCP (RFC 9293) and UDP (RFC 768) headers. All functions take a frame slice that starts at the L4 header.
 
-use super::{Frame, ip, ipv4, ipv6};
+use super::{Field, Frame, ip, ipv4, ipv6};
 use crate::abi::Addr;
 use crate::checksum::ChecksumDelta;
 
@@ -8,24 +8,30 @@ use crate::checksum::ChecksumDelta;
 pub const TCP_LEN: usize = 20;
 /// Length of a UDP header in bytes.
 pub const UDP_LEN: usize = 8;
-/// Offset of the source port.
-pub const SOURCE_PORT: usize = 0;
-/// Offset of the destination port.
-pub const DESTINATION_PORT: usize = 2;
-/// Offset of TCP's sequence number.
-pub const SEQUENCE: usize = 4;
-/// Offset of TCP's acknowledgement number.
-pub const ACKNOWLEDGEMENT: usize = 8;
-/// Offset of the byte whose high nibble is the TCP Data Offset (the header length in 32-bit words).
-pub const DATA_OFFSET: usize = 12;
-/// Offset of TCP's flags.
-pub const TCP_FLAGS: usize = 13;
-/// Offset of TCP's checksum.
-pub const TCP_CHECKSUM: usize = 16;
-/// Offset of TCP's urgent pointer.
-pub const URGENT_POINTER: usize = 18;
-/// Offset of UDP's checksum.
-pub const UDP_CHECKSUM: usize = 6;
+/// Length of both ports in bytes.
+pub const PORTS_LEN: usize = 4;
+/// Both ports as one word; see [`ports`].
+pub const PORTS: Field<u32> = Field::at(0);
+/// The source port.
+pub const SOURCE_PORT: Field<u16> = Field::at(0);
+/// The destination port.
+pub const DESTINATION_PORT: Field<u16> = Field::at(2);
+/// TCP's sequence number.
+pub const SEQUENCE: Field<u32> = Field::at(4);
+/// TCP's acknowledgement number.
+pub const ACKNOWLEDGEMENT: Field<u32> = Field::at(8);
+/// The byte whose high nibble is the TCP Data Offset (the header length in 32-bit words).
+pub const DATA_OFFSET: Field<u8> = Field::at(12);
+/// TCP's flags.
+pub const TCP_FLAGS: Field<u8> = Field::at(13);
+/// TCP's checksum.
+pub const TCP_CHECKSUM: Field<u16> = Field::at(16);
+/// TCP's urgent pointer.
+pub const URGENT_POINTER: Field<u16> = Field::at(18);
+/// UDP's Length field.
+pub const UDP_LENGTH: Field<u16> = Field::at(4);
+/// UDP's checksum.
+pub const UDP_CHECKSUM: Field<u16> = Field::at(6);
 
 /// Kind and length of the TCP MSS option, in network byte order.
 pub const MSS_OPTION: u16 = u16::from_ne_bytes([2, 4]);
@@ -48,6 +54,13 @@ pub const fn is_new_connection(flags: u8) -> bool {
     flags & (SYN | ACK | RST) == SYN
 }
 
+/// Packs two ports into one word in header order. All values are in network byte order.
+#[inline(always)]
+#[must_use]
+pub const fn ports(source: u16, destination: u16) -> u32 {
+    source as u32 | (destination as u32) << 16
+}
+
 /// Returns the minimum header length of this protocol, in bytes.
 #[inline(always)]
 #[must_use]
@@ -64,44 +77,32 @@ pub struct Target {
 }
 
 /// Translates the destination from the VIP to a pod (DNAT): rewrites addresses and ports, and updates all checksums.
-///
-/// # Safety
-/// `ip` must contain a complete IP header. `protocol` must be TCP or UDP, and `l4` at least [`min_len`] bytes long.
 #[inline(always)]
-pub unsafe fn rewrite_target<F: Frame>(ip: F, l4: F, v6: bool, protocol: u8, to: Target) {
-    // SAFETY: guaranteed by the caller.
-    unsafe {
-        let old: u32 = l4.load(SOURCE_PORT);
-        let new = to.client_port as u32 | (to.port as u32) << 16;
-        l4.store(SOURCE_PORT, new);
-        let change = set_destination(ip, v6, to.addr).and(ChecksumDelta::word32(old, new));
-        if protocol == ip::TCP {
-            l4.store(TCP_CHECKSUM, change.apply(l4.load(TCP_CHECKSUM)));
-        } else {
-            l4.store(UDP_CHECKSUM, change.apply_udp(l4.load(UDP_CHECKSUM)));
-        }
+pub fn rewrite_target<F: Frame>(ip: F, l4: F, v6: bool, protocol: u8, to: Target) {
+    let old = l4.load(PORTS);
+    let new = ports(to.client_port, to.port);
+    l4.store(PORTS, new);
+    let change = set_destination(ip, v6, to.addr).and(ChecksumDelta::word32(old, new));
+    if protocol == ip::TCP {
+        l4.store(TCP_CHECKSUM, change.apply(l4.load(TCP_CHECKSUM)));
+    } else {
+        l4.store(UDP_CHECKSUM, change.apply_udp(l4.load(UDP_CHECKSUM)));
     }
 }
 
 /// Rewrites the destination address and updates the IPv4 header checksum. Returns the delta to apply to the L4
 /// checksum, which covers the address through the pseudo-header.
-///
-/// # Safety
-/// `ip` must contain a complete IP header.
 #[inline(always)]
-pub unsafe fn set_destination(ip: impl Frame, v6: bool, to: Addr) -> ChecksumDelta {
-    // SAFETY: guaranteed by the caller.
-    unsafe {
-        if v6 {
-            let change = ChecksumDelta::addr(ipv6::addr(ip, ipv6::DESTINATION), to);
-            ipv6::set_addr(ip, ipv6::DESTINATION, to);
-            change
-        } else {
-            let change = ChecksumDelta::word32(ip.load(ipv4::DESTINATION), to.as_v4());
-            ip.store(ipv4::DESTINATION, to.as_v4());
-            ip.store(ipv4::CHECKSUM, change.apply(ip.load(ipv4::CHECKSUM)));
-            change
-        }
+pub fn set_destination(ip: impl Frame, v6: bool, to: Addr) -> ChecksumDelta {
+    if v6 {
+        let change = ChecksumDelta::addr(ip.load(ipv6::DESTINATION), to);
+        ip.store(ipv6::DESTINATION, to);
+        change
+    } else {
+        let change = ChecksumDelta::word32(ip.load(ipv4::DESTINATION), to.as_v4());
+        ip.store(ipv4::DESTINATION, to.as_v4());
+        ip.store(ipv4::CHECKSUM, change.apply(ip.load(ipv4::CHECKSUM)));
+        change
     }
 }
 
@@ -142,7 +143,7 @@ mod tests {
 
     fn packet(v6: bool, protocol: u8, l4: &[u8]) -> Vec<u8> {
         let mut packet = head(v6, protocol, l4.len());
-        let at = packet.len() + if protocol == ip::TCP { TCP_CHECKSUM } else { UDP_CHECKSUM };
+        let at = packet.len() + if protocol == ip::TCP { TCP_CHECKSUM } else { UDP_CHECKSUM }.offset;
         packet.extend(l4);
         packet[at..at + 2].fill(0);
         let check = l4_check(v6, &packet).to_ne_bytes();
@@ -153,8 +154,7 @@ mod tests {
     fn moved(packet: &mut [u8], v6: bool, to: Target) {
         let protocol = packet[if v6 { 6 } else { 9 }];
         let ip = Buffer::new(packet);
-        // SAFETY: the tests' packets are whole.
-        unsafe { rewrite_target(ip, ip.part(if v6 { 40 } else { 20 }), v6, protocol, to) };
+        rewrite_target(ip, ip.part(if v6 { 40 } else { 20 }), v6, protocol, to);
     }
 
     proptest! {

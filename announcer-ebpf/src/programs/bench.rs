@@ -6,26 +6,29 @@ use announcer_ebpf::{
     bench::{BenchFrame, HEAD_BYTES, KNOWN, KNOWN_FLOWS, LONG_BYTES, MANY, MANY_FLOWS, PAIRS, SAME},
     conntrack::Phase,
     packet::{
-        Frame, ethernet, ip, ipv4,
+        Field, Frame, ethernet, ip, ipv4,
         transport::{ACK, SYN},
     },
 };
 use aya_ebpf::{
     Global,
-    bindings::{__sk_buff, TC_ACT_OK, xdp_action::XDP_TX, xdp_md},
+    bindings::{TC_ACT_OK, xdp_action::XDP_TX},
     macros::{classifier, map, xdp},
     maps::Array,
     programs::{TcContext, XdpContext},
 };
 
-use super::{backend::half_open, egress, hook::Xdp, ingress, packet_pointer::PacketPointer};
+use super::{backend::half_open, egress, ingress};
+use crate::kernel::{Context, PacketPointer, SharedMap, Skb, Xdp};
 
 /// The benchmark's traffic pattern, which determines how consecutive packets differ. It is constant at load time, so
 /// the verifier removes unused branches.
+#[expect(unsafe_code, reason = "the loader finds the variable by its name")]
 #[unsafe(no_mangle)]
 static VARY: Global<u32> = Global::new(0);
 
 /// Non-zero if the benchmark's test frame is IPv6. The value is constant at load time.
+#[expect(unsafe_code, reason = "the loader finds the variable by its name")]
 #[unsafe(no_mangle)]
 static IPV6: Global<u32> = Global::new(0);
 
@@ -36,35 +39,37 @@ static BENCH: Array<BenchFrame> = Array::with_max_entries(1, 0);
 const CLIENT_V4: (usize, usize) = (28, 34);
 const CLIENT_V6: (usize, usize) = (36, 54);
 
-/// Offset of the TCP flags in an IPv4 packet without options.
-const TCP_FLAGS_V4: usize = 47;
+/// The TCP flags in an IPv4 packet without options.
+const TCP_FLAGS_V4: Field<u8> = Field::at(47);
 
 #[xdp]
 fn bench_xdp(ctx: XdpContext) -> u32 {
-    let verdict = ingress::frame(Xdp(ctx.ctx)) as u32;
+    let xdp = Xdp::from(ctx);
+    let verdict = ingress::frame(xdp) as u32;
     if VARY.load() == PAIRS {
-        answer_syn(PacketPointer::of_xdp(ctx.ctx));
+        answer_syn(xdp.frame());
     }
-    restore_xdp(ctx.ctx);
+    restore(xdp.frame());
     verdict
 }
 
 #[xdp]
 fn bench_xdp_control(ctx: XdpContext) -> u32 {
-    restore_xdp(ctx.ctx);
+    restore(Xdp::from(ctx).frame());
     XDP_TX
 }
 
 #[classifier]
 fn bench_egress(ctx: TcContext) -> i32 {
+    let skb = Skb::from(ctx);
     // First, as a tail call does not return.
-    restore_skb(ctx.skb.skb);
-    egress::reply(&ctx)
+    restore(skb.frame());
+    egress::reply(skb)
 }
 
 #[classifier]
 fn bench_egress_control(ctx: TcContext) -> i32 {
-    restore_skb(ctx.skb.skb);
+    restore(Skb::from(ctx).frame());
     TC_ACT_OK
 }
 
@@ -75,74 +80,57 @@ fn bench_egress_floor(_: TcContext) -> i32 {
 
 /// Marks a half-open flow as answered, as the pod's SYN-ACK would. The next TCP segment then establishes the flow.
 #[inline(never)]
-fn answer_syn(frame: PacketPointer) -> u32 {
-    // SAFETY: the length is checked before the headers are read; a map value.
-    unsafe {
-        if frame.has(HEAD_BYTES) && frame.load::<u8>(TCP_FLAGS_V4) == SYN {
-            let client = Addr::v4(frame.load(ethernet::LEN + ipv4::SOURCE));
-            if let Some(flow) =
-                half_open::find_inlined(&FlowTableKey::of_port(client, frame.load(CLIENT_V4.1), ip::TCP))
-            {
-                (*flow).state = Phase::Answered.into();
-            }
-        }
+fn answer_syn(frame: PacketPointer) {
+    if !frame.has(HEAD_BYTES) || frame.load(TCP_FLAGS_V4) != SYN {
+        return;
     }
-    0
-}
-
-#[inline(always)]
-fn restore_xdp(ctx: *mut xdp_md) {
-    restore(PacketPointer::of_xdp(ctx));
-}
-
-#[inline(always)]
-fn restore_skb(skb: *mut __sk_buff) {
-    restore(PacketPointer::of_skb(skb));
+    let client = Addr::v4(frame.part(ethernet::LEN).load(ipv4::SOURCE));
+    let key = FlowTableKey::of_port(client, frame.read(CLIENT_V4.1), ip::TCP);
+    if let Some(mut flow) = half_open::find_inlined(&key) {
+        flow.state = Phase::Answered.into();
+    }
 }
 
 /// Restores the start of the frame, and varies the client address and port according to `VARY`. This invalidates the L4
 /// checksum, but no program verifies it.
 #[inline(always)]
 fn restore(frame: PacketPointer) {
-    let Some(bench) = BENCH.get_ptr_mut(0) else { return };
+    let Some(mut bench) = BENCH.lookup_mut(0) else { return };
     if !frame.has(HEAD_BYTES) {
         return;
     }
-    // SAFETY: a map value, used by the benchmark's only CPU; the frame's length is checked.
-    unsafe {
-        let [a, b, c, d, e, f, g, h] = (*bench).head;
-        frame.store(0, a);
-        frame.store(8, b);
-        frame.store(16, c);
-        frame.store(24, d);
-        frame.store(32, e);
-        frame.store(40, f);
-        frame.store(48, g);
-        frame.store(56, h);
-        if frame.has(LONG_BYTES) {
-            let [a, b, c] = (*bench).rest;
-            frame.store(64, a);
-            frame.store(72, b);
-            frame.store(80, c);
+    let [a, b, c, d, e, f, g, h] = bench.head;
+    frame.write(0, a);
+    frame.write(8, b);
+    frame.write(16, c);
+    frame.write(24, d);
+    frame.write(32, e);
+    frame.write(40, f);
+    frame.write(48, g);
+    frame.write(56, h);
+    if frame.has(LONG_BYTES) {
+        let [a, b, c] = bench.rest;
+        frame.write(64, a);
+        frame.write(72, b);
+        frame.write(80, c);
+    }
+    let vary = VARY.load();
+    if vary != SAME {
+        let counter = bench.counter.wrapping_add(1);
+        bench.counter = counter;
+        let number = if vary == PAIRS { counter / 2 } else { counter };
+        // An odd factor gives a permutation, so consecutive flows are far apart in the tables.
+        let mixed = number.wrapping_mul(0x9E37_79B1);
+        let flow = match vary {
+            MANY => mixed >> (32 - MANY_FLOWS.trailing_zeros()),
+            KNOWN => mixed >> (32 - KNOWN_FLOWS.trailing_zeros()),
+            _ => mixed,
+        };
+        if vary == PAIRS {
+            frame.store(TCP_FLAGS_V4, if counter % 2 == 0 { SYN } else { ACK });
         }
-        let vary = VARY.load();
-        if vary != SAME {
-            let counter = (*bench).counter.wrapping_add(1);
-            (*bench).counter = counter;
-            let number = if vary == PAIRS { counter / 2 } else { counter };
-            // An odd factor gives a permutation, so consecutive flows are far apart in the tables.
-            let mixed = number.wrapping_mul(0x9E37_79B1);
-            let flow = match vary {
-                MANY => mixed >> (32 - MANY_FLOWS.trailing_zeros()),
-                KNOWN => mixed >> (32 - KNOWN_FLOWS.trailing_zeros()),
-                _ => mixed,
-            };
-            if vary == PAIRS {
-                frame.store(TCP_FLAGS_V4, if counter % 2 == 0 { SYN } else { ACK });
-            }
-            let (address, port) = if IPV6.load() == 0 { CLIENT_V4 } else { CLIENT_V6 };
-            frame.store(address, (flow >> 16) as u16);
-            frame.store(port, flow as u16);
-        }
+        let (address, port) = if IPV6.load() == 0 { CLIENT_V4 } else { CLIENT_V6 };
+        frame.write(address, (flow >> 16) as u16);
+        frame.write(port, flow as u16);
     }
 }

@@ -19,8 +19,10 @@
 //! - [`backend`]: the flow tables, pod selection and address translation.
 //! - [`egress`]: replies and ICMP errors from pods.
 //! - [`responders`]: ARP, NDP, BFD, liveness probes, pings, TCP resets and ICMP errors.
-//! - [`lookup`]: the agent's tables and the Bloom filter; [`packet_context`]: slow path state; [`hook`]: XDP or tc.
-//! - [`capture`]: packet capture; [`packet_pointer`]: packet access; [`counters`], [`debug_log`]: outcomes.
+//! - [`hook`]: the differences between XDP and tc; [`packet_context`]: the slow path's state, which [`parse`] fills in.
+//! - [`lookup`]: the agent's tables and the Bloom filter; [`capture`], [`counters`], [`debug_log`]: outcomes.
+//!
+//! All of this is safe Rust. [`crate::kernel`] provides the packet, the helpers, and handles to map values.
 
 mod backend;
 #[cfg(feature = "bench")]
@@ -29,14 +31,17 @@ mod capture;
 mod counters;
 mod debug_log;
 mod egress;
+mod encapsulation;
 mod hook;
 mod ingress;
 mod lookup;
 mod next_hop;
 mod packet_context;
-mod packet_pointer;
+mod parse;
 mod responders;
 mod tc_hook;
+mod tc_rewrite;
+mod xdp_hook;
 
 use announcer_ebpf::packet::ethernet::VLAN_ID;
 use aya_ebpf::{
@@ -44,23 +49,25 @@ use aya_ebpf::{
     macros::{classifier, xdp},
     programs::{TcContext, XdpContext},
 };
-use hook::{GlobalFunctions, Hook, Tc, Xdp};
 
-pub(crate) use self::packet_context::PacketContext;
+use self::hook::Hook;
+use crate::kernel::{Skb, Xdp};
 
 /// Entry point of the XDP program for the node's uplink interfaces.
 #[xdp]
 fn announcer_xdp(ctx: XdpContext) -> u32 {
-    let action = ingress::frame(Xdp(ctx.ctx));
-    debug_log::log_frame(&ctx);
+    let xdp = Xdp::from(ctx);
+    let action = ingress::frame(xdp);
+    debug_log::log_frame(xdp);
     action as u32
 }
 
 /// Multi-buffer XDP, for interfaces with a large MTU. The headers are always in the first buffer.
 #[xdp(frags)]
 fn announcer_frags(ctx: XdpContext) -> u32 {
-    let action = ingress::frame(Xdp(ctx.ctx));
-    debug_log::log_frame(&ctx);
+    let xdp = Xdp::from(ctx);
+    let action = ingress::frame(xdp);
+    debug_log::log_frame(xdp);
     action as u32
 }
 
@@ -68,42 +75,41 @@ fn announcer_frags(ctx: XdpContext) -> u32 {
 /// attached.
 #[xdp]
 fn announcer_slow_path(ctx: XdpContext) -> u32 {
-    let hook = Xdp(ctx.ctx);
-    hook.finish(capture::observed(hook, GlobalFunctions::slow_path)) as u32
+    let xdp = Xdp::from(ctx);
+    xdp.finish(capture::observed(xdp, ingress::slow_path)) as u32
 }
 
 /// Entry point of the tc ingress program for the node's uplink interfaces. It runs instead of, or in addition to, XDP.
 #[classifier]
 fn announcer_ingress(ctx: TcContext) -> i32 {
+    let skb = Skb::from(ctx);
     // A VLAN frame belongs to another interface. VLAN 0 is only a priority tag (IEEE 802.1Q).
-    // SAFETY: the kernel passes a valid context.
-    if unsafe { (*ctx.skb.skb).vlan_present != 0 && (*ctx.skb.skb).vlan_tci & u32::from(VLAN_ID) != 0 } {
+    if skb.vlan_present() != 0 && skb.vlan_tci() & u32::from(VLAN_ID) != 0 {
         return TC_ACT_UNSPEC;
     }
-    let hook = Tc(ctx.skb.skb);
-    hook.pull();
-    let action = ingress::frame(hook);
+    tc_hook::pull_headers(skb);
+    let action = ingress::frame(skb);
     // Ends the chain of programs, so that Cilium's do not see the frame.
-    if action == TC_ACT_UNSPEC && ingress::concerns_only_nodes(hook) { hook.end_chain() } else { action }
+    if action == TC_ACT_UNSPEC && ingress::concerns_only_nodes(skb) { tc_hook::end_chain(skb) } else { action }
 }
 
 /// Entry point of the tc egress program, which restores the VIP as the source address of replies.
 #[classifier]
 fn announcer_egress(ctx: TcContext) -> i32 {
-    egress::reply(&ctx)
+    egress::reply(ctx.into())
 }
 
 /// Entry point of the tc egress program for interfaces without Ethernet headers.
 #[classifier]
 fn announcer_l3_egress(ctx: TcContext) -> i32 {
-    egress::layer3::reply(ctx.skb.skb)
+    egress::layer3::reply(ctx.into())
 }
 
 /// Entry point of the tc program that rewrites a reply on the egress fast path. It is reached by a tail call, and is
 /// never attached to an interface.
 #[classifier]
 fn announcer_known_reply(ctx: TcContext) -> i32 {
-    egress::known_reply::rewrite(ctx.skb.skb)
+    egress::known_reply::rewrite(ctx.into())
 }
 
 /// An XDP program that passes every packet, including multi-buffer packets. XDP_TX on a veth works only if the

@@ -126,7 +126,11 @@ pub(super) fn is_protocol(family: &Family, protocol: Protocol) -> Vec<Expression
 /// Matches a TCP segment that has exactly `flags` among those in `mask`.
 pub(super) fn has_tcp_flags(mask: u8, flags: u8) -> Vec<Expressions> {
     let first = register(0);
-    vec![load(Header::Transport, transport::TCP_FLAGS as u32, 1, first), bits(first, &[mask]), equals(first, &[flags])]
+    vec![
+        load(Header::Transport, transport::TCP_FLAGS.offset as u32, 1, first),
+        bits(first, &[mask]),
+        equals(first, &[flags]),
+    ]
 }
 
 /// Matches a packet in the direction of its conntrack entry's first packet.

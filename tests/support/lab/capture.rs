@@ -138,14 +138,14 @@ impl Frame {
     fn tcp_flags(&self) -> Option<u8> {
         let (header, packet) = self.data.split_at_checked(ethernet::LEN)?;
         let (protocol, header_len) = match u16::from_ne_bytes(*header.last_chunk()?) {
-            ethernet::IPV4 => (*packet.get(ipv4::PROTOCOL)?, usize::from(packet[0] & 0x0f) * 4),
-            ethernet::IPV6 => (*packet.get(ipv6::NEXT_HEADER)?, ipv6::LEN),
+            ethernet::IPV4 => (*packet.get(ipv4::PROTOCOL.offset)?, usize::from(packet[0] & 0x0f) * 4),
+            ethernet::IPV6 => (*packet.get(ipv6::NEXT_HEADER.offset)?, ipv6::LEN),
             _ => return None,
         };
         if protocol != ip::TCP {
             return None;
         }
-        packet.get(header_len + transport::TCP_FLAGS).copied()
+        packet.get(header_len + transport::TCP_FLAGS.offset).copied()
     }
 }
 

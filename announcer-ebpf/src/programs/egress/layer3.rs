@@ -1,72 +1,64 @@
 //! tc egress on an interface without Ethernet headers, such as WireGuard.
 //!
-//! A node can have a route to a client through its VPN, although the client's requests arrive from the LAN. Such a reply
-//! is redirected to the interface of the requests, whose egress program translates it.
+//! A node can have a route to a client through its VPN, although the client's requests arrive from the LAN. Such a
+//! reply is redirected to the interface of the requests, whose egress program translates it.
 
 use announcer_ebpf::{
-    abi::{FRAGMENT_TIMEOUT_MS, Tables, elapsed, hash_addr, ticks_of_ms},
+    abi::{FRAGMENT_TIMEOUT_MS, elapsed, hash_addr, ticks_of_ms},
     conntrack::{self, ReplyMatch},
     packet::{Frame, ethernet, ip, ipv4, ipv6},
 };
-use aya_ebpf::{
-    bindings::{__sk_buff, TC_ACT_UNSPEC},
-    helpers::bpf_skb_change_head,
-};
+use aya_ebpf::bindings::TC_ACT_UNSPEC;
 
-use super::{fragment_key, linear, parse_transport};
+use super::headers::{fragment_key, linear, parse_transport};
 use crate::{
+    kernel::{Context, PacketPointer, SharedMap, Skb, Tables},
     maps::FRAGMENTS,
     programs::{
         backend::flow_table::find_reply,
         counters::now,
         lookup::{link_of_flow, link_slot, maybe_endpoint, tables},
         next_hop,
-        packet_pointer::PacketPointer,
+        tc_hook::is_v6,
     },
 };
 
 /// Handles an outgoing packet, and returns the tc action.
 #[inline(always)]
-pub(crate) fn reply(skb: *mut __sk_buff) -> i32 {
+pub(crate) fn reply(skb: Skb) -> i32 {
     let Some(tables) = tables() else { return TC_ACT_UNSPEC };
     let Some(packet) = linear(skb, ipv4::MIN_LEN) else { return TC_ACT_UNSPEC };
-    // SAFETY: the kernel passes a valid context.
-    let (v6, len) = unsafe { ((*skb).protocol == u32::from(ethernet::IPV6), (*skb).len) };
+    let (v6, len) = (is_v6(skb), skb.len());
     let header = if v6 { ipv6::header_of(packet, len) } else { ipv4::header_of(packet, len) };
     let Some(header) = header else { return TC_ACT_UNSPEC };
     let link = link_of_requests(tables, packet, &header, v6).unwrap_or(0);
     if link == 0 {
         return TC_ACT_UNSPEC;
     }
-    // SAFETY: the pointer refers to a valid map value, and the kernel passes a valid context. The redirect needs room
-    // for an Ethernet header, which the kernel then writes.
-    unsafe {
-        let link = &*link_of_flow(tables.cast(), link);
-        if link.ifindex == 0 || bpf_skb_change_head(skb, ethernet::LEN as u32, 0) != 0 {
-            return TC_ACT_UNSPEC;
-        }
-        next_hop::to_client(skb, link, header.source, header.destination, 0)
+    let link = link_of_flow(tables, link);
+    // The redirect needs room for an Ethernet header, which the kernel then writes.
+    if link.ifindex == 0 || !skb.change_head(ethernet::LEN as u32) {
+        return TC_ACT_UNSPEC;
     }
+    next_hop::to_client(skb, link, header.source, header.destination, 0)
 }
 
 /// Returns [`FlowEntry::link`](announcer_ebpf::abi::FlowEntry::link) if the packet is a reply that must be translated.
 #[inline(always)]
-fn link_of_requests(tables: *const Tables, packet: PacketPointer, header: &ip::Header, v6: bool) -> Option<u16> {
-    if !maybe_endpoint(tables.cast(), hash_addr(header.source)) {
+fn link_of_requests(tables: Tables, packet: PacketPointer, header: &ip::Header, v6: bool) -> Option<u16> {
+    if !maybe_endpoint(tables, hash_addr(header.source)) {
         return None;
     }
     let now = now()?;
     if header.fragment == ip::LATER_FRAGMENT {
-        // SAFETY: the pointer refers to a valid map value.
-        let first = unsafe { &*FRAGMENTS.get_ptr(fragment_key(header, v6))? };
+        let first = FRAGMENTS.lookup(fragment_key(header, v6))?;
         // The entry of a reply that returns through the leader names no interface.
         let link = if first.reply_link() == 0 { link_slot() as u16 + 1 } else { first.reply_link() };
         return (elapsed(now, first.seen) <= ticks_of_ms(FRAGMENT_TIMEOUT_MS)).then_some(link);
     }
     let l4 = packet.part_at(header.header_len as usize);
     let (key, segment) = parse_transport(header, l4)?;
-    // SAFETY: the pointer refers to a valid map value.
-    let entry = unsafe { &*find_reply(tables, &key)?.entry };
-    let is_reply = matches!(conntrack::match_reply(entry, segment), ReplyMatch::SameFlow);
+    let entry = find_reply(tables, &key)?.entry;
+    let is_reply = matches!(conntrack::match_reply(&entry, segment), ReplyMatch::SameFlow);
     (is_reply && header.source != entry.vip).then_some(entry.link)
 }

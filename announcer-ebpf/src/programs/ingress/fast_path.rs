@@ -8,8 +8,8 @@
 
 use announcer_ebpf::{
     abi::{
-        Addr, ENDPOINT_PRESENT, FlowKey, FlowTableKey, NO_NODE, NODE_HAS_PATH, NODE_SELF, NODE_UP, Outcome, Tables,
-        TablesHeader, hash_addr_v4, hash_addr_v6, node_avoid_flag,
+        ENDPOINT_PRESENT, FlowKey, FlowTableKey, NO_NODE, NODE_HAS_PATH, NODE_SELF, NODE_UP, Outcome, hash_addr_v4,
+        hash_addr_v6, node_avoid_flag,
     },
     checksum::pseudo_header,
     conntrack,
@@ -24,16 +24,16 @@ use announcer_ebpf::{
 };
 
 use crate::{
+    kernel::{PacketPointer, SharedMap, Tables},
     maps::FLOWS,
     programs::{
         backend::{direct_request, local_proxy, new_flow},
-        counters::{count, count_vip, now, now_by},
+        counters::{count, count_delivered, count_forwarded, now, now_by},
         hook::Hook,
         lookup::{
-            endpoint, link, mac_and_flags, maybe_partial_checksum, maybe_peer, maybe_vip, node, own_mac,
-            service_first_bucket, slot, tables,
+            link, mac_and_flags, maybe_partial_checksum, maybe_peer, maybe_vip, node, own_mac, service_first_bucket,
+            slot, tables,
         },
-        packet_pointer::PacketPointer,
         responders::bfd::is_to_bfd_port,
     },
 };
@@ -41,113 +41,88 @@ use crate::{
 /// A return value indicating that the packet must take the slow path.
 pub(crate) const SLOW_PATH: i32 = i32::MIN;
 
-/// Returns whether a UDP packet, whose IP header is `l4_offset` bytes long, is addressed to the tunnel port.
+/// Returns whether a UDP header is addressed to the tunnel port.
 #[inline(always)]
-fn is_to_tunnel_port(tables_header: *const TablesHeader, frame: PacketPointer, l4_offset: usize) -> bool {
-    let port = ethernet::LEN + l4_offset + transport::DESTINATION_PORT;
-    // SAFETY: a map value; the header is there.
-    frame.has(port + 2) && unsafe { (*tables_header).runtime.tunnel_port == u64::from(frame.load::<u16>(port)) }
+fn is_to_tunnel_port(tables: Tables, udp: PacketPointer) -> bool {
+    udp.has(transport::PORTS_LEN) && tables.runtime().tunnel_port == u64::from(udp.load(transport::DESTINATION_PORT))
 }
 
 /// Processes an IP packet on the fast path and returns the XDP or tc action, or [`SLOW_PATH`]. `frame` must be long
 /// enough for an Ethernet header and a minimal IPv4 header.
 #[inline(always)]
 pub(crate) fn packet<H: Hook, const V6: bool>(hook: H, frame: PacketPointer) -> i32 {
-    let Some(tables) = tables() else { return hook.finish(Outcome::NotOurs as u32) };
+    let Some(tables) = tables() else { return hook.finish(Outcome::NotOurs) };
     if V6 && !frame.has(ethernet::LEN + ipv6::LEN) {
-        return hook.finish(Outcome::NotOurs as u32);
+        return hook.finish(Outcome::NotOurs);
     }
-    // SAFETY: the frame length was checked to cover the headers.
-    let (ip, vip) = unsafe {
-        let ip = frame.part(ethernet::LEN);
-        (ip, if V6 { ipv6::addr(ip, ipv6::DESTINATION) } else { Addr::v4(ip.load(ipv4::DESTINATION)) })
-    };
+    let ip = frame.part(ethernet::LEN);
+    let (vip, protocol) = (ip::destination(ip, V6), ip::protocol(ip, V6));
     let addr_hash = if V6 { hash_addr_v6(vip) } else { hash_addr_v4(vip.as_v4()) };
-    let tables_header: *const TablesHeader = tables.cast();
-    // SAFETY: the frame length was checked to cover the header.
-    let protocol: u8 = unsafe { ip.load(if V6 { ipv6::NEXT_HEADER } else { ipv4::PROTOCOL }) };
-    let l4_offset = if V6 { ipv6::LEN } else { ipv4::MIN_LEN };
-    if !maybe_vip(tables_header, addr_hash) {
+    let l4 = ip.part(ip::min_len(V6));
+    if !maybe_vip(tables, addr_hash) {
         // A neighbour solicitation for a VIP is sent to a multicast address, not to the VIP.
         if wire::is_tunnel_protocol(protocol)
             || (V6 && protocol == ip::ICMPV6)
-            || (protocol == ip::UDP && is_to_tunnel_port(tables_header, frame, l4_offset))
-            || (protocol == ip::UDP && is_to_bfd_port(tables_header, frame, ethernet::LEN + l4_offset))
+            || (protocol == ip::UDP && is_to_tunnel_port(tables, l4))
+            || (protocol == ip::UDP && is_to_bfd_port(tables, l4))
         {
             return SLOW_PATH;
         }
-        if direct_request::may_be::<V6>(tables_header, frame, protocol, addr_hash) {
-            hook.note_direct_request();
+        if direct_request::may_be(tables, l4, protocol, addr_hash) {
+            direct_request::note_direct_request(hook);
         }
-        return hook.finish(Outcome::NotOurs as u32);
+        return hook.finish(Outcome::NotOurs);
     }
-    // SAFETY: the header is there; a map value.
-    let (destination, source, flags) =
-        unsafe { (ethernet::destination(frame), ethernet::source(frame), (*tables_header).runtime.flags) };
+    let (destination, source, flags) = (ethernet::destination(frame), ethernet::source(frame), tables.runtime().flags);
     if H::TC && source == local_proxy::delivery_mark() {
         // The packet has been delivered and counted already; see `local_proxy::mark_delivered`.
-        return hook.into_action(Outcome::NotOurs as u32, false);
+        return hook.into_action(Outcome::NotOurs, false);
     }
-    let own_link = link(tables_header);
+    let own_link = link(tables);
     // Promiscuous mode shows frames to other MACs. The slow path sorts them out, and also handles multicast.
-    if destination != own_mac(own_link) || flags != 0 || !frame.has(ethernet::LEN + l4_offset + transport::TCP_LEN) {
+    if destination != own_mac(own_link) || flags != 0 || !l4.has(transport::TCP_LEN) {
         return SLOW_PATH;
     }
-    // SAFETY: the frame length was checked to cover the headers.
-    let (l4, len) = unsafe {
-        let len = if V6 {
-            if ip.load::<u8>(0) >> 4 != 6 {
-                return SLOW_PATH;
-            }
-            u16::from_be(ip.load(ipv6::PAYLOAD_LEN))
-        } else {
-            if ip.load::<u8>(0) != 0x45 || ip.load::<u16>(ipv4::FLAGS) & ipv4::FRAGMENT_BITS != 0 {
-                return SLOW_PATH;
-            }
-            u16::from_be(ip.load::<u16>(2)).wrapping_sub(ipv4::MIN_LEN as u16)
-        };
-        (ip.part(l4_offset), len)
+    let is_plain = if V6 { ip.load(ip::FIRST_BYTE) >> 4 == 6 } else { ipv4::is_plain(ip) };
+    if !is_plain {
+        return SLOW_PATH;
+    }
+    let len = if V6 {
+        u16::from_be(ip.load(ipv6::PAYLOAD_LEN))
+    } else {
+        u16::from_be(ip.load(ipv4::TOTAL_LEN)).wrapping_sub(ipv4::MIN_LEN as u16)
     };
     // The packet's own length counts, as the frame may be padded. If the total length is too small, `len` wraps around
     // to a value that no frame has.
-    let min_len = if protocol == ip::TCP { transport::TCP_LEN } else { transport::UDP_LEN } as u16;
+    let min_len = transport::min_len(protocol) as u16;
     if (protocol != ip::TCP && protocol != ip::UDP) || len < min_len || len > 0xFF00 {
         return SLOW_PATH;
     }
-    // SAFETY: the frame length was checked to cover the headers.
-    let (client, client_port, port) = unsafe {
-        let client = if V6 { ipv6::addr(ip, ipv6::SOURCE) } else { Addr::v4(ip.load(ipv4::SOURCE)) };
-        (client, l4.load::<u16>(transport::SOURCE_PORT), l4.load::<u16>(transport::DESTINATION_PORT))
-    };
+    let client = ip::source(ip, V6);
+    let (client_port, port) = (l4.load(transport::SOURCE_PORT), l4.load(transport::DESTINATION_PORT));
     if !H::TC && maybe_partial_checksum(own_link) {
-        // SAFETY: the frame length was checked to cover the L4 header.
-        let check: u16 = unsafe {
-            if protocol == ip::TCP { l4.load(transport::TCP_CHECKSUM) } else { l4.load(transport::UDP_CHECKSUM) }
-        };
+        let check =
+            if protocol == ip::TCP { l4.load(transport::TCP_CHECKSUM) } else { l4.load(transport::UDP_CHECKSUM) };
         if check == pseudo_header(client, vip, protocol, u32::from(len)) {
-            return hook.finish(Outcome::LeftToTc as u32);
+            return hook.finish(Outcome::LeftToTc);
         }
     }
     let flow = FlowKey { client, vip, client_port, port, protocol, _pad: [0; 3] };
-    if !maybe_peer(tables_header, source) {
+    if !maybe_peer(tables, source) {
         let action = forward::<H, V6>(hook, tables, frame, destination, addr_hash, &flow);
         if action != LOCAL_NODE {
             return action;
         }
     }
     if flow.protocol == ip::TCP {
-        // SAFETY: the frame length was checked to cover the header.
-        let flags = unsafe { l4.load::<u8>(transport::TCP_FLAGS) } & (SYN | FIN | RST | ACK);
+        let flags = l4.load(transport::TCP_FLAGS) & (SYN | FIN | RST | ACK);
         if flags == SYN {
             // It may be another node's probe, see `wire::PROBE_IN_SEGMENT`.
-            // SAFETY: the frame length was checked to cover the TCP header.
-            if unsafe { l4.load::<u16>(transport::URGENT_POINTER) } != 0 {
+            if l4.load(transport::URGENT_POINTER) != 0 {
                 return SLOW_PATH;
             }
-            return match hook.new_flow(frame_len::<V6>(ip) as u32) {
-                new_flow::SLOW_PATH => SLOW_PATH,
-                outcome => hook.finish(outcome),
-            };
+            let is_delivered = new_flow::deliver_syn(hook, frame_len::<V6>(ip) as u32);
+            return if is_delivered { hook.finish(Outcome::DeliveredNew) } else { SLOW_PATH };
         }
         if flags & !ACK != 0 {
             return SLOW_PATH;
@@ -159,13 +134,12 @@ pub(crate) fn packet<H: Hook, const V6: bool>(hook: H, frame: PacketPointer) -> 
 /// Calls [`deliver`] in a separate stack frame, because the tc helpers that rewrite packets need a lot of stack.
 #[inline(never)]
 fn deliver_by_tc<H: Hook, const V6: bool>(hook: H, flow: &FlowKey) -> i32 {
-    let (frame, l4_offset) = (hook.frame(), ethernet::LEN + if V6 { ipv6::LEN } else { ipv4::MIN_LEN });
+    let (frame, l4_offset) = (hook.frame(), ethernet::LEN + ip::min_len(V6));
     let Some(tables) = tables() else { return SLOW_PATH };
     if !frame.has(l4_offset + transport::TCP_LEN) {
         return SLOW_PATH;
     }
-    // SAFETY: the frame length was checked to cover the headers.
-    let ip = unsafe { frame.part(ethernet::LEN) };
+    let ip = frame.part(ethernet::LEN);
     deliver::<H, V6>(hook, tables, ip, flow)
 }
 
@@ -177,15 +151,14 @@ const LOCAL_NODE: i32 = i32::MIN + 1;
 #[inline(always)]
 fn forward<H: Hook, const V6: bool>(
     hook: H,
-    tables: *const Tables,
+    tables: Tables,
     frame: PacketPointer,
     own_mac: Mac,
     addr_hash: u32,
     flow: &FlowKey,
 ) -> i32 {
-    let tables_header: *const TablesHeader = tables.cast();
-    // SAFETY: the pointer refers to a valid map value.
-    let hash_key = unsafe { &(*tables_header).runtime.flow_hash_key };
+    let runtime = tables.runtime();
+    let hash_key = &runtime.flow_hash_key;
     let addresses = if V6 {
         addresses_v6(hash_key, flow.client, flow.vip)
     } else {
@@ -195,8 +168,7 @@ fn forward<H: Hook, const V6: bool>(
     let Some(service) = service_first_bucket(tables, addr_hash, flow.vip, flow.port, flow.protocol) else {
         return SLOW_PATH;
     };
-    // SAFETY: the pointer refers to a valid map value.
-    let (flags, table, vip) = unsafe { ((*service).flags, (*service).newest, (*service).vip) };
+    let (flags, table, vip) = (service.flags, service.newest, service.vip);
     if flags != 0 {
         return SLOW_PATH;
     }
@@ -207,38 +179,32 @@ fn forward<H: Hook, const V6: bool>(
         let is_local = flags & (NODE_SELF | node_avoid_flag(V6)) == NODE_SELF;
         return if is_local && backend_node != NO_NODE { LOCAL_NODE } else { SLOW_PATH };
     }
-    // SAFETY: the frame length was checked to cover the headers.
-    let frame_len = unsafe {
-        let ip = frame.part(ethernet::LEN);
-        let ttl: u8 = ip.load(if V6 { ipv6::HOP_LIMIT } else { ipv4::TTL });
-        if ttl <= 1 {
-            return SLOW_PATH;
-        }
-        if V6 {
-            ip.store(ipv6::HOP_LIMIT, ttl - 1);
-        } else {
-            ipv4::decrement_ttl(ip, ttl);
-        }
-        ethernet::set_addresses(frame, mac, own_mac);
-        frame_len::<V6>(ip)
-    };
-    count_vip(vip, |counters| {
-        counters.forwarded_packets += 1;
-        counters.forwarded_bytes += frame_len;
-    });
+    let ip = frame.part(ethernet::LEN);
+    let ttl = ip.load(ip::ttl_field(V6));
+    if ttl <= 1 {
+        return SLOW_PATH;
+    }
+    if V6 {
+        ip.store(ipv6::HOP_LIMIT, ttl - 1);
+    } else {
+        ipv4::decrement_ttl(ip, ttl);
+    }
+    ethernet::set_addresses(frame, mac, own_mac);
+    count_forwarded(vip, frame_len::<V6>(ip));
     // The deadline must be noticed even by a CPU that only forwards, so check the clock for one packet in 256.
-    if count(Outcome::Forwarded as u32) & 0xFF == 0 {
+    if count(Outcome::Forwarded) & 0xFF == 0 {
         check_hold_time();
     }
-    hook.into_action(Outcome::Forwarded as u32, false)
+    hook.into_action(Outcome::Forwarded, false)
 }
 
 /// Returns the length of the frame without padding.
 #[inline(always)]
 fn frame_len<const V6: bool>(ip: PacketPointer) -> u64 {
-    // SAFETY: the frame length was checked to cover the header.
-    let (len, rest) = unsafe {
-        if V6 { (ip.load(ipv6::PAYLOAD_LEN), ethernet::LEN + ipv6::LEN) } else { (ip.load(2), ethernet::LEN) }
+    let (len, rest) = if V6 {
+        (ip.load(ipv6::PAYLOAD_LEN), ethernet::LEN + ipv6::LEN)
+    } else {
+        (ip.load(ipv4::TOTAL_LEN), ethernet::LEN)
     };
     u64::from(u16::from_be(len)) + rest as u64
 }
@@ -246,12 +212,11 @@ fn frame_len<const V6: bool>(ip: PacketPointer) -> u64 {
 /// Delivers a packet of a known flow to its pod, if the packet does not change the flow's state. The caller must check
 /// the TCP flags first.
 #[inline(always)]
-fn deliver<H: Hook, const V6: bool>(hook: H, tables: *const Tables, ip: PacketPointer, flow: &FlowKey) -> i32 {
+fn deliver<H: Hook, const V6: bool>(hook: H, tables: Tables, ip: PacketPointer, flow: &FlowKey) -> i32 {
     let key = FlowTableKey::of_port(flow.client, flow.client_port, flow.protocol);
-    let Some(entry) = FLOWS.get_ptr(&key) else { return SLOW_PATH };
-    // SAFETY: the pointers refer to valid map values.
-    let (entry, endpoint) = unsafe { (&*entry, &*endpoint(tables, (*entry).endpoint)) };
-    let Some(now) = now_by(tables.cast()) else { return SLOW_PATH };
+    let Some(entry) = FLOWS.lookup(&key) else { return SLOW_PATH };
+    let endpoint = tables.endpoint(entry.endpoint);
+    let Some(now) = now_by(tables) else { return SLOW_PATH };
     if entry.vip != flow.vip
         || entry.port != flow.port
         // The slow path marks packets to a node-local proxy.
@@ -260,7 +225,7 @@ fn deliver<H: Hook, const V6: bool>(hook: H, tables: *const Tables, ip: PacketPo
         || entry.leader != NO_NODE
         || endpoint.generation != entry.generation
         || endpoint.flags & ENDPOINT_PRESENT == 0
-        || !conntrack::is_steady_for_request(entry, now)
+        || !conntrack::is_steady_for_request(&entry, now)
     {
         return SLOW_PATH;
     }
@@ -269,16 +234,13 @@ fn deliver<H: Hook, const V6: bool>(hook: H, tables: *const Tables, ip: PacketPo
     if !hook.rewrite_plain_target::<V6>(flow, to) {
         return SLOW_PATH;
     }
-    count_vip(u32::from(entry.vip_index), |counters| {
-        counters.delivered_packets += 1;
-        counters.delivered_bytes += frame_len;
-    });
-    hook.finish(Outcome::DeliveredKnown as u32)
+    count_delivered(entry.vip_index.into(), frame_len);
+    hook.finish(Outcome::DeliveredKnown)
 }
 
 /// Marks the datapath as expired if the agent has been absent for longer than the datapath may keep forwarding without
 /// it (the hold time).
 #[inline(never)]
-fn check_hold_time() -> u32 {
-    u32::from(now().is_none())
+fn check_hold_time() {
+    now();
 }

@@ -1,40 +1,47 @@
 //! Gives the decisions in [`announcer_ebpf::steering`] access to the BPF maps.
 
+use core::cell::{Ref, RefCell};
+
 use announcer_ebpf::{
-    abi::{NodeEntry, Runtime, ServiceEntry, Tables, Ticks},
+    abi::{NodeEntry, Runtime, ServiceEntry, Ticks},
     steering::{Maps, OwnerSummary, Role, for_each_owner},
 };
 
-use crate::programs::{
-    lookup::{self, tables},
-    packet_context::PacketContext,
+use crate::{
+    kernel::{Shared, Tables, global_function},
+    programs::lookup::{self, tables},
 };
 
-/// The BPF maps and the per-packet context that are needed to decide which node gets a packet.
-pub(super) struct SteeringMaps {
-    tables: *const Tables,
-    packet: *mut PacketContext,
+/// The BPF maps that are needed to decide which node gets a packet.
+pub(super) struct SteeringMaps<'a> {
+    tables: Tables,
+    runtime: Shared<Runtime>,
+    /// Space for [`Maps::summarize`], whose result does not fit on the stack.
+    owners: RefCell<&'a mut OwnerSummary>,
 }
 
-impl SteeringMaps {
-    /// Wraps the configuration tables and a packet's context. Both pointers must refer to BPF map values.
+impl<'a> SteeringMaps<'a> {
     #[inline(always)]
-    pub(super) const fn new(tables: *const Tables, packet: *mut PacketContext) -> Self {
-        Self { tables, packet }
+    pub(super) fn new(tables: Tables, owners: &'a mut OwnerSummary) -> Self {
+        Self { tables, runtime: tables.runtime(), owners: RefCell::new(owners) }
+    }
+
+    /// Returns the summary that [`Maps::summarize`] has last left in the packet's context.
+    #[inline(always)]
+    pub(super) fn owners(&self) -> Ref<'_, &'a mut OwnerSummary> {
+        self.owners.borrow()
     }
 }
 
-impl Maps for SteeringMaps {
+impl Maps for SteeringMaps<'_> {
     #[inline(always)]
     fn runtime(&self) -> &Runtime {
-        // SAFETY: the pointer refers to a valid map value.
-        unsafe { &(*self.tables).header.runtime }
+        &self.runtime
     }
 
     #[inline(always)]
     fn not_up_at(&self) -> Ticks {
-        // SAFETY: the pointer refers to a valid map value.
-        unsafe { (*self.tables).header.not_up_at }
+        *self.tables.not_up_at()
     }
 
     #[inline(always)]
@@ -44,50 +51,32 @@ impl Maps for SteeringMaps {
 
     #[inline(always)]
     fn node(&self, index: u16) -> NodeEntry {
-        // SAFETY: the pointer refers to a valid map value.
-        unsafe { *lookup::node(self.tables, index) }
+        *lookup::node(self.tables, index)
     }
 
     #[inline(always)]
     fn summarize(&self, service: &ServiceEntry, hash: u32, summary: OwnerSummary) -> OwnerSummary {
-        // SAFETY: this CPU's map value, which no other program uses concurrently.
-        unsafe {
-            let shared = &raw mut (*self.packet).owners;
-            *shared = summary;
-            announcer_add_owners(shared, service, hash);
-            *shared
-        }
+        let mut owners = self.owners.borrow_mut();
+        **owners = summary;
+        add_owners(&mut owners, service, hash);
+        **owners
     }
 }
 
-/// Adds every node that may have a flow (its owners) to `summary`, and returns 0. This is a BPF global function; see
-/// [`crate::programs::hook`].
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn announcer_add_owners(summary: *mut OwnerSummary, service: *const ServiceEntry, hash: u32) -> u32 {
-    if service.is_null() {
-        return 0;
+global_function!(
+    /// Adds every node that may have a flow (its owners) to `summary`.
+    fn add_owners(summary: &mut OwnerSummary, service: &ServiceEntry, hash: u32) {
+        for_each_owner(service, hash, lookup::slot, |node, role| {
+            add_owner(summary, node, role.is_newest, role.is_primary);
+        });
     }
-    // SAFETY: callers pass a valid map value, and null was ruled out above.
-    for_each_owner(unsafe { &*service }, hash, lookup::slot, |node, role| {
-        announcer_add_owner(summary, node.into(), role.is_newest.into(), role.is_primary.into());
-    });
-    0
-}
+);
 
-/// Adds one node that may have an entry for a flow (an owner) to `summary`, and returns 0.
-///
-/// This is a BPF global function, so the verifier checks its branches only once. Otherwise, it would check them for
-/// each owner, and a flow can have up to 161 owners.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn announcer_add_owner(summary: *mut OwnerSummary, node: u32, is_newest: u32, is_primary: u32) -> u32 {
-    let Some(tables) = tables() else { return 0 };
-    if summary.is_null() {
-        return 0;
+global_function!(
+    /// Adds one owner to `summary`. If this function were inlined, the verifier would check its branches for each
+    /// owner, and a flow can have up to 161 owners.
+    fn add_owner(summary: &mut OwnerSummary, node: u16, is_newest: bool, is_primary: bool) {
+        let Some(tables) = tables() else { return };
+        summary.add(node, &lookup::node(tables, node), Role { is_newest, is_primary });
     }
-    let role = Role { is_newest: is_newest != 0, is_primary: is_primary != 0 };
-    // SAFETY: the pointers refer to valid map values, and null was ruled out above.
-    unsafe { (*summary).add(node as u16, &*lookup::node(tables, node as u16), role) };
-    0
-}
+);

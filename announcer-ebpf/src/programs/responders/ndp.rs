@@ -5,11 +5,14 @@ use announcer_ebpf::{
     packet::{Frame, ethernet, ip, ipv6, ndp},
 };
 
-use super::arp::{CONFLICT, check_conflict, should_answer, unanswered};
-use crate::programs::{
-    counters::{count_vip, now},
-    hook::Hook,
-    lookup::{find_vip, link, maybe_vip, own_mac, tables_header},
+use super::arp::{check_conflict, should_answer, unanswered};
+use crate::{
+    kernel::global_function,
+    programs::{
+        counters::{count_vip, now},
+        hook::Hook,
+        lookup::{find_vip, link, maybe_vip, own_mac, tables},
+    },
 };
 
 /// Returns whether an ICMPv6 type is a neighbour solicitation or advertisement.
@@ -18,25 +21,23 @@ pub(crate) const fn is_ndp(kind: u8) -> bool {
     kind == 135 || kind == 136
 }
 
-/// Handles an IPv6 multicast frame, or a neighbour discovery message sent to a VIP.
-#[inline(always)]
-pub(crate) fn ndp<H: Hook>(hook: H) -> u32 {
-    const NOT_OURS: u32 = Outcome::NotOurs as u32;
-    let frame = hook.frame();
-    let Some(tables_header) = tables_header() else { return NOT_OURS };
-    if hook.runs_after_xdp() || !frame.has(ethernet::LEN + ipv6::LEN + ndp::MIN_LEN) {
-        return NOT_OURS;
-    }
-    let own = own_mac(link(tables_header));
-    // SAFETY: the headers are there. Messages with extension headers are ignored.
-    let (source, header, message) = unsafe {
+global_function!(
+    /// Handles an IPv6 multicast frame, or a neighbour discovery message sent to a VIP.
+    pub(crate) fn answer_ndp<H: Hook>(hook: H) -> Outcome {
+        let frame = hook.frame();
+        let Some(tables) = tables() else { return Outcome::NotOurs };
+        if hook.runs_after_xdp() || !frame.has(ethernet::LEN + ipv6::LEN + ndp::MIN_LEN) {
+            return Outcome::NotOurs;
+        }
+        let own = own_mac(link(tables));
+        // Messages with extension headers are ignored.
         let ip = frame.part(ethernet::LEN);
-        if ip.load::<u8>(ipv6::NEXT_HEADER) != ip::ICMPV6 || ip.load::<u8>(0) >> 4 != 6 {
-            return NOT_OURS;
+        if ip.load(ipv6::NEXT_HEADER) != ip::ICMPV6 || ip.load(ip::FIRST_BYTE) >> 4 != 6 {
+            return Outcome::NotOurs;
         }
         let header = ip::Header {
-            source: ipv6::addr(ip, ipv6::SOURCE),
-            destination: ipv6::addr(ip, ipv6::DESTINATION),
+            source: ip.load(ipv6::SOURCE),
+            destination: ip.load(ipv6::DESTINATION),
             total_len: ipv6::LEN as u32 + u32::from(u16::from_be(ip.load(ipv6::PAYLOAD_LEN))),
             header_len: ipv6::LEN as u32,
             id: 0,
@@ -45,37 +46,33 @@ pub(crate) fn ndp<H: Hook>(hook: H) -> u32 {
         };
         let message = ip.part(ipv6::LEN);
         // Check the Bloom filter before the checksum, as most messages are not about a VIP.
-        if !maybe_vip(tables_header, hash_addr(ndp::target(message))) {
-            return NOT_OURS;
+        if !maybe_vip(tables, hash_addr(message.load(ndp::TARGET))) {
+            return Outcome::NotOurs;
         }
-        (ethernet::source(frame), header, ndp::parse(ip, message, &header))
-    };
-    let Some(message) = message else { return NOT_OURS };
-    if source == own {
-        return NOT_OURS;
-    }
-    if !message.is_solicitation {
-        let conflict = check_conflict(message.target, source);
-        return if conflict == CONFLICT { Outcome::NdpForeignClaim as u32 } else { conflict };
-    }
-    let Some((index, vip)) = find_vip(message.target) else { return NOT_OURS };
-    let Some(now) = now() else { return Outcome::Expired as u32 };
-    if !should_answer(vip, now) {
-        return unanswered(vip, Outcome::NdpSuppressed);
-    }
-    if !hook.resize((ethernet::LEN + ipv6::LEN + ndp::ADVERTISEMENT_LEN) as u32) {
-        return Outcome::DropMalformed as u32;
-    }
-    let frame = hook.frame();
-    if !frame.has(ethernet::LEN + ipv6::LEN + ndp::ADVERTISEMENT_LEN) {
-        return Outcome::DropMalformed as u32;
-    }
-    // SAFETY: the length was checked above.
-    unsafe {
+        let source = ethernet::source(frame);
+        let Some(message) = ndp::parse(ip, message, &header) else { return Outcome::NotOurs };
+        if source == own {
+            return Outcome::NotOurs;
+        }
+        if !message.is_solicitation {
+            return check_conflict(message.target, source, Outcome::NdpForeignClaim);
+        }
+        let Some(vip) = find_vip(message.target) else { return Outcome::NotOurs };
+        let Some(now) = now() else { return Outcome::Expired };
+        if !should_answer(vip.entry, now) {
+            return unanswered(vip.entry, Outcome::NdpSuppressed);
+        }
+        if !hook.resize((ethernet::LEN + ipv6::LEN + ndp::ADVERTISEMENT_LEN) as u32) {
+            return Outcome::DropMalformed;
+        }
+        let frame = hook.frame();
+        if !frame.has(ethernet::LEN + ipv6::LEN + ndp::ADVERTISEMENT_LEN) {
+            return Outcome::DropMalformed;
+        }
         ndp::write_advertisement(frame.part(ethernet::LEN), message.target, header.source, own);
         let to = if header.source.is_unspecified() { ndp::ALL_NODES_MAC } else { source };
         ethernet::set_addresses(frame, to, own);
+        count_vip(vip.index, |counters| counters.answers = counters.answers.wrapping_add(1));
+        Outcome::NdpAnswered
     }
-    count_vip(index, |counters| counters.answers = counters.answers.wrapping_add(1));
-    Outcome::NdpAnswered as u32
-}
+);

@@ -12,7 +12,7 @@ use std::{
 };
 
 use announcer_cli::{Output, show, style};
-use announcer_ebpf::abi::{Outcome, Verdict};
+use announcer_ebpf::abi::{Outcome, OutcomeSet, Verdict};
 use anyhow::{Context, bail};
 
 use super::query;
@@ -35,7 +35,7 @@ struct PacketQuery {
     client: Option<IpAddr>,
     /// Show only packets with these outcomes, such as `forwarded`; `drop` matches all dropped packets
     #[arg(long, value_name = "OUTCOME", value_delimiter = ',', value_parser = outcomes)]
-    outcome: Vec<Outcomes>,
+    outcome: Vec<OutcomeSet>,
     /// Exit after this number of packets
     #[arg(long, short, value_name = "NUMBER")]
     count: Option<u64>,
@@ -46,20 +46,16 @@ struct PacketQuery {
     paths: PathFlags,
 }
 
-/// A bit set of packet outcomes (what the datapath did with a packet).
-#[derive(Debug, Clone, Copy)]
-struct Outcomes(u64);
-
 /// Parses an outcome name, or a verdict (`pass`, `drop`, `transmit`) that selects all outcomes with that verdict.
-fn outcomes(text: &str) -> Result<Outcomes, String> {
+fn outcomes(text: &str) -> Result<OutcomeSet, String> {
     let verdict = match text {
         "pass" => Some(Verdict::Pass),
         "drop" => Some(Verdict::Drop),
         "transmit" => Some(Verdict::Transmit),
         _ => None,
     };
-    let named = || Outcome::named(text).map(|outcome| 1 << outcome as u32);
-    verdict.map(Outcome::set_of).or_else(named).map(Outcomes).ok_or_else(|| {
+    let named = || Outcome::named(text).map(|outcome| OutcomeSet::of(&[outcome]));
+    verdict.map(OutcomeSet::with_verdict).or_else(named).ok_or_else(|| {
         let names: Vec<&str> = Outcome::ALL.iter().map(|outcome| outcome.name()).collect();
         format!("unknown packet outcome: expected pass, drop, transmit or one of {}", names.join(", "))
     })
@@ -97,8 +93,7 @@ impl PacketQuery {
 
     fn wants(&self, packet: &Packet, frame: &[u8]) -> bool {
         let outcome = Outcome::named(&packet.outcome);
-        let bit = outcome.map_or(0, |outcome| 1 << outcome as u32);
-        let is_chosen = self.outcome.iter().any(|Outcomes(set)| set & bit != 0);
+        let is_chosen = outcome.is_some_and(|outcome| self.outcome.iter().any(|set| set.contains(outcome)));
         // Hide liveness probes by default: nodes send 20 per second.
         let is_probe = matches!(outcome, Some(Outcome::ProbeAnswered | Outcome::PeerAnswer));
         if !(is_chosen || self.outcome.is_empty() && !is_probe) {

@@ -15,8 +15,7 @@ const UP: u8 = 3;
 fn run(input: &[u8]) -> bool {
     let Some(request) = input.first_chunk::<{ bfd::LEN }>() else { return false };
     let mut reply = *request;
-    // SAFETY: the array has the required length.
-    if !unsafe { bfd::answer(Buffer::new(&mut reply)) } {
+    if !bfd::answer(Buffer::new(&mut reply)) {
         assert_eq!(reply, *request, "a packet for another BFD daemon was modified");
         return false;
     }

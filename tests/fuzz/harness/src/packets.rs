@@ -8,7 +8,7 @@ pub(crate) mod buffer;
 
 use announcer_core::state::Mac;
 use announcer_ebpf::{
-    abi::Addr,
+    abi::{Addr, Pod},
     checksum,
     packet::{
         Frame, MAX_PART, arp, ethernet, icmp, ip, ipv4, ipv6,
@@ -57,13 +57,10 @@ fn answer_arp(message: &mut [u8]) -> bool {
     if !message.has(arp::LEN) {
         return false;
     }
-    // SAFETY: the length was checked above.
-    unsafe {
-        let Some(request) = arp::parse(message).filter(arp::ArpMessage::wants_reply) else { return false };
-        arp::write_reply(message, request, ethernet::Mac::new(OWN_MAC));
-        let reply = arp::parse(message).expect("the reply is valid");
-        assert!(!reply.wants_reply() && (reply.sender, reply.target) == (request.target, request.sender));
-    }
+    let Some(request) = arp::parse(message).filter(arp::ArpMessage::wants_reply) else { return false };
+    arp::write_reply(message, request, ethernet::Mac::new(OWN_MAC));
+    let reply = arp::parse(message).expect("the reply is valid");
+    assert!(!reply.wants_reply() && (reply.sender, reply.target) == (request.target, request.sender));
     true
 }
 
@@ -81,13 +78,10 @@ fn forward_v4(packet: &mut [u8]) -> bool {
     let before = sum(&[&packet[..ipv4::MIN_LEN]]);
     let is_delivered = deliver(packet, &header, false);
     let frame = Buffer::new(packet);
-    // SAFETY: the header was parsed.
-    unsafe {
-        if let ttl @ 2.. = ipv4::ttl(frame) {
-            ipv4::decrement_ttl(frame, ttl);
-        }
-        ipv4::turn_into_reply(frame);
+    if let ttl @ 2.. = frame.load(ipv4::TTL) {
+        ipv4::decrement_ttl(frame, ttl);
     }
+    ipv4::turn_into_reply(frame);
     assert_eq!(sum(&[&packet[..ipv4::MIN_LEN]]), before, "IPv4 header checksum");
     is_delivered
 }
@@ -99,33 +93,30 @@ fn deliver(packet: &mut [u8], header: &ip::Header, v6: bool) -> bool {
     if header.fragment == ip::LATER_FRAGMENT || packet.len() < offset + transport::min_len(protocol) {
         return false;
     }
-    let destination = if v6 { ipv6::DESTINATION..ipv6::LEN } else { ipv4::DESTINATION..ipv4::MIN_LEN };
+    let destination = if v6 { ipv6::DESTINATION.offset..ipv6::LEN } else { ipv4::DESTINATION.offset..ipv4::MIN_LEN };
     let transport_sum = |packet: &[u8]| sum(&[&packet[destination.clone()], &packet[offset..]]);
     let lacks_checksum = |packet: &[u8]| protocol == ip::UDP && packet[offset + 6..offset + 8] == [0, 0];
     let (before, lacked_checksum) = (transport_sum(packet), lacks_checksum(packet));
     let frame = Buffer::new(packet);
     let l4 = frame.part_at(offset);
-    // SAFETY: the IP header was parsed, and the length of what follows it is checked before each call.
-    unsafe {
-        match protocol {
-            ip::TCP | ip::UDP => {
-                let to = transport::Target { addr: if v6 { POD_V6 } else { POD_V4 }, port: 8_080, client_port: 1_024 };
-                transport::rewrite_target(frame, l4, v6, protocol, to);
-            }
-            ip::ICMP | ip::ICMPV6 if icmp::is_echo_request(l4, v6) => icmp::answer_echo(l4, v6),
-            ip::ICMP | ip::ICMPV6 if icmp::is_error(l4.load(0), v6) => {
-                let quoted = frame.part_at(offset + icmp::LEN);
-                return if v6 { ipv6::header(quoted) } else { ipv4::header(quoted) }.is_some();
-            }
-            ip::ICMPV6 if v6 && l4.has(ndp::MIN_LEN) => {
-                let Some(message) = ndp::parse(frame, l4, header) else { return false };
-                let answer = advertisement(message.target, header.source);
-                let pseudo_header = [0, 0, 0, ndp::ADVERTISEMENT_LEN as u8, 0, ip::ICMPV6];
-                assert_eq!(sum(&[&answer[ipv6::SOURCE..], &pseudo_header]), 0, "Neighbor Advertisement checksum");
-                return true;
-            }
-            _ => return false,
+    match protocol {
+        ip::TCP | ip::UDP => {
+            let to = transport::Target { addr: if v6 { POD_V6 } else { POD_V4 }, port: 8_080, client_port: 1_024 };
+            transport::rewrite_target(frame, l4, v6, protocol, to);
         }
+        ip::ICMP | ip::ICMPV6 if icmp::is_echo_request(l4, v6) => icmp::answer_echo(l4, v6),
+        ip::ICMP | ip::ICMPV6 if icmp::is_error(l4.load(icmp::TYPE), v6) => {
+            let quoted = frame.part_at(offset + icmp::LEN);
+            return if v6 { ipv6::header(quoted) } else { ipv4::header(quoted) }.is_some();
+        }
+        ip::ICMPV6 if v6 && l4.has(ndp::MIN_LEN) => {
+            let Some(message) = ndp::parse(frame, l4, header) else { return false };
+            let answer = advertisement(message.target, header.source);
+            let pseudo_header = [0, 0, 0, ndp::ADVERTISEMENT_LEN as u8, 0, ip::ICMPV6];
+            assert_eq!(sum(&[&answer[ipv6::SOURCE.offset..], &pseudo_header]), 0, "Neighbor Advertisement checksum");
+            return true;
+        }
+        _ => return false,
     }
     assert_eq!(lacks_checksum(packet), lacked_checksum, "a UDP checksum of 0 means that there is none");
     assert!(lacked_checksum || transport_sum(packet) == before, "transport checksum");
@@ -134,8 +125,7 @@ fn deliver(packet: &mut [u8], header: &ip::Header, v6: bool) -> bool {
 
 fn advertisement(target: Addr, requester: Addr) -> Vec<u8> {
     let mut packet = vec![0; ipv6::LEN + ndp::ADVERTISEMENT_LEN];
-    // SAFETY: the buffer has the required length.
-    unsafe { ndp::write_advertisement(Buffer::new(&mut packet), target, requester, ethernet::Mac::new(OWN_MAC)) };
+    ndp::write_advertisement(Buffer::new(&mut packet), target, requester, ethernet::Mac::new(OWN_MAC));
     packet
 }
 

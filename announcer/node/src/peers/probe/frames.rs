@@ -123,10 +123,11 @@ fn ip_headers(frame: &[u8], from: IpAddr, to: IpAddr) -> IpHeaders {
 /// Parses a liveness frame. Returns `None` for any other frame.
 pub fn read(frame: &[u8]) -> Option<Frame> {
     let (header, content) = frame.split_at_checked(ethernet::LEN)?;
-    let was_translated = header[ethernet::ETHER_TYPE..] == IPV4 && content.get(30) == Some(&wire::SOURCE_TRANSLATED);
-    let (content, ttl) = match header[ethernet::ETHER_TYPE..].try_into() {
-        Ok(IPV4) => (behind_udp(content, ipv4::MIN_LEN)?, content.get(ipv4::TTL)),
-        Ok(IPV6) => (behind_udp(content, ipv6::LEN)?, content.get(ipv6::HOP_LIMIT)),
+    let was_translated =
+        header[ethernet::ETHER_TYPE.offset..] == IPV4 && content.get(30) == Some(&wire::SOURCE_TRANSLATED);
+    let (content, ttl) = match header[ethernet::ETHER_TYPE.offset..].try_into() {
+        Ok(IPV4) => (behind_udp(content, ipv4::MIN_LEN)?, content.get(ipv4::TTL.offset)),
+        Ok(IPV6) => (behind_udp(content, ipv6::LEN)?, content.get(ipv6::HOP_LIMIT.offset)),
         Ok(ether_type) if ether_type == ETHER_TYPE.to_be_bytes() => (content, None),
         _ => return None,
     };

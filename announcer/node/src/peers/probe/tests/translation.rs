@@ -107,7 +107,7 @@ impl Segment {
 /// Returns a datapath's reply to a probe. In every encapsulation, the message is at the end of the frame.
 fn reply_to(probe: &[u8]) -> Vec<u8> {
     let message = &probe[probe.len() - liveness::LEN..];
-    let raw = [&probe[..ethernet::ETHER_TYPE], &frames::ETHER_TYPE.to_be_bytes(), message].concat();
+    let raw = [&probe[..ethernet::ETHER_TYPE.offset], &frames::ETHER_TYPE.to_be_bytes(), message].concat();
     let probe = frames::read(&raw).unwrap();
     frames::write(probe.to, probe.from, &LivenessMessage { kind: ALIVE, ..probe.message }, KEY)
 }

@@ -1,0 +1,53 @@
+//! The interface to the kernel, and the only `unsafe` code of the XDP and tc programs.
+//!
+//! Every function that this module exports is sound in itself, or rests on one of the guarantees below, or on the one
+//! exception. The `SAFETY` comments refer to them by name.
+//!
+//! # Guarantees
+//!
+//! The verifier (kernel/bpf/verifier.c) rejects a program unless it can prove these properties for every path. A
+//! mistake therefore makes loading fail, and never accesses the wrong memory.
+//!
+//! - **Packet bounds** (`check_packet_access`): a comparison with the end of the packet covers each access, and no
+//!   helper has moved the packet since.
+//! - **Packet alignment** (`check_pkt_ptr_alignment`): a misaligned access is accepted only if the CPU supports it. The
+//!   compiler cannot exploit an assumed alignment, because bitwise operations on pointers are rejected. (LLVM would
+//!   compile `read_unaligned` to a load for each byte.)
+//! - **Context access** (`check_ctx_access`): the pointer is the program's context, and the program type may access
+//!   that field.
+//! - **Helper arguments** (`check_helper_call`): each argument has the type that the helper expects. The helpers check
+//!   offsets into the packet at run time.
+//! - **Value lifetime:** a pointer to a map value cannot be kept beyond the program's run, which is an RCU read-side
+//!   critical section. The memory therefore stays valid even if the entry is deleted.
+//! - **One program per CPU:** XDP and tc programs run with bottom halves disabled, so they neither migrate nor
+//!   interrupt each other. This guarantee comes from the network stack.
+//!
+//! # The exception for shared entries
+//!
+//! The agent or another CPU can change a map value at any time, and Rust has no reference for such memory. Copying each
+//! value would take more stack than a program has. [`Shared`] and [`SharedMut`] therefore lend references to it, under
+//! these rules:
+//!
+//! - The value is [`Pod`](announcer_ebpf::abi::Pod), so a concurrent write cannot make it invalid.
+//! - A reference is short-lived. None is live across a write to that memory through another handle of this program.
+//! - A word whose ordering matters is accessed with [`read_once`], [`write_once`] or [`atomic_add`].
+
+mod context;
+mod global_function;
+mod helpers;
+mod memory;
+mod packet_pointer;
+mod per_cpu;
+mod shared;
+mod tables;
+
+pub(crate) use self::{
+    context::{AnyContext, Context, Skb, Xdp},
+    global_function::{Argument, global_function},
+    helpers::*,
+    memory::*,
+    packet_pointer::PacketPointer,
+    per_cpu::{PerCpu, Scratch},
+    shared::{Shared, SharedMap, SharedMut},
+    tables::Tables,
+};
