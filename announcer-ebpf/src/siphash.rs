@@ -2,7 +2,9 @@
 //! implemented here because BPF programs cannot use the slice-based crates.
 
 /// Computes the SipHash-2-4 of a message that consists of whole 64-bit words.
-#[inline(always)]
+///
+/// The function is not inlined, because its state would enlarge the stack frame of a BPF caller for each call.
+#[inline(never)]
 #[must_use]
 pub fn siphash<const N: usize>(key: [u64; 2], words: [u64; N]) -> u64 {
     let mut v = [

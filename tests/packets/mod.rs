@@ -10,6 +10,7 @@ pub mod rig;
 pub mod row;
 pub mod rows;
 pub mod scene;
+mod stack;
 pub mod verifier;
 
 use std::collections::BTreeSet;
@@ -49,6 +50,7 @@ pub fn all() -> Vec<Case> {
     let checks = rows::CHECKS.iter().map(|(name, check)| alone(*name, |_| check()));
     let mut all: Vec<_> = rows.chain(checks).collect();
     all.push(alone(verifier::NAME, verifier::every_program_loads));
+    all.push(Case::new(Suite::Packets, stack::NAME, stack::every_program_has_room).group(GROUP));
     let busy_day = "flows keep their pods throughout simulated day of heavy traffic";
     // Millions of packets, which are slow on a loaded machine.
     all.push(alone(busy_day, |_| busy_day::play()).limit(300));

@@ -138,7 +138,7 @@ impl Rig {
         }
         loader.map_max_entries(map::VIP_COUNTERS, 64);
         loader.override_global(LINK_GLOBAL, &link, true).override_global("DELIVERY_MARK", &DELIVERY_MARK_WORD, true);
-        Self::load_with(loader, announcer::datapath::OBJECT)
+        Self::load_with(loader, &super::verifier::object()?)
     }
 
     /// Loads `object` with `loader`, which must set [`LINK_GLOBAL`].

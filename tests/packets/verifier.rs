@@ -18,6 +18,12 @@ pub const OBJECT: &str = "ANNOUNCER_OBJECT";
 /// Maximum number of instructions that the verifier may process for one program.
 const BOUND: u32 = 250_000;
 
+/// Returns the BPF object under test: the file that [`OBJECT`] names, or else the embedded one.
+pub(super) fn object() -> Result<Cow<'static, [u8]>> {
+    let Some(path) = std::env::var_os(OBJECT) else { return Ok(announcer::datapath::OBJECT.into()) };
+    Ok(std::fs::read(path).context("read the eBPF object")?.into())
+}
+
 /// Loads every program in the BPF object, and checks that the number of instructions that the verifier processes for
 /// each stays within the limit.
 pub fn every_program_loads(scope: &mut Scope) -> Result<()> {
@@ -25,11 +31,7 @@ pub fn every_program_loads(scope: &mut Scope) -> Result<()> {
     for name in [map::FLOWS, map::HALF_OPEN] {
         loader.map_max_entries(name, 1_024);
     }
-    let object = match std::env::var_os(OBJECT) {
-        Some(path) => Cow::Owned(std::fs::read(path).context("read the eBPF object")?),
-        None => Cow::Borrowed(announcer::datapath::OBJECT),
-    };
-    let mut object = loader.load(&object).context("parse the eBPF object and create its maps")?;
+    let mut object = loader.load(&object()?).context("parse the eBPF object and create its maps")?;
     let mut counts = Vec::new();
     for (name, program) in object.programs_mut() {
         let info = match program {

@@ -23,7 +23,7 @@ use super::{
 pub fn tc_does_not_repeat_xdp_work() -> Result<()> {
     let mut loader = EbpfLoader::new();
     loader.override_global(LINK_GLOBAL, &LINK, true);
-    let mut rig = Rig::load_with(loader, announcer::datapath::OBJECT)?;
+    let mut rig = Rig::load_with(loader, &crate::packets::verifier::object()?)?;
     rig.set_up()?;
     rig.link(LINK_XDP)?;
     for lan in [&V4, &V6] {
