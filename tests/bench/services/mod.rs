@@ -4,6 +4,10 @@
 //! BGP. At each size, the benchmark measures the CPU time that a new Service and a moved pod cost above the idle usage,
 //! and the outage when a node's cable is pulled. A working leader keeps its VIPs, so in layer 2 mode each failover moves
 //! more of them than the previous one, until one node has all.
+//!
+//! That is the case `pod-per-node`. In the case [`one_pod`], each Service has one pod, and its leader follows that pod.
+
+mod one_pod;
 
 use std::{
     collections::BTreeMap,
@@ -50,6 +54,9 @@ pub struct Options {
     /// Numbers of Services to measure, in ascending order.
     #[arg(long, num_args = 1.., default_values_t = [10, 1_000, 3_000], value_parser = clap::value_parser!(u32).range(2..=3_000))]
     services: Vec<u32>,
+    /// Where the Services have their pods.
+    #[arg(long, value_enum, num_args = 1.., default_values = ["pod-per-node", "one-pod"])]
+    case: Vec<Case>,
     /// Number of failovers at each size.
     #[arg(long, default_value_t = 3)]
     repeat: u32,
@@ -60,6 +67,14 @@ pub struct Options {
     /// others for this machine's CPUs.
     #[arg(long)]
     power_loss: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Case {
+    /// Each Service has a pod on every node. Measures a new Service, a moved pod and a failover.
+    PodPerNode,
+    /// Each Service has one pod. Measures a moved pod and the move of its leader, always in layer 2 mode.
+    OnePod,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -83,6 +98,16 @@ type Column = Vec<(String, f64)>;
 /// Fails if the lab cannot be created, or the cluster does not recover from a fault.
 pub(super) fn run(options: &Options) -> Result<()> {
     reaper::remove_stale();
+    if options.case.contains(&Case::PodPerNode) {
+        run_pod_per_node(options)?;
+    }
+    if options.case.contains(&Case::OnePod) {
+        one_pod::run(&options.services, RunId::new(std::process::id(), 0))?;
+    }
+    Ok(())
+}
+
+fn run_pod_per_node(options: &Options) -> Result<()> {
     for (number, mode) in (1..).zip(&options.mode) {
         let mut stage = Stage::new(*mode, RunId::new(std::process::id(), number))?;
         let (mut count, mut columns) = (2, Vec::new());
@@ -99,14 +124,14 @@ pub(super) fn run(options: &Options) -> Result<()> {
             eprintln!("{size} Services: outages of {outages:?} ms");
             columns.push(column);
         }
-        print_table(*mode, &options.services, &columns);
+        print_table(&format!("{mode:?}"), &options.services, &columns);
     }
     Ok(())
 }
 
-fn print_table(mode: Mode, sizes: &[u32], columns: &[Column]) {
+fn print_table(title: &str, sizes: &[u32], columns: &[Column]) {
     let heading = sizes.iter().map(|size| format!("{size:>10}")).collect::<Vec<_>>().concat();
-    println!("{:<52}{heading}", format!("{mode:?}, by number of Services"));
+    println!("{:<52}{heading}", format!("{title}, by number of Services"));
     for (row, (label, _)) in columns.first().into_iter().flatten().enumerate() {
         let cells: Vec<_> = columns.iter().map(|column| format!("{:>10.1}", column[row].1)).collect();
         println!("{label:<52}{}", cells.concat());
