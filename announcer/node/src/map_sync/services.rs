@@ -7,7 +7,7 @@ use announcer_core::{
     forwarding::{
         Backend, Forwarding, Frontend,
         next_tables::{CurrentTables, NextTables},
-        table_history::{FlowCounts, History, MaglevTable},
+        table_history::{FlowCounts, History},
         table_sync::OwnTables,
         whole_ip::WholeIpPlan,
     },
@@ -15,7 +15,7 @@ use announcer_core::{
 };
 use announcer_ebpf::abi::{
     Addr, SERVICE_AFFINITY, SERVICE_EGRESS, SERVICE_LOCAL_PROXY, SERVICE_NO_ENDPOINTS, SERVICE_PASSTHROUGH,
-    SERVICE_SHARED_AFFINITY, SERVICE_SOURCE_RANGES, SERVICE_WILDCARD, ServiceEntry, ServiceKey, TableRef,
+    SERVICE_SHARED_AFFINITY, SERVICE_SOURCE_RANGES, SERVICE_WILDCARD, ServiceEntry, ServiceKey, Ticks,
 };
 
 use super::{
@@ -26,7 +26,7 @@ use super::{
     reserve::Reserve,
     service_tables::{held_slots, place_history, place_local},
     source_ranges::Ranges,
-    table_arena::{ArenaFull, TableArena},
+    table_arena::TableArena,
 };
 use crate::map_sync::{Error, Store};
 
@@ -43,7 +43,9 @@ pub(super) struct ProgrammedService {
     backend: Option<Arc<Backend>>,
 }
 
-/// A Service entry that is ready to be written to the BPF map.
+/// A Service entry that is ready to be written to the BPF map. It owns a reference to each of its Maglev tables, and
+/// its endpoint table if that is new, so it must end in [`Self::commit`] or [`Self::discard`].
+#[must_use]
 struct StagedService<'p> {
     frontend: Frontend,
     name: &'p ObjectName,
@@ -106,51 +108,71 @@ pub(super) fn write<S: Store>(
 ) -> Result<(), Error> {
     let mut staged = Vec::new();
     let held = if access.arena.is_nearly_full() { held_slots(services, plan) } else { BTreeMap::new() };
-    for (&frontend, backend) in pass.frontends(&plan.services) {
-        let current = services.get_mut(&frontend);
+    for (frontend, backend) in pass.frontends(&plan.services) {
+        let current = services.get_mut(frontend);
         let tables = current.as_deref().map(|current| current.tables(backend));
-        let Some(tables) = plan.next_tables(&frontend, backend, tables, pass.now, pass.ticks) else { continue };
+        let Some(tables) = plan.next_tables(frontend, backend, tables, pass.now, pass.ticks) else { continue };
         let Some(vip) = (access.vips)(frontend.vip.into()) else { continue };
         let held_slots = held.get(backend.service.namespace.as_str()).copied().unwrap_or(0);
-        let wanted = Wanted { plan, frontend: &frontend, vip, backend, held_slots };
-        match stage(current.as_deref(), wanted, tables, &mut access, pass) {
-            Staged::Entry(next) => staged.push(StagedService { frontend, name: &backend.service, service: *next }),
-            Staged::Unchanged { complete } => {
-                if let Some(current) = current {
-                    current.backend = complete.then(|| Arc::clone(backend));
-                }
+        let wanted = Wanted { plan, frontend, vip, backend, held_slots };
+        let next = stage(current.as_deref(), wanted, tables, &mut access, pass);
+        match current {
+            Some(current) if current.entry == next.service.entry && current.history == next.service.history => {
+                current.backend.clone_from(&next.service.backend);
+                next.discard(Some(current), access.arena, pass.ticks);
             }
+            _ => staged.push(next),
         }
     }
     access.journal.flush();
-    let mut written = Ok(());
+    let limit = ("Service ports", access.store.max_services(), "reduce the number of Service ports");
+    let mut result = Ok(());
     reserve.advance(pass.ticks);
-    for StagedService { frontend, name, service: next } in staged {
-        let mut done = written.is_ok();
-        if done && services.get(&frontend).is_none_or(|current| current.entry != next.entry) {
-            let used = access.store.used_services(pass.ticks) as usize;
-            let is_granted = reserve.grant(&name.namespace, 1, used, 0);
-            match is_granted.then(|| access.store.set_service(&next.entry, pass.ticks)) {
-                Some(Ok(())) => pass.writes += 1,
-                None | Some(Err(Error::Full { .. })) => {
-                    done = false;
-                    refuse(of_services(access.store.max_services()), frontend.vip, name, pass);
-                }
-                Some(Err(error)) => (done, written) = (false, Err(error)),
-            }
-        }
-        // Staging has added a user to each table of the new entry. So release the tables of the replaced entry, or
-        // after a failure those of the entry that was not written.
-        if !done {
-            release(&next, services.get(&frontend), access.arena, pass);
+    for next in staged {
+        let current = services.get(&next.frontend);
+        if result.is_err() {
+            next.discard(current, access.arena, pass.ticks);
             continue;
         }
-        published.insert(frontend, &next.history, &next.flows);
-        if let Some(replaced) = services.insert(frontend, next) {
-            release(&replaced, services.get(&frontend), access.arena, pass);
+        let is_in_map = current.is_some_and(|current| current.entry == next.service.entry);
+        let written = if is_in_map { Ok(()) } else { next.write(access.store, reserve, pass) };
+        let Err(error) = written else {
+            published.insert(next.frontend, &next.service.history, &next.service.flows);
+            next.commit(services, access.arena, pass.ticks);
+            continue;
+        };
+        match error {
+            Error::Full { .. } => refuse(limit, next.frontend.vip, next.name, pass),
+            Error::Map { .. } => result = Err(error),
         }
+        next.discard(current, access.arena, pass.ticks);
     }
-    written
+    result
+}
+
+impl StagedService<'_> {
+    /// Writes the entry to the BPF map. Fails with [`Error::Full`] if the map has no room for the Service's namespace.
+    fn write(&self, store: &mut impl Store, reserve: &mut Reserve, pass: &mut SyncPass<'_>) -> Result<(), Error> {
+        let used = store.used_services(pass.ticks) as usize;
+        let is_granted = reserve.grant(&self.name.namespace, 1, used, 0);
+        if !is_granted {
+            return Err(Error::Full { of: "Services" });
+        }
+        store.set_service(&self.service.entry, pass.ticks)?;
+        pass.writes += 1;
+        Ok(())
+    }
+
+    /// Records the entry as programmed, and releases the tables of the entry that it replaces.
+    fn commit(self, services: &mut BTreeMap<Frontend, ProgrammedService>, arena: &mut TableArena, now: Ticks) {
+        let Some(replaced) = services.insert(self.frontend, self.service) else { return };
+        release(&replaced, services.get(&self.frontend), arena, now);
+    }
+
+    /// Releases the entry's tables. The `current` entry stays programmed.
+    fn discard(self, current: Option<&ProgrammedService>, arena: &mut TableArena, now: Ticks) {
+        release(&self.service, current, arena, now);
+    }
 }
 
 /// Makes a Service entry deny all clients if it could not be updated and still allows a client that the forwarding plan
@@ -178,30 +200,21 @@ pub(super) fn fail_closed(
 
 /// Releases the Maglev tables of the Service entry `unused`. Also releases its endpoint table, unless the entry `kept`
 /// uses the same table.
-fn release(unused: &ProgrammedService, kept: Option<&ProgrammedService>, arena: &mut TableArena, pass: &SyncPass<'_>) {
-    unused.history.tables().for_each(|table| arena.release(table, pass.ticks));
+fn release(unused: &ProgrammedService, kept: Option<&ProgrammedService>, arena: &mut TableArena, now: Ticks) {
+    unused.history.tables().for_each(|table| arena.release(table, now));
     if kept.is_none_or(|kept| kept.entry.local_endpoints != unused.entry.local_endpoints) {
-        arena.retire_slice(unused.entry.local_endpoints, pass.ticks);
+        arena.retire_slice(unused.entry.local_endpoints, now);
     }
 }
 
-/// The pending update for a Service.
-enum Staged {
-    Entry(Box<ProgrammedService>),
-    /// The Service's entry needs no write. `complete` is false if part of the desired state was skipped because a BPF
-    /// map is full.
-    Unchanged {
-        complete: bool,
-    },
-}
-
-fn stage<S: Store>(
+/// Builds a Service's next entry, and allocates or references its tables.
+fn stage<'p, S: Store>(
     current: Option<&ProgrammedService>,
-    Wanted { plan, frontend, vip, backend, held_slots }: Wanted<'_>,
+    Wanted { plan, frontend, vip, backend, held_slots }: Wanted<'p>,
     tables: NextTables,
     access: &mut ArenaAccess<'_, S>,
     pass: &mut SyncPass<'_>,
-) -> Staged {
+) -> StagedService<'p> {
     let group = backend.ranges.as_ref().map_or(Some(0), |set| access.ranges.group(set));
     // If the new source range group is missing, the entry keeps the old one where that is safe. Otherwise, it gets
     // group 0, which admits no client.
@@ -214,8 +227,7 @@ fn stage<S: Store>(
     if let Some(at) = tables.recheck_at {
         pass.recheck_vip_at(frontend.vip, at);
     }
-    let has_users = tables.changed || current.is_none();
-    if has_users {
+    if tables.changed || current.is_none() {
         let ((newest, earlier_len, earlier), fits) =
             place_history(&mut next.history, (plan, backend), held_slots, access);
         if !fits {
@@ -227,6 +239,11 @@ fn stage<S: Store>(
         }
         next.entry = ServiceEntry { newest, earlier_len, earlier, table_added: next.history.added, ..next.entry };
         pass.dropped.extend(tables.lost_flows.map(|flows| DroppedTable { frontend: *frontend, flows }));
+    } else {
+        for table in next.history.tables() {
+            // The table is stored already, so this only adds a reference, and needs no room.
+            let _placed = access.arena.place(table, access.nodes, access.store, access.journal);
+        }
     }
     if tables.changed {
         next.flows.forget_outdated(&next.history);
@@ -261,17 +278,8 @@ fn stage<S: Store>(
     if let Some(whole) = &backend.whole_ip {
         add_whole_ip(&mut next.entry, frontend, whole, access.nodes);
     }
-    if current.is_some_and(|current| current.entry == next.entry && current.history == next.history) {
-        if has_users {
-            next.history.tables().for_each(|table| access.arena.release(table, pass.ticks));
-        }
-        return Staged::Unchanged { complete };
-    }
-    if !has_users {
-        next.history.tables().for_each(|table| add_table_user(table, access));
-    }
     next.backend = complete.then(|| Arc::clone(backend));
-    Staged::Entry(Box::new(next))
+    StagedService { frontend: *frontend, name: &backend.service, service: next }
 }
 
 /// Sets the flags and fields of an entry whose VIP has port ranges or egress.
@@ -294,12 +302,6 @@ fn add_whole_ip(entry: &mut ServiceEntry, frontend: &Frontend, whole: &WholeIpPl
     }
 }
 
-/// Increments the reference count of a Maglev table that is already allocated.
-fn add_table_user<S: Store>(table: &MaglevTable, access: &mut ArenaAccess<'_, S>) {
-    // The table is there already, so this needs no room.
-    let _placed: Result<TableRef, ArenaFull> = access.arena.place(table, access.nodes, access.store, access.journal);
-}
-
 /// Returns the indices of the local endpoints that accept new flows, sorted by address.
 fn local_indices(backend: &Backend, frontend: &Frontend, endpoints: &Endpoints) -> Vec<u16> {
     let tag = endpoints::tag(&backend.service, frontend);
@@ -315,10 +317,6 @@ fn arena_full<S: Store>(vip: IpAddr, backend: &Backend, access: &ArenaAccess<'_,
 
 /// A capacity limit for use in error messages, as (resource name, capacity, suggested remedy).
 type Limit = (&'static str, u32, &'static str);
-
-fn of_services(most: u32) -> Limit {
-    ("Service ports", most, "reduce the number of Service ports")
-}
 
 /// Reports that a Service is not fully programmed, and retries once replaced entries are free again.
 fn refuse((of, most, remedy): Limit, vip: IpAddr, service: &ObjectName, pass: &mut SyncPass<'_>) {
@@ -342,7 +340,7 @@ pub(super) fn remove(
         pass.writes += 1;
         published.remove(frontend);
         if let Some(removed) = services.remove(&frontend) {
-            release(&removed, None, arena, pass);
+            release(&removed, None, arena, pass.ticks);
         }
     }
     Ok(())
