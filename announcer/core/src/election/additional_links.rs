@@ -135,13 +135,13 @@ fn is_default_path_false(state: &ClusterState, peer: &str) -> bool {
 mod tests {
     use super::*;
     use crate::{
-        election::fixtures::{at, node, report, service, state, vip_lease},
+        election::fixtures::{NodeCount, Vip, at, node, report, service, state, vip_lease},
         state::{AdvertisedPrefix, PeerRoute, StateEvent, event::LinkTable},
     };
 
     /// Builds a node with the default interface `eth0` in 192.0.2.0/24, and with the given VIP and policy interfaces.
     fn node_with(vip: &str, interfaces: &[&str]) -> ClusterState {
-        let mut state = state(2, &[None], at(1));
+        let mut state = state(NodeCount(2), &[Vip::without_leader()], at(1));
         state.objects.vip_leases = [(vip.parse().unwrap(), vip_lease(0, None, 0))].into();
         state.objects.policies.get_mut("all").unwrap().interfaces =
             interfaces.iter().map(ToString::to_string).collect();

@@ -219,7 +219,7 @@ mod tests {
     use super::*;
     use crate::problem::{ObjectKind, Problem, ProblemKind};
     use crate::{
-        election::fixtures::{at, node, service, state, vip},
+        election::fixtures::{NodeCount, Vip, at, node, service, state, vip},
         state::{Node, Policy, Selector},
     };
 
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn vip_matching_no_policy_is_reported_only_if_policies_exist() {
-        let mut state = state(2, &[None], at(NOW));
+        let mut state = state(NodeCount(2), &[Vip::without_leader()], at(NOW));
         assert_eq!(check(&state, NOW), Announceable::Yes);
         let selector = Selector { match_labels: [("app".to_owned(), "other".to_owned())].into(), expressions: vec![] };
         state.objects.policies.get_mut("all").unwrap().service_selector = selector;
@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn unannounced_vip_message_lists_why_each_node_is_ineligible() {
-        let mut state = state(3, &[None], at(NOW));
+        let mut state = state(NodeCount(3), &[Vip::without_leader()], at(NOW));
         state.objects.nodes.insert(node(0), Node { network_unavailable: true, ..Node::default() });
         let only_eth9 = Policy { interfaces: vec!["eth9".to_owned()], load_balancer_ips: true, ..Policy::default() };
         state.objects.policies = [("all".to_owned(), only_eth9)].into();
@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn nodes_with_same_obstacle_share_one_sentence() {
-        let mut state = state(3, &[None], at(NOW));
+        let mut state = state(NodeCount(3), &[Vip::without_leader()], at(NOW));
         state.objects.policies.get_mut("all").unwrap().node_selector.match_labels =
             [("a".to_owned(), "b".to_owned())].into();
         let text = text(&state, NOW);
@@ -279,7 +279,7 @@ mod tests {
 
     #[test]
     fn unready_node_is_reported_only_after_grace_period() {
-        let mut state = state(1, &[None], at(NOW));
+        let mut state = state(NodeCount(1), &[Vip::without_leader()], at(NOW));
         let report = &mut state.membership.heartbeats_mut().get_mut(&node(0)).unwrap().report;
         let problem = Problem::new(
             ProblemKind::AttachFailed,
@@ -295,7 +295,7 @@ mod tests {
     #[test]
     fn suspect_node_is_reported_after_four_seconds_despite_recent_heartbeat() {
         use crate::state::{DatapathHealth, Liveness};
-        let mut state = state(2, &[Some(1)], at(NOW));
+        let mut state = state(NodeCount(2), &[Vip::with_leader(1)], at(NOW));
         state.objects.nodes.get_mut(&node(0)).unwrap().network_unavailable = true;
         let silent = DatapathHealth { liveness: Liveness::Dead, silent_since: Some(at(NOW)), ..Default::default() };
         state.membership.datapaths_mut().insert(node(1), silent);
@@ -305,7 +305,7 @@ mod tests {
 
     #[test]
     fn unannounced_vip_message_lists_at_most_ten_nodes() {
-        let mut state = state(14, &[None], at(NOW));
+        let mut state = state(NodeCount(14), &[Vip::without_leader()], at(NOW));
         state.objects.nodes.values_mut().for_each(|node| node.network_unavailable = true);
         let text = text(&state, NOW);
         assert!(text.ends_with("and 4 more nodes") && text.matches(", n").count() == MAX_NAMED - 1, "{text}");

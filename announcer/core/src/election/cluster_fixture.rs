@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use super::{
     Election, Reason,
-    fixtures::{at, become_node, node, place_pods, report, state, vip},
+    fixtures::{NodeCount, VipWithPods, at, become_node, node, place_pods, report, state, vip},
     tests::NOW,
 };
 use crate::plan::Plan;
@@ -44,14 +44,15 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Builds a cluster with one VIP for each entry of `vips`. An entry holds the index of the VIP's leader, and the
-    /// indices of the nodes that host its pods.
-    pub(super) fn new(nodes: usize, vips: &[(Option<usize>, &[usize])]) -> Self {
-        let holders: Vec<_> = vips.iter().map(|(holder, _)| *holder).collect();
+    /// Builds a cluster in which all nodes know the same leaders and pods.
+    pub(super) fn new(NodeCount(nodes): NodeCount, vips: &[VipWithPods<'_>]) -> Self {
+        let without_pods: Vec<_> = vips.iter().map(|with_pods| with_pods.vip).collect();
         let view_of = |n: usize| {
-            let mut state = state(nodes, &holders, at(NOW));
+            let mut state = state(NodeCount(nodes), &without_pods, at(NOW));
             become_node(&mut state, n);
-            vips.iter().enumerate().for_each(|(index, (_, pods))| place_pods(&mut state, index, pods, at(NOW)));
+            for (index, vip) in vips.iter().enumerate() {
+                place_pods(&mut state, index, vip.pod_nodes, at(NOW));
+            }
             state
         };
         Self {

@@ -255,7 +255,7 @@ impl RateLimit {
 mod tests {
     use super::*;
     use crate::{
-        election::fixtures::{at, node, state, vip},
+        election::fixtures::{NodeCount, Vip, at, node, state, vip},
         state::{DatapathHealth, Liveness, StateEvent},
     };
 
@@ -272,7 +272,8 @@ mod tests {
     /// Lets a peer take the VIP back immediately after each of this node's claims. Returns the seconds at which this
     /// node claims it. `verdicts` are this node's verdicts on the peer at the time of its claim, and a second later.
     fn claim_times(verdicts: [Liveness; 2]) -> Vec<u64> {
-        let (mut state, mut limit, mut times) = (state(2, &[Some(1)], at(100)), RateLimit::default(), Vec::new());
+        let (mut state, mut limit, mut times) =
+            (state(NodeCount(2), &[Vip::with_leader(1)], at(100)), RateLimit::default(), Vec::new());
         for second in 100..125 {
             for (liveness, now) in verdicts.into_iter().zip([at(second), at(second + 1)]) {
                 state.apply(

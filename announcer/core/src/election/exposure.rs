@@ -36,7 +36,7 @@ mod tests {
         election::{
             ElectionSettings,
             announceable::{Announceable, AnnounceableCheck},
-            fixtures::{at, node, service, state, vip},
+            fixtures::{NodeCount, Vip, at, node, service, state, vip},
             local_endpoints::serving_nodes,
         },
         names,
@@ -52,7 +52,7 @@ mod tests {
 
     #[test]
     fn only_nodes_selected_by_cilium_annotation_announce_passthrough_vip() {
-        let mut state = state(3, &[None, None], at(1_000));
+        let mut state = state(NodeCount(3), &[Vip::without_leader(), Vip::without_leader()], at(1_000));
         state.objects.services.get_mut(&service(0)).unwrap().annotations.insert(KEY.into(), "edge".into());
         assert_eq!(serving(&state), None, "kube-proxy ignores the annotation");
         state.objects.cilium.replaces_kube_proxy = true;

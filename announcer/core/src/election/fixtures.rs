@@ -11,6 +11,39 @@ use crate::state::{
     Protocol, Service, ServicePort, SliceEndpoints, StateEvent, VipLease, WatchUpdate,
 };
 
+/// The number of nodes in a test cluster. The fixtures refer to a node by its index, starting at 0.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct NodeCount(pub(crate) usize);
+
+/// A VIP of a test cluster, with its own Service.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Vip {
+    /// The node that holds the VIP's Lease.
+    pub(crate) leader: Option<usize>,
+}
+
+/// A VIP whose Service has an EndpointSlice.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct VipWithPods<'a> {
+    pub(super) vip: Vip,
+    /// The node of each ready pod.
+    pub(super) pod_nodes: &'a [usize],
+}
+
+impl Vip {
+    pub(crate) fn with_leader(node: usize) -> Self {
+        Self { leader: Some(node) }
+    }
+
+    pub(crate) fn without_leader() -> Self {
+        Self { leader: None }
+    }
+
+    pub(super) fn and_pods_on(self, pod_nodes: &[usize]) -> VipWithPods<'_> {
+        VipWithPods { vip: self, pod_nodes }
+    }
+}
+
 pub(crate) fn at(seconds: u64) -> Moment {
     Moment(Duration::from_secs(seconds))
 }
@@ -48,9 +81,8 @@ pub(crate) fn vip_lease(n: usize, holder: Option<usize>, term: u64) -> VipLease 
     VipLease { resource_version: "1".to_owned(), services, holder: holder.map(node), term, ..VipLease::default() }
 }
 
-/// Builds the cluster state as seen by node 0. It has `nodes` nodes, each with a heartbeat at `now`, and one VIP for
-/// each entry in `holders`.
-pub(crate) fn state(nodes: usize, holders: &[Option<usize>], now: Moment) -> ClusterState {
+/// Builds the cluster state as seen by node 0. Each node has a heartbeat at `now`.
+pub(crate) fn state(NodeCount(nodes): NodeCount, vips: &[Vip], now: Moment) -> ClusterState {
     let mut state = ClusterState::new(&node(0));
     for n in 0..nodes {
         let heartbeat = Heartbeat {
@@ -63,12 +95,12 @@ pub(crate) fn state(nodes: usize, holders: &[Option<usize>], now: Moment) -> Clu
         state.membership.insert_heartbeat(node(n), heartbeat);
         state.objects.nodes.insert(node(n), Node { ready: true, ..Node::default() });
     }
-    for (n, holder) in holders.iter().enumerate() {
+    for (n, Vip { leader }) in vips.iter().enumerate() {
         state.objects.services.insert(
             service(n),
             Service { load_balancer: true, ports: vec![port(Protocol::Tcp)], ..Service::default() },
         );
-        state.objects.vip_leases.insert(vip(n), vip_lease(n, *holder, u64::from(holder.is_some())));
+        state.objects.vip_leases.insert(vip(n), vip_lease(n, *leader, u64::from(leader.is_some())));
     }
     state.objects.policies.insert("all".to_owned(), Policy { load_balancer_ips: true, ..Policy::default() });
     become_node(&mut state, 0);

@@ -3,7 +3,7 @@
 use crate::{
     election::{
         AllocatorClaim,
-        fixtures::{at, become_node, node, state},
+        fixtures::{NodeCount, at, become_node, node, state},
         tests::{NOW, plan_at},
     },
     state::{AllocatorLease, ClusterState},
@@ -11,7 +11,7 @@ use crate::{
 
 /// Returns a cluster of three nodes, in which `holder` last renewed the allocator Lease `age_secs` ago.
 fn held_by(holder: usize, age_secs: u64) -> ClusterState {
-    let mut state = state(3, &[], at(NOW));
+    let mut state = state(NodeCount(3), &[], at(NOW));
     state.objects.allocator_lease = Some(AllocatorLease { holder: Some(node(holder)), ..Default::default() });
     state.membership.on_allocator_renewed(at(NOW - age_secs));
     state

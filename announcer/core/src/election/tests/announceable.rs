@@ -4,7 +4,7 @@ use crate::{
     election::{
         ElectionSettings,
         announceable::{Announceable, AnnounceableCheck},
-        fixtures::{at, node, report, service, state, vip},
+        fixtures::{NodeCount, Vip, at, node, report, service, state, vip},
         tests::NOW,
     },
     state::{ClusterState, NodeReport, Policy, Resolver, Selector},
@@ -21,7 +21,7 @@ fn cause(state: &ClusterState, seconds: u64) -> Option<String> {
 }
 
 fn sole_node(report: NodeReport) -> ClusterState {
-    let mut state = state(1, &[None], at(NOW));
+    let mut state = state(NodeCount(1), &[Vip::without_leader()], at(NOW));
     state.set_own_report(&report);
     state
 }

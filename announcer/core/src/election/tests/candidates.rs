@@ -7,7 +7,9 @@ use crate::{
         ElectionSettings, PolicyIndex, Reason, Verdicts,
         candidates::{CandidateIndex, Obstacle},
         eligibility::count_nodes,
-        fixtures::{at, become_node, node, place_pods, report, service, state, use_passthrough, vip, vip_lease},
+        fixtures::{
+            NodeCount, Vip, at, become_node, node, place_pods, report, service, state, use_passthrough, vip, vip_lease,
+        },
         tests::{NOW, decision, kill, plan_at, solicitation_links},
     },
     names,
@@ -20,7 +22,7 @@ fn link(state: &mut ClusterState, n: usize) -> &mut LinkReport {
 
 #[test]
 fn policy_counts_eligible_nodes_whose_selected_interface_is_up() {
-    let mut state = state(5, &[], at(NOW));
+    let mut state = state(NodeCount(5), &[], at(NOW));
     kill(&mut state, 1);
     link(&mut state, 2).up = false;
     link(&mut state, 3).name = "eth1".to_owned();
@@ -30,7 +32,7 @@ fn policy_counts_eligible_nodes_whose_selected_interface_is_up() {
 
 #[test]
 fn leader_releases_vip_if_policy_selects_no_node() {
-    let mut state = state(2, &[Some(0)], at(NOW));
+    let mut state = state(NodeCount(2), &[Vip::with_leader(0)], at(NOW));
     state.objects.policies.get_mut("all").unwrap().node_selector.match_labels.insert("role".into(), "edge".into());
     let decision = decision(&state, 0);
     assert!(decision.release && decision.leader_links.is_empty() && decision.is_vacant());
@@ -39,7 +41,7 @@ fn leader_releases_vip_if_policy_selects_no_node() {
 #[test]
 fn external_ip_counts_as_load_balancer_ip_only_if_status_lists_it() {
     for (ip, reason) in [(vip(0), Reason::LeaderStays), (vip(1), Reason::NoPolicy)] {
-        let mut state = state(1, &[Some(0)], at(NOW));
+        let mut state = state(NodeCount(1), &[Vip::with_leader(0)], at(NOW));
         let service = state.objects.services.get_mut(&service(0)).unwrap();
         (service.external_ips, service.ingress) = ([vip(0)].into(), vec![Ingress { ip, ip_mode: None }]);
         assert_eq!(decision(&state, 0).reason, reason);
@@ -49,7 +51,7 @@ fn external_ip_counts_as_load_balancer_ip_only_if_status_lists_it() {
 #[test]
 fn host_prefix_and_link_local_prefix_do_not_restrict_candidates() {
     for (address, ip) in [("203.0.113.7/32", "203.0.113.7"), ("fe80::1/64", "fe80::7")] {
-        let (mut state, ip) = (state(2, &[None], at(NOW)), ip.parse::<IpAddr>().unwrap());
+        let (mut state, ip) = (state(NodeCount(2), &[Vip::without_leader()], at(NOW)), ip.parse::<IpAddr>().unwrap());
         state.objects.vip_leases = [(ip, vip_lease(0, Some(0), 1))].into();
         link(&mut state, 1).addresses.push(address.parse().unwrap());
         assert_eq!(plan_at(&state, NOW).vips[&ip].reason, Reason::LeaderStays, "{address}");
@@ -58,7 +60,7 @@ fn host_prefix_and_link_local_prefix_do_not_restrict_candidates() {
 
 #[test]
 fn only_interface_with_on_link_prefix_receives_neighbor_solicitations() {
-    let (mut state, mut own) = (state(1, &[None], at(NOW)), report(0));
+    let (mut state, mut own) = (state(NodeCount(1), &[Vip::without_leader()], at(NOW)), report(0));
     let net = "2001:db8::/64".parse().unwrap();
     let prefixes = vec![AdvertisedPrefix {
         net,
@@ -76,7 +78,7 @@ fn only_interface_with_on_link_prefix_receives_neighbor_solicitations() {
 
 #[test]
 fn obstacles_distinguish_missing_endpoint_from_interface_faults() {
-    let mut state = state(3, &[None], at(NOW));
+    let mut state = state(NodeCount(3), &[Vip::without_leader()], at(NOW));
     use_passthrough(&mut state, 0);
     state.objects.services.get_mut(&service(0)).unwrap().traffic_policy = TrafficPolicy::Local;
     place_pods(&mut state, 0, &[1, 2], at(NOW));
@@ -92,7 +94,7 @@ fn obstacles_distinguish_missing_endpoint_from_interface_faults() {
 
 #[test]
 fn node_with_silent_agent_keeps_its_vip_but_gets_no_other() {
-    let mut state = state(2, &[Some(1), None], at(NOW));
+    let mut state = state(NodeCount(2), &[Vip::with_leader(1), Vip::without_leader()], at(NOW));
     link(&mut state, 0).up = false;
     state.membership.datapaths_mut().insert(node(1), DatapathHealth { is_agent_silent: true, ..Default::default() });
     assert_eq!([0, 1].map(|n| decision(&state, n).reason), [Reason::LeaderStays, Reason::NoCandidate]);
@@ -100,7 +102,7 @@ fn node_with_silent_agent_keeps_its_vip_but_gets_no_other() {
 
 #[test]
 fn cilium_gateway_with_local_policy_needs_no_endpoint() {
-    let mut state = state(1, &[Some(0)], at(NOW));
+    let mut state = state(NodeCount(1), &[Vip::with_leader(0)], at(NOW));
     use_passthrough(&mut state, 0);
     let gateway = state.objects.services.get_mut(&service(0)).unwrap();
     gateway.traffic_policy = TrafficPolicy::Local;
@@ -110,7 +112,7 @@ fn cilium_gateway_with_local_policy_needs_no_endpoint() {
 
 #[test]
 fn unrelated_partition_does_not_exclude_leader_that_suspects_backend_node() {
-    let mut state = state(5, &[Some(1)], at(NOW));
+    let mut state = state(NodeCount(5), &[Vip::with_leader(1)], at(NOW));
     place_pods(&mut state, 0, &[2], at(NOW));
     let heartbeats = state.membership.heartbeats_mut();
     heartbeats.get_mut(&node(1)).unwrap().report.reachability.suspects.insert(node(2));
@@ -120,7 +122,7 @@ fn unrelated_partition_does_not_exclude_leader_that_suspects_backend_node() {
 
 #[test]
 fn address_that_is_not_reported_yet_puts_vip_on_local_interface() {
-    let mut state = state(2, &[Some(0)], at(NOW));
+    let mut state = state(NodeCount(2), &[Vip::with_leader(0)], at(NOW));
     state.host.links.get_mut("eth0").unwrap().addresses = vec!["192.0.2.200/23".parse().unwrap()];
     let policies = PolicyIndex::new(&state);
     let on_vip = Resolver::on_node(&state).services_on(vip(0), &state.objects.vip_leases[&vip(0)]);

@@ -2,7 +2,7 @@
 
 use crate::{
     election::{
-        fixtures::{at, node, report, state, vip, vip_lease},
+        fixtures::{NodeCount, Vip, at, node, report, state, vip, vip_lease},
         tests::{
             NOW, decision, kill, plan_at,
             preference::{label, prefer},
@@ -13,7 +13,7 @@ use crate::{
 
 #[test]
 fn vip_is_vacant_until_first_claim() {
-    let state = state(2, &[None, Some(1)], at(NOW));
+    let state = state(NodeCount(2), &[Vip::without_leader(), Vip::with_leader(1)], at(NOW));
     assert_eq!([0, 1].map(|n| decision(&state, n).is_vacant()), [true, false]);
 }
 
@@ -22,7 +22,7 @@ fn leader_records_claim_until_lease_has_its_name_and_term() {
     // The leader stays, waits for its successor, or has no successor.
     for (nodes, leaving) in [(2, false), (2, true), (1, true)] {
         for (holder, term, must_record) in [(1, 1, true), (0, 1, true), (0, 2, false), (1, 3, false)] {
-            let mut state = state(nodes, &[None], at(NOW));
+            let mut state = state(NodeCount(nodes), &[Vip::without_leader()], at(NOW));
             state.set_own_report(&NodeReport { leaving, ..report(0) });
             state.observe_claim(vip(0), &node(0), 2, at(NOW));
             state.objects.vip_leases.insert(vip(0), vip_lease(0, Some(holder), term));
@@ -34,7 +34,7 @@ fn leader_records_claim_until_lease_has_its_name_and_term() {
 
 #[test]
 fn dead_leader_without_successor_is_not_shown_as_leader() {
-    let mut state = state(2, &[Some(1)], at(NOW));
+    let mut state = state(NodeCount(2), &[Vip::with_leader(1)], at(NOW));
     state.set_own_report(&NodeReport { ready: false, ..report(0) });
     kill(&mut state, 1);
     assert_eq!(decision(&state, 0).leader, None);
@@ -42,7 +42,7 @@ fn dead_leader_without_successor_is_not_shown_as_leader() {
 
 /// Returns a cluster in which n1 is the leader for two VIPs that should fail back to n0.
 pub(super) fn before_failback() -> ClusterState {
-    let mut state = state(2, &[Some(1); 2], at(NOW));
+    let mut state = state(NodeCount(2), &[Vip::with_leader(1); 2], at(NOW));
     label(&mut state, 0, "role", "edge");
     let policy = state.objects.policies.get_mut("all").unwrap();
     (policy.preferred, policy.fail_back) = (vec![prefer(1, "role", "edge")], true);

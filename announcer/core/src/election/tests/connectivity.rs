@@ -3,7 +3,7 @@
 use crate::{
     election::{
         ElectionSettings,
-        fixtures::{at, node, place_pods, state, use_passthrough, vip},
+        fixtures::{NodeCount, Vip, at, node, place_pods, state, use_passthrough, vip},
         tests::{NOW, decision, kill, plan, plan_at, successors},
     },
     plan::Plan,
@@ -20,7 +20,7 @@ fn report(state: &mut ClusterState, n: usize) -> &mut NodeReport {
 
 /// Returns a cluster with one node for each connectivity of `eth0`, in which n1 is the leader for `vips` VIPs.
 fn cluster(of_eth0: &[Connectivity], vips: usize) -> ClusterState {
-    let mut state = state(of_eth0.len(), &vec![Some(1); vips], at(NOW));
+    let mut state = state(NodeCount(of_eth0.len()), &vec![Vip::with_leader(1); vips], at(NOW));
     for (n, connectivity) in of_eth0.iter().enumerate() {
         report(&mut state, n).connectivity.insert("eth0".to_owned(), *connectivity);
     }

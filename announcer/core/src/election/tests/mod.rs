@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 
 use super::{
-    fixtures::{at, become_node, node, place_pods, report, service, state, vip, vip_lease},
+    fixtures::{NodeCount, Vip, at, become_node, node, place_pods, report, service, state, vip, vip_lease},
     *,
 };
 use crate::{
@@ -77,7 +77,7 @@ pub(super) fn kill(state: &mut ClusterState, n: usize) {
 
 #[test]
 fn vip_without_leader_goes_to_highest_ranked_node_in_first_election_term() {
-    let mut state = state(3, &[None], at(NOW));
+    let mut state = state(NodeCount(3), &[Vip::without_leader()], at(NOW));
     let successors = successors(&state, 3);
     let taker = successors[&vip(0)].first().unwrap().clone();
     assert_eq!(successors[&vip(0)].len(), 1);
@@ -89,7 +89,7 @@ fn vip_without_leader_goes_to_highest_ranked_node_in_first_election_term() {
 
 #[test]
 fn leader_keeps_vip_and_other_nodes_do_not_announce_it() {
-    let state = state(3, &[Some(0), Some(1)], at(NOW));
+    let state = state(NodeCount(3), &[Vip::with_leader(0), Vip::with_leader(1)], at(NOW));
     let (mine, theirs) = (decision(&state, 0), decision(&state, 1));
     assert_eq!((mine.reason, mine.take_over.is_ok(), mine.leader_links.len()), (Reason::LeaderStays, false, 1));
     assert_eq!((theirs.leader, theirs.leader_links.len()), (Some(node(1)), 0));
@@ -97,7 +97,7 @@ fn leader_keeps_vip_and_other_nodes_do_not_announce_it() {
 
 #[test]
 fn leader_is_replaced_after_25_seconds_without_heartbeat() {
-    let mut state = state(2, &[Some(1)], at(NOW));
+    let mut state = state(NodeCount(2), &[Vip::with_leader(1)], at(NOW));
     state.membership.heartbeats_mut().get_mut(&node(1)).unwrap().observed = at(NOW - 25);
     assert!(decision(&state, 0).take_over.is_err());
     let check = next_check(&state, NOW).unwrap();
@@ -107,14 +107,14 @@ fn leader_is_replaced_after_25_seconds_without_heartbeat() {
 
 #[test]
 fn heartbeat_expiry_is_not_checked_while_cluster_state_is_stale() {
-    let state = state(2, &[Some(1)], at(NOW));
+    let state = state(NodeCount(2), &[Vip::with_leader(1)], at(NOW));
     let check_after = |now: u64| next_check(&state, now).map(|check| check.since(at(NOW)).as_millis());
     assert_eq!([check_after(NOW), check_after(NOW + 16)], [Some(15_001), None]);
 }
 
 #[test]
 fn node_with_stale_cluster_state_keeps_vips_and_declares_no_node_dead() {
-    let mut state = state(3, &[Some(0), Some(1)], at(NOW));
+    let mut state = state(NodeCount(3), &[Vip::with_leader(0), Vip::with_leader(1)], at(NOW));
     for heartbeat in state.membership.heartbeats_mut().values_mut() {
         heartbeat.observed = at(NOW - 500);
     }
@@ -127,7 +127,7 @@ fn node_with_stale_cluster_state_keeps_vips_and_declares_no_node_dead() {
 
 #[test]
 fn leader_steps_down_immediately_when_lease_names_another_node() {
-    let mut state = state(2, &[Some(0)], at(NOW));
+    let mut state = state(NodeCount(2), &[Vip::with_leader(0)], at(NOW));
     state.objects.vip_leases.insert(vip(0), vip_lease(0, Some(1), 7));
     let decision = decision(&state, 0);
     assert_eq!((decision.leader, decision.leader_links.len(), decision.term), (Some(node(1)), 0, 7));
@@ -135,7 +135,7 @@ fn leader_steps_down_immediately_when_lease_names_another_node() {
 
 #[test]
 fn cordoned_or_not_ready_node_keeps_its_vips() {
-    let mut state = state(2, &[Some(0)], at(NOW));
+    let mut state = state(NodeCount(2), &[Vip::with_leader(0)], at(NOW));
     let taints = ["not-ready", "unreachable"].map(|t| (format!("node.kubernetes.io/{t}"), "NoExecute".to_owned()));
     let cordon = ("node.kubernetes.io/unschedulable".to_owned(), "NoSchedule".to_owned());
     let taints = taints.into_iter().chain([cordon]).collect();
@@ -155,7 +155,7 @@ fn ineligible_leader_keeps_announcing_vip_until_successor_takes_over() {
         taint("maintenance", "NoExecute"),
     ];
     for object in excluded {
-        let mut state = state(2, &[Some(0)], at(NOW));
+        let mut state = state(NodeCount(2), &[Vip::with_leader(0)], at(NOW));
         state.objects.nodes.insert(node(0), object.clone());
         let old = decision(&state, 0);
         assert_eq!(
@@ -176,11 +176,11 @@ fn node_with_exclusion_label_is_leader_only_as_last_resort() {
     let tainted = Node { taints: vec![("dedicated".to_owned(), "NoExecute".to_owned())], ..Node::default() };
     for object in [labelled, tainted] {
         for nodes in [1, 3] {
-            let mut state = state(nodes, &[None], at(NOW));
+            let mut state = state(NodeCount(nodes), &[Vip::without_leader()], at(NOW));
             state.objects.nodes.values_mut().for_each(|node| *node = object.clone());
             assert_eq!(successors(&state, nodes).len(), 1, "{nodes} nodes: {object:?}");
         }
-        let mut state = state(4, &[Some(0)], at(NOW));
+        let mut state = state(NodeCount(4), &[Vip::with_leader(0)], at(NOW));
         (0..3).for_each(|n| drop(state.objects.nodes.insert(node(n), object.clone())));
         assert_eq!(successors(&state, 4), BTreeMap::from([(vip(0), vec![node(3)])]));
         assert_eq!(decision(&state, 0).leader_links.len(), 1, "the old leader answers until then");
@@ -195,7 +195,7 @@ fn node_with_exclusion_label_is_leader_only_as_last_resort() {
 
 #[test]
 fn sole_node_keeps_vip_during_agent_shutdown_unless_its_network_is_unavailable() {
-    let mut state = state(1, &[Some(0)], at(NOW));
+    let mut state = state(NodeCount(1), &[Vip::with_leader(0)], at(NOW));
     state.membership.heartbeats_mut().get_mut(&node(0)).unwrap().report.leaving = true;
     let leaving = decision(&state, 0);
     assert_eq!((leaving.leader, leaving.leader_links.len(), leaving.release), (Some(node(0)), 1, false));
@@ -206,7 +206,7 @@ fn sole_node_keeps_vip_during_agent_shutdown_unless_its_network_is_unavailable()
 
 #[test]
 fn vip_without_policy_or_service_is_released() {
-    let mut state = state(1, &[Some(0), Some(0)], at(NOW));
+    let mut state = state(NodeCount(1), &[Vip::with_leader(0), Vip::with_leader(0)], at(NOW));
     state.objects.services.remove(&service(0));
     let orphan = decision(&state, 0);
     assert_eq!((orphan.reason, orphan.release, orphan.leader), (Reason::NoService, true, None));
@@ -217,7 +217,7 @@ fn vip_without_policy_or_service_is_released() {
 
 #[test]
 fn vip_is_announced_only_if_policy_matches_service_node_and_interface() {
-    let mut state = state(3, &[None, None], at(NOW));
+    let mut state = state(NodeCount(3), &[Vip::without_leader(), Vip::without_leader()], at(NOW));
     let labelled = |key: &str| Selector {
         match_labels: BTreeMap::from([(key.to_owned(), "yes".to_owned())]),
         expressions: Vec::new(),
@@ -247,7 +247,7 @@ fn vip_is_announced_only_if_policy_matches_service_node_and_interface() {
 #[test]
 fn policy_with_pool_announces_only_ips_of_that_pool() {
     use crate::state::{Block, Pool};
-    let mut state = state(1, &[None, None], at(NOW));
+    let mut state = state(NodeCount(1), &[Vip::without_leader(), Vip::without_leader()], at(NOW));
     for (name, ip) in [("dmz", vip(0)), ("lan", vip(1))] {
         let blocks = vec![Block { first: ip, last: ip, cidr: None }];
         state.objects.pools.insert(name.to_owned(), Pool { blocks, ..Pool::default() });
@@ -258,7 +258,7 @@ fn policy_with_pool_announces_only_ips_of_that_pool() {
 
 #[test]
 fn external_ip_is_announced_only_if_policy_enables_it() {
-    let mut state = state(1, &[None], at(NOW));
+    let mut state = state(NodeCount(1), &[Vip::without_leader()], at(NOW));
     state.objects.services.get_mut(&service(0)).unwrap().external_ips = [vip(0)].into();
     assert_eq!(decision(&state, 0).reason, Reason::NoPolicy);
     state.objects.policies.insert("external".to_owned(), Policy { external_ips: true, ..Policy::default() });
@@ -267,7 +267,7 @@ fn external_ip_is_announced_only_if_policy_enables_it() {
 
 #[test]
 fn policy_selects_service_by_real_name_and_ignores_spoofed_name_label() {
-    let mut state = state(1, &[None, None], at(NOW));
+    let mut state = state(NodeCount(1), &[Vip::without_leader(), Vip::without_leader()], at(NOW));
     let labels = BTreeMap::from([("io.kubernetes.service.name".to_owned(), "s1".to_owned())]);
     state.objects.policies.get_mut("all").unwrap().service_selector.match_labels = labels;
     // A label of the same name on another Service must not make it selected.
@@ -278,7 +278,7 @@ fn policy_selects_service_by_real_name_and_ignores_spoofed_name_label() {
 
 #[test]
 fn node_in_vip_subnet_is_preferred_as_leader() {
-    let mut state = state(2, &[None], at(NOW));
+    let mut state = state(NodeCount(2), &[Vip::without_leader()], at(NOW));
     let elsewhere = vec!["198.51.100.1/24".parse().unwrap(), "192.0.2.0/32".parse().unwrap()];
     state.membership.heartbeats_mut().get_mut(&node(0)).unwrap().report.links[0].addresses = elsewhere.clone();
     assert_eq!(successors(&state, 2), BTreeMap::from([(vip(0), vec![node(1)])]));
@@ -288,7 +288,7 @@ fn node_in_vip_subnet_is_preferred_as_leader() {
 
 #[test]
 fn carrier_loss_stops_announcements_and_triggers_failover() {
-    let mut state = state(2, &[Some(0)], at(NOW));
+    let mut state = state(NodeCount(2), &[Vip::with_leader(0)], at(NOW));
     state.host.links.get_mut("eth0").unwrap().up = false;
     let own = decision(&state, 0);
     assert_eq!((own.take_over.is_ok(), own.leader_links.len()), (false, 0));
@@ -298,7 +298,7 @@ fn carrier_loss_stops_announcements_and_triggers_failover() {
 
 #[test]
 fn all_eligible_nodes_in_vip_subnet_listen_for_neighbor_solicitations() {
-    let mut state = state(3, &[None], at(NOW));
+    let mut state = state(NodeCount(3), &[Vip::without_leader()], at(NOW));
     let vip: IpAddr = "2001:db8::100".parse().unwrap();
     state.objects.vip_leases.insert(vip, vip_lease(0, None, 0));
     for (n, address) in [(0, "2001:db8::1/64"), (1, "2001:db8::2/64"), (2, "2001:db8:1::3/64")] {
@@ -317,7 +317,7 @@ fn all_eligible_nodes_in_vip_subnet_listen_for_neighbor_solicitations() {
 
 #[test]
 fn unready_node_keeps_listening_for_neighbor_solicitations() {
-    let mut state = state(2, &[None], at(NOW));
+    let mut state = state(NodeCount(2), &[Vip::without_leader()], at(NOW));
     state.objects.vip_leases.insert("2001:db8::100".parse().unwrap(), vip_lease(0, Some(1), 1));
     state.membership.heartbeats_mut().get_mut(&node(0)).unwrap().report.ready = false;
     assert_eq!(solicitation_links(&state).len(), 1);
@@ -328,7 +328,7 @@ fn unready_node_keeps_listening_for_neighbor_solicitations() {
 #[test]
 fn single_allocator_is_elected_and_replaced_on_failure() {
     let nodes = 4;
-    let mut state = state(nodes, &[], at(NOW));
+    let mut state = state(NodeCount(nodes), &[], at(NOW));
     let candidates = |state: &ClusterState| -> Vec<usize> {
         let takes = |n: &usize| {
             let mut theirs = state.clone();
@@ -363,8 +363,9 @@ fn single_allocator_is_elected_and_replaced_on_failure() {
 /// Generates clusters of up to 5 nodes, some of them dead or excluded, with arbitrary VIP leaders.
 fn cluster_states() -> impl Strategy<Value = (usize, ClusterState)> {
     (1..6_usize, proptest::collection::vec(proptest::option::of(0..6_usize), 0..20), any::<u8>(), any::<u8>()).prop_map(
-        |(nodes, holders, dead, excluded)| {
-            let mut state = state(nodes, &holders, at(NOW));
+        |(nodes, leaders, dead, excluded)| {
+            let vips: Vec<_> = leaders.into_iter().map(|leader| Vip { leader }).collect();
+            let mut state = state(NodeCount(nodes), &vips, at(NOW));
             for n in 0..nodes {
                 // Dead nodes do not plan, so node 0 stays alive.
                 if n > 0 && dead >> n & 1 == 1 {
@@ -468,7 +469,7 @@ proptest! {
     fn stored_election_result_equals_recomputed_result(
         steps in prop::collection::vec((0_u8..5, 0_usize..3, 0_u64..20), 1..30),
     ) {
-        let mut state = state(3, &[Some(0), Some(1), None], at(NOW));
+        let mut state = state(NodeCount(3), &[Vip::with_leader(0), Vip::with_leader(1), Vip::without_leader()], at(NOW));
         let (mut plan, mut now) = (Plan::default(), NOW);
         for (what, n, some) in steps {
             now += some;
@@ -502,7 +503,7 @@ proptest! {
 
 #[test]
 fn recovered_node_starts_failback_only_once_leader_reaches_it() {
-    let mut state = state(2, &[Some(0); 6], at(NOW));
+    let mut state = state(NodeCount(2), &[Vip::with_leader(0); 6], at(NOW));
     state.objects.policies.get_mut("all").unwrap().fail_back = true;
     let moves = |state: &ClusterState| successors(state, 2).values().flatten().count();
     assert!(moves(&state) > 0);

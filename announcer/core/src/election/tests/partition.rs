@@ -7,7 +7,7 @@ use crate::{
     election::{
         Reason,
         cluster_fixture::{Cluster, Failover},
-        fixtures::{at, endpoint, node, place_pods, set_endpoints, state, use_passthrough, vip},
+        fixtures::{NodeCount, Vip, at, endpoint, node, place_pods, set_endpoints, state, use_passthrough, vip},
         tests::{NOW, kill, successors},
     },
     state::{Endpoint, UnreachablePeers},
@@ -19,7 +19,8 @@ fn moves(failovers: &[Failover]) -> Vec<(usize, u128)> {
 
 #[test]
 fn unresponsive_leader_hosting_all_endpoints_keeps_vip_until_declared_down() {
-    let mut cluster = Cluster::new(3, &[(Some(0), &[0, 0]), (Some(0), &[])]);
+    let mut cluster =
+        Cluster::new(NodeCount(3), &[Vip::with_leader(0).and_pods_on(&[0, 0]), Vip::with_leader(0).and_pods_on(&[])]);
     cluster.power_off(0);
     assert_eq!(moves(&cluster.run(70_000)), [(1, 0)], "only the Service without endpoints fails over");
     let decision = &cluster.elections[1].vips[&vip(0)];
@@ -30,7 +31,7 @@ fn unresponsive_leader_hosting_all_endpoints_keeps_vip_until_declared_down() {
 
 #[test]
 fn unresponsive_leader_loses_vip_when_another_node_gets_usable_endpoint() {
-    let mut cluster = Cluster::new(3, &[(Some(0), &[0])]);
+    let mut cluster = Cluster::new(NodeCount(3), &[Vip::with_leader(0).and_pods_on(&[0])]);
     cluster.power_off(0);
     let with = |other: Endpoint| {
         move |state: &mut _, now| set_endpoints(state, 0, vec![endpoint(Some(0), true), other.clone()], now)
@@ -43,7 +44,7 @@ fn unresponsive_leader_loses_vip_when_another_node_gets_usable_endpoint() {
 
 #[test]
 fn vip_forwarded_by_kube_proxy_fails_over_only_after_three_seconds() {
-    let mut cluster = Cluster::new(3, &[(Some(0), &[1, 2])]);
+    let mut cluster = Cluster::new(NodeCount(3), &[Vip::with_leader(0).and_pods_on(&[1, 2])]);
     cluster.edit(|state, _| use_passthrough(state, 0));
     cluster.power_off(0);
     assert_eq!(cluster.run(2_900), []);
@@ -53,14 +54,14 @@ fn vip_forwarded_by_kube_proxy_fails_over_only_after_three_seconds() {
     let failovers = cluster.run(10_000);
     assert_eq!(moves(&failovers), [(0, 3_000)]);
     // The failover backoff has not started yet, so the first candidate is the same as without the delay.
-    let mut undelayed = Cluster::new(3, &[(Some(0), &[1, 2])]);
+    let mut undelayed = Cluster::new(NodeCount(3), &[Vip::with_leader(0).and_pods_on(&[1, 2])]);
     undelayed.power_off(0);
     assert_eq!(undelayed.run(100)[0].by, failovers[0].by);
 }
 
 #[test]
 fn vip_forwarded_by_kube_proxy_stays_on_leader_that_briefly_loses_carrier() {
-    let mut cluster = Cluster::new(3, &[(Some(0), &[1, 2])]);
+    let mut cluster = Cluster::new(NodeCount(3), &[Vip::with_leader(0).and_pods_on(&[1, 2])]);
     cluster.edit(|state, _| use_passthrough(state, 0));
     cluster.without_carrier.insert(0);
     assert_eq!(cluster.run(2_800), []);
@@ -72,7 +73,7 @@ fn vip_forwarded_by_kube_proxy_stays_on_leader_that_briefly_loses_carrier() {
 
 #[test]
 fn unplugged_second_nic_does_not_use_up_passthrough_failover_delay() {
-    let mut cluster = Cluster::new(3, &[(Some(0), &[1, 2])]);
+    let mut cluster = Cluster::new(NodeCount(3), &[Vip::with_leader(0).and_pods_on(&[1, 2])]);
     cluster.edit(|state, _| use_passthrough(state, 0));
     cluster.with_unplugged_nic.insert(0);
     assert_eq!(cluster.run(5_000), []);
@@ -82,7 +83,7 @@ fn unplugged_second_nic_does_not_use_up_passthrough_failover_delay() {
 
 #[test]
 fn passthrough_failover_delay_continues_when_kind_of_fault_changes() {
-    let mut cluster = Cluster::new(3, &[(Some(0), &[1, 2])]);
+    let mut cluster = Cluster::new(NodeCount(3), &[Vip::with_leader(0).and_pods_on(&[1, 2])]);
     cluster.edit(|state, _| use_passthrough(state, 0));
     cluster.without_carrier.insert(0);
     assert_eq!(cluster.run(2_000), []);
@@ -93,7 +94,7 @@ fn passthrough_failover_delay_continues_when_kind_of_fault_changes() {
 
 #[test]
 fn vip_forwarded_by_kube_proxy_fails_over_when_heartbeat_lease_expires() {
-    let mut state = state(2, &[Some(1)], at(NOW));
+    let mut state = state(NodeCount(2), &[Vip::with_leader(1)], at(NOW));
     use_passthrough(&mut state, 0);
     place_pods(&mut state, 0, &[0], at(NOW));
     kill(&mut state, 1);
@@ -102,7 +103,7 @@ fn vip_forwarded_by_kube_proxy_fails_over_when_heartbeat_lease_expires() {
 
 #[test]
 fn partition_is_reported_only_if_third_node_reaches_unresponsive_peer() {
-    let mut cluster = Cluster::new(4, &[]);
+    let mut cluster = Cluster::new(NodeCount(4), &[]);
     cluster.split(0, 1);
     cluster.power_off(3);
     cluster.run(1_000);
@@ -118,7 +119,7 @@ fn partition_is_reported_only_if_third_node_reaches_unresponsive_peer() {
 #[test]
 fn mass_node_failure_is_not_mistaken_for_network_partition() {
     let nodes = UnreachablePeers::MAX_NODES + 4;
-    let mut cluster = Cluster::new(nodes, &[]);
+    let mut cluster = Cluster::new(NodeCount(nodes), &[]);
     (2..nodes).for_each(|n| cluster.power_off(n));
     cluster.run(4_000);
     let UnreachablePeers { suspects, partitioned_from } = &cluster.elections[0].reachability;
@@ -129,7 +130,7 @@ fn mass_node_failure_is_not_mistaken_for_network_partition() {
 fn failover_prefers_node_that_can_reach_service_endpoints() {
     // Nodes 1 and 2 swap roles, so that each of them ranks first in one round.
     for (blind, other) in [(1, 2), (2, 1)] {
-        let mut cluster = Cluster::new(5, &[(Some(0), &[3, 4])]);
+        let mut cluster = Cluster::new(NodeCount(5), &[Vip::with_leader(0).and_pods_on(&[3, 4])]);
         cluster.edit(|state, _| {
             [3, 4].into_iter().for_each(|n| state.objects.nodes.get_mut(&node(n)).unwrap().network_unavailable = true)
         });
@@ -143,7 +144,7 @@ fn failover_prefers_node_that_can_reach_service_endpoints() {
 
 #[test]
 fn vip_fails_over_when_no_candidate_reaches_its_endpoints() {
-    let mut cluster = Cluster::new(4, &[(Some(0), &[1])]);
+    let mut cluster = Cluster::new(NodeCount(4), &[Vip::with_leader(0).and_pods_on(&[1])]);
     cluster.power_off(0);
     cluster.power_off(1);
     cluster.run(1_500);
@@ -152,7 +153,8 @@ fn vip_fails_over_when_no_candidate_reaches_its_endpoints() {
 
 #[test]
 fn vip_forwarded_by_kube_proxy_moves_only_if_leader_is_cut_off_from_all_endpoints() {
-    let mut cluster = Cluster::new(3, &[(Some(0), &[1]), (Some(0), &[1, 2])]);
+    let mut cluster =
+        Cluster::new(NodeCount(3), &[Vip::with_leader(0).and_pods_on(&[1]), Vip::with_leader(0).and_pods_on(&[1, 2])]);
     cluster.edit(|state, _| (0..2).for_each(|n| use_passthrough(state, n)));
     cluster.split(0, 1);
     assert_eq!(cluster.run(2_700), []);
@@ -169,8 +171,8 @@ fn clusters() -> impl Strategy<Value = (usize, Vec<(usize, Vec<usize>)>)> {
 
 /// Builds a test cluster from a node count and each VIP's leader and pods, and runs it until the VIPs are balanced.
 fn balanced(nodes: usize, vips: &[(usize, Vec<usize>)]) -> Cluster {
-    let vips: Vec<_> = vips.iter().map(|(leader, pods)| (Some(*leader), pods.as_slice())).collect();
-    let mut cluster = Cluster::new(nodes, &vips);
+    let vips: Vec<_> = vips.iter().map(|(leader, pods)| Vip::with_leader(*leader).and_pods_on(pods)).collect();
+    let mut cluster = Cluster::new(NodeCount(nodes), &vips);
     cluster.run(500);
     cluster
 }

@@ -4,7 +4,7 @@ use crate::{
     election::{
         Reason,
         cluster_fixture::Cluster,
-        fixtures::{at, endpoint, node, service, set_endpoints, state, vip},
+        fixtures::{NodeCount, Vip, at, endpoint, node, service, set_endpoints, state, vip},
         tests::{NOW, kill, successors},
     },
     state::{ClusterState, Endpoint, ForwardingMode, ForwardingSettings, ProxyState, TrafficPolicy},
@@ -22,7 +22,7 @@ fn successors_of_first(state: &ClusterState) -> Vec<String> {
 #[test]
 fn passthrough_vips_do_not_fail_back_by_hash_alone() {
     let with_failback = || {
-        let mut cluster = Cluster::new(3, &[(Some(0), &[1, 2][..]); 6]);
+        let mut cluster = Cluster::new(NodeCount(3), &[Vip::with_leader(0).and_pods_on(&[1, 2]); 6]);
         cluster.edit(|state, _| state.objects.policies.get_mut("all").unwrap().fail_back = true);
         cluster
     };
@@ -34,7 +34,7 @@ fn passthrough_vips_do_not_fail_back_by_hash_alone() {
 
 #[test]
 fn passthrough_vip_with_local_policy_is_announced_only_by_node_with_serving_endpoint() {
-    let mut state = state(3, &[None], at(NOW));
+    let mut state = state(NodeCount(3), &[Vip::without_leader()], at(NOW));
     pass_all_through(&mut state);
     state.objects.services.get_mut(&service(0)).unwrap().traffic_policy = TrafficPolicy::Local;
     let draining = Endpoint { serving: true, terminating: true, ..endpoint(Some(2), false) };
@@ -58,7 +58,7 @@ fn set_proxies(state: &mut ClusterState, proxies: [ProxyState; 3]) {
 #[test]
 fn passthrough_vip_fails_over_to_node_with_best_proxy_state() {
     use ProxyState::{Ready, Restarting, Starting};
-    let mut state = state(3, &[Some(0)], at(NOW));
+    let mut state = state(NodeCount(3), &[Vip::with_leader(0)], at(NOW));
     kill(&mut state, 0);
     let by_hash = successors_of_first(&state);
     for (better, worse) in [(Ready, Starting), (Ready, Restarting), (Restarting, Starting)] {
@@ -77,7 +77,7 @@ fn passthrough_vip_fails_over_to_node_with_best_proxy_state() {
 
 #[test]
 fn leader_keeps_passthrough_vip_during_proxy_restart_but_not_after_reboot() {
-    let mut state = state(3, &[Some(0)], at(NOW));
+    let mut state = state(NodeCount(3), &[Vip::with_leader(0)], at(NOW));
     pass_all_through(&mut state);
     for (proxy, failovers) in [(ProxyState::Restarting, 0), (ProxyState::Starting, 1)] {
         set_proxies(&mut state, [proxy, ProxyState::Ready, ProxyState::Ready]);

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use crate::{
     election::{
         cluster_fixture::{Cluster, Failover},
-        fixtures::{at, become_node, node, place_pods, port, service, state, use_passthrough, vip},
+        fixtures::{NodeCount, Vip, at, become_node, node, place_pods, port, service, state, use_passthrough, vip},
         tests::preference::{label, prefer},
         tests::{NOW, executed, kill, plan, successors},
         *,
@@ -27,7 +27,18 @@ fn relocation(by: usize, after_ms: u128) -> Failover {
 #[test]
 fn election_prefers_node_with_service_pod_over_rendezvous_hash() {
     for pod in 0..3 {
-        let mut state = state(4, &[None, None, None, Some(3), Some(3), Some(3)], at(NOW));
+        let mut state = state(
+            NodeCount(4),
+            &[
+                Vip::without_leader(),
+                Vip::without_leader(),
+                Vip::without_leader(),
+                Vip::with_leader(3),
+                Vip::with_leader(3),
+                Vip::with_leader(3),
+            ],
+            at(NOW),
+        );
         (0..6).for_each(|n| place_pods(&mut state, n, &[pod, pod], at(NOW)));
         kill(&mut state, 3);
         assert_eq!(successors(&state, 4), (0..6).map(|n| (vip(n), vec![node(pod)])).collect());
@@ -37,7 +48,7 @@ fn election_prefers_node_with_service_pod_over_rendezvous_hash() {
 
 #[test]
 fn pods_on_several_nodes_affect_leader_election_only_with_local_traffic_policy() {
-    let mut state = state(4, &[None; 8], at(NOW));
+    let mut state = state(NodeCount(4), &[Vip::without_leader(); 8], at(NOW));
     (0..8).for_each(|n| place_pods(&mut state, n, &[1, 2], at(NOW)));
     let leaders = |state: &ClusterState| successors(state, 4).into_values().flatten().collect::<BTreeSet<_>>();
     assert!(leaders(&state).len() > 2);
@@ -47,7 +58,15 @@ fn pods_on_several_nodes_affect_leader_election_only_with_local_traffic_policy()
 
 #[test]
 fn configured_node_preference_overrides_pod_placement() {
-    let mut cluster = Cluster::new(3, &[(None, &[0]), (Some(0), &[0]), (None, &[1]), (None, &[2])]);
+    let mut cluster = Cluster::new(
+        NodeCount(3),
+        &[
+            Vip::without_leader().and_pods_on(&[0]),
+            Vip::with_leader(0).and_pods_on(&[0]),
+            Vip::without_leader().and_pods_on(&[1]),
+            Vip::without_leader().and_pods_on(&[2]),
+        ],
+    );
     cluster.edit(|state, _| {
         (1..3).for_each(|n| label(state, n, "role", "edge"));
         state.objects.policies.get_mut("all").unwrap().preferred = vec![prefer(1, "role", "edge")];
@@ -60,7 +79,7 @@ fn configured_node_preference_overrides_pod_placement() {
 #[test]
 fn failback_chooses_preferred_node_that_hosts_service_pod() {
     for pod in 1..3 {
-        let mut state = state(3, &[Some(0)], at(NOW));
+        let mut state = state(NodeCount(3), &[Vip::with_leader(0)], at(NOW));
         place_pods(&mut state, 0, &[pod], at(NOW));
         (1..3).for_each(|n| label(&mut state, n, "role", "edge"));
         let policy = state.objects.policies.get_mut("all").unwrap();
@@ -72,7 +91,7 @@ fn failback_chooses_preferred_node_that_hosts_service_pod() {
 
 #[test]
 fn vip_moves_to_node_with_pod_30_seconds_after_last_endpoint_change() {
-    let mut cluster = Cluster::new(3, &[(Some(0), &[1])]);
+    let mut cluster = Cluster::new(NodeCount(3), &[Vip::with_leader(0).and_pods_on(&[1])]);
     for pods in [&[1][..], &[1, 2], &[2], &[]] {
         cluster.place_pods(0, pods);
         assert_eq!(cluster.run(20_000), []);
@@ -87,7 +106,7 @@ fn vip_moves_to_node_with_pod_30_seconds_after_last_endpoint_change() {
 
 #[test]
 fn vip_does_not_move_to_pod_node_immediately_after_node_recovers() {
-    let mut cluster = Cluster::new(3, &[(Some(0), &[1])]);
+    let mut cluster = Cluster::new(NodeCount(3), &[Vip::with_leader(0).and_pods_on(&[1])]);
     cluster.run(25_000);
     // The pod's node keeps running, but has lost its network, including the gateway and the API server.
     cluster.edit(|state, now| {
@@ -109,14 +128,14 @@ fn vip_does_not_move_to_pod_node_immediately_after_node_recovers() {
 
 #[test]
 fn vip_forwarded_by_kube_proxy_does_not_move_to_node_with_its_pod() {
-    let mut cluster = Cluster::new(2, &[(Some(0), &[1])]);
+    let mut cluster = Cluster::new(NodeCount(2), &[Vip::with_leader(0).and_pods_on(&[1])]);
     cluster.edit(|state, _| use_passthrough(state, 0));
     assert_eq!(cluster.run(40_000), []);
 }
 
 #[test]
 fn rolling_update_does_not_start_failback() {
-    let mut cluster = Cluster::new(3, &[(Some(0), &[0][..]); 4]);
+    let mut cluster = Cluster::new(NodeCount(3), &[Vip::with_leader(0).and_pods_on(&[0]); 4]);
     cluster.edit(|state, _| state.objects.policies.get_mut("all").unwrap().fail_back = true);
     cluster.run(1_000);
     for pods in [&[0, 1][..], &[], &[0]] {
@@ -130,7 +149,7 @@ fn rolling_update_does_not_start_failback() {
 
 #[test]
 fn shared_vip_prefers_node_with_pods_of_all_its_services() {
-    let mut state = state(4, &[None], at(NOW));
+    let mut state = state(NodeCount(4), &[Vip::without_leader()], at(NOW));
     for (n, created) in [(0, 2), (1, 1)] {
         let local = Service {
             load_balancer: true,
@@ -154,8 +173,8 @@ fn cluster_states() -> impl Strategy<Value = (usize, ClusterState)> {
     let vip = (prop::option::of(0..5_usize), prop::collection::vec(0..5_usize, 0..3), any::<[bool; 2]>());
     (2..6_usize, prop::collection::vec(vip, 1..12), any::<u8>(), any::<bool>()).prop_map(
         |(nodes, vips, preferred, fail_back)| {
-            let holders: Vec<_> = vips.iter().map(|(holder, ..)| *holder).collect();
-            let mut state = state(nodes, &holders, at(NOW));
+            let leaders: Vec<_> = vips.iter().map(|&(leader, ..)| Vip { leader }).collect();
+            let mut state = state(NodeCount(nodes), &leaders, at(NOW));
             for (n, (_, pods, [is_local, is_passthrough])) in vips.into_iter().enumerate() {
                 place_pods(&mut state, n, &pods, at(NOW));
                 if is_local {

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use crate::{
     election::{
-        fixtures::{at, become_node, endpoint, node, port, service, state, vip},
+        fixtures::{NodeCount, Vip, at, become_node, endpoint, node, port, service, state, vip},
         tests::{NOW, decision, executed, kill, living, plan_at, successors},
         *,
     },
@@ -43,7 +43,7 @@ fn settled(mut state: ClusterState, nodes: usize) -> ClusterState {
 
 #[test]
 fn node_with_highest_sum_of_preference_weights_becomes_leader() {
-    let mut state = state(3, &[None], at(NOW));
+    let mut state = state(NodeCount(3), &[Vip::without_leader()], at(NOW));
     label(&mut state, 0, "zone", "a");
     label(&mut state, 1, "zone", "a");
     label(&mut state, 1, "disk", "fast");
@@ -61,7 +61,7 @@ fn node_with_highest_sum_of_preference_weights_becomes_leader() {
 
 #[test]
 fn vip_moves_to_preferred_node_only_with_failback() {
-    let mut state = state(3, &[Some(0), Some(0), Some(1)], at(NOW));
+    let mut state = state(NodeCount(3), &[Vip::with_leader(0), Vip::with_leader(0), Vip::with_leader(1)], at(NOW));
     label(&mut state, 2, "role", "edge");
     state.objects.policies.get_mut("all").unwrap().preferred = vec![prefer(1, "role", "edge")];
     assert_eq!(successors(&state, 3), BTreeMap::new());
@@ -83,7 +83,7 @@ fn vip_moves_to_preferred_node_only_with_failback() {
 
 #[test]
 fn vips_are_spread_only_among_equally_preferred_nodes() {
-    let mut state = state(4, &[None; 8], at(NOW));
+    let mut state = state(NodeCount(4), &[Vip::without_leader(); 8], at(NOW));
     label(&mut state, 1, "role", "edge");
     label(&mut state, 2, "role", "edge");
     state.objects.policies.get_mut("all").unwrap().preferred = vec![prefer(10, "role", "edge")];
@@ -114,7 +114,7 @@ fn may_lead(state: &ClusterState, cilium_first: bool) -> BTreeSet<usize> {
 
 #[test]
 fn local_traffic_policy_via_kube_proxy_requires_leader_with_local_endpoint() {
-    let mut state = state(3, &[None], at(NOW));
+    let mut state = state(NodeCount(3), &[Vip::without_leader()], at(NOW));
     let all = BTreeSet::from([0, 1, 2]);
     state.objects.endpoints.insert(service(0), vec![endpoint(Some(1), true), endpoint(Some(2), false)].into());
     assert_eq!(may_lead(&state, true), all, "the kernel forwards to other nodes");
@@ -134,7 +134,7 @@ fn local_traffic_policy_via_kube_proxy_requires_leader_with_local_endpoint() {
 
 #[test]
 fn shared_vip_prefers_leader_with_local_endpoints_for_all_its_services() {
-    let mut state = state(3, &[None], at(NOW));
+    let mut state = state(NodeCount(3), &[Vip::without_leader()], at(NOW));
     let sctp = ServicePort { name: String::new(), protocol: Protocol::Sctp, port: 80, node_port: None };
     let local = Service {
         load_balancer: true,
@@ -165,7 +165,7 @@ fn shared_vip_prefers_leader_with_local_endpoints_for_all_its_services() {
 
 #[test]
 fn election_reruns_when_endpoints_move_under_local_traffic_policy() {
-    let mut state = state(2, &[Some(0)], at(NOW));
+    let mut state = state(NodeCount(2), &[Vip::with_leader(0)], at(NOW));
     state.objects.services.get_mut(&service(0)).unwrap().traffic_policy = TrafficPolicy::Local;
     let mut plan = Plan::default();
     state.host.cilium_first = true;
@@ -179,7 +179,7 @@ fn election_reruns_when_endpoints_move_under_local_traffic_policy() {
 
 #[test]
 fn election_reruns_when_cilium_starts_or_stops_running_first() {
-    let mut state = state(2, &[Some(0)], at(NOW));
+    let mut state = state(NodeCount(2), &[Vip::with_leader(0)], at(NOW));
     state.objects.services.get_mut(&service(0)).unwrap().traffic_policy = TrafficPolicy::Local;
     let slice = SliceEndpoints::of(service(0), vec![endpoint(Some(1), true)]);
     state.apply(StateEvent::EndpointSlices(WatchUpdate::Apply(service(0), slice)), at(NOW));
@@ -195,10 +195,10 @@ fn election_reruns_when_cilium_starts_or_stops_running_first() {
 /// second policy selects only the first VIP.
 fn cluster_states() -> impl Strategy<Value = (usize, ClusterState)> {
     let preferred = || prop::collection::vec((1..4_u32, 0..3_usize), 0..4);
-    let holders = prop::collection::vec(prop::option::of(0..5_usize), 1..16);
-    (1..6_usize, holders, prop::array::uniform5(0..3_usize), preferred(), preferred(), any::<[bool; 2]>()).prop_map(
-        |(nodes, holders, zones, all, one, [all_back, one_back])| {
-            let mut state = state(nodes, &holders, at(NOW));
+    let vips = prop::collection::vec(prop::option::of(0..5_usize).prop_map(|leader| Vip { leader }), 1..16);
+    (1..6_usize, vips, prop::array::uniform5(0..3_usize), preferred(), preferred(), any::<[bool; 2]>()).prop_map(
+        |(nodes, vips, zones, all, one, [all_back, one_back])| {
+            let mut state = state(NodeCount(nodes), &vips, at(NOW));
             (0..nodes).for_each(|n| label(&mut state, n, "zone", &zones[n].to_string()));
             let weigh = |zones: Vec<(u32, usize)>| {
                 zones.into_iter().map(|(weight, zone)| prefer(weight, "zone", &zone.to_string())).collect()

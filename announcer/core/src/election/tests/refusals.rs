@@ -4,7 +4,7 @@ use crate::{
     election::{
         ElectionSettings, Refusal,
         eligibility::Ineligible,
-        fixtures::{at, become_node, node, place_pods, report, state, use_passthrough, vip, vip_lease},
+        fixtures::{NodeCount, Vip, at, become_node, node, place_pods, report, state, use_passthrough, vip, vip_lease},
         tests::{NOW, claims::before_failback, decision, kill, plan, plan_at, timers::declare_dead},
     },
     plan::Plan,
@@ -25,7 +25,7 @@ fn report_mut(state: &mut ClusterState, n: usize) -> &mut NodeReport {
 
 #[test]
 fn only_first_candidate_replaces_failed_leader() {
-    let mut state = state(3, &[Some(0)], at(NOW));
+    let mut state = state(NodeCount(3), &[Vip::with_leader(0)], at(NOW));
     assert_eq!(take_over(&state), Err(Refusal::LeaderStays));
     kill(&mut state, 0);
     let results = [1, 2].map(|n| {
@@ -37,7 +37,7 @@ fn only_first_candidate_replaces_failed_leader() {
 
 #[test]
 fn refusal_distinguishes_ineligible_node_from_missing_candidate() {
-    let mut state = state(2, &[None], at(NOW));
+    let mut state = state(NodeCount(2), &[Vip::without_leader()], at(NOW));
     report_mut(&mut state, 0).links[0].up = false;
     assert_eq!(take_over(&state), Err(Refusal::NotCandidate));
     report_mut(&mut state, 0).ready = false;
@@ -48,7 +48,7 @@ fn refusal_distinguishes_ineligible_node_from_missing_candidate() {
 
 #[test]
 fn suspect_leader_keeps_vip_for_its_endpoints_or_for_passthrough_delay() {
-    let mut state = state(2, &[Some(1)], at(NOW));
+    let mut state = state(NodeCount(2), &[Vip::with_leader(1)], at(NOW));
     declare_dead(&mut state, &[1]);
     place_pods(&mut state, 0, &[1], at(NOW));
     assert_eq!(take_over(&state), Err(Refusal::LeaderHasAllEndpoints));
@@ -60,7 +60,7 @@ fn suspect_leader_keeps_vip_for_its_endpoints_or_for_passthrough_delay() {
 
 #[test]
 fn isolated_node_takes_no_vip() {
-    let mut state = state(2, &[None], at(NOW));
+    let mut state = state(NodeCount(2), &[Vip::without_leader()], at(NOW));
     report_mut(&mut state, 1).ready = false;
     for (liveness, result) in [(Liveness::Alive, Ok(())), (Liveness::Unknown, Err(Refusal::Isolated))] {
         let health = DatapathHealth { liveness, ..DatapathHealth::default() };
@@ -72,7 +72,7 @@ fn isolated_node_takes_no_vip() {
 #[test]
 fn node_that_reaches_no_endpoint_lets_its_turn_pass() {
     // The leader n1 and the pod's node n2 are unreachable, but n3 reports no fault. n0 has one of the two turns.
-    let mut state = state(4, &[Some(1)], at(NOW));
+    let mut state = state(NodeCount(4), &[Vip::with_leader(1)], at(NOW));
     place_pods(&mut state, 0, &[2], at(NOW));
     declare_dead(&mut state, &[1, 2]);
     let mut timers = Plan::default();
@@ -102,7 +102,7 @@ fn each_obstacle_to_preemption_has_its_own_refusal() {
 #[test]
 fn impaired_node_does_not_preempt_live_leader() {
     // The leader is excluded by its Node object, which its report does not show.
-    let mut state = state(2, &[Some(1)], at(NOW));
+    let mut state = state(NodeCount(2), &[Vip::with_leader(1)], at(NOW));
     state.objects.nodes.get_mut(&node(1)).unwrap().network_unavailable = true;
     assert_eq!(take_over(&state), Ok(()));
     state.set_own_report(&NodeReport { is_outdated: true, ..report(0) });
@@ -111,7 +111,7 @@ fn impaired_node_does_not_preempt_live_leader() {
 
 #[test]
 fn fifth_claim_in_a_row_is_rate_limited() {
-    let mut state = state(1, &[None], at(NOW));
+    let mut state = state(NodeCount(1), &[Vip::without_leader()], at(NOW));
     let mut timers = Plan::default();
     let results = [0, 1, 2, 3, 4].map(|term| {
         state.objects.vip_leases.insert(vip(0), vip_lease(0, None, term));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::{
     election::{
         Election, ElectionSettings, Reason, Verdicts,
-        fixtures::{at, become_node, node, place_pods, report, service, state, use_passthrough, vip},
+        fixtures::{NodeCount, Vip, at, become_node, node, place_pods, report, service, state, use_passthrough, vip},
         tests::{NOW, decision, kill, plan},
     },
     plan::Plan,
@@ -63,7 +63,7 @@ fn links(state: &mut ClusterState, n: usize) -> &mut Vec<LinkReport> {
 
 #[test]
 fn candidates_take_turns_unless_vip_has_address_conflict() {
-    let mut state = state(3, &[None], at(NOW));
+    let mut state = state(NodeCount(3), &[Vip::without_leader()], at(NOW));
     assert_eq!(turns(&mut state), [Some(0), Some(1), Some(3)]);
     let host = ConflictingHost { mac: Mac([2; 6]), node: node(0), link: "eth0".to_owned() };
     state.objects.vip_leases.get_mut(&vip(0)).unwrap().conflict = Some(host);
@@ -72,7 +72,7 @@ fn candidates_take_turns_unless_vip_has_address_conflict() {
 
 #[test]
 fn turns_for_passthrough_vip_begin_after_failover_delay() {
-    let mut state = state(4, &[Some(3)], at(NOW));
+    let mut state = state(NodeCount(4), &[Vip::with_leader(3)], at(NOW));
     pass_through(&mut state);
     links(&mut state, 3)[0].up = false;
     assert_eq!(turns(&mut state), [Some(3), Some(4), Some(6)]);
@@ -81,7 +81,7 @@ fn turns_for_passthrough_vip_begin_after_failover_delay() {
 #[test]
 fn only_carrier_loss_in_vip_subnet_delays_passthrough_failover() {
     for (is_lan_up, is_other_up, seconds) in [(true, true, 0), (true, false, 0), (false, true, 3)] {
-        let mut state = state(2, &[Some(1)], at(NOW));
+        let mut state = state(NodeCount(2), &[Vip::with_leader(1)], at(NOW));
         pass_through(&mut state);
         state.objects.nodes.get_mut(&node(1)).unwrap().network_unavailable = true;
         let (links, addresses) = (links(&mut state, 1), vec!["10.1.0.1/24".parse().unwrap()]);
@@ -93,7 +93,8 @@ fn only_carrier_loss_in_vip_subnet_delays_passthrough_failover() {
 
 /// Returns clusters in which n0 takes over after the relocation delay or the failover delay, each with that delay.
 fn delayed_moves() -> [(ClusterState, u64); 2] {
-    let (mut relocation, mut failover) = (state(2, &[Some(1)], at(NOW)), state(2, &[Some(1)], at(NOW)));
+    let (mut relocation, mut failover) =
+        (state(NodeCount(2), &[Vip::with_leader(1)], at(NOW)), state(NodeCount(2), &[Vip::with_leader(1)], at(NOW)));
     place_pods(&mut relocation, 0, &[0], at(NOW));
     pass_through(&mut failover);
     links(&mut failover, 1)[0].up = false;
@@ -137,7 +138,7 @@ fn vip_does_not_move_to_its_pod_while_watch_is_stalled() {
 
 #[test]
 fn election_reruns_when_suspicion_is_reported_and_when_no_longer_brief() {
-    let (mut state, mut timers) = (state(3, &[], at(NOW)), Plan::default());
+    let (mut state, mut timers) = (state(NodeCount(3), &[], at(NOW)), Plan::default());
     declare_dead(&mut state, &[1]);
     assert_eq!(next_check(&mut state, &mut timers, 0), Some(at(NOW + 1)));
     assert_eq!(next_check(&mut state, &mut timers, 1), Some(at(NOW + 3)));
@@ -150,14 +151,14 @@ fn election_reruns_when_suspicion_is_reported_and_when_no_longer_brief() {
 
 #[test]
 fn failback_does_not_return_vip_to_candidate_that_missed_its_turn() {
-    let mut state = state(3, &[None], at(NOW));
+    let mut state = state(NodeCount(3), &[Vip::without_leader()], at(NOW));
     state.objects.policies.get_mut("all").unwrap().fail_back = true;
     assert_eq!(turns(&mut state), [Some(0), Some(1), Some(3)]);
 }
 
 #[test]
 fn vip_does_not_move_between_nodes_that_have_its_pods() {
-    let mut state = state(3, &[Some(1)], at(NOW));
+    let mut state = state(NodeCount(3), &[Vip::with_leader(1)], at(NOW));
     state.objects.services.get_mut(&service(0)).unwrap().traffic_policy = TrafficPolicy::Local;
     place_pods(&mut state, 0, &[0, 1], at(NOW));
     assert_eq!(turns(&mut state), [None; 3]);
@@ -165,7 +166,7 @@ fn vip_does_not_move_between_nodes_that_have_its_pods() {
 
 #[test]
 fn suspect_node_remains_leader_during_passthrough_failover_delay() {
-    let mut state = state(2, &[Some(1)], at(NOW));
+    let mut state = state(NodeCount(2), &[Vip::with_leader(1)], at(NOW));
     pass_through(&mut state);
     declare_dead(&mut state, &[1]);
     let decision = decision(&state, 0);
@@ -174,7 +175,7 @@ fn suspect_node_remains_leader_during_passthrough_failover_delay() {
 
 #[test]
 fn node_that_reaches_no_endpoint_skips_its_turn() {
-    let (mut state, mut own) = (state(4, &[Some(1)], at(NOW)), report(0));
+    let (mut state, mut own) = (state(NodeCount(4), &[Vip::with_leader(1)], at(NOW)), report(0));
     place_pods(&mut state, 0, &[2], at(NOW));
     declare_dead(&mut state, &[1, 2]);
     own.reachability.suspects = [node(1), node(2)].into();
@@ -184,7 +185,7 @@ fn node_that_reaches_no_endpoint_skips_its_turn() {
 
 #[test]
 fn peer_with_expired_heartbeat_is_reported_after_one_second() {
-    let (mut state, mut timers) = (state(2, &[], at(NOW)), Plan::default());
+    let (mut state, mut timers) = (state(NodeCount(2), &[], at(NOW)), Plan::default());
     kill(&mut state, 1);
     let suspects = |seconds| plan(&state, at(seconds), &ElectionSettings::default(), &mut timers).reachability.suspects;
     assert_eq!([NOW, NOW + 1].map(suspects), [[].into(), [node(1)].into()]);
@@ -192,7 +193,7 @@ fn peer_with_expired_heartbeat_is_reported_after_one_second() {
 
 #[test]
 fn detection_time_delays_report_of_partition() {
-    let (mut state, mut timers) = (state(3, &[], at(NOW)), Plan::default());
+    let (mut state, mut timers) = (state(NodeCount(3), &[], at(NOW)), Plan::default());
     declare_dead(&mut state, &[1]);
     state.membership.peering_mut().peers.insert(node(2), Peer { agent: Liveness::Alive, ..Default::default() });
     let settings = ElectionSettings { detection_time: Duration::from_secs(5), ..Default::default() };

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    election::fixtures::{at, node, place_pods, port, service, state, vip, vip_lease},
+    election::fixtures::{NodeCount, Vip, at, node, place_pods, port, service, state, vip, vip_lease},
     names,
     state::{
         DatapathHealth, Lease, Liveness, NodeState, Pool, PoolCounts, Preferred, Protocol, Selector, Service,
@@ -19,7 +19,7 @@ struct Agent {
 
 impl Agent {
     fn new() -> Self {
-        let mut agent = Self { state: state(3, &[Some(1); 3], at(100)), plan: Plan::default() };
+        let mut agent = Self { state: state(NodeCount(3), &[Vip::with_leader(1); 3], at(100)), plan: Plan::default() };
         (0..3).for_each(|n| place_pods(&mut agent.state, n, &[1, 2], at(100)));
         assert_eq!(agent.reconcile(), vips([0, 1, 2]));
         assert_eq!(agent.reconcile(), vips([]));

@@ -7,7 +7,7 @@ use proptest::{bool::weighted, collection::vec, option, prelude::*, sample::sele
 
 use super::*;
 use crate::{
-    election::fixtures::{self, at, endpoint, node, port, service, state},
+    election::fixtures::{self, NodeCount, Vip, at, endpoint, node, port, service, state},
     names,
     plan::PlanOptions,
     state::{
@@ -88,8 +88,9 @@ struct Agent {
 
 impl Agent {
     fn new() -> Self {
-        let (now, holders) = (at(100), [Some(0), Some(1)]);
-        let mut state = state(NODES, &holders, now);
+        let now = at(100);
+        let vips = [Vip::with_leader(0), Vip::with_leader(1)];
+        let mut state = state(NodeCount(NODES), &vips, now);
         state.objects.listed_kinds.extend(Kind::REQUIRED.into_iter().chain(Kind::BGP));
         state.objects.bgp = bgp::tests::cluster("n1", 0).0.objects.bgp;
         state.objects.bgp.clusters.get_mut("home").unwrap().peers[0].config = Some("router".to_owned());
@@ -97,7 +98,7 @@ impl Agent {
         for (n, node) in state.objects.nodes.values_mut().enumerate() {
             node.pod_cidrs = vec![format!("10.244.{n}.0/24").parse().unwrap()];
         }
-        (0..holders.len()).for_each(|n| state.objects.services.get_mut(&service(n)).unwrap().uid = service(n).name);
+        (0..vips.len()).for_each(|n| state.objects.services.get_mut(&service(n)).unwrap().uid = service(n).name);
         state.host.links.get_mut("eth0").unwrap().addresses = report(0).links.remove(0).addresses;
         let mut agent =
             Self { state, plan: Plan::default(), unsynced: BTreeSet::new(), withheld: BTreeSet::new(), now };
