@@ -269,7 +269,7 @@ mod tests {
         for up in [true, false] {
             let mut table = state.host.link_table.clone();
             table.links.get_mut("eth0").unwrap().up = up;
-            assert!(state.apply(StateEvent::Links(table), at(1)).links);
+            assert!(state.apply(StateEvent::Links(table), at(1)).needs_attach);
             assert_eq!(state.host.links["eth1"].up, up);
             assert_eq!(Vec::from_iter(state.host.other_links.keys()), ["eth2"]);
         }

@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn translation_enables_tunnels_despite_open_firewall() {
         let mut state = cluster([HypervisorFirewall::Open; 3]);
-        assert!(state.apply(StateEvent::SourceTranslated, NOW).any());
+        assert!(state.apply(StateEvent::SourceTranslated, NOW).reconciles());
         state.apply(StateEvent::HypervisorFirewall(HypervisorFirewall::Open), NOW);
         assert!(are_needed(&state, NOW));
     }
@@ -125,7 +125,7 @@ mod tests {
         let mut state =
             cluster([HypervisorFirewall::Connections, HypervisorFirewall::Unknown, HypervisorFirewall::Unknown]);
         assert!(are_needed(&state, NOW));
-        assert!(state.apply(StateEvent::HypervisorFirewall(HypervisorFirewall::Open), NOW).any());
+        assert!(state.apply(StateEvent::HypervisorFirewall(HypervisorFirewall::Open), NOW).reconciles());
         assert!(!are_needed(&state, NOW));
     }
 }

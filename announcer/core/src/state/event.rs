@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv6Addr},
-    ops::BitOrAssign,
     sync::Arc,
 };
 
@@ -297,71 +296,4 @@ pub struct LinkTable {
     pub next_hops: BTreeMap<String, BTreeMap<IpAddr, Mac>>,
     /// The route to each address of a peer that was looked up. `None` if the address is unreachable.
     pub peer_routes: BTreeMap<IpAddr, Option<PeerRoute>>,
-}
-
-/// Flags that record which parts of the cluster state an event changed. `|=` merges the flags of several events.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[allow(clippy::struct_excessive_bools, reason = "a set of flags, each read by its name")]
-pub struct ChangeSet {
-    pub services: bool,
-    /// A Service, pool or policy was created, deleted or modified. Status updates do not count.
-    pub specs: bool,
-    pub endpoints: bool,
-    /// An endpoint, Service, node, VIP, interface or datapath became unavailable. Such a change must be applied
-    /// immediately, whereas other changes may be delayed and applied in a batch.
-    pub loss: bool,
-    pub nodes: bool,
-    pub pools: bool,
-    pub policies: bool,
-    /// A BGP object changed.
-    pub bgp: bool,
-    pub vip_leases: bool,
-    /// A VIP Lease was created or deleted, or changed in a field other than its leader, such as its list of Services.
-    pub vip_users: bool,
-    /// A heartbeat Lease was created or deleted, or the node report in it changed. A plain renewal of the Lease sets
-    /// this flag only if the renewal arrives late or changes the node's state.
-    pub heartbeats: bool,
-    /// This node's heartbeat Lease was deleted by another API client, and must be re-created immediately.
-    pub own_heartbeat_lost: bool,
-    pub allocator_lease: bool,
-    pub links: bool,
-    /// A result of probes changed, such as a peer's liveness, a path or a gateway.
-    pub peers: bool,
-    /// The cluster's UID or the API server's addresses changed.
-    pub cluster: bool,
-    /// The initial sync has just completed.
-    pub completed: bool,
-    /// A watch failed or recovered.
-    pub watch_errors: bool,
-}
-
-impl ChangeSet {
-    /// Whether the cluster state changed, ignoring watch failures and recoveries.
-    #[must_use]
-    pub fn any(self) -> bool {
-        self != Self { watch_errors: self.watch_errors, ..Self::default() }
-    }
-}
-
-impl BitOrAssign for ChangeSet {
-    fn bitor_assign(&mut self, other: Self) {
-        self.services |= other.services;
-        self.specs |= other.specs;
-        self.endpoints |= other.endpoints;
-        self.loss |= other.loss;
-        self.nodes |= other.nodes;
-        self.pools |= other.pools;
-        self.policies |= other.policies;
-        self.bgp |= other.bgp;
-        self.vip_leases |= other.vip_leases;
-        self.vip_users |= other.vip_users;
-        self.heartbeats |= other.heartbeats;
-        self.own_heartbeat_lost |= other.own_heartbeat_lost;
-        self.allocator_lease |= other.allocator_lease;
-        self.links |= other.links;
-        self.peers |= other.peers;
-        self.cluster |= other.cluster;
-        self.completed |= other.completed;
-        self.watch_errors |= other.watch_errors;
-    }
 }

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use super::{
-    ChangeSet, ClusterState, DatapathHealth, Lease, LinkReport, Liveness, Mac, Moment, Node, NodeReport, NodeState,
-    NodeUpdate, Peer, Peering, StateEvent, VipLease, WatchUpdate,
+    AllocationCause, ChangeSet, ClusterState, DatapathHealth, Lease, LinkReport, Liveness, Mac, Moment, Node,
+    NodeReport, NodeState, NodeUpdate, Peer, Peering, StateEvent, Urgency, VipLease, WatchUpdate,
 };
 use crate::names;
 
@@ -27,6 +27,25 @@ pub(super) fn alive() -> DatapathHealth {
 
 pub(super) fn dead(silent_since: Option<u64>, may_be_filtered: bool) -> DatapathHealth {
     DatapathHealth { liveness: Liveness::Dead, silent_since: silent_since.map(at), may_be_filtered, ..alive() }
+}
+
+impl ChangeSet {
+    pub(crate) fn reconciles(self) -> bool {
+        self.reconcile.is_some()
+    }
+
+    pub(crate) fn is_urgent(self) -> bool {
+        self.reconcile == Some(Urgency::Immediate)
+    }
+
+    /// Whether the change causes a reconcile, a snapshot and an IP allocation run.
+    pub(crate) fn allocates(self) -> bool {
+        self.reconciles() && self.needs_snapshot && self.allocation.is_some()
+    }
+
+    pub(crate) fn is_request(self) -> bool {
+        self.allocates() && self.allocation == Some(AllocationCause::Request)
+    }
 }
 
 /// A test fixture: the cluster state and clock of the agent on node n1, in a cluster with one other node, n2.

@@ -15,6 +15,7 @@
 //! it. Only health reads [`ClusterState::unix_time`].
 
 mod api;
+mod change;
 mod claims;
 mod cluster;
 mod configuration;
@@ -44,13 +45,14 @@ pub use self::{
         AdvertisedServices, AdvertisementSelector, BgpAdvertisement, BgpClusterConfig, BgpKind, BgpObjects, BgpPeer,
         BgpPeerAddress, BgpPeerConfig, GracefulRestart, RouteAttributes, ShownStatus,
     },
+    change::{AllocationCause, ChangeSet, Urgency},
     cilium::{CiliumSettings, CiliumXdp, PodCidrSource},
     claims::{Claims, Leadership},
     cluster::ClusterState,
     counted::Counted,
     dhcp::{AllowedLeases, DhcpAnswer, DhcpClientId, DhcpLease, UnacceptableReply},
     endpoint_slices::SliceEndpoints,
-    event::{ChangeSet, Kind, Lease, StateEvent, WatchUpdate},
+    event::{Kind, Lease, StateEvent, WatchUpdate},
     forwarding_mode::{ForwardingMode, ForwardingSettings, Passthrough, ServiceForwarding},
     handshakes::{ClientResult, FailingHandshakes, LoneClient, Progress},
     host::Host,

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use announcer_core::state::{ChangeSet, Moment};
+use announcer_core::state::{Moment, Urgency};
 
 /// Debounce delay that batches related changes, such as a Service and its EndpointSlice.
 const DELAY: Duration = Duration::from_millis(15);
@@ -38,19 +38,16 @@ pub(super) struct Debounce {
 
 impl Debounce {
     /// Schedules a reconcile for a change that arrived at `now`.
-    pub(super) fn changed(&mut self, change: ChangeSet, now: Moment) {
-        if !change.any() {
-            return;
-        }
+    pub(super) fn changed(&mut self, urgency: Urgency, now: Moment) {
         let first_change = *self.first_change.get_or_insert(now);
-        if change.loss || change.completed {
-            self.no_later_than(now);
-        } else if only_endpoints(change) {
-            let due = (now + ENDPOINTS_DELAY).min(first_change + MAX_ENDPOINTS_DELAY);
-            // Further endpoints postpone the reconcile, unless another change needs it sooner.
-            self.due = Some(self.due.map_or(due, |old| if old.since(now) > DELAY { due } else { old }));
-        } else {
-            self.soon(now);
+        match urgency {
+            Urgency::Immediate => self.no_later_than(now),
+            Urgency::Soon => self.soon(now),
+            Urgency::Batched => {
+                let due = (now + ENDPOINTS_DELAY).min(first_change + MAX_ENDPOINTS_DELAY);
+                // Further endpoints postpone the reconcile, unless another change needs it sooner.
+                self.due = Some(self.due.map_or(due, |old| if old.since(now) > DELAY { due } else { old }));
+            }
         }
     }
 
@@ -111,36 +108,11 @@ impl Debounce {
     }
 }
 
-fn only_endpoints(change: ChangeSet) -> bool {
-    change.endpoints && change == ChangeSet { endpoints: true, ..ChangeSet::default() }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    const ENDPOINTS: ChangeSet = ChangeSet {
-        endpoints: true,
-        services: false,
-        specs: false,
-        loss: false,
-        nodes: false,
-        pools: false,
-        policies: false,
-        bgp: false,
-        vip_leases: false,
-        vip_users: false,
-        heartbeats: false,
-        own_heartbeat_lost: false,
-        allocator_lease: false,
-        links: false,
-        peers: false,
-        cluster: false,
-        completed: false,
-        watch_errors: false,
-    };
 
     fn at(ms: u64) -> Moment {
         Moment(Duration::from_millis(ms))
@@ -149,9 +121,9 @@ mod tests {
     #[test]
     fn endpoint_loss_triggers_immediate_reconcile() {
         let mut debounce = Debounce::default();
-        debounce.changed(ENDPOINTS, at(0));
+        debounce.changed(Urgency::Batched, at(0));
         assert!(!debounce.take_due(at(0)));
-        debounce.changed(ChangeSet { loss: true, ..ENDPOINTS }, at(10));
+        debounce.changed(Urgency::Immediate, at(10));
         assert!(debounce.take_due(at(10)));
         assert_eq!(debounce.due(), None);
     }
@@ -159,25 +131,24 @@ mod tests {
     #[test]
     fn service_change_is_batched_with_its_endpoints() {
         let mut debounce = Debounce::default();
-        debounce.changed(ChangeSet { services: true, ..ChangeSet::default() }, at(0));
-        debounce.changed(ENDPOINTS, at(5));
+        debounce.changed(Urgency::Soon, at(0));
+        debounce.changed(Urgency::Batched, at(5));
         assert!(!debounce.take_due(at(14)));
         assert!(debounce.take_due(at(15)));
     }
 
     #[test]
     fn reconcile_rate_limit_delays_service_changes_but_not_endpoint_removal() {
-        let services = ChangeSet { services: true, ..ChangeSet::default() };
         let mut debounce = Debounce::default();
         debounce.reconciled(at(1_000), Duration::from_millis(40));
-        debounce.changed(services, at(1_001));
+        debounce.changed(Urgency::Soon, at(1_001));
         assert_eq!(debounce.due(), Some(at(1_320)));
-        debounce.changed(ChangeSet { loss: true, ..services }, at(1_002));
+        debounce.changed(Urgency::Immediate, at(1_002));
         assert!(debounce.take_due(at(1_002)));
-        debounce.changed(services, at(2_000));
+        debounce.changed(Urgency::Soon, at(2_000));
         assert!(!debounce.take_due(at(2_014)) && debounce.take_due(at(2_015)));
         debounce.reconciled(at(3_000), Duration::from_secs(9));
-        debounce.changed(services, at(3_000));
+        debounce.changed(Urgency::Soon, at(3_000));
         assert_eq!(debounce.due(), Some(at(7_000)));
     }
 
@@ -189,13 +160,6 @@ mod tests {
         assert_eq!(debounce.due(), Some(at(1_800)));
         debounce.no_later_than(at(1_100));
         assert!(!debounce.take_due(at(1_099)) && debounce.take_due(at(1_100)));
-        assert_eq!(debounce.due(), None);
-    }
-
-    #[test]
-    fn watch_error_does_not_trigger_reconcile() {
-        let mut debounce = Debounce::default();
-        debounce.changed(ChangeSet { watch_errors: true, ..ChangeSet::default() }, at(0));
         assert_eq!(debounce.due(), None);
     }
 
@@ -221,7 +185,7 @@ mod tests {
                 if debounce.due().is_none() {
                     first = now;
                 }
-                debounce.changed(ENDPOINTS, at(now));
+                debounce.changed(Urgency::Batched, at(now));
                 let due = debounce.due().unwrap();
                 prop_assert!(due <= at(first + 1_000) && due <= at(now + 100));
             }

@@ -52,7 +52,7 @@ use announcer_core::{
     election::{Election, VipDecision, next_verdict_timeout},
     forwarding::Forwarding,
     problem::Problem,
-    state::{ClusterState, ConflictingHost, Mac, Moment, NodeUpdate, StateEvent, timers::MAX_IDLE},
+    state::{AllocationCause, ClusterState, ConflictingHost, Mac, Moment, NodeUpdate, StateEvent, timers::MAX_IDLE},
 };
 use announcer_ebpf::abi::{CaptureFilter, Outcome};
 use tracing::{debug, info, warn};
@@ -286,22 +286,35 @@ impl<P: Platform> Driver<P> {
         }
         let listed = event.listed_kind();
         let is_from_peer = matches!(event, StateEvent::Peers(_) | StateEvent::LeaderClaimed { .. });
-        let mut change = self.agent.state.apply(event, now);
+        let was_complete = self.state().is_complete();
+        let change = self.agent.state.apply(event, now);
+        if let Some(urgency) = change.reconcile {
+            self.agent.debounce.changed(urgency, now);
+        }
         // The cooldown after a large batch would otherwise let two nodes announce the VIP for seconds.
-        change.loss |= is_from_peer && change.vip_leases && self.has_lost_vip();
+        if is_from_peer && self.has_lost_vip() {
+            self.agent.reconcile_now(now);
+        }
+        if let Some(cause) = change.allocation {
+            self.allocation.schedule.changed(cause);
+        }
+        if change.needs_snapshot {
+            self.snapshots.changed();
+        }
+        self.heartbeats_lost += u64::from(change.needs_heartbeat);
         if let Some(kind) = listed {
             self.watches.on_listed(kind, self.agent.state.versions.digests(), now);
+            let was_awaited = self.allocation.release_guard.on_listed(kind, now);
             // The withheld releases need a new allocation run, even if the list has changed nothing.
-            change.specs |= self.allocation.release_guard.on_listed(kind, now);
+            if was_awaited {
+                self.allocation.schedule.changed(AllocationCause::Request);
+                self.agent.debounce.soon(now);
+            }
         }
-        self.agent.debounce.changed(change, now);
-        self.allocation.schedule.changed(change);
-        self.snapshots.changed(change);
-        self.heartbeats_lost += u64::from(change.own_heartbeat_lost);
-        if change.completed {
+        if !was_complete && self.state().is_complete() {
             info!("initial sync with the API server complete");
         }
-        if change.links {
+        if change.needs_attach {
             self.attach(now);
         }
     }

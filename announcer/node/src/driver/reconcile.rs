@@ -40,7 +40,7 @@ use announcer_core::{
     election::{ElectionSettings, VipDecision},
     forwarding::{DatapathOptions, tunnels},
     plan::PlanOptions,
-    state::{ChangeSet, CiliumXdp, Kind, Moment, ObjectName, Pending, ProxyProbes, StateEvent},
+    state::{AllocationCause, CiliumXdp, Kind, Moment, ObjectName, Pending, ProxyProbes, StateEvent},
 };
 
 use super::{Action, Agent, Driver, Platform, Stage, interfaces, report, service_modes};
@@ -127,9 +127,11 @@ impl<P: Platform> Driver<P> {
 
     /// Decides which Services the datapath has room for, and resolves the Services of the pending VIPs.
     fn resolve(&mut self, now: Moment) {
-        let specs = self.agent.plan.resolve(&mut self.agent.state, now);
-        // The allocator reports in a Service's conditions that it has no room.
-        self.allocation.schedule.changed(ChangeSet { specs, ..ChangeSet::default() });
+        let has_new_refusals = self.agent.plan.resolve(&mut self.agent.state, now);
+        if has_new_refusals {
+            // The allocator reports in a Service's conditions that it has no room.
+            self.allocation.schedule.changed(AllocationCause::Request);
+        }
     }
 
     /// Attaches the datapath to the interfaces that the VIPs need, and returns whether those have changed.
@@ -183,8 +185,9 @@ impl<P: Platform> Driver<P> {
         if reported.is_some_and(|known| !plan.election().reachability.partitioned_from.is_subset(known)) {
             self.doubt_announcements(now);
         }
-        let vip_leases = self.election().of(vips).any(|(_, decision)| decision.take_over.is_ok());
-        self.snapshots.changed(ChangeSet { vip_leases, ..ChangeSet::default() });
+        if self.election().of(vips).any(|(_, decision)| decision.take_over.is_ok()) {
+            self.snapshots.changed();
+        }
         self.leadership.claim(&mut self.agent, vips, now);
     }
 
@@ -284,9 +287,8 @@ impl<P: Platform> Driver<P> {
         if self.agent.state.set_own_report(&report) {
             // The Lease's watch event will not register as a change, but the plan and object statuses depend on the
             // report.
-            let change = ChangeSet { heartbeats: true, ..ChangeSet::default() };
-            self.allocation.schedule.changed(change);
-            self.snapshots.changed(change);
+            self.allocation.schedule.changed(AllocationCause::Input);
+            self.snapshots.changed();
             self.agent.reconcile_now(now);
         }
         self.publish_to_peers();

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use announcer_core::state::{ChangeSet, ClusterState, Moment};
+use announcer_core::state::{ClusterState, Moment};
 
 /// Minimum interval between snapshots of the cluster state. The interval grows with the number of objects, because a
 /// snapshot of thousands of Services takes several megabytes.
@@ -22,9 +22,9 @@ pub(super) struct SnapshotSchedule {
 }
 
 impl SnapshotSchedule {
-    /// Records a change to the cluster state. The results of probes are not saved.
-    pub(super) fn changed(&mut self, change: ChangeSet) {
-        self.is_outdated |= ChangeSet { peers: false, loss: false, ..change }.any();
+    /// Records a change to the part of the cluster state that a snapshot contains.
+    pub(super) fn changed(&mut self) {
+        self.is_outdated = true;
     }
 
     /// Returns when the next snapshot is due, or `None` if the last one is current or the state is incomplete.

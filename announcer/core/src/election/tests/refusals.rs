@@ -132,7 +132,7 @@ fn election_is_repeated_when_awaited_failover_is_no_longer_recent() {
     // The Lease records the claim, which changes no decision.
     let lease = Lease::Vip { ip: vip(0), lease: vip_lease(0, Some(1), 2) };
     let recorded = StateEvent::Leases(WatchUpdate::Apply(String::new(), lease));
-    assert!(state.apply(recorded, at(NOW)).vip_leases);
+    assert!(state.apply(recorded, at(NOW)).reconciles());
     plan.reconcile(&mut state, at(NOW));
     assert_eq!(plan.election().vips[&vip(0)].take_over, Err(Refusal::RecentFailover));
 

@@ -102,7 +102,7 @@ fn pod_without_target_port_has_egress_but_gets_no_new_flows() {
     let sender = SliceEndpoints { ports: Vec::new(), ..SliceEndpoints::of(web(), vec![endpoint("n1", "10.244.1.6")]) };
     for (name, slice) in [("front", front), ("sender", sender)] {
         let update = WatchUpdate::Apply(ObjectName { name: name.into(), ..web() }, slice);
-        assert!(state.apply(StateEvent::EndpointSlices(update), Moment::default()).endpoints, "{name}");
+        assert!(state.apply(StateEvent::EndpointSlices(update), Moment::default()).reconciles(), "{name}");
     }
     let plan = plan(&state, &election);
     assert_eq!(egress_sources(&plan.local_services())[&ip("10.244.1.6")].vip, VIP);

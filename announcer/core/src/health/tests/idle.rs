@@ -73,7 +73,7 @@ fn loss_with_deleted_node_survives_restart_until_acknowledged() {
     report(&mut state, "n3").lost_endpoints =
         std::mem::take(&mut state.lost_endpoints).for_report(&state.objects, false);
     state.objects.listed_kinds.remove(&Kind::Links);
-    assert!(state.apply(StateEvent::Links(Default::default()), NOW).completed);
+    assert!(state.apply(StateEvent::Links(Default::default()), NOW).is_request() && state.is_complete());
     assert!(!is_idle(&state, &name(0), NOW));
     first_service(&mut state).annotations.insert(names::TRAFFIC_CHECK_ANNOTATION.to_owned(), "disabled".to_owned());
     assert!(is_idle(&state, &name(0), NOW));

@@ -34,7 +34,7 @@ pub(in crate::state) fn apply(
     objects: UnreadableObjects,
     now: Moment,
 ) -> ChangeSet {
-    let mut change = ChangeSet::default();
+    let mut change = ChangeSet::NONE;
     for name in objects.values().filter_map(|object| object.restricted_service.as_ref()) {
         let Some(service) = state.objects.services.get(name) else { continue };
         let closed = Service {
@@ -46,7 +46,8 @@ pub(in crate::state) fn apply(
         change |= state.apply_services(Apply(name.clone(), closed), now);
     }
     // The allocator may have kept IPs for an object that is now deleted.
-    change.pools = state.objects.unreadable.remove(&kind).unwrap_or_default() != objects;
+    let before = state.objects.unreadable.remove(&kind).unwrap_or_default();
+    change |= ChangeSet::OBJECT.when(before != objects);
     if !objects.is_empty() {
         state.objects.unreadable.insert(kind, objects);
     }

@@ -4,20 +4,19 @@ use std::collections::BTreeMap;
 
 use crate::{
     names,
-    state::{SharedMap, event::WatchUpdate},
+    state::{ChangeSet, SharedMap, event::WatchUpdate},
 };
 
 /// Applies a watch update to a map that holds both Cilium's and announcer's objects. The update covers Cilium's objects
 /// if `is_cilium` is true, and announcer's otherwise.
 ///
-/// Returns whether anything changed, and whether any spec changed. To detect a spec change, this function compares the
-/// UID and generation that `version` returns for each object.
+/// To detect a spec change, this function compares the UID and generation that `version` returns for each object.
 pub(in crate::state) fn apply_update_of_owner<V: PartialEq + Clone>(
     map: &mut BTreeMap<String, V>,
     mut update: WatchUpdate<String, V>,
     is_cilium: bool,
     version: impl Fn(&V) -> (String, i64),
-) -> (bool, bool) {
+) -> ChangeSet {
     let versions = |map: &BTreeMap<String, V>| -> BTreeMap<String, _> {
         map.iter().map(|(name, object)| (name.clone(), version(object))).collect()
     };
@@ -27,12 +26,13 @@ pub(in crate::state) fn apply_update_of_owner<V: PartialEq + Clone>(
         list.extend(others.map(|(name, object)| (name.clone(), object.clone())));
     }
     let (changed, _) = apply_update(map, update);
-    (changed, versions(map) != before)
+    ChangeSet::OBJECT.when(changed) | ChangeSet::SPEC.when(versions(map) != before)
 }
 
-/// Sets `field` to `new`. Returns whether its value changed.
-pub(in crate::state) fn assign<T: PartialEq>(field: &mut T, new: T) -> bool {
-    std::mem::replace(field, new) != *field
+/// Sets `field` to `new`. Returns `change` if the value differs from the previous one.
+pub(in crate::state) fn assign<T: PartialEq>(field: &mut T, new: T, change: ChangeSet) -> ChangeSet {
+    let old = std::mem::replace(field, new);
+    change.when(old != *field)
 }
 
 /// Applies a watch update to a map. Returns whether anything changed, and whether any object was deleted.

@@ -121,7 +121,7 @@ fn peers_relay_leadership_claim_until_vip_lease_records_it() {
     n1.write_vip_lease(held(Some("n1"), 7));
     n1.receive(Some(claiming(8)));
     assert!(n1.state.node_update(&report(1)).relayed_claims.is_empty());
-    assert!(n1.receive(Some(NodeUpdate { report: report(2), ..NodeUpdate::default() })).any());
+    assert!(n1.receive(Some(NodeUpdate { report: report(2), ..NodeUpdate::default() })).reconciles());
     n1.run_until(600);
     assert_eq!(n1.state.leader(VIP), Leadership { node: Some("n2"), term: 8 });
     assert_eq!(n1.state.node_update(&report(2)), relaying("n2", 8));
@@ -134,7 +134,7 @@ fn restarted_agent_recovers_its_vip_leadership_from_peers() {
     for holder in ["n1", "n2"] {
         let mut n1 = Observer::start();
         n1.write_vip_lease(held(Some(holder), 6));
-        assert!(n1.receive(Some(relaying("n1", 8))).vip_leases);
+        assert!(n1.receive(Some(relaying("n1", 8))).needs_snapshot);
         assert_eq!(n1.state.node_update(&report(2)), claiming(8));
         n1.write_vip_lease(held(None, 8));
         assert!(n1.state.node_update(&report(1)).claims.is_empty());

@@ -9,12 +9,12 @@ use std::{
 use ipnet::IpNet;
 
 use super::{
-    AllocatorLease, BgpPeerConfig, CiliumXdp, Claims, ForwardingSettings, Host, Leadership, Mac, Membership, Moment,
-    NodeNetworks, NodeReport, NodeState, NodeUpdate, ObjectName, Objects, Peering, Pending, PodCidrSource, Policy,
-    ProxyHealth, ProxyProbes, ProxyState, Service, VipLease,
+    AllocatorLease, BgpPeerConfig, ChangeSet, CiliumXdp, Claims, ForwardingSettings, Host, Leadership, Mac, Membership,
+    Moment, NodeNetworks, NodeReport, NodeState, NodeUpdate, ObjectName, Objects, Peering, Pending, PodCidrSource,
+    Policy, Pool, ProxyHealth, ProxyProbes, ProxyState, Service, Urgency, VipLease,
     admission::{self, Admission},
     bgp_peers, endpoint_slices,
-    event::{ChangeSet, Delivery, Kind, Lease, StateEvent, WatchUpdate},
+    event::{Delivery, Kind, Lease, StateEvent, WatchUpdate},
     lost_endpoints::LostEndpoints,
     service_versions::ServiceVersions,
     snapshot::Snapshot,
@@ -283,7 +283,7 @@ impl ClusterState {
         self.membership.set_own_report(report)
     }
 
-    /// Applies one event, received at `now`, marks the VIPs that it concerns, and returns what it changed.
+    /// Applies one event, received at `now`, marks the VIPs that it concerns, and returns the consequences.
     pub fn apply(&mut self, mut event: StateEvent, now: Moment) -> ChangeSet {
         unreadable::complete_list(self, &mut event);
         let was_complete = self.is_complete();
@@ -291,6 +291,8 @@ impl ClusterState {
         let may_end_heartbeat =
             matches!(event, StateEvent::Leases(_) | StateEvent::Nodes(_) | StateEvent::Datapaths(_));
         let may_end_vip = matches!(event, StateEvent::Leases(_) | StateEvent::Services(_));
+        let may_change_configuration =
+            is_from_api && !matches!(event.kind(), Some(Kind::Services | Kind::EndpointSlices | Kind::Leases));
         let mut change = match event {
             StateEvent::Services(update) => self.apply_services(update, now),
             StateEvent::EndpointSlices(update) => {
@@ -306,33 +308,26 @@ impl ClusterState {
             StateEvent::Nodes(update) => {
                 self.objects.mark_listed(Kind::Nodes, &update);
                 let (changed, loss) = apply_update(&mut self.objects.nodes, update);
-                ChangeSet { nodes: changed, loss, ..ChangeSet::default() }
+                ChangeSet::SPEC.when(changed) | ChangeSet::LOSS.when(loss)
             }
             StateEvent::Pools(update) => {
                 self.objects.mark_listed(Kind::Pools, &update);
-                let (pools, specs) = apply_update_of_owner(&mut self.objects.pools, update, false, |pool| {
-                    (pool.uid.clone(), pool.generation)
-                });
-                ChangeSet { pools, specs, ..ChangeSet::default() }
+                let version = |pool: &Pool| (pool.uid.clone(), pool.generation);
+                apply_update_of_owner(&mut self.objects.pools, update, false, version)
             }
             StateEvent::CiliumPools(update) => {
                 self.objects.mark_listed(Kind::CiliumPools, &update);
-                let (pools, specs) = apply_update_of_owner(&mut self.objects.pools, update, true, |pool| {
-                    (pool.uid.clone(), pool.generation)
-                });
-                ChangeSet { pools, specs, ..ChangeSet::default() }
+                apply_update_of_owner(&mut self.objects.pools, update, true, |pool| (pool.uid.clone(), pool.generation))
             }
             StateEvent::Policies(update) => {
                 self.objects.mark_listed(Kind::Policies, &update);
                 let version = |policy: &Policy| (policy.uid.clone(), policy.generation);
-                let (policies, specs) = apply_update_of_owner(&mut self.objects.policies, update, false, version);
-                ChangeSet { policies, specs, ..ChangeSet::default() }
+                apply_update_of_owner(&mut self.objects.policies, update, false, version)
             }
             StateEvent::CiliumPolicies(update) => {
                 self.objects.mark_listed(Kind::CiliumPolicies, &update);
                 let version = |policy: &Policy| (policy.uid.clone(), policy.generation);
-                let (policies, specs) = apply_update_of_owner(&mut self.objects.policies, update, true, version);
-                ChangeSet { policies, specs, ..ChangeSet::default() }
+                apply_update_of_owner(&mut self.objects.policies, update, true, version)
             }
             StateEvent::BgpClusterConfigs(update) => {
                 self.objects.apply_bgp(Kind::BgpClusterConfigs, false, update, |bgp| &mut bgp.clusters)
@@ -353,14 +348,14 @@ impl ClusterState {
                 self.objects.apply_bgp(Kind::CiliumBgpAdvertisements, true, update, |bgp| &mut bgp.advertisements)
             }
             StateEvent::CiliumBgpPeeringPolicies(update) => {
-                let (bgp, _) = apply_update(&mut self.objects.cilium_peering_policies, update);
-                ChangeSet { bgp, ..ChangeSet::default() }
+                let (changed, _) = apply_update(&mut self.objects.cilium_peering_policies, update);
+                ChangeSet::OBJECT.when(changed)
             }
             StateEvent::CiliumNodes(update) => {
                 self.objects.mark_listed(Kind::CiliumNodes, &update);
                 let is_list = matches!(update, WatchUpdate::Replace(_));
                 let (changed, _) = apply_update(&mut self.objects.cilium_nodes, update);
-                ChangeSet { bgp: changed || is_list, ..ChangeSet::default() }
+                ChangeSet::OBJECT.when(changed || is_list)
             }
             StateEvent::Leases(update) => {
                 self.objects.mark_listed(Kind::Leases, &update);
@@ -368,11 +363,11 @@ impl ClusterState {
             }
             StateEvent::Cluster(uid) => {
                 self.objects.listed_kinds.insert(Kind::Cluster);
-                ChangeSet { cluster: assign(&mut self.objects.cluster_uid, Some(uid)), ..ChangeSet::default() }
+                assign(&mut self.objects.cluster_uid, Some(uid), ChangeSet::OBJECT)
             }
             StateEvent::ApiServer(addresses) => {
                 self.objects.api_server = addresses;
-                ChangeSet { cluster: self.objects.derive_api_endpoints(), ..ChangeSet::default() }
+                self.objects.derive_api_endpoints()
             }
             StateEvent::Links(table) => {
                 self.objects.listed_kinds.insert(Kind::Links);
@@ -388,47 +383,26 @@ impl ClusterState {
                 if new.pod_cidr_source == PodCidrSource::Unknown {
                     new.pod_cidr_source.clone_from(&self.objects.cilium.pod_cidr_source);
                 }
-                let links = assign(&mut self.objects.cilium, new);
-                ChangeSet { links, ..ChangeSet::default() }
+                assign(&mut self.objects.cilium, new, ChangeSet::LINKS)
             }
-            StateEvent::Dhcp(new) => {
-                let pools = assign(&mut self.host.dhcp, new);
-                ChangeSet { pools, specs: pools, ..ChangeSet::default() }
-            }
-            StateEvent::Prefixes(new) => {
-                let links = assign(&mut self.host.advertised, new);
-                ChangeSet { links, ..ChangeSet::default() }
-            }
-            StateEvent::Routers(new) => {
-                let links = assign(&mut self.host.discovered_routers, new);
-                ChangeSet { links, ..ChangeSet::default() }
-            }
+            StateEvent::Dhcp(new) => assign(&mut self.host.dhcp, new, ChangeSet::SPEC),
+            StateEvent::Prefixes(new) => assign(&mut self.host.advertised, new, ChangeSet::LINKS),
+            StateEvent::Routers(new) => assign(&mut self.host.discovered_routers, new, ChangeSet::LINKS),
             StateEvent::Peers(peering) => self.apply_peers(peering, now),
             StateEvent::Datapaths(datapaths) => self.membership.apply_datapaths(datapaths, now),
-            StateEvent::Paths(new) => {
-                let peers = assign(&mut self.host.paths, new);
-                ChangeSet { peers, loss: peers, ..ChangeSet::default() }
-            }
-            StateEvent::SourceTranslated => {
-                ChangeSet { peers: assign(&mut self.host.has_seen_translation, true), ..ChangeSet::default() }
-            }
-            StateEvent::PacketLoss(new) => {
-                let peers = assign(&mut self.host.has_packet_loss, new);
-                ChangeSet { peers, loss: peers, ..ChangeSet::default() }
-            }
+            StateEvent::Paths(new) => assign(&mut self.host.paths, new, ChangeSet::LOSS),
+            StateEvent::SourceTranslated => assign(&mut self.host.has_seen_translation, true, ChangeSet::PROBE),
+            StateEvent::PacketLoss(new) => assign(&mut self.host.has_packet_loss, new, ChangeSet::LOSS),
             StateEvent::Gateways(new) => {
                 if self.host.has_lost_gateway() {
                     self.membership.on_end_of_isolation(now);
                 }
-                let peers = assign(&mut self.host.gateway_results, new);
-                ChangeSet { peers, loss: peers, ..ChangeSet::default() }
+                assign(&mut self.host.gateway_results, new, ChangeSet::LOSS)
             }
-            StateEvent::HypervisorFirewall(new) => {
-                let peers = assign(&mut self.host.hypervisor_firewall, new);
-                ChangeSet { peers, ..ChangeSet::default() }
-            }
+            StateEvent::HypervisorFirewall(new) => assign(&mut self.host.hypervisor_firewall, new, ChangeSet::PROBE),
             StateEvent::LeaderClaimed { vip, node, term } => {
-                ChangeSet { vip_leases: self.observe_datapath_claim(vip, &node, term, now), ..ChangeSet::default() }
+                let is_changed = self.observe_datapath_claim(vip, &node, term, now);
+                ChangeSet::LEADER.when(is_changed)
             }
             StateEvent::Restored(snapshot) => self.restore(*snapshot, now),
             StateEvent::PreviousRun { leases, pod_cidr_source, cilium_nodes, snapshot } => {
@@ -436,23 +410,23 @@ impl ClusterState {
                 self.objects.cilium_nodes = cilium_nodes;
                 self.objects.previous_leases = leases;
                 self.objects.previous_snapshot = snapshot;
-                ChangeSet::default()
+                ChangeSet::NONE
             }
             StateEvent::Unreadable(kind, objects) => unreadable::apply(self, kind, objects, now),
             // These objects are only reported, and their CRD may be deleted.
-            StateEvent::WatchError(Kind::CiliumBgpPeeringPolicies, _) => ChangeSet::default(),
+            StateEvent::WatchError(Kind::CiliumBgpPeeringPolicies, _) => ChangeSet::NONE,
             StateEvent::WatchError(Kind::CiliumNodes, refusal) => {
-                ChangeSet { bgp: assign(&mut self.objects.cilium_nodes_refusal, refusal), ..ChangeSet::default() }
+                assign(&mut self.objects.cilium_nodes_refusal, refusal, ChangeSet::OBJECT)
             }
             StateEvent::WatchError(kind, error) => {
-                let before = match &error {
-                    Some(text) => self.objects.watch_errors.insert(kind, text.clone()),
+                match error {
+                    Some(text) => self.objects.watch_errors.insert(kind, text),
                     None => self.objects.watch_errors.remove(&kind),
                 };
-                ChangeSet { watch_errors: before != error, ..ChangeSet::default() }
+                ChangeSet::NONE
             }
         };
-        if change.nodes || change.pools || change.policies || change.bgp {
+        if may_change_configuration && change != ChangeSet::NONE {
             self.versions.update_configuration(&self.objects);
         }
         if may_end_heartbeat {
@@ -465,8 +439,8 @@ impl ClusterState {
         if is_from_api {
             self.pending.vips.extend(self.claims.expire_recent_failovers(now));
         }
-        change.completed = !was_complete && self.is_complete();
-        if change.completed {
+        if !was_complete && self.is_complete() {
+            change |= ChangeSet { reconcile: Some(Urgency::Immediate), ..ChangeSet::SPEC };
             self.membership.on_allocator_renewed(now);
             self.lost_endpoints.restore(&self.objects, &self.membership, now);
         }
@@ -508,28 +482,28 @@ impl ClusterState {
                 self.mark_service(name);
             }
         }
-        let mut change = ChangeSet::default();
+        let mut change = ChangeSet::OBJECT.when(changed) | ChangeSet::SPEC.when(changed && specs);
         for name in &names {
             change |= self.objects.restore_deleted_vip_leases(name, &mut self.pending);
         }
-        let cluster = changed && self.objects.derive_api_endpoints();
+        change |= self.objects.derive_api_endpoints();
         if is_list {
             names = self.objects.slices.by_service.keys().cloned().collect();
         }
         change |= endpoint_slices::follow_service_types(self, names);
-        change |= ChangeSet { services: changed, specs: changed && specs, loss, cluster, ..change };
-        change
+        change | ChangeSet::LOSS.when(loss)
     }
 
     fn restore(&mut self, snapshot: Snapshot, now: Moment) -> ChangeSet {
-        let mut change = ChangeSet::default();
+        let mut change = ChangeSet::NONE;
         for event in snapshot.into_events() {
             // Data from the API server is newer than the snapshot.
             if matches!(event, StateEvent::Cilium(_)) && self.objects.cilium.xdp != CiliumXdp::Unknown {
                 continue;
             }
             if let StateEvent::LeaderClaimed { vip, node, term } = &event {
-                change.vip_leases |= self.adopt_claim(*vip, node, *term, now);
+                let is_adopted = self.adopt_claim(*vip, node, *term, now);
+                change |= ChangeSet::LEADER.when(is_adopted);
             } else if event.kind().is_none_or(|kind| !self.objects.listed_kinds.contains(&kind)) {
                 change |= self.apply(event, now);
             }
@@ -556,7 +530,7 @@ impl ClusterState {
     }
 
     fn apply_leases(&mut self, update: WatchUpdate<String, Lease>, now: Moment) -> ChangeSet {
-        let mut change = ChangeSet::default();
+        let mut change = ChangeSet::NONE;
         match update {
             WatchUpdate::Replace(list) => {
                 let (mut vips, mut nodes, mut has_allocator) = (BTreeSet::new(), BTreeSet::new(), false);
@@ -589,7 +563,7 @@ impl ClusterState {
                     change |= self.membership.delete_heartbeat(&node, now);
                 }
                 if !has_allocator {
-                    change.allocator_lease |= self.objects.allocator_lease.take().is_some();
+                    change |= self.delete_lease(names::ALLOCATOR_LEASE, now);
                 }
                 for (_, lease) in list {
                     change |= self.apply_lease(lease, Delivery::List, now);
@@ -610,12 +584,9 @@ impl ClusterState {
             }
             Lease::Vip { ip, lease } => {
                 self.objects.freed_addresses.remove(&ip);
-                let vip_users = self.objects.vip_leases.get(&ip).is_none_or(|old| !old.equals_except_leader(&lease));
-                ChangeSet {
-                    vip_leases: self.apply_vip_lease(ip, lease, delivery, now),
-                    vip_users,
-                    ..ChangeSet::default()
-                }
+                let is_edited = self.objects.vip_leases.get(&ip).is_none_or(|old| !old.equals_except_leader(&lease));
+                let is_changed = self.apply_vip_lease(ip, lease, delivery, now);
+                ChangeSet::LEADER.when(is_changed) | ChangeSet::OBJECT.when(is_edited)
             }
             Lease::Allocator(lease) => {
                 let old = self.objects.allocator_lease.clone().unwrap_or_default();
@@ -629,7 +600,7 @@ impl ClusterState {
                     self.mark_new_allocator_alive(&lease, now);
                 }
                 self.objects.allocator_lease = Some(lease);
-                ChangeSet { allocator_lease: changed, ..ChangeSet::default() }
+                ChangeSet::OBJECT.when(changed)
             }
             Lease::Node { node, resource_version, renew_time, report } => {
                 let old = self.membership.heartbeats().get(&node);
@@ -637,29 +608,24 @@ impl ClusterState {
                     self.claims.prune(&self.objects, now);
                 }
                 let state_before = self.node_state(&node, now);
-                let mut change =
+                let change =
                     self.membership.apply_heartbeat(&node, resource_version, renew_time, report, delivery, now);
-                change.heartbeats |= self.node_state(&node, now) != state_before;
-                change
+                change | ChangeSet::OBJECT.when(self.node_state(&node, now) != state_before)
             }
         }
     }
 
     fn delete_lease(&mut self, name: &str, now: Moment) -> ChangeSet {
         if name == names::ALLOCATOR_LEASE {
-            return ChangeSet {
-                allocator_lease: self.objects.allocator_lease.take().is_some(),
-                ..ChangeSet::default()
-            };
+            return assign(&mut self.objects.allocator_lease, None, ChangeSet::OBJECT);
         }
         if let Some(ip) = names::vip_of_lease(name) {
-            let mut change = self.delete_vip_lease(ip, now);
-            change.vip_users |= self.objects.freed_addresses.remove(&ip).is_some();
-            return change;
+            let was_freed = self.objects.freed_addresses.remove(&ip).is_some();
+            return self.delete_vip_lease(ip, now) | ChangeSet::OBJECT.when(was_freed);
         }
         match self.membership.heartbeats().keys().find(|node| names::node_lease(node) == name).cloned() {
             Some(node) => self.membership.delete_heartbeat(&node, now),
-            None => ChangeSet::default(),
+            None => ChangeSet::NONE,
         }
     }
 
@@ -701,18 +667,19 @@ impl ClusterState {
 
     pub(super) fn apply_peers(&mut self, peering: Peering, now: Moment) -> ChangeSet {
         let before = (self.node_states(now), self.relayed_claims());
-        let mut change = self.membership.apply_peers(peering, now);
+        let change = self.membership.apply_peers(peering, now);
+        let mut is_adopted = false;
         for (node, node_update) in self.membership.node_updates() {
             for (vip, term) in &node_update.claims {
-                change.vip_leases |= self.observe_claim(*vip, &node, *term, now);
+                is_adopted |= self.observe_claim(*vip, &node, *term, now);
             }
             for (vip, (leader, term)) in &node_update.relayed_claims {
-                change.vip_leases |= self.adopt_claim(*vip, leader, *term, now);
+                is_adopted |= self.adopt_claim(*vip, leader, *term, now);
             }
         }
         self.claims.prune(&self.objects, now);
-        change.peers |= before != (self.node_states(now), self.relayed_claims());
-        change
+        let after = (self.node_states(now), self.relayed_claims());
+        change | ChangeSet::LEADER.when(is_adopted) | ChangeSet::PROBE.when(before != after)
     }
 
     /// Records a leadership claim that `node` has just sent for `vip`. Returns whether the leader or the term changed.

@@ -71,16 +71,17 @@ fn endpoint_slices_merge_without_duplicates_in_any_order() {
 #[test]
 fn only_removed_or_newly_unready_endpoints_count_as_endpoint_loss() {
     let mut state = ClusterState::new("n1");
-    assert!(!apply_slice(&mut state, "a", slice("web", &[endpoint(1, true)])).loss);
+    heartbeat(&mut state, "n1", "1", at(0));
+    assert!(!apply_slice(&mut state, "a", slice("web", &[endpoint(1, true)])).is_urgent());
     let gain = apply_slice(&mut state, "a", slice("web", &[endpoint(1, true), endpoint(2, false)]));
-    assert!(gain.endpoints && !gain.loss);
+    assert_eq!(gain, ChangeSet::ENDPOINTS);
     let better = apply_slice(&mut state, "a", slice("web", &[endpoint(1, true), endpoint(2, true)]));
-    assert!(better.endpoints && !better.loss);
-    assert!(apply_slice(&mut state, "a", slice("web", &[endpoint(1, true), endpoint(2, false)])).loss);
-    assert!(apply_slice(&mut state, "a", slice("web", &[endpoint(1, true)])).endpoints);
-    assert_eq!(apply_slice(&mut state, "a", slice("web", &[endpoint(1, true)])), ChangeSet::default());
+    assert_eq!(better, ChangeSet::ENDPOINTS);
+    assert!(apply_slice(&mut state, "a", slice("web", &[endpoint(1, true), endpoint(2, false)])).is_urgent());
+    assert!(apply_slice(&mut state, "a", slice("web", &[endpoint(1, true)])).needs_snapshot);
+    assert_eq!(apply_slice(&mut state, "a", slice("web", &[endpoint(1, true)])), ChangeSet::NONE);
     let gone = state.apply(StateEvent::EndpointSlices(WatchUpdate::Delete(name("a"))), at(0));
-    assert!(gone.loss && state.objects.endpoints.is_empty() && state.objects.slices.by_service.is_empty());
+    assert!(gone.is_urgent() && state.objects.endpoints.is_empty() && state.objects.slices.by_service.is_empty());
 }
 
 #[test]
@@ -106,11 +107,13 @@ fn cluster_state_is_complete_after_initial_sync_despite_watch_errors() {
         StateEvent::Cluster("uid".to_owned()),
     ];
     for list in lists {
-        assert!(!state.apply(list, at(0)).completed && !state.is_complete());
+        assert!(!state.apply(list, at(0)).is_urgent() && !state.is_complete());
     }
-    assert!(state.apply(StateEvent::Links(LinkTable::default()), at(0)).completed && state.is_complete());
+    let change = state.apply(StateEvent::Links(LinkTable::default()), at(0));
+    assert!(change.is_urgent() && change.is_request() && state.is_complete());
     let change = state.apply(StateEvent::WatchError(Kind::Pools, Some("away".to_owned())), at(0));
-    assert!(change.watch_errors && !change.any() && state.is_complete());
+    assert_eq!(change, ChangeSet::NONE);
+    assert!(state.objects.watch_errors.contains_key(&Kind::Pools) && state.is_complete());
 }
 
 #[test]
@@ -119,11 +122,8 @@ fn objects_missing_from_watch_relist_are_removed_from_cluster_state() {
     let service = |n: &str| (name(n), Service::default());
     state.apply(StateEvent::Services(WatchUpdate::Replace(vec![service("a"), service("b")])), at(0));
     let change = state.apply(StateEvent::Services(WatchUpdate::Replace(vec![service("b")])), at(0));
-    assert!(change.services && change.loss && state.objects.services.len() == 1);
-    assert_eq!(
-        state.apply(StateEvent::Services(WatchUpdate::Replace(vec![service("b")])), at(0)),
-        ChangeSet::default()
-    );
+    assert!(change.allocates() && change.is_urgent() && state.objects.services.len() == 1);
+    assert_eq!(state.apply(StateEvent::Services(WatchUpdate::Replace(vec![service("b")])), at(0)), ChangeSet::NONE);
 }
 
 #[test]
@@ -131,10 +131,10 @@ fn relisting_announcer_pools_keeps_cilium_pools_and_vice_versa() {
     let mut state = ClusterState::new("n1");
     let pool = |name: &str| (name.to_owned(), Pool::default());
     state.apply(StateEvent::CiliumPools(WatchUpdate::Replace(vec![pool("cilium.io/lan")])), at(0));
-    assert!(state.apply(StateEvent::Pools(WatchUpdate::Replace(vec![pool("lan"), pool("dmz")])), at(0)).pools);
+    assert!(state.apply(StateEvent::Pools(WatchUpdate::Replace(vec![pool("lan"), pool("dmz")])), at(0)).allocates());
     state.apply(StateEvent::Pools(WatchUpdate::Replace(vec![pool("lan")])), at(0));
     assert_eq!(state.objects.pools.keys().collect::<Vec<_>>(), ["cilium.io/lan", "lan"]);
-    assert!(state.apply(StateEvent::CiliumPools(WatchUpdate::Replace(vec![])), at(0)).pools);
+    assert!(state.apply(StateEvent::CiliumPools(WatchUpdate::Replace(vec![])), at(0)).allocates());
     assert_eq!(state.objects.pools.keys().collect::<Vec<_>>(), ["lan"]);
 }
 
@@ -144,24 +144,24 @@ fn status_update_is_not_treated_as_spec_change() {
     let mut set =
         |service: &Service| state.apply(StateEvent::Services(WatchUpdate::Apply(name("web"), service.clone())), at(0));
     let mut service = Service::default();
-    assert!(set(&service).specs);
+    assert!(set(&service).is_request());
     let ip = "192.0.2.1".parse().unwrap();
     service.ingress = vec![Ingress { ip, ip_mode: None }];
     service.resource_version = "2".to_owned();
     let change = set(&service);
-    assert!(change.services && !change.specs);
+    assert!(change.allocates() && !change.is_request());
     service.load_balancer_ip = Some("192.0.2.2".to_owned());
-    assert!(set(&service).specs);
-    assert!(state.apply(StateEvent::Services(WatchUpdate::Delete(name("web"))), at(0)).specs);
+    assert!(set(&service).is_request());
+    assert!(state.apply(StateEvent::Services(WatchUpdate::Delete(name("web"))), at(0)).is_request());
 
     let mut set =
         |pool: &Pool| state.apply(StateEvent::Pools(WatchUpdate::Apply("lan".to_owned(), pool.clone())), at(0));
     let mut pool = Pool { generation: 1, ..Pool::default() };
-    assert!(set(&pool).specs);
+    assert!(set(&pool).is_request());
     pool.counts = Some(PoolCounts::default());
     let change = set(&pool);
-    assert!(change.pools && !change.specs);
-    assert!(set(&Pool { generation: 2, ..pool }).specs);
+    assert!(change.allocates() && !change.is_request());
+    assert!(set(&Pool { generation: 2, ..pool }).is_request());
 }
 
 #[test]
@@ -173,37 +173,48 @@ fn leases_are_removed_from_cluster_state_on_delete_event_or_relist() {
     };
     let mut state = ClusterState::new("n1");
     state.apply(StateEvent::Services(WatchUpdate::Replace(Vec::new())), at(0));
-    assert!(vip(&mut state).vip_leases);
+    assert!(vip(&mut state).needs_snapshot);
     heartbeat(&mut state, "n1", "1", at(0));
     let allocator = Lease::Allocator(AllocatorLease::default());
     state.apply(StateEvent::Leases(WatchUpdate::Apply(names::ALLOCATOR_LEASE.to_owned(), allocator)), at(0));
     assert!(
-        state.apply(StateEvent::Leases(WatchUpdate::Delete(names::vip_lease(ip))), at(0)).vip_leases
+        state.apply(StateEvent::Leases(WatchUpdate::Delete(names::vip_lease(ip))), at(0)).needs_snapshot
             && state.objects.vip_leases.is_empty()
     );
     let own = state.apply(StateEvent::Leases(WatchUpdate::Delete("node-n1".to_owned())), at(0));
-    assert!(own.own_heartbeat_lost && own.heartbeats);
-    assert!(
-        state.apply(StateEvent::Leases(WatchUpdate::Delete(names::ALLOCATOR_LEASE.to_owned())), at(0)).allocator_lease
-    );
+    assert!(own.needs_heartbeat && own.allocates());
+    assert!(state.apply(StateEvent::Leases(WatchUpdate::Delete(names::ALLOCATOR_LEASE.to_owned())), at(0)).allocates());
     vip(&mut state);
     heartbeat(&mut state, "n2", "1", at(0));
     let change = state.apply(StateEvent::Leases(WatchUpdate::Replace(Vec::new())), at(0));
-    assert!(change.vip_leases && change.heartbeats && change.loss && !change.own_heartbeat_lost);
+    assert!(change.allocates() && change.is_urgent() && !change.needs_heartbeat);
     assert!(state.objects.vip_leases.is_empty() && state.membership.heartbeats()["n2"].deleted_at.is_some());
-    assert_eq!(state.apply(StateEvent::Leases(WatchUpdate::Delete("unknown".to_owned())), at(0)), ChangeSet::default());
+    assert_eq!(state.apply(StateEvent::Leases(WatchUpdate::Delete("unknown".to_owned())), at(0)), ChangeSet::NONE);
+}
+
+#[test]
+fn leader_or_probe_change_starts_no_allocation_run() {
+    let ip: IpAddr = "192.0.2.1".parse().unwrap();
+    let write = |lease| StateEvent::Leases(WatchUpdate::Apply(names::vip_lease(ip), Lease::Vip { ip, lease }));
+    let mut state = ClusterState::new("n1");
+    assert!(state.apply(write(VipLease::default()), at(0)).allocates());
+    let held = VipLease { holder: Some("n2".to_owned()), term: 1, ..VipLease::default() };
+    for event in [write(held), StateEvent::SourceTranslated, StateEvent::PacketLoss(true)] {
+        let change = state.apply(event, at(0));
+        assert!(change.reconciles() && change.allocation.is_none(), "{change:?}");
+    }
 }
 
 #[test]
 fn routine_heartbeat_renewal_is_not_a_state_change() {
     let mut state = ClusterState::new("n1");
-    assert!(heartbeat(&mut state, "n2", "1", at(0)).heartbeats);
-    assert!(!heartbeat(&mut state, "n2", "2", at(10)).heartbeats);
+    assert!(heartbeat(&mut state, "n2", "1", at(0)).allocates());
+    assert!(!heartbeat(&mut state, "n2", "2", at(10)).allocates());
     assert_eq!(state.membership.heartbeats()["n2"].observed, at(10));
     // A repeated heartbeat, as after a relist, is no evidence that the node is alive.
-    assert!(!heartbeat(&mut state, "n2", "2", at(30)).heartbeats);
+    assert!(!heartbeat(&mut state, "n2", "2", at(30)).allocates());
     assert!(!state.membership.is_alive("n2", at(36)));
-    assert!(heartbeat(&mut state, "n2", "3", at(36)).heartbeats && state.membership.is_alive("n2", at(36)));
+    assert!(heartbeat(&mut state, "n2", "3", at(36)).allocates() && state.membership.is_alive("n2", at(36)));
 }
 
 #[test]
@@ -243,13 +254,13 @@ fn bpf_attach_mode_is_reset_when_interface_index_changes() {
     let table =
         |index: u32| LinkTable { links: BTreeMap::from([("eth0".to_owned(), link(index))]), ..Default::default() };
     let mut state = ClusterState::new("n1");
-    assert!(state.apply(StateEvent::Links(table(2)), at(0)).links);
+    assert!(state.apply(StateEvent::Links(table(2)), at(0)).needs_attach);
     state.host.links.get_mut("eth0").unwrap().attached = Some(AttachMode::Native);
-    assert_eq!(state.apply(StateEvent::Links(table(2)), at(0)), ChangeSet::default());
+    assert_eq!(state.apply(StateEvent::Links(table(2)), at(0)), ChangeSet::NONE);
     assert_eq!(state.host.links["eth0"].attached, Some(AttachMode::Native));
-    assert!(state.apply(StateEvent::Links(table(3)), at(0)).links);
+    assert!(state.apply(StateEvent::Links(table(3)), at(0)).needs_attach);
     assert_eq!(state.host.links["eth0"].attached, None);
-    assert!(state.apply(StateEvent::Links(LinkTable::default()), at(0)).loss);
+    assert!(state.apply(StateEvent::Links(LinkTable::default()), at(0)).is_urgent());
 }
 
 #[test]
@@ -258,9 +269,9 @@ fn api_server_addresses_come_from_kubeconfig_and_service() {
     let mut state = ClusterState::new("n1");
     state.apply(StateEvent::ApiServer(BTreeSet::from(["192.0.2.1".parse().unwrap()])), at(0));
     let service = Service { cluster_ips: vec!["10.96.0.1".parse().unwrap()], ..Service::default() };
-    assert!(state.apply(StateEvent::Services(WatchUpdate::Apply(kubernetes.clone(), service)), at(0)).cluster);
+    assert!(state.apply(StateEvent::Services(WatchUpdate::Apply(kubernetes.clone(), service)), at(0)).allocates());
     let slice = SliceEndpoints::of(kubernetes.clone(), vec![endpoint(9, true)]);
-    assert!(state.apply(StateEvent::EndpointSlices(WatchUpdate::Apply(kubernetes, slice)), at(0)).cluster);
+    assert!(state.apply(StateEvent::EndpointSlices(WatchUpdate::Apply(kubernetes, slice)), at(0)).allocates());
     let known: Vec<String> = state.objects.api_endpoints.iter().map(ToString::to_string).collect();
     assert_eq!(known, ["10.0.0.9", "10.96.0.1", "192.0.2.1"]);
 }

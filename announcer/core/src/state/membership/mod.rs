@@ -630,11 +630,10 @@ impl Membership {
                 report,
             };
             self.heartbeats.insert(node.to_owned(), new);
-            return ChangeSet { heartbeats: true, ..ChangeSet::default() };
+            return ChangeSet::OBJECT;
         };
         let was_deleted = heartbeat.deleted_at.take().is_some();
-        let heartbeats = was_deleted || heartbeat.report.is_relevant_change(&report);
-        let mut change = ChangeSet { heartbeats, ..ChangeSet::default() };
+        let mut change = ChangeSet::OBJECT.when(was_deleted || heartbeat.report.is_relevant_change(&report));
         heartbeat.resource_version = resource_version;
         heartbeat.report = report;
         if heartbeat.renew_time == renew_time {
@@ -650,7 +649,7 @@ impl Membership {
         if renewed.is_some() || !had_recent_heartbeat {
             heartbeat.renewed = renewed;
         }
-        change.heartbeats |= now.since(heartbeat.observed) > VIEW_GRACE;
+        change |= ChangeSet::OBJECT.when(now.since(heartbeat.observed) > VIEW_GRACE);
         if node == self.node_name {
             change |= self.on_own_heartbeat(now);
         }
@@ -658,8 +657,7 @@ impl Membership {
             heartbeat.observed = now;
         }
         // A working watch shows that this node is not the sole survivor, and which nodes have withdrawn their routes.
-        change.heartbeats |= was_watch_confirmed != self.is_watch_confirmed(now);
-        change
+        change | ChangeSet::OBJECT.when(was_watch_confirmed != self.is_watch_confirmed(now))
     }
 
     /// Called when the watch delivers this node's own heartbeat, which proves that the watch works. Resumes the
@@ -668,10 +666,10 @@ impl Membership {
         self.resume_view(now);
         // Reconcile again, to expire former addresses and to check whether unreachable nodes still renew their Leases.
         let has_former_addresses = self.own_report.as_ref().is_some_and(|own| !own.former_addresses.is_empty());
-        let heartbeats = has_former_addresses || !self.alive_but_unreachable.is_empty();
+        let change = ChangeSet::OBJECT.when(has_former_addresses || !self.alive_but_unreachable.is_empty());
         self.alive_but_unreachable
             .retain(|node| self.datapaths.get(node).is_some_and(|datapath| datapath.liveness == Liveness::Dead));
-        ChangeSet { heartbeats, ..ChangeSet::default() }
+        change
     }
 
     /// Resumes heartbeat timeouts after the watch has delivered this node's own heartbeat at `now`.
@@ -694,10 +692,10 @@ impl Membership {
     /// Marks the heartbeat of `node` as deleted. See [`Self::remove_departed_nodes`].
     pub(super) fn delete_heartbeat(&mut self, node: &str, now: Moment) -> ChangeSet {
         let Some(heartbeat) = self.heartbeats.get_mut(node).filter(|heartbeat| heartbeat.deleted_at.is_none()) else {
-            return ChangeSet::default();
+            return ChangeSet::NONE;
         };
         heartbeat.deleted_at = Some(now);
-        ChangeSet { heartbeats: true, own_heartbeat_lost: node == self.node_name, ..ChangeSet::default() }
+        ChangeSet { needs_heartbeat: node == self.node_name, ..ChangeSet::OBJECT }
     }
 
     /// Removes each node that no longer runs announcer and whose heartbeat Lease was deleted.
@@ -713,8 +711,7 @@ impl Membership {
         for node in &departed {
             self.heartbeats.remove(node);
         }
-        let is_lost = !departed.is_empty();
-        ChangeSet { heartbeats: is_lost, loss: is_lost, ..ChangeSet::default() }
+        (ChangeSet::OBJECT | ChangeSet::LOSS).when(!departed.is_empty())
     }
 
     fn has_departed(&self, objects: &Objects, node: &str, heartbeat: &Heartbeat, now: Moment) -> bool {
@@ -780,7 +777,7 @@ impl Membership {
         self.silent_since = if has_lost_all { self.silent_since.or(Some(now)) } else { None };
         self.alive_but_unreachable
             .retain(|node| self.datapaths.get(node).is_none_or(|datapath| datapath.liveness == Liveness::Dead));
-        ChangeSet { peers: changed, loss, ..ChangeSet::default() }
+        ChangeSet::PROBE.when(changed) | ChangeSet::LOSS.when(loss)
     }
 
     /// Records evidence that `node` is alive, even if this node cannot reach it.
@@ -794,7 +791,7 @@ impl Membership {
     pub(super) fn apply_peers(&mut self, peering: Peering, now: Moment) -> ChangeSet {
         let old = self.peering.peers.iter().map(|(node, peer)| (node, peer.agent));
         let new = peering.peers.iter().map(|(node, peer)| (node, peer.agent));
-        let mut change = ChangeSet { peers: old.ne(new), ..ChangeSet::default() };
+        let mut change = ChangeSet::PROBE.when(old.ne(new));
         // Losing a node's agent can make the node Suspect. That suspicion begins now, not at the earlier verdict.
         let responding: Vec<String> = self.dead_since.keys().filter(|node| self.is_alive(node, now)).cloned().collect();
         self.dead_since.extend(responding.into_iter().map(|node| (node, now)));
@@ -804,7 +801,7 @@ impl Membership {
                 && heartbeat.report != node_update.report
                 && !heartbeat.report.is_newer_than(&node_update.report)
             {
-                change.heartbeats |= heartbeat.report.is_relevant_change(&node_update.report);
+                change |= ChangeSet::OBJECT.when(heartbeat.report.is_relevant_change(&node_update.report));
                 heartbeat.report = node_update.report.clone();
             }
         }

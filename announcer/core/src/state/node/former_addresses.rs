@@ -81,7 +81,7 @@ mod tests {
         n1.state.set_own_report(&holding_vip());
         assert_eq!(update(&mut n1.state, 1_000), [(VIP, 1_600)]);
         n1.now = at(10);
-        assert!(n1.renew("n1", report(1)).heartbeats, "each heartbeat must trigger a check for expiry");
+        assert!(n1.renew("n1", report(1)).allocates(), "each heartbeat must trigger a check for expiry");
         assert_eq!(update(&mut n1.state, 1_599), [(VIP, 1_600)]);
         assert!(update(&mut n1.state, 1_600).is_empty());
     }

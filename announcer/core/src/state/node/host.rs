@@ -124,6 +124,6 @@ impl Host {
         self.other_links = table.other_links;
         self.tunnels = table.tunnels;
         self.next_hops = table.next_hops;
-        ChangeSet { links: changed, loss, ..ChangeSet::default() }
+        ChangeSet::LINKS.when(changed) | ChangeSet::LOSS.when(loss)
     }
 }

@@ -184,7 +184,7 @@ fn slices_to_expand<'s>(state: &'s ClusterState, name: &ObjectName) -> Option<&'
 
 /// Recomputes the endpoints of `services`, and of the Services that gain or lose their room as a result.
 pub(in crate::state) fn expand_all(state: &mut ClusterState, mut services: Vec<ObjectName>) -> ChangeSet {
-    let mut change = ChangeSet::default();
+    let mut change = ChangeSet::NONE;
     // After a restart, the Services that were admitted before come first.
     services.sort_by_cached_key(|name| {
         state.objects.services.get(name).map(|one| (one.has_limit_condition(), one.created))
@@ -203,8 +203,7 @@ pub(in crate::state) fn expand_all(state: &mut ClusterState, mut services: Vec<O
             change |= expand(state, service);
         }
     }
-    change.cluster = change.endpoints && state.objects.derive_api_endpoints();
-    change
+    change | state.objects.derive_api_endpoints()
 }
 
 /// Returns each Service that fits only if the Services that are [admitted last](is_admitted_last) give up
@@ -238,17 +237,14 @@ fn expand(state: &mut ClusterState, service: &ObjectName) -> ChangeSet {
         .map(|slices| ServiceEndpoints::merge(slices.values(), max_ports))
         .unwrap_or_default();
     let before = state.objects.endpoints.remove(service).unwrap_or_default();
-    let change = ChangeSet {
-        // The pod IPs of all Services matter, because the datapath recognizes traffic from pods by them.
-        endpoints: *before != after || size.is_none() || exceeded(state).is_some(),
-        specs: exceeded(state) != exceeded_before,
-        loss: after.has_lost_any_of(&before),
-        ..ChangeSet::default()
-    };
+    // The pod IPs of all Services matter, because the datapath recognizes traffic from pods by them.
+    let change = ChangeSet::ENDPOINTS.when(*before != after || size.is_none() || exceeded(state).is_some())
+        | ChangeSet::SPEC.when(exceeded(state) != exceeded_before)
+        | ChangeSet::LOSS.when(after.has_lost_any_of(&before));
     if !after.is_empty() {
         state.objects.endpoints.insert(service.clone(), after);
     }
-    if change.any() {
+    if change != ChangeSet::NONE {
         state.pending.services.insert(service.clone());
     }
     change

@@ -10,7 +10,7 @@ use announcer_core::{
     election::{Election, eligibility::may_lead},
     health::conditions::HealthConditions,
     ipam::IpamPlan,
-    state::{ChangeSet, ClusterState, Moment},
+    state::{AllocationCause, ClusterState, Moment},
 };
 
 use super::AllocationResult;
@@ -67,12 +67,10 @@ struct Leader {
 }
 
 impl AllocationSchedule {
-    /// Records a change to the cluster state.
-    pub(in crate::driver) fn changed(&mut self, change: ChangeSet) {
-        self.has_new_request |= change.specs || change.nodes || change.completed;
-        // Allocation does not depend on leaders or endpoints. Statuses do, but they can wait: see `observe_leaders`.
-        let other = ChangeSet { vip_leases: change.vip_users, endpoints: false, loss: false, peers: false, ..change };
-        self.is_up_to_date &= !other.any();
+    /// Records that an input of IP allocation has changed. The next reconcile starts the run.
+    pub(in crate::driver) fn changed(&mut self, cause: AllocationCause) {
+        self.has_new_request |= cause == AllocationCause::Request;
+        self.is_up_to_date = false;
     }
 
     /// Records the leaders of `vips`, which have just been planned.
@@ -218,7 +216,7 @@ mod tests {
         let mut schedule = AllocationSchedule::default();
         let at = |seconds| Moment(Duration::from_secs(seconds));
         schedule.started(at(100));
-        schedule.changed(ChangeSet { services: true, specs: true, ..ChangeSet::default() });
+        schedule.changed(AllocationCause::Request);
         assert_eq!(schedule.due(at(101), false), None, "runs must not overlap");
         schedule.finished(at(102), true);
         assert_eq!(schedule.next_check(), Some(at(102)));
@@ -243,12 +241,11 @@ mod tests {
         let at = |seconds| Moment(Duration::from_secs(seconds));
         schedule.planned(at(100), false);
         schedule.cool_down(at(100), Duration::from_millis(100));
-        let status = ChangeSet { services: true, vip_leases: true, ..ChangeSet::default() };
-        schedule.changed(status);
+        schedule.changed(AllocationCause::Input);
         assert!(schedule.due(at(110), true) > Some(at(110)), "the plan is still being written");
         assert!(schedule.due(at(110), false) <= Some(at(110)), "the plan is written");
         assert!(schedule.due(at(160), true) <= Some(at(160)), "the plan has reached its maximum age");
-        schedule.changed(ChangeSet { specs: true, ..status });
+        schedule.changed(AllocationCause::Request);
         assert!(schedule.due(at(110), true) <= Some(at(110)), "a user has changed something");
         assert!(schedule.due(at(105), true) > Some(at(105)), "the cooldown still applies");
     }
@@ -267,25 +264,15 @@ mod tests {
     }
 
     #[test]
-    fn lease_or_endpoint_change_does_not_trigger_ip_allocation() {
+    fn ip_allocation_is_due_after_changed_input_or_planned_write() {
         let mut schedule = AllocationSchedule::default();
         let now = Moment(Duration::from_secs(100));
         assert!(schedule.due(now, false).is_some(), "nothing is planned yet");
         schedule.planned(now, true);
-        schedule.changed(ChangeSet {
-            vip_leases: true,
-            endpoints: true,
-            loss: true,
-            peers: true,
-            ..ChangeSet::default()
-        });
         assert_eq!(schedule.due(now, false), None);
-        for change in [
-            ChangeSet { services: true, ..ChangeSet::default() },
-            ChangeSet { vip_users: true, ..ChangeSet::default() },
-        ] {
+        for cause in [AllocationCause::Input, AllocationCause::Request] {
             schedule.planned(now, true);
-            schedule.changed(change);
+            schedule.changed(cause);
             assert_eq!(schedule.due(now, false), Some(now));
         }
         schedule.planned(now, false);

@@ -17,7 +17,7 @@ use crate::names;
 use crate::state::{
     AllocatorLease, BgpObjects, BgpPeer, BgpPeerConfig, ChangeSet, CiliumSettings, Kind, Lease, Moment, NamedService,
     Node, ObjectName, Pending, Policy, Pool, Service, ServiceEndpoints, SharedMap, UnreadableObjects, VipLease,
-    WatchUpdate, endpoint_slices::EndpointSlices, overwrites::Overwrites, update::apply_update_of_owner,
+    WatchUpdate, endpoint_slices::EndpointSlices, overwrites::Overwrites, update,
 };
 
 /// Maximum time that a healthy IP allocator needs to re-create a deleted VIP Lease.
@@ -185,30 +185,27 @@ impl Objects {
     ) -> ChangeSet {
         let knew = self.knows_bgp();
         self.mark_listed(kind, &update);
-        let (changed, _) = apply_update_of_owner(objects(&mut self.bgp), update, is_cilium, |_| (String::new(), 0));
-        ChangeSet { bgp: changed || self.knows_bgp() != knew, ..ChangeSet::default() }
+        let change = update::apply_update_of_owner(objects(&mut self.bgp), update, is_cilium, |_| (String::new(), 0));
+        change | ChangeSet::OBJECT.when(self.knows_bgp() != knew)
     }
 
-    /// Collects the API server's addresses, from the kubeconfig and from Service default/kubernetes. Returns whether
-    /// they changed.
-    pub(in crate::state) fn derive_api_endpoints(&mut self) -> bool {
+    /// Collects the API server's addresses, from the kubeconfig and from Service default/kubernetes.
+    pub(in crate::state) fn derive_api_endpoints(&mut self) -> ChangeSet {
         let kubernetes = ObjectName { namespace: "default".to_owned(), name: "kubernetes".to_owned() };
         let mut addresses = self.api_server.clone();
         addresses.extend(self.services.get(&kubernetes).into_iter().flat_map(|service| &service.cluster_ips));
         addresses.extend(self.endpoint_addresses(&kubernetes).map(|(ip, _)| ip));
-        let changed = self.api_endpoints != addresses;
-        self.api_endpoints = addresses;
-        changed
+        update::assign(&mut self.api_endpoints, addresses, ChangeSet::OBJECT)
     }
 
     /// Handles the deletion of a VIP's Lease. The last version of the Lease stays in effect until
     /// [`Self::prune_deleted_vip_leases`] removes it.
     pub(in crate::state) fn delete_vip_lease(&mut self, vip: IpAddr) -> ChangeSet {
-        let Some(lease) = self.vip_leases.remove(&vip).map(Arc::unwrap_or_clone) else { return ChangeSet::default() };
+        let Some(lease) = self.vip_leases.remove(&vip).map(Arc::unwrap_or_clone) else { return ChangeSet::NONE };
         let deleted = DeletedVipLease { lease, allocator_seen_at: None };
         self.recently_deleted_vip_leases.insert(vip, deleted.clone());
         self.deleted_vip_leases.insert(vip, deleted);
-        ChangeSet { vip_leases: true, vip_users: true, ..ChangeSet::default() }
+        ChangeSet::OBJECT
     }
 
     /// Serves a VIP again if the status of the Service `name` shows it only after its Lease was deleted.
@@ -217,7 +214,7 @@ impl Objects {
         name: &ObjectName,
         pending: &mut Pending,
     ) -> ChangeSet {
-        let Some(service) = self.services.get(name) else { return ChangeSet::default() };
+        let Some(service) = self.services.get(name) else { return ChangeSet::NONE };
         let mut is_restored = false;
         for vip in service.ingress.iter().map(|ingress| ingress.ip) {
             let Some(recent) = self.recently_deleted_vip_leases.get(&vip) else { continue };
@@ -228,16 +225,16 @@ impl Objects {
                 pending.vips.insert(vip);
             }
         }
-        ChangeSet { vip_leases: is_restored, vip_users: is_restored, ..ChangeSet::default() }
+        ChangeSet::OBJECT.when(is_restored)
     }
 
     /// Stops serving `vip`, because the allocator has marked its Lease as released.
     pub(in crate::state) fn release_vip(&mut self, vip: IpAddr, lease: VipLease) -> ChangeSet {
         let mut change = self.delete_vip_lease(vip);
         self.recently_deleted_vip_leases.remove(&vip);
-        change.loss = self.deleted_vip_leases.remove(&vip).is_some();
-        change.vip_leases |= change.loss;
-        change.vip_users |= self.freed_addresses.get(&vip) != Some(&lease);
+        let was_served = self.deleted_vip_leases.remove(&vip).is_some();
+        change |= (ChangeSet::OBJECT | ChangeSet::LOSS).when(was_served);
+        change |= ChangeSet::OBJECT.when(self.freed_addresses.get(&vip) != Some(&lease));
         self.freed_addresses.insert(vip, lease);
         change
     }
@@ -274,7 +271,7 @@ impl Objects {
                 self.deleted_vip_leases.insert(vip, deleted);
             }
         }
-        ChangeSet { vip_leases: is_lost, vip_users: is_lost, loss: is_lost, ..ChangeSet::default() }
+        (ChangeSet::OBJECT | ChangeSet::LOSS).when(is_lost)
     }
 
     /// Whether the Service `name` still uses `vip` and is still managed by announcer. `is_overdue` is true if the

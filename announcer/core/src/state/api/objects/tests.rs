@@ -34,7 +34,7 @@ fn after_deletion(service: Service) -> Observer {
     n1.write_vip_lease(lease());
     let change = n1.delete_lease(names::vip_lease(VIP));
     assert!(
-        change.vip_users && !change.loss && n1.state.objects.vip_leases.is_empty(),
+        change.allocates() && !change.is_urgent() && n1.state.objects.vip_leases.is_empty(),
         "the allocator must re-create it"
     );
     n1
@@ -64,7 +64,7 @@ fn vip_with_deleted_lease_is_withdrawn_when_service_stops_using_it() {
     let updates = services.map(|service| WatchUpdate::Apply(web(), service));
     for update in updates.into_iter().chain([WatchUpdate::Delete(web())]) {
         let mut n1 = after_deletion(load_balancer());
-        assert!(n1.apply(StateEvent::Services(update)).loss && n1.state.objects.served_vip_lease(VIP).is_none());
+        assert!(n1.apply(StateEvent::Services(update)).is_urgent() && n1.state.objects.served_vip_lease(VIP).is_none());
     }
 }
 
@@ -73,14 +73,14 @@ fn vip_is_served_if_status_arrives_after_deletion_of_its_lease() {
     let mut n1 = Observer::start();
     n1.write_vip_lease(lease());
     n1.delete_lease(names::vip_lease(VIP));
-    assert!(n1.apply(StateEvent::Services(WatchUpdate::Apply(web(), load_balancer()))).vip_leases);
+    assert!(n1.apply(StateEvent::Services(WatchUpdate::Apply(web(), load_balancer()))).needs_snapshot);
     assert_eq!(n1.state.objects.served_vip_lease(VIP), Some(&lease()));
 }
 
 #[test]
 fn released_address_is_not_served_despite_outdated_service_status() {
     let mut n1 = after_deletion(load_balancer());
-    assert!(n1.write_vip_lease(VipLease { released_at: Some(1), ..lease() }).loss);
+    assert!(n1.write_vip_lease(VipLease { released_at: Some(1), ..lease() }).is_urgent());
     assert_eq!(n1.state.objects.served_vip_lease(VIP), None);
 }
 

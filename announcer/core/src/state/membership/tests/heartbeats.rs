@@ -12,7 +12,7 @@ fn after_deletion(last_report: NodeReport) -> Observer {
     let mut n1 = Observer::start();
     n1.probe(alive());
     n1.renew("n2", last_report);
-    assert!(!n1.delete_lease(names::node_lease("n2")).loss);
+    assert!(!n1.delete_lease(names::node_lease("n2")).is_urgent());
     n1
 }
 
@@ -40,18 +40,18 @@ fn recreating_heartbeat_lease_cancels_removal_of_node() {
 #[test]
 fn node_is_forgotten_once_heartbeat_lease_and_node_object_are_deleted() {
     let mut n1 = after_deletion(report(2));
-    assert!(n1.set_node(None).heartbeats && !n1.state.membership.contains("n2"));
+    assert!(n1.set_node(None).allocates() && !n1.state.membership.contains("n2"));
 }
 
 #[test]
 fn deleted_heartbeat_lease_is_forgotten_when_node_rejoins_under_new_name() {
     let mut n1 = after_deletion(report(2));
-    assert!(!n1.renew("other", report(3)).loss);
-    assert!(n1.renew("renamed", report(2)).loss && !n1.state.membership.contains("n2"));
+    assert!(!n1.renew("other", report(3)).is_urgent());
+    assert!(n1.renew("renamed", report(2)).is_urgent() && !n1.state.membership.contains("n2"));
 }
 
 #[test]
 fn uninstalled_node_is_forgotten_once_its_datapath_stops_responding() {
     let mut n1 = after_deletion(NodeReport { leaving: true, ..report(2) });
-    assert!(n1.probe(dead(Some(0), true)).heartbeats && !n1.state.membership.contains("n2"));
+    assert!(n1.probe(dead(Some(0), true)).allocates() && !n1.state.membership.contains("n2"));
 }

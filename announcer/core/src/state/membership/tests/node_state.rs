@@ -34,7 +34,7 @@ fn node_counts_as_up_only_after_its_lease_renewal_is_observed() {
     n1.list(None);
     assert_eq!(n1.peer(), None, "the renewal in the list may be old");
     n1.run_until(27);
-    assert!(n1.renew("n2", report(2)).heartbeats);
+    assert!(n1.renew("n2", report(2)).allocates());
     assert_eq!(n1.peer(), Some(Up));
     n1.run_until(40);
     n1.list(None);
@@ -189,7 +189,7 @@ impl Step {
         match self {
             Self::Wait(seconds) => {
                 n1.now.0 += Duration::from_secs(seconds);
-                ChangeSet::default()
+                ChangeSet::NONE
             }
             Self::RenewOwn => n1.renew("n1", report(1)),
             Self::RenewPeer(ready) => n1.renew("n2", peer_report(ready)),
@@ -211,7 +211,7 @@ proptest! {
         for step in steps {
             let (before, deadline) = (n1.peer(), n1.state.next_liveness_timeout(n1.now));
             let change = step.run(&mut n1);
-            prop_assert!(n1.peer() == before || change.any() || deadline.is_some_and(|at| at <= n1.now));
+            prop_assert!(n1.peer() == before || change.reconciles() || deadline.is_some_and(|at| at <= n1.now));
             plan.reconcile(&mut n1.state, n1.now);
             prop_assert_eq!(&plan.election().node_states, &n1.state.node_states(n1.now));
         }

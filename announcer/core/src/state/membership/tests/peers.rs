@@ -12,11 +12,11 @@ fn peering(agent: Liveness, ready: bool) -> Peering {
 fn report_from_live_peer_takes_precedence_over_copy_in_heartbeat_lease() {
     let mut state = ClusterState::new("n1");
     state.membership.insert_heartbeat("n2".to_owned(), Heartbeat::default());
-    assert!(state.apply_peers(peering(Liveness::Alive, true), Moment::default()).heartbeats);
+    assert!(state.apply_peers(peering(Liveness::Alive, true), Moment::default()).allocates());
     assert!(state.membership.heartbeats()["n2"].report.ready);
-    assert!(!state.apply_peers(peering(Liveness::Alive, true), Moment::default()).any());
+    assert!(!state.apply_peers(peering(Liveness::Alive, true), Moment::default()).reconciles());
     let change = state.apply_peers(peering(Liveness::Dead, false), Moment::default());
-    assert!(change.peers && !change.heartbeats && state.membership.heartbeats()["n2"].report.ready);
+    assert!(change.reconciles() && change.allocation.is_none() && state.membership.heartbeats()["n2"].report.ready);
 }
 
 #[test]
@@ -58,8 +58,11 @@ fn new_problem_needs_reconcile_only_if_node_is_not_ready() {
             let watch = crate::state::event::Delivery::Watch;
             let changes = [
                 state.set_own_report(&report),
-                state.apply_peers(peering, now).any(),
-                state.membership.apply_heartbeat("n3", String::new(), String::new(), report.clone(), watch, now).any(),
+                state.apply_peers(peering, now).reconciles(),
+                state
+                    .membership
+                    .apply_heartbeat("n3", String::new(), String::new(), report.clone(), watch, now)
+                    .reconciles(),
             ];
             assert!(state.membership.heartbeats().values().all(|heartbeat| heartbeat.report == report));
             changes
@@ -91,9 +94,9 @@ fn node_considers_itself_isolated_for_one_minute_after_peers_stop_replying() {
 fn peer_datapath_failure_triggers_immediate_update_only_once() {
     let mut state = ClusterState::new("n1");
     let datapaths = |liveness| [("n2".to_owned(), DatapathHealth { liveness, ..DatapathHealth::default() })].into();
-    assert!(!state.membership.apply_datapaths(datapaths(Liveness::Alive), Moment::default()).loss);
-    assert!(state.membership.apply_datapaths(datapaths(Liveness::Dead), Moment::default()).loss);
-    assert!(!state.membership.apply_datapaths(datapaths(Liveness::Dead), Moment::default()).any());
+    assert!(!state.membership.apply_datapaths(datapaths(Liveness::Alive), Moment::default()).is_urgent());
+    assert!(state.membership.apply_datapaths(datapaths(Liveness::Dead), Moment::default()).is_urgent());
+    assert!(!state.membership.apply_datapaths(datapaths(Liveness::Dead), Moment::default()).reconciles());
 }
 
 #[test]

@@ -14,9 +14,9 @@ fn renewal_needs_reconcile_only_if_it_is_late() {
     for (seconds, is_late) in [(10, false), (15, false), (16, true)] {
         let mut n1 = Observer::start();
         n1.now = at(1);
-        assert!(n1.renew("n1", report(1)).heartbeats, "the first renewal confirms the watch");
+        assert!(n1.renew("n1", report(1)).allocates(), "the first renewal confirms the watch");
         n1.now = at(1 + seconds);
-        assert_eq!(n1.renew("n1", report(1)).any(), is_late, "after {seconds} s");
+        assert_eq!(n1.renew("n1", report(1)).reconciles(), is_late, "after {seconds} s");
     }
 }
 
@@ -25,7 +25,7 @@ fn own_renewal_needs_reconcile_while_former_address_is_reserved() {
     let mut n1 = Observer::start();
     n1.state.set_own_report(&NodeReport { former_addresses: [(VIP, 600)].into(), ..report(1) });
     n1.now = at(10);
-    assert!(n1.renew("n1", report(1)).heartbeats);
+    assert!(n1.renew("n1", report(1)).allocates());
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn newly_listed_node_needs_reconcile_before_it_has_state() {
         let (node, resource_version, renew_time) = (format!("n{n}"), String::new(), String::new());
         (names::node_lease(&node), Lease::Node { node, resource_version, renew_time, report: report(n) })
     });
-    assert!(n1.apply(StateEvent::Leases(WatchUpdate::Replace(leases.into()))).heartbeats);
+    assert!(n1.apply(StateEvent::Leases(WatchUpdate::Replace(leases.into()))).allocates());
     assert_eq!(n1.state.node_state("n3", n1.now), None);
 }
 
@@ -44,9 +44,9 @@ fn deletion_and_recreation_of_heartbeat_lease_need_one_reconcile_each() {
     for (node, mac) in [("n1", 1), ("n2", 2)] {
         let mut n1 = Observer::start();
         let change = n1.delete_lease(names::node_lease(node));
-        assert_eq!((change.heartbeats, change.own_heartbeat_lost), (true, node == "n1"));
-        assert!(!n1.delete_lease(names::node_lease(node)).any());
-        assert!(n1.renew(node, report(mac)).heartbeats);
+        assert_eq!((change.allocates(), change.needs_heartbeat), (true, node == "n1"));
+        assert!(!n1.delete_lease(names::node_lease(node)).reconciles());
+        assert!(n1.renew(node, report(mac)).allocates());
     }
 }
 

@@ -22,7 +22,7 @@ fn claim_shows_dead_node_alive_until_its_heartbeat_expires() {
     let mut n1 = after_claim();
     n1.probe(dead(Some(0), false));
     n1.run_until(25);
-    assert!(n1.renew("n1", report(1)).heartbeats && may_be_alive(&n1));
+    assert!(n1.renew("n1", report(1)).allocates() && may_be_alive(&n1));
     n1.now = n1.state.next_liveness_timeout(n1.now).unwrap();
     assert!(n1.now < at(26) && !may_be_alive(&n1));
 }
