@@ -82,7 +82,10 @@ fn must_be_visible_to_proxy(state: &ClusterState, named @ NamedService { service
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ipam::fixtures::{condition, name, pool, service, settle, state};
+    use crate::{
+        ipam::fixtures::{condition, name, pool, service, settle, state},
+        state::{Endpoint, Heartbeat, Moment, Protocol, ServicePort, SliceEndpoints, StateEvent, WatchUpdate},
+    };
 
     fn filtered(policy: &str, mode: &str) -> Service {
         let annotations = [(names::SOURCE_RANGES_POLICY_ANNOTATION, policy), (names::FORWARDING_ANNOTATION, mode)];
@@ -103,6 +106,58 @@ mod tests {
 
     fn ip_mode(state: &ClusterState) -> &str {
         state.objects.services[&name("web")].ingress[0].ip_mode.as_deref().unwrap()
+    }
+
+    /// Returns a cluster with agents on n1 and n2, and a Service that requests `ipMode: Proxy` and has a pod on n1.
+    fn proxied() -> ClusterState {
+        let ports = vec![ServicePort { name: String::new(), protocol: Protocol::Tcp, port: 80, node_port: None }];
+        let annotations = [(names::IP_MODE_ANNOTATION.to_owned(), "Proxy".to_owned())].into();
+        let mut state = allocate(Service { annotations, ports, ..service() }, false);
+        for node in ["n1", "n2"] {
+            state.membership.insert_heartbeat(node.to_owned(), Heartbeat::default());
+        }
+        move_endpoint(&mut state, Some("n1"));
+        state
+    }
+
+    /// Moves the only endpoint to `node`, or out of the cluster. Runs the allocator if the event requires that, and
+    /// returns whether it did.
+    fn move_endpoint(state: &mut ClusterState, node: Option<&str>) -> bool {
+        let endpoint = Endpoint {
+            port_name: String::new(),
+            protocol: Protocol::Tcp,
+            ip: [10, 244, 0, 1].into(),
+            port: 80,
+            node: node.map(str::to_owned),
+            pod: None,
+            ready: true,
+            serving: true,
+            terminating: false,
+        };
+        let update = WatchUpdate::Apply(name("web"), SliceEndpoints::of(name("web"), vec![endpoint]));
+        let change = state.apply(StateEvent::EndpointSlices(update), Moment::default());
+        assert!(change.reconciles());
+        if change.allocation.is_some() {
+            settle(state);
+        }
+        change.allocation.is_some()
+    }
+
+    #[test]
+    fn ip_mode_follows_endpoints_between_pods_and_external_hosts() {
+        let mut state = proxied();
+        for (node, expected) in [(None, ("VIP", "MalformedRequest")), (Some("n2"), ("Proxy", "Satisfied"))] {
+            move_endpoint(&mut state, node);
+            assert_eq!((ip_mode(&state), condition(&state, "web").0.as_str()), expected, "{node:?}");
+        }
+    }
+
+    #[test]
+    fn endpoint_change_within_one_mode_starts_no_allocation_run() {
+        let mut state = proxied();
+        assert!(!move_endpoint(&mut state, Some("n2")));
+        assert!(move_endpoint(&mut state, None));
+        assert!(!move_endpoint(&mut state, Some("node-without-agent")));
     }
 
     #[test]

@@ -8,7 +8,8 @@ use announcer_core::{
     names,
     problem::ProblemKind,
     state::{
-        AllocatorLease, Block, Family, FamilyPolicy, Lease, ObjectName, Pool, Protocol, Selector, Service, ServicePort,
+        AllocatorLease, Block, Endpoint, Family, FamilyPolicy, Lease, ObjectName, Pool, Protocol, Selector, Service,
+        ServicePort,
     },
     status_reason::StatusReason,
 };
@@ -40,6 +41,7 @@ scenarios![
     new_allocator_that_missed_service_keeps_its_ip,
     allocator_that_missed_restored_pool_keeps_its_ips,
     all_agents_warn_while_ips_outlast_last_pool,
+    ip_mode_follows_endpoints_out_of_cluster_and_back,
 ];
 
 fn ip(text: &str) -> IpAddr {
@@ -170,6 +172,28 @@ fn three_services() -> Cluster {
     }
     cluster.run_for(TIMEOUT);
     cluster
+}
+
+fn ip_mode_follows_endpoints_out_of_cluster_and_back() {
+    let mut cluster = Cluster::start(ONE_NODE);
+    cluster.apply_service("a", annotated(names::IP_MODE_ANNOTATION, "Proxy"));
+    cluster.assert_assigned("a", "192.0.2.100");
+    for (node, expected) in [(Some(node_name(0)), "Proxy"), (None, "VIP"), (Some(node_name(0)), "Proxy")] {
+        let endpoint = Endpoint {
+            port_name: String::new(),
+            protocol: Protocol::Tcp,
+            ip: ip("198.51.100.1"),
+            port: PORT,
+            node,
+            pod: None,
+            ready: true,
+            serving: true,
+            terminating: false,
+        };
+        cluster.edit().api.put_endpoints(&object("a"), vec![endpoint]);
+        cluster.run_for(TIMEOUT);
+        assert_eq!(cluster.service("a").ingress[0].ip_mode.as_deref(), Some(expected));
+    }
 }
 
 fn recreated_service_gets_same_ip_although_another_service_requests_it() {

@@ -12,8 +12,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::state::{
-    ChangeSet, ClusterState, Endpoint, EndpointConditions, ObjectName, Protocol, ServiceEndpoints, SharedMap,
-    WatchUpdate,
+    AllocationCause, ChangeSet, ClusterState, Endpoint, EndpointConditions, ObjectName, Protocol, Resolver,
+    ServiceEndpoints, SharedMap, WatchUpdate,
     admission::is_admitted_last,
     limits::{Limit, Resource, Scope},
 };
@@ -230,7 +230,7 @@ fn refusals_contradicting_allocator(state: &ClusterState) -> Vec<(ObjectName, Ve
 fn expand(state: &mut ClusterState, service: &ObjectName) -> ChangeSet {
     let exceeded = |state: &ClusterState| state.objects.slices.usage.refused.get(service).map(|(_, limit)| *limit);
     let size = slices_to_expand(state, service).map(|slices| slices.values().map(SliceEndpoints::size).sum());
-    let exceeded_before = exceeded(state);
+    let (exceeded_before, was_passed_through) = (exceeded(state), is_passed_through(state, service));
     state.objects.slices.usage.set(service, size);
     let max_ports = if exceeded(state).is_some() { 1 } else { usize::MAX };
     let after = slices_to_expand(state, service)
@@ -238,14 +238,22 @@ fn expand(state: &mut ClusterState, service: &ObjectName) -> ChangeSet {
         .unwrap_or_default();
     let before = state.objects.endpoints.remove(service).unwrap_or_default();
     // The pod IPs of all Services matter, because the datapath recognizes traffic from pods by them.
-    let change = ChangeSet::ENDPOINTS.when(*before != after || size.is_none() || exceeded(state).is_some())
+    let mut change = ChangeSet::ENDPOINTS.when(*before != after || size.is_none() || exceeded(state).is_some())
         | ChangeSet::SPEC.when(exceeded(state) != exceeded_before)
         | ChangeSet::LOSS.when(after.has_lost_any_of(&before));
     if !after.is_empty() {
         state.objects.endpoints.insert(service.clone(), after);
     }
+    if is_passed_through(state, service) != was_passed_through {
+        // The Service's `ipMode` and conditions depend on its mode.
+        change.allocation.get_or_insert(AllocationCause::Input);
+    }
     if change != ChangeSet::NONE {
         state.pending.services.insert(service.clone());
     }
     change
+}
+
+fn is_passed_through(state: &ClusterState, service: &ObjectName) -> bool {
+    state.objects.named_service(service).is_some_and(|named| Resolver::new(state).is_passed_through(named))
 }
