@@ -68,6 +68,7 @@ pub struct PlanOptions<'o> {
 #[derive(Debug, Default)]
 pub struct Plan {
     context: Context,
+    context_version: u64,
     vips: BTreeMap<IpAddr, ResolvedVip>,
     timers: BTreeMap<IpAddr, VipTimers>,
     deadlines: Deadlines,
@@ -90,6 +91,7 @@ impl Plan {
         let configuration = state.configuration();
         if configuration != self.context.configuration {
             self.context.configuration.clone_from(&configuration);
+            self.context_version += 1;
             state.mark_all();
         }
         state.pending.vips.extend(self.deadlines.due(now));
@@ -144,6 +146,7 @@ impl Plan {
         if has_new_health || self.election.is_allocator != was_allocator {
             self.context.verdicts = Arc::new(verdicts);
             self.context.unsynced.clone_from(options.unsynced);
+            self.context_version += 1;
             batch.vips.extend(self.vips.keys());
         }
         self.plan_vips(&mut batch.vips, may_fail_back(state), options, now);
@@ -225,6 +228,12 @@ impl Plan {
     pub fn next_check(&self, state: &ClusterState, settings: &ElectionSettings, now: Moment) -> Option<Moment> {
         let times = [self.deadlines.next(), self.node_timers.next_end(now), next_verdict_timeout(state, settings, now)];
         times.into_iter().flatten().min()
+    }
+
+    /// Returns a number that increases whenever the configuration or the verdicts on the nodes change.
+    #[must_use]
+    pub fn context_version(&self) -> u64 {
+        self.context_version
     }
 
     /// Returns the leaders. A VIP that this node withholds has none.

@@ -315,7 +315,7 @@ impl<P: Platform> Driver<P> {
     /// On the allocator, starts an IP allocation run on another thread if one is due.
     fn allocate(&mut self, vips: &BTreeSet<IpAddr>, now: Moment) {
         if self.election().is_allocator {
-            self.allocation.schedule.observe_leaders(&self.agent.state, self.agent.plan.election(), vips, now);
+            self.allocation.schedule.observe_leaders(&self.agent.state, &self.agent.plan, vips, now);
         }
         let settings = self.election_settings();
         self.allocation.poll(&mut self.agent, settings);

@@ -7,9 +7,9 @@ use std::{
 };
 
 use announcer_core::{
-    election::{Election, eligibility::may_lead},
     health::conditions::HealthConditions,
     ipam::IpamPlan,
+    plan::Plan,
     state::{AllocationCause, ClusterState, Moment},
 };
 
@@ -50,11 +50,11 @@ pub(in crate::driver) struct AllocationSchedule {
     next_check: Option<Moment>,
     /// When IP allocation must run again even if its inputs are unchanged.
     recheck_at: Option<Moment>,
-    /// The leaders and the eligible nodes, which appear in the status of Services and policies.
+    /// The leaders, which appear in the status of Services.
     leaders: BTreeMap<IpAddr, Leader>,
-    eligible: BTreeSet<String>,
-    /// When the status of Services and policies must be updated to show the current VIP leaders. `None` if it is up to
-    /// date.
+    /// See [`Plan::context_version`]. Statuses depend on the context, which also changes without an event.
+    context_version: u64,
+    /// When the statuses must be updated to show the current leaders and context. `None` if they are up to date.
     leaders_due: Option<Moment>,
     health: HealthConditions,
 }
@@ -73,19 +73,19 @@ impl AllocationSchedule {
         self.is_up_to_date = false;
     }
 
-    /// Records the leaders of `vips`, which have just been planned.
+    /// Records the plan's context, and the leaders of `vips`, which have just been planned.
     ///
     /// A VIP that gains or loses its leader needs a run now, because that changes its Services' conditions.
     pub(in crate::driver) fn observe_leaders(
         &mut self,
         state: &ClusterState,
-        election: &Election,
+        plan: &Plan,
         vips: &BTreeSet<IpAddr>,
         now: Moment,
     ) {
         for vip in vips {
             let old = self.leaders.remove(vip).unwrap_or_default();
-            let Some(decision) = election.vips.get(vip) else { continue };
+            let Some(decision) = plan.election().vips.get(vip) else { continue };
             let new = Leader {
                 is_elected: decision.leader.is_some(),
                 claimed_by: state.leader(*vip).node.map(str::to_owned),
@@ -97,10 +97,8 @@ impl AllocationSchedule {
             }
             self.leaders.insert(*vip, new);
         }
-        let nodes = state.membership.heartbeats().keys();
-        let eligible = nodes.filter(|node| may_lead(state, node, now).is_ok()).cloned().collect();
-        if eligible != self.eligible {
-            self.eligible = eligible;
+        if plan.context_version() != self.context_version {
+            self.context_version = plan.context_version();
             self.leaders_changed(now);
         }
     }
@@ -151,7 +149,7 @@ impl AllocationSchedule {
             is_up_to_date: true,
             is_running: true,
             leaders: std::mem::take(&mut self.leaders),
-            eligible: std::mem::take(&mut self.eligible),
+            context_version: self.context_version,
             health: std::mem::take(&mut self.health),
             ..Self::default()
         };
@@ -259,7 +257,7 @@ mod tests {
         schedule.leaders_changed(at(111));
         assert_eq!(schedule.due(at(111), false), Some(at(112)));
         schedule.planned(at(112), true);
-        schedule.observe_leaders(&ClusterState::new("n1"), &Election::default(), &BTreeSet::new(), at(113));
+        schedule.observe_leaders(&ClusterState::new("n1"), &Plan::default(), &BTreeSet::new(), at(113));
         assert_eq!(schedule.due(at(113), false), None);
     }
 
