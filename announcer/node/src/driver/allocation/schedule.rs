@@ -64,6 +64,8 @@ pub(in crate::driver) struct AllocationSchedule {
 struct Leader {
     is_elected: bool,
     claimed_by: Option<String>,
+    /// Whether the Lease records an address conflict and no holder. The VIP then counts as not announced.
+    is_withheld: bool,
 }
 
 impl AllocationSchedule {
@@ -86,9 +88,11 @@ impl AllocationSchedule {
         for vip in vips {
             let old = self.leaders.remove(vip).unwrap_or_default();
             let Some(decision) = plan.election().vips.get(vip) else { continue };
+            let lease = state.objects.served_vip_lease(*vip);
             let new = Leader {
                 is_elected: decision.leader.is_some(),
                 claimed_by: state.leader(*vip).node.map(str::to_owned),
+                is_withheld: lease.is_some_and(|lease| lease.conflict.is_some() && lease.holder.is_none()),
             };
             self.is_up_to_date &=
                 old.is_elected == new.is_elected && old.claimed_by.is_some() == new.claimed_by.is_some();
