@@ -83,7 +83,8 @@ pub(crate) enum Oracle {
     FalseFinding,
     /// The allocator took an IP from a Service of the schedule. No fault or edit gives it a reason to.
     AddressReleased,
-    /// Nothing is pending in an agent, but planning all VIPs again would change its plan or its maps.
+    /// Nothing is pending in an agent, but planning all VIPs again would change its plan or its maps, or an IP
+    /// allocation run that is not scheduled would plan a write.
     PlanOutdated,
     DuplicateAddress,
     TooManyHops,

@@ -3,6 +3,9 @@
 mod release_guard;
 mod run;
 mod schedule;
+#[cfg(debug_assertions)]
+#[path = "../tests/verify_allocation.rs"]
+mod verify;
 
 use std::time::Duration;
 
@@ -30,11 +33,15 @@ impl Allocation {
         if !self.schedule.take_due(&agent.state, agent.platform.is_writing_allocation(), now) {
             return;
         }
+        agent.perform(Action::Allocate(Box::new(self.new_run(agent, election_settings, now))));
+    }
+
+    fn new_run(&self, agent: &Agent<impl Platform>, election_settings: ElectionSettings, now: Moment) -> AllocationRun {
         let Settings { classless, ref classes, conflict_detection, .. } = agent.settings;
         let settings =
             IpamSettings { classless, classes: classes.clone(), conflict_detection, unix_time: agent.unix_seconds() };
         let (state, health) = (agent.state.clone(), self.schedule.health().clone());
-        agent.perform(Action::Allocate(Box::new(AllocationRun { state, settings, election_settings, health, now })));
+        AllocationRun { state, settings, election_settings, health, now }
     }
 
     /// Starts the writes of the allocation run that began at `planned_at`, and the lists that its releases need.

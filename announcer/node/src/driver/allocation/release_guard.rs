@@ -21,7 +21,7 @@ const MAX_LIST_AGE: Duration = Duration::from_secs(15);
 #[derive(Debug, Default)]
 pub(in crate::driver) struct ReleaseGuard {
     listed_at: BTreeMap<Kind, Moment>,
-    requested: BTreeSet<Kind>,
+    pub(super) requested: BTreeSet<Kind>,
 }
 
 impl ReleaseGuard {

@@ -45,7 +45,7 @@ pub(in crate::driver) struct AllocationSchedule {
     /// Whether the last IP allocation run required no API writes and its inputs are unchanged.
     is_up_to_date: bool,
     /// Whether a run has started whose result has not arrived yet.
-    is_running: bool,
+    pub(super) is_running: bool,
     /// When to check again whether an allocation run is due.
     next_check: Option<Moment>,
     /// When IP allocation must run again even if its inputs are unchanged.
@@ -173,7 +173,7 @@ impl AllocationSchedule {
     /// are still valid or not known yet.
     ///
     /// `is_writing` is true while those results are being written to the API server.
-    fn due(&self, now: Moment, is_writing: bool) -> Option<Moment> {
+    pub(super) fn due(&self, now: Moment, is_writing: bool) -> Option<Moment> {
         if self.is_running {
             return None;
         }

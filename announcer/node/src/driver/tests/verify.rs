@@ -46,8 +46,9 @@ impl<P: Platform> Driver<P> {
         self.agent.plan.verify(self.state(), options, now).map(|()| true)
     }
 
-    /// Checks that planning all VIPs again would change nothing, and that syncing them to the maps writes nothing.
-    /// Returns false if the check does not apply, because work is pending or due.
+    /// Checks that planning all VIPs again would change nothing, that syncing them to the maps writes nothing, and that
+    /// an IP allocation run plans no write. Returns false if the check does not apply, because work is pending or
+    /// due.
     ///
     /// # Errors
     /// Describes the first difference.
@@ -55,6 +56,7 @@ impl<P: Platform> Driver<P> {
         if !self.verify_plan(now)? {
             return Ok(false);
         }
+        self.allocation.verify(&self.agent, self.election_settings(), now)?;
         let agent = &mut self.agent;
         // The repair, which runs each second, restores entries that the agent has not written.
         if agent.maps.sync.was_modified_externally() {
