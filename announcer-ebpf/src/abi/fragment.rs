@@ -1,4 +1,4 @@
-use super::{Addr, Ticks, plain};
+use super::{Addr, Ticks, elapsed, plain, ticks_of_ms};
 
 /// Capacity of the `FRAGMENTS` map.
 pub const MAX_FRAGMENTS: u32 = 8_192;
@@ -57,6 +57,13 @@ impl FragmentEntry {
         Self { addr: vip, seen, route: PacketRoute::Local as u8, search: link as u8, node: leader }
     }
 
+    /// Returns whether later fragments may still use this entry.
+    #[inline(always)]
+    #[must_use]
+    pub const fn is_recent(&self, now: Ticks) -> bool {
+        elapsed(now, self.seen) <= ticks_of_ms(FRAGMENT_TIMEOUT_MS)
+    }
+
     /// Returns the interface through which a reply leaves, as in [`super::FlowEntry::link`], or 0 for any interface.
     #[inline(always)]
     #[must_use]
@@ -66,11 +73,14 @@ impl FragmentEntry {
 }
 
 /// The forwarding decision for a packet. Later fragments follow the decision for the first fragment.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(u8)]
 pub enum PacketRoute {
+    /// No decision yet, as in a map value that has not been written.
+    #[default]
+    Undecided = 0,
     /// Delivered to a local pod or, at egress, sent to the client.
-    Local = 0,
+    Local = 1,
     /// Forwarded by the leader to the backend node.
     Forwarded = 2,
     /// This node has no entry for the flow, so the packet is forwarded to another node that may have one.

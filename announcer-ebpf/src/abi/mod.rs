@@ -166,8 +166,8 @@ macro_rules! plain {
         #[expect(unsafe_code, reason = "implements `Pod`")]
         const _: () = {
             assert!(core::mem::size_of::<$name>() == $size);
-            // SAFETY: the type is repr(C), holds only integers, and has explicit padding (the size assertion checks
-            // it).
+            // SAFETY: the type is repr(C), holds only integers, and has explicit padding (the size is the sum of its
+            // fields).
             unsafe impl $crate::abi::Pod for $name {}
             // SAFETY: `aya::Pod` has the same requirements as `Pod`.
             #[cfg(feature = "user")]

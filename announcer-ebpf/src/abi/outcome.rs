@@ -5,7 +5,7 @@ macro_rules! outcomes {
     ($($(#[$doc:meta])* $variant:ident = $name:literal),+ $(,)?) => {
         /// What happened to a packet: the index in `OUTCOMES`, the label of the metric and the name that the CLI
         /// prints.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
         #[repr(u32)]
         pub enum Outcome {
             $($(#[$doc])* $variant),+
@@ -34,6 +34,7 @@ macro_rules! outcomes {
 
 outcomes! {
     /// Passed to the kernel unchanged: not addressed to a VIP, or a packet type that announcer does not handle.
+    #[default]
     NotOurs = "not_ours",
     /// Passed to the kernel: the agent has been down for longer than the datapath hold time.
     Expired = "expired",
@@ -122,7 +123,7 @@ outcomes! {
     /// its datapath yet.
     DropUnknownService = "drop_unknown_service",
     /// Dropped: no node that was searched has a flow entry for the packet, but a suspected node may have one, or a
-    /// node's Maglev tables may be outdated. The client retransmits.
+    /// node's Maglev tables may be outdated, or other CPUs kept changing the entry. The client retransmits.
     DropSearchIncomplete = "drop_search_incomplete",
     /// Dropped: source port collision. The client already uses all candidate ports to reach the same pod through other
     /// VIPs.
@@ -226,13 +227,12 @@ impl Outcome {
             | Self::DropReplyMalformed => Verdict::Drop,
         }
     }
-}
 
-impl From<Outcome> for u32 {
     /// Returns the outcome's index in `OUTCOMES`.
     #[inline(always)]
-    fn from(outcome: Outcome) -> Self {
-        outcome as Self
+    #[must_use]
+    pub const fn index(self) -> u32 {
+        self as u32
     }
 }
 
@@ -279,7 +279,7 @@ impl OutcomeSet {
 
     #[inline(always)]
     const fn only(outcome: Outcome) -> Self {
-        Self(1 << outcome as u32)
+        Self(1 << outcome.index())
     }
 
     #[must_use]

@@ -13,7 +13,7 @@ use aya_ebpf::{
 };
 
 use super::{
-    helpers::{Chunk, chunk_len},
+    memory::{Chunk, chunk_len},
     packet_pointer::PacketPointer,
 };
 
@@ -33,6 +33,9 @@ pub(crate) enum AnyContext {
 
 /// The operations that XDP and tc have in common.
 pub(crate) trait Context: Copy + EbpfContext {
+    /// The type that aya passes to an entry point.
+    type Aya;
+
     fn into_any(self) -> AnyContext;
 
     /// Returns the linear part of the packet.
@@ -58,13 +61,6 @@ macro_rules! frame {
     };
 }
 
-impl From<XdpContext> for Xdp {
-    #[inline(always)]
-    fn from(context: XdpContext) -> Self {
-        Self(context.ctx)
-    }
-}
-
 impl EbpfContext for Xdp {
     #[inline(always)]
     fn as_ptr(&self) -> *mut c_void {
@@ -73,6 +69,8 @@ impl EbpfContext for Xdp {
 }
 
 impl Context for Xdp {
+    type Aya = XdpContext;
+
     #[inline(always)]
     fn into_any(self) -> AnyContext {
         AnyContext::Xdp(self)
@@ -112,13 +110,6 @@ impl Xdp {
     }
 }
 
-impl From<TcContext> for Skb {
-    #[inline(always)]
-    fn from(context: TcContext) -> Self {
-        Self(context.skb.skb)
-    }
-}
-
 impl EbpfContext for Skb {
     #[inline(always)]
     fn as_ptr(&self) -> *mut c_void {
@@ -127,6 +118,8 @@ impl EbpfContext for Skb {
 }
 
 impl Context for Skb {
+    type Aya = TcContext;
+
     #[inline(always)]
     fn into_any(self) -> AnyContext {
         AnyContext::Skb(self)

@@ -1,4 +1,4 @@
-//! BPF global functions, which take and return only integers and nullable pointers.
+//! Entry points and BPF global functions, which take and return only integers and nullable pointers.
 
 use core::{mem::transmute, ptr::NonNull};
 
@@ -66,7 +66,7 @@ macro_rules! global_function {
                 return 0;
             }
             // SAFETY: the only caller is the block below, whose arguments outlive the call.
-            unsafe { body($(<$kind as Argument>::from_raw($argument)),+).into_raw() }
+            unsafe { <$result as Argument>::into_raw(body($(<$kind as Argument>::from_raw($argument)),+)) }
         }
 
         #[expect(unsafe_code, reason = "belongs to `global_function`")]
@@ -77,6 +77,26 @@ macro_rules! global_function {
 }
 pub(crate) use global_function;
 
+/// Declares a program, which takes an [`Xdp`] or an [`Skb`]. One attribute must be aya's `xdp` or `classifier`.
+///
+/// Any code can create one of aya's contexts from a pointer, so the macro hides the function that converts it.
+macro_rules! entry_point {
+    ($(#[$attribute:meta])* fn $name:ident($context:tt: $kind:ty) -> $result:ty $body:block) => {
+        const _: () = {
+            $(#[$attribute])*
+            fn $name(context: <$kind as $crate::kernel::Context>::Aya) -> $result {
+                let raw = aya_ebpf::EbpfContext::as_ptr(&context).cast();
+                #[expect(unsafe_code, reason = "belongs to `entry_point`")]
+                // SAFETY: only the kernel calls this function, with the program's context. The verifier rejects
+                // recursion.
+                let $context = unsafe { <$kind as $crate::kernel::Argument>::from_raw(raw) };
+                $body
+            }
+        };
+    };
+}
+pub(crate) use entry_point;
+
 /// A type that can be passed to or from a BPF global function.
 pub(crate) trait Argument {
     /// The integer or pointer that appears in the function's BTF.
@@ -85,7 +105,8 @@ pub(crate) trait Argument {
     fn into_raw(self) -> Self::Raw;
 
     /// # Safety
-    /// `raw` must be the result of [`Self::into_raw`], and the result must not outlive the original value.
+    /// `raw` must be the result of [`Self::into_raw`] or the program's context, and the result must not outlive the
+    /// original value.
     unsafe fn from_raw(raw: Self::Raw) -> Self;
 
     #[inline(always)]

@@ -1,6 +1,6 @@
 //! The helpers for clocks, checksums, routes and sockets; see bpf-helpers(7).
 
-use core::{arch::asm, mem, ptr};
+use core::{mem, ptr};
 
 use announcer_ebpf::{
     abi::{Addr, FlowKey},
@@ -12,21 +12,10 @@ use aya_ebpf::{
     helpers::*,
 };
 
-use super::context::{Context, Skb};
-
-/// A buffer for a part of a packet.
-pub(crate) type Chunk = [u8; 512];
-
-/// Returns `len`, which must be between 1 and the size of a [`Chunk`], in a form from which the verifier can derive
-/// these bounds. Any other value is wrapped into them.
-#[inline(always)]
-pub(super) fn chunk_len(len: u32) -> u32 {
-    const MASK: usize = size_of::<Chunk>() - 1;
-    let mut len = u64::from(len).wrapping_sub(1);
-    // SAFETY: only arithmetic on a register.
-    unsafe { asm!("{0} &= {1}", "{0} += 1", inout(reg) len, const MASK, options(pure, nomem, nostack)) };
-    len as u32
-}
+use super::{
+    context::{Context, Skb},
+    memory::{Chunk, chunk_len},
+};
 
 /// Adds the first `len` bytes of `chunk` to a one's complement sum. `len` must be a positive multiple of 4.
 #[inline(always)]

@@ -1,17 +1,18 @@
-//! Ordered accesses, like the kernel's `READ_ONCE` and `WRITE_ONCE`, and views of a value as words or bytes.
+//! Ordered accesses, like the kernel's `READ_ONCE` and `WRITE_ONCE`, views of a value as words or bytes, and hints for
+//! the verifier.
 
 use core::{arch::asm, ptr, slice};
 
 use announcer_ebpf::abi::Pod;
 
-/// Reads a word with one load, which the compiler neither repeats nor omits.
+/// Reads an integer with one load, which the compiler neither repeats nor omits.
 #[inline(always)]
 pub(crate) fn read_once<T: Pod>(word: &T) -> T {
     // SAFETY: the pointer comes from a reference.
     unsafe { ptr::read_volatile(word) }
 }
 
-/// Writes a word with one store, which keeps its order relative to other such accesses.
+/// Writes an integer with one store, which keeps its order relative to other such accesses.
 #[inline(always)]
 pub(crate) fn write_once<T: Pod>(word: &mut T, value: T) {
     // SAFETY: the pointer comes from a mutable reference.
@@ -54,4 +55,18 @@ pub(crate) fn words_mut<T: Pod>(value: &mut T) -> &mut [u64] {
     const { assert!(align_of::<T>() >= 8) };
     // SAFETY: the value is aligned, all bytes of a `Pod` are initialized, and any bits are a valid `Pod`.
     unsafe { slice::from_raw_parts_mut(ptr::from_mut(value).cast(), size_of::<T>() / 8) }
+}
+
+/// A buffer for a part of a packet.
+pub(crate) type Chunk = [u8; 512];
+
+/// Returns `len`, which must be between 1 and the size of a [`Chunk`], in a form from which the verifier can derive
+/// these bounds. Any other value is wrapped into them.
+#[inline(always)]
+pub(super) fn chunk_len(len: u32) -> u32 {
+    const MASK: usize = size_of::<Chunk>() - 1;
+    let mut len = u64::from(len).wrapping_sub(1);
+    // SAFETY: only arithmetic on a register.
+    unsafe { asm!("{0} &= {1}", "{0} += 1", inout(reg) len, const MASK, options(pure, nomem, nostack)) };
+    len as u32
 }

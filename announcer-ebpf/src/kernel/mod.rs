@@ -10,17 +10,21 @@
 //!
 //! - **Packet bounds** (`check_packet_access`): a comparison with the end of the packet covers each access, and no
 //!   helper has moved the packet since.
-//! - **Packet alignment** (`check_pkt_ptr_alignment`): a misaligned access is accepted only if the CPU supports it. The
-//!   compiler cannot exploit an assumed alignment, because bitwise operations on pointers are rejected. (LLVM would
-//!   compile `read_unaligned` to a load for each byte.)
 //! - **Context access** (`check_ctx_access`): the pointer is the program's context, and the program type may access
 //!   that field.
 //! - **Helper arguments** (`check_helper_call`): each argument has the type that the helper expects. The helpers check
 //!   offsets into the packet at run time.
 //! - **Value lifetime:** a pointer to a map value cannot be kept beyond the program's run, which is an RCU read-side
 //!   critical section. The memory therefore stays valid even if the entry is deleted.
-//! - **One program per CPU:** XDP and tc programs run with bottom halves disabled, so they neither migrate nor
-//!   interrupt each other. This guarantee comes from the network stack.
+//!
+//! Two more come from the rest of the kernel:
+//!
+//! - **Alignment:** Rust requires aligned accesses, but packet headers are not aligned, and LLVM compiles
+//!   `read_unaligned` to a load for each byte. The packet is therefore accessed as in a C program. The verifier accepts
+//!   a misaligned access only if the CPU supports it (`check_pkt_ptr_alignment`), and no code examines an address's
+//!   low bits, on which LLVM could base an optimization.
+//! - **One program per CPU:** the network stack runs XDP and tc programs with bottom halves disabled, so they neither
+//!   migrate nor interrupt each other. A test that uses `BPF_PROG_TEST_RUN` must run one packet at a time.
 //!
 //! # The exception for shared entries
 //!
@@ -29,7 +33,8 @@
 //! these rules:
 //!
 //! - The value is [`Pod`](announcer_ebpf::abi::Pod), so a concurrent write cannot make it invalid.
-//! - A reference is short-lived. None is live across a write to that memory through another handle of this program.
+//! - A reference is short-lived. None is live across a write to that memory through another handle of this program, and
+//!   a mutable one is not live across a read either.
 //! - A word whose ordering matters is accessed with [`read_once`], [`write_once`] or [`atomic_add`].
 
 mod context;
@@ -43,7 +48,7 @@ mod tables;
 
 pub(crate) use self::{
     context::{AnyContext, Context, Skb, Xdp},
-    global_function::{Argument, global_function},
+    global_function::{Argument, entry_point, global_function},
     helpers::*,
     memory::*,
     packet_pointer::PacketPointer,

@@ -46,6 +46,14 @@ impl<T: Pod> DerefMut for SharedMut<T> {
     }
 }
 
+impl<T> From<&'static T> for Shared<T> {
+    /// Takes the result of a lookup in an `LpmTrie`, for which aya offers no pointer.
+    #[inline(always)]
+    fn from(value: &'static T) -> Self {
+        Self(value.into())
+    }
+}
+
 impl<T> SharedMut<T> {
     #[inline(always)]
     pub(crate) fn into_shared(self) -> Shared<T> {

@@ -48,7 +48,7 @@ pub const fn is_error(kind: u8, v6: bool) -> bool {
 
 /// The header of an ICMP error that announcer sends, in network byte order. `rest` is the last four header bytes, which
 /// hold the MTU in a "packet too big" error.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Error {
     pub type_and_code: u16,
     pub rest: u32,

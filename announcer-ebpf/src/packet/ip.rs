@@ -70,6 +70,43 @@ pub fn protocol(ip: impl Frame, v6: bool) -> u8 {
     ip.load(if v6 { ipv6::NEXT_HEADER } else { ipv4::PROTOCOL })
 }
 
+/// Returns the protocol number of ICMP in an IP family.
+#[inline(always)]
+#[must_use]
+pub const fn icmp(v6: bool) -> u8 {
+    if v6 { ICMPV6 } else { ICMP }
+}
+
+/// Parses a header of either family; see [`ipv4::header`] and [`ipv6::header`].
+#[inline(always)]
+pub fn header(ip: impl Frame, v6: bool, big_tcp_len: u32) -> Option<Header> {
+    if v6 { ipv6::header(ip, big_tcp_len) } else { ipv4::header(ip, big_tcp_len) }
+}
+
+/// Decrements the TTL or the hop limit, whose current value `ttl` must not be 0.
+#[inline(always)]
+pub fn decrement_ttl(ip: impl Frame, v6: bool, ttl: u8) {
+    if v6 { ip.store(ipv6::HOP_LIMIT, ttl - 1) } else { ipv4::decrement_ttl(ip, ttl) }
+}
+
+/// Restores the first byte of a packet that another node has handed over; see [`ipv4::restore_first_byte`].
+#[inline(always)]
+pub fn restore_first_byte(ip: impl Frame, v6: bool, first_byte: u8) {
+    if v6 { ip.store(FIRST_BYTE, first_byte) } else { ipv4::restore_first_byte(ip, first_byte) }
+}
+
+/// Swaps the source and destination addresses, which changes no checksum.
+#[inline(always)]
+pub fn swap_addresses(ip: impl Frame, v6: bool) {
+    if v6 {
+        let (source, destination) = (ip.load(ipv6::SOURCE), ip.load(ipv6::DESTINATION));
+        ip.store(ipv6::SOURCE, destination);
+        ip.store(ipv6::DESTINATION, source);
+    } else {
+        ip.write(ipv4::SOURCE.offset, ip.read::<u64>(ipv4::SOURCE.offset).rotate_left(32));
+    }
+}
+
 /// Returns the source address.
 #[inline(always)]
 pub fn source(ip: impl Frame, v6: bool) -> Addr {

@@ -1,6 +1,6 @@
 //! The IPv4 header (RFC 791). All functions take a frame slice that starts at this header.
 
-use super::ip::{DEFAULT_TTL, FIRST_BYTE, FIRST_FRAGMENT, Header, LATER_FRAGMENT, UNFRAGMENTED};
+use super::ip::{self, DEFAULT_TTL, FIRST_BYTE, FIRST_FRAGMENT, Header, LATER_FRAGMENT, UNFRAGMENTED};
 use super::{Field, Frame};
 use crate::abi::Addr;
 use crate::checksum;
@@ -37,15 +37,10 @@ pub const FLAGS: Field<u16> = Field::at(6);
 const FRAGMENT_BITS: u16 = FRAGMENT_OFFSET | MORE_FRAGMENTS;
 
 /// Parses the header. `None` if this is not IPv4 or its lengths are inconsistent.
+///
+/// `big_tcp_len` is the packet length to use if the length field is 0 (Linux BIG TCP), or 0.
 #[inline(always)]
-pub fn header(ip: impl Frame) -> Option<Header> {
-    header_of(ip, 0)
-}
-
-/// Parses the header like [`header`], but uses `big_tcp_len` as the packet length if the length field is 0 (Linux BIG
-/// TCP).
-#[inline(always)]
-pub fn header_of(ip: impl Frame, big_tcp_len: u32) -> Option<Header> {
+pub fn header(ip: impl Frame, big_tcp_len: u32) -> Option<Header> {
     if !ip.has(MIN_LEN) {
         return None;
     }
@@ -109,9 +104,7 @@ pub fn write(ip: impl Frame, source: u32, destination: u32, (ttl, protocol): (u8
 /// default, and updates the checksum.
 #[inline(always)]
 pub fn turn_into_reply(ip: impl Frame) {
-    let (source, destination) = (ip.load(SOURCE), ip.load(DESTINATION));
-    ip.store(SOURCE, destination);
-    ip.store(DESTINATION, source);
+    ip::swap_addresses(ip, false);
     // TTL and protocol are one word of the checksum.
     let [old_ttl, protocol]: [u8; 2] = ip.read(TTL.offset);
     let (old, new) = (u16::from_ne_bytes([old_ttl, protocol]), u16::from_ne_bytes([DEFAULT_TTL, protocol]));
@@ -151,7 +144,7 @@ mod tests {
     }
 
     fn parsed(mut bytes: [u8; 20]) -> Option<Header> {
-        header(Buffer::new(&mut bytes))
+        header(Buffer::new(&mut bytes), 0)
     }
 
     #[test]

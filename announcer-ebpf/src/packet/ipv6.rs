@@ -39,15 +39,10 @@ pub const fn is_extension(next_header: u8) -> bool {
 }
 
 /// Parses the header and its extensions. `None` if this is not IPv6, is truncated, or has unreasonably long extensions.
+///
+/// `big_tcp_len` is the packet length to use if the length field is 0 (Linux BIG TCP), or 0.
 #[inline(always)]
-pub fn header(ip: impl Frame) -> Option<Header> {
-    header_of(ip, 0)
-}
-
-/// Parses the header like [`header`], but uses `big_tcp_len` as the packet length if the length field is 0 (Linux BIG
-/// TCP).
-#[inline(always)]
-pub fn header_of(ip: impl Frame, big_tcp_len: u32) -> Option<Header> {
+pub fn header(ip: impl Frame, big_tcp_len: u32) -> Option<Header> {
     if !ip.has(LEN) {
         return None;
     }
@@ -116,9 +111,7 @@ pub fn write(ip: impl Frame, source: Addr, destination: Addr, protocol: u8, len:
 /// checksum, and resets the hop limit to the default.
 #[inline(always)]
 pub fn turn_into_reply(ip: impl Frame) {
-    let (source, destination) = (ip.load(SOURCE), ip.load(DESTINATION));
-    ip.store(SOURCE, destination);
-    ip.store(DESTINATION, source);
+    ip::swap_addresses(ip, true);
     ip.store(HOP_LIMIT, ip::DEFAULT_TTL);
 }
 
@@ -142,7 +135,7 @@ mod tests {
     }
 
     fn parsed(mut bytes: Vec<u8>) -> Option<Header> {
-        header(Buffer::new(&mut bytes))
+        header(Buffer::new(&mut bytes), 0)
     }
 
     #[test]
@@ -190,7 +183,7 @@ mod tests {
         let ip = Buffer::new(&mut bytes);
         write(ip, from, to, TCP, 20);
         turn_into_reply(ip);
-        let read = header(ip);
+        let read = header(ip, 0);
         let header = Header {
             source: to,
             destination: from,

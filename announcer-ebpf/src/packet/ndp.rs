@@ -129,7 +129,7 @@ mod tests {
 
     fn read(mut bytes: Vec<u8>) -> Option<NdpMessage> {
         let ip = Buffer::new(&mut bytes);
-        let header = ipv6::header(ip).unwrap();
+        let header = ipv6::header(ip, 0).unwrap();
         parse(ip, ip.part(40), &header)
     }
 
@@ -167,7 +167,7 @@ mod tests {
             let mut bytes = vec![0; 72];
             let ip = Buffer::new(&mut bytes);
             write_advertisement(ip, target, Addr::from(from.parse::<Ipv6Addr>().unwrap()), mac);
-            let read = parse(ip, ip.part(40), &ipv6::header(ip).unwrap());
+            let read = parse(ip, ip.part(40), &ipv6::header(ip, 0).unwrap());
             assert_eq!(read, Some(NdpMessage { is_solicitation: false, target }));
             let header = Ipv6Header::from_slice(&bytes).unwrap().0;
             assert_eq!(Ipv6Addr::from(header.destination), to.parse::<Ipv6Addr>().unwrap());

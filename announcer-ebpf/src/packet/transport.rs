@@ -77,6 +77,7 @@ pub struct Target {
 }
 
 /// Translates the destination from the VIP to a pod (DNAT): rewrites addresses and ports, and updates all checksums.
+/// `protocol` must be TCP or UDP.
 #[inline(always)]
 pub fn rewrite_target<F: Frame>(ip: F, l4: F, v6: bool, protocol: u8, to: Target) {
     let old = l4.load(PORTS);

@@ -15,11 +15,10 @@ use aya_ebpf::{
     bindings::{TC_ACT_OK, xdp_action::XDP_TX},
     macros::{classifier, map, xdp},
     maps::Array,
-    programs::{TcContext, XdpContext},
 };
 
 use super::{backend::half_open, egress, ingress};
-use crate::kernel::{Context, PacketPointer, SharedMap, Skb, Xdp};
+use crate::kernel::{Context, PacketPointer, SharedMap, Skb, Xdp, entry_point};
 
 /// The benchmark's traffic pattern, which determines how consecutive packets differ. It is constant at load time, so
 /// the verifier removes unused branches.
@@ -42,41 +41,49 @@ const CLIENT_V6: (usize, usize) = (36, 54);
 /// The TCP flags in an IPv4 packet without options.
 const TCP_FLAGS_V4: Field<u8> = Field::at(47);
 
-#[xdp]
-fn bench_xdp(ctx: XdpContext) -> u32 {
-    let xdp = Xdp::from(ctx);
-    let verdict = ingress::frame(xdp) as u32;
-    if VARY.load() == PAIRS {
-        answer_syn(xdp.frame());
+entry_point!(
+    #[xdp]
+    fn bench_xdp(xdp: Xdp) -> u32 {
+        let verdict = ingress::frame(xdp) as u32;
+        if VARY.load() == PAIRS {
+            answer_syn(xdp.frame());
+        }
+        restore(xdp.frame());
+        verdict
     }
-    restore(xdp.frame());
-    verdict
-}
+);
 
-#[xdp]
-fn bench_xdp_control(ctx: XdpContext) -> u32 {
-    restore(Xdp::from(ctx).frame());
-    XDP_TX
-}
+entry_point!(
+    #[xdp]
+    fn bench_xdp_control(xdp: Xdp) -> u32 {
+        restore(xdp.frame());
+        XDP_TX
+    }
+);
 
-#[classifier]
-fn bench_egress(ctx: TcContext) -> i32 {
-    let skb = Skb::from(ctx);
-    // First, as a tail call does not return.
-    restore(skb.frame());
-    egress::reply(skb)
-}
+entry_point!(
+    #[classifier]
+    fn bench_egress(skb: Skb) -> i32 {
+        // First, as a tail call does not return.
+        restore(skb.frame());
+        egress::reply(skb)
+    }
+);
 
-#[classifier]
-fn bench_egress_control(ctx: TcContext) -> i32 {
-    restore(Skb::from(ctx).frame());
-    TC_ACT_OK
-}
+entry_point!(
+    #[classifier]
+    fn bench_egress_control(skb: Skb) -> i32 {
+        restore(skb.frame());
+        TC_ACT_OK
+    }
+);
 
-#[classifier]
-fn bench_egress_floor(_: TcContext) -> i32 {
-    TC_ACT_OK
-}
+entry_point!(
+    #[classifier]
+    fn bench_egress_floor(_: Skb) -> i32 {
+        TC_ACT_OK
+    }
+);
 
 /// Marks a half-open flow as answered, as the pod's SYN-ACK would. The next TCP segment then establishes the flow.
 #[inline(never)]
@@ -99,20 +106,9 @@ fn restore(frame: PacketPointer) {
     if !frame.has(HEAD_BYTES) {
         return;
     }
-    let [a, b, c, d, e, f, g, h] = bench.head;
-    frame.write(0, a);
-    frame.write(8, b);
-    frame.write(16, c);
-    frame.write(24, d);
-    frame.write(32, e);
-    frame.write(40, f);
-    frame.write(48, g);
-    frame.write(56, h);
+    frame.write(0, bench.head);
     if frame.has(LONG_BYTES) {
-        let [a, b, c] = bench.rest;
-        frame.write(64, a);
-        frame.write(72, b);
-        frame.write(80, c);
+        frame.write(HEAD_BYTES, bench.rest);
     }
     let vary = VARY.load();
     if vary != SAME {

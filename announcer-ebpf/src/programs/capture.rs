@@ -158,7 +158,7 @@ fn send(context: impl Context, tables: Tables, packet: &mut CapturedPacket, outc
     let len = context.len();
     packet.rest_len = if packet.frame_len > CAPTURED_HEAD as u32 { len.min(filter.max_len) } else { 0 };
     packet.time = kernel::time_ns();
-    packet.outcome = outcome.into();
+    packet.outcome = outcome.index();
     packet.len_after = len;
     packet.link = link_slot();
     CAPTURES.output(&context, kernel::bytes(packet), packet.rest_len);

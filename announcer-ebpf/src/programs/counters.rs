@@ -22,14 +22,14 @@ const FORWARDS: OutcomeSet = OutcomeSet::of(&[Outcome::Forwarded, Outcome::Tunne
 #[inline(always)]
 pub(super) fn count(outcome: Outcome) -> u64 {
     debug_log::record_outcome(outcome);
-    let Some(counter) = OUTCOMES.get(outcome.into()) else { return 1 };
+    let Some(counter) = OUTCOMES.get(outcome.index()) else { return 1 };
     counter.update(|packets| packets + 1);
     counter.get()
 }
 
 /// Updates this CPU's counters of a VIP.
 #[inline(always)]
-pub(super) fn count_vip(index: u32, change: impl FnOnce(&mut VipCounters)) {
+fn count_vip(index: u32, change: impl FnOnce(&mut VipCounters)) {
     let Some(cell) = VIP_COUNTERS.get(index) else { return };
     let mut counters = cell.get();
     change(&mut counters);
@@ -69,6 +69,18 @@ pub(super) fn count_forwarded(index: u32, bytes: u64) {
     });
 }
 
+/// Counts a dropped packet of a VIP.
+#[inline(always)]
+pub(super) fn count_dropped(index: u32) {
+    count_vip(index, |counters| counters.dropped += 1);
+}
+
+/// Counts an ARP or NDP request that this node has answered.
+#[inline(always)]
+pub(super) fn count_answer(index: u32) {
+    count_vip(index, |counters| counters.answers = counters.answers.wrapping_add(1));
+}
+
 /// Counts a pod's reply, or each segment of a GSO packet.
 #[inline(always)]
 pub(super) fn count_replied(index: u32, skb: Skb) {
@@ -104,8 +116,8 @@ pub(super) fn now_by(tables: Tables) -> Option<Ticks> {
         ticks = (now >> TICK_SHIFT) as Ticks;
         write_once(&mut *tables.clock(), jiffies << 32 | u64::from(ticks));
         // The agent extends the deadline before it clears the flag.
-        if now >= tables.runtime().deadline {
-            *tables.runtime_flags() = RUNTIME_EXPIRED;
+        if now >= read_once(&tables.runtime().deadline) {
+            write_once(&mut *tables.runtime_flags(), RUNTIME_EXPIRED);
         }
     }
     (tables.runtime().flags & RUNTIME_EXPIRED == 0).then_some(ticks)

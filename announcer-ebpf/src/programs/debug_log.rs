@@ -25,7 +25,7 @@ mod on {
     #[inline(always)]
     pub(in crate::programs) fn record_outcome(outcome: Outcome) {
         if let Some(last) = LAST_OUTCOME.get(0) {
-            last.set(outcome.into());
+            last.set(outcome.index());
         }
     }
 
@@ -36,7 +36,7 @@ mod on {
             let Some(outcome) = LAST_OUTCOME.get(0).map(|last| last.get()) else { return };
             let frame = xdp.frame();
             // Skip packets that are not ours, which are most of a LAN's traffic.
-            if outcome == Outcome::NotOurs.into() || !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
+            if outcome == Outcome::NotOurs.index() || !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
                 return;
             }
             let (ip, ether_type) = (frame.part(ethernet::LEN), frame.load(ethernet::ETHER_TYPE));

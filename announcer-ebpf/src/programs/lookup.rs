@@ -132,6 +132,7 @@ pub(super) fn maybe_peer(tables: Tables, mac: Mac) -> bool {
 fn index_first_bucket(tables: Tables, key_hash: KeyHash) -> u32 {
     let bucket = tables.bucket(key_hash.first_bucket());
     for entry in 0..BUCKET_ENTRIES {
+        // The agent writes an entry as one word.
         let word = read_once(&bucket.0[entry]);
         if (word >> 32) as u32 == key_hash.tag() {
             return word as u32;
@@ -243,11 +244,11 @@ fn find_index(tables: Tables, key_hash: KeyHash, is_of_key: impl Fn(u32) -> bool
 
 /// Looks up the node, pod or router that an IP address belongs to.
 ///
-/// The function returns a reference instead of a value. With a value, LLVM may emit instructions that read the
+/// The function returns a handle instead of a value. With a value, LLVM may emit instructions that read the
 /// uninitialized payload of `None`, and the verifier rejects such instructions.
 #[inline(always)]
-pub(super) fn find_source(addr: Addr) -> Option<&'static SourceEntry> {
-    SOURCES.get(Key::new(128, addr))
+pub(super) fn find_source(addr: Addr) -> Option<Shared<SourceEntry>> {
+    SOURCES.get(Key::new(128, addr)).map(Shared::from)
 }
 
 /// Returns whether an IP address belongs to this node.

@@ -16,7 +16,7 @@ pub(super) static PACKET_CONTEXT: Scratch<PacketContext> = Scratch::new();
 /// The state of the packet that the slow path is processing. It is stored in a map, because the BPF stack is too small.
 ///
 /// For an ICMP error, `flow` is the flow of the packet that the error quotes.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 #[repr(C)]
 pub(super) struct PacketContext {
     pub(super) flow: FlowKey,
@@ -101,9 +101,10 @@ pub(super) struct PacketContext {
 }
 
 /// Where a packet came from.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Origin {
     /// The packet came from a client, so this node acts as the leader.
+    #[default]
     Client,
     /// The source MAC matches the Bloom filter of peers. This usually means that the peer is the VIP's leader and has
     /// selected this node as the backend node.
@@ -132,47 +133,7 @@ impl PacketContext {
     /// Returns an empty context.
     #[inline(always)]
     pub(super) fn new() -> Self {
-        Self {
-            flow: FlowKey::default(),
-            frame_len: 0,
-            now: 0,
-            hash: 0,
-            fragment_id: 0,
-            l4_offset: 0,
-            quoted_ip_offset: 0,
-            quoted_l4_offset: 0,
-            vip_index: 0,
-            sender: NO_NODE,
-            leader: NO_NODE,
-            search: 0,
-            origin: Origin::Client,
-            tcp_flags: 0,
-            fragment: ip::UNFRAGMENTED,
-            is_v6: false,
-            has_stale_entry: false,
-            direction: 0,
-            is_port_in_use: false,
-            is_tentative: false,
-            is_provisional: false,
-            is_existing_only: false,
-            has_shared_affinity: false,
-            is_from_ip_in_ip: false,
-            link: 0,
-            endpoint: 0,
-            client_port: 0,
-            to_node: NO_NODE,
-            to_search: 0,
-            route: 0,
-            outcome: Outcome::NotOurs,
-            icmp_error: icmp::Error { type_and_code: 0, rest: 0 },
-            tcp_ack: 0,
-            tcp_sequence: 0,
-            taken_port: 0,
-            reopened_port: 0,
-            missed: Packet { kind: PacketKind::Syn, hash: 0, route: Route::DIRECT, sender: NO_NODE },
-            bindings: Bindings::default(),
-            owners: OwnerSummary::default(),
-        }
+        Self { sender: NO_NODE, leader: NO_NODE, to_node: NO_NODE, ..Self::default() }
     }
 
     /// Returns the properties of the packet that determine which node it is sent to. The `hash` field must already be

@@ -26,7 +26,7 @@ global_function!(
         let ip = frame.part(ethernet::LEN);
         let v6 = frame.load(ethernet::ETHER_TYPE) == ethernet::IPV6;
         let len = hook.big_tcp_len();
-        let header = if v6 { ipv6::header_of(ip, len) } else { ipv4::header_of(ip, len) };
+        let header = ip::header(ip, v6, len);
         let Some(header) = header else { return Err(Reason::Malformed) };
         packet.is_v6 = v6;
         packet.flow.client = header.source;
@@ -41,7 +41,7 @@ global_function!(
         }
         let l4 = ip.part_at(header.header_len as usize);
         if header.protocol != ip::TCP && header.protocol != ip::UDP {
-            return if header.protocol == if v6 { ip::ICMPV6 } else { ip::ICMP } {
+            return if header.protocol == ip::icmp(v6) {
                 parse_quoted(ip, l4, &header, packet)
             } else if v6 && ipv6::is_extension(header.protocol) {
                 // The kernel parses longer chains than the datapath, and may find a Service's port behind this one.
@@ -97,7 +97,7 @@ fn parse_quoted(
     }
     let quoted_offset = header.header_len + icmp::LEN as u32;
     let quoted = ip.part_at(quoted_offset as usize);
-    let Some(inner) = (if v6 { ipv6::header(quoted) } else { ipv4::header(quoted) }) else {
+    let Some(inner) = ip::header(quoted, v6, 0) else {
         return Err(Reason::UnknownProtocol);
     };
     if inner.fragment == ip::LATER_FRAGMENT || (inner.protocol != ip::TCP && inner.protocol != ip::UDP) {

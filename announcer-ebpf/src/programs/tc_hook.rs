@@ -64,6 +64,7 @@ fn has_plain_headers(frame: PacketPointer) -> bool {
     if !frame.has(ethernet::LEN + ipv4::MIN_LEN + transport::UDP_LEN) {
         return false;
     }
+    // The IPv6 header is longer than the checked length, but only its first bytes are read.
     let ip = frame.part(ethernet::LEN);
     let (protocol, l4_offset) = match frame.load(ethernet::ETHER_TYPE) {
         ethernet::IPV4 if ipv4::is_plain(ip) => (ip.load(ipv4::PROTOCOL), ethernet::LEN + ipv4::MIN_LEN),

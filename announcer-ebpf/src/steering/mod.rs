@@ -101,9 +101,10 @@ pub trait Maps {
 }
 
 /// The type of a packet, as far as it affects which node the packet is sent to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum PacketKind {
     /// A TCP segment that opens a connection.
+    #[default]
     Syn,
     /// A TCP segment other than the SYN that opens a connection.
     Segment,
@@ -115,7 +116,7 @@ pub enum PacketKind {
 
 /// The forwarding metadata that a packet carries from one node to another: why it was forwarded, and how far the search
 /// for its flow has progressed. The receiver gets it as [`Packet::route`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Route {
     pub kind: PacketRoute,
     /// The progress of the search for a flow across nodes. These three bits are carried in the IP version field of a
@@ -227,7 +228,7 @@ impl Route {
 }
 
 /// The properties of a packet that determine which node it is sent to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Packet {
     pub kind: PacketKind,
     /// The hash of the packet's flow, from [`crate::hash::hash_flow`].

@@ -41,10 +41,11 @@
 //! accepted a connection on its port.
 //!
 //! The exemption for egress must end when the datapath stops translating, or the pod's IP would reach the LAN. The
-//! elements of `egress4` therefore expire with the hold time. conntrack keeps its decision for an open flow, and no rule
-//! can delete the entry, so such a flow moves to another zone. There, it gets a new entry and is masqueraded. A running
-//! agent also deletes the entries, because they would apply again if the pod regained egress. It waits until the
-//! datapath has removed the pod. Until then, a response would re-create the entry, without the label and without NAT.
+//! elements of `egress4` therefore expire with the hold time. conntrack keeps its decision for an open flow, and no
+//! rule can delete the entry, so such a flow moves to another zone. There, it gets a new entry and is masqueraded. A
+//! running agent also deletes the entries, because they would apply again if the pod regained egress. It waits until
+//! the datapath has removed the pod. Until then, a response would re-create the entry, without the label and without
+//! NAT.
 //!
 //! In the opposite case, a flow that began before its pod had egress stays masqueraded. A TCP connection depends on
 //! that. A UDP flow from a fixed port would never get the VIP, so the agent deletes its entry once.
@@ -227,7 +228,7 @@ fn rules_of(family: &Family) -> [RuleMessage; 15] {
         |ranges, end| [contains(family, RANGED, &[Address(end)]), contains(family, ranges, &[Port(end)])].concat();
     let is_listener = || contains(family, LISTENERS, &[Address(Source), Port(Source)]);
     let note_listener = || record(family, LISTENERS, &[Address(Source), Port(Source)]);
-    // These conditions are those of `announcer_open_flow` in the datapath.
+    // These conditions are those of `open_flow` in the datapath.
     let exempt = [
         contains(family, EGRESS, &[Address(Source)]),
         contains(family, UPLINKS, &[OutputInterface]),

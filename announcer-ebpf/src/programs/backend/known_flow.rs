@@ -33,8 +33,8 @@ global_function!(
         let Some(tables) = tables() else { return Outcome::Expired.into() };
         packet.now = now;
         packet.has_shared_affinity = service.flags & SERVICE_SHARED_AFFINITY != 0;
-        // Such a Service's flows can be handed over for their whole life, and the sender of a handover is not the
-        // leader.
+        // If pods open the Service's flows, those can be handed over for their whole life, and the sender of a handover
+        // is not the leader.
         if service.pod_nodes[0] != 0 && packet.sender != NO_NODE && has_leader(tables, packet.vip_index) {
             packet.leader = reply_leader(tables, packet.vip_index);
         }

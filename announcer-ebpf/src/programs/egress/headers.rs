@@ -3,7 +3,7 @@
 use announcer_ebpf::{
     abi::{Addr, FragmentEntry, FragmentKey, NO_NODE, ReplyKey, Ticks},
     conntrack::Segment,
-    packet::{Frame, ethernet, ip, ipv4, ipv6, transport},
+    packet::{Frame, ethernet, ip, ipv4, transport},
 };
 
 use crate::{
@@ -24,7 +24,7 @@ pub(super) fn headers(skb: Skb) -> Option<Headers> {
     let frame = linear(skb, ethernet::LEN + ipv4::MIN_LEN)?;
     let (v6, ip) = (is_v6(skb), frame.part(ethernet::LEN));
     let len = skb.big_tcp_len();
-    Some(Headers { ip: if v6 { ipv6::header_of(ip, len) } else { ipv4::header_of(ip, len) }?, v6 })
+    Some(Headers { ip: ip::header(ip, v6, len)?, v6 })
 }
 
 /// Returns the linear part of the packet, pulling in data if it is shorter than `len` bytes.

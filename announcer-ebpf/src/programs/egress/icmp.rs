@@ -41,7 +41,7 @@ global_function!(
     pub(super) fn translate_icmp_error(skb: Skb) -> Translation {
         const NOT_OURS: Translation = Translation::Done(Outcome::ReplyNotOurs);
         let Some(Headers { ip: header, v6 }) = headers(skb) else { return NOT_OURS };
-        if header.fragment != ip::UNFRAGMENTED || header.protocol != if v6 { ip::ICMPV6 } else { ip::ICMP } {
+        if header.fragment != ip::UNFRAGMENTED || header.protocol != ip::icmp(v6) {
             return NOT_OURS;
         }
         let Some(quoted) = parse_quoted(skb, &header, v6) else { return NOT_OURS };
@@ -107,8 +107,7 @@ fn parse_quoted(skb: Skb, header: &ip::Header, v6: bool) -> Option<Quoted> {
     if !icmp::is_error(message.load(icmp::TYPE), v6) {
         return None;
     }
-    let ip::Header { source: client, destination: pod, protocol, header_len, fragment, .. } =
-        if v6 { ipv6::header(inner) } else { ipv4::header(inner) }?;
+    let ip::Header { source: client, destination: pod, protocol, header_len, fragment, .. } = ip::header(inner, v6, 0)?;
     if fragment == ip::LATER_FRAGMENT || (protocol != ip::TCP && protocol != ip::UDP) {
         return None;
     }

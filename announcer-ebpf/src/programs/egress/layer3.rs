@@ -4,9 +4,9 @@
 //! reply is redirected to the interface of the requests, whose egress program translates it.
 
 use announcer_ebpf::{
-    abi::{FRAGMENT_TIMEOUT_MS, elapsed, hash_addr, ticks_of_ms},
+    abi::hash_addr,
     conntrack::{self, ReplyMatch},
-    packet::{Frame, ethernet, ip, ipv4, ipv6},
+    packet::{Frame, ethernet, ip, ipv4},
 };
 use aya_ebpf::bindings::TC_ACT_UNSPEC;
 
@@ -29,7 +29,7 @@ pub(crate) fn reply(skb: Skb) -> i32 {
     let Some(tables) = tables() else { return TC_ACT_UNSPEC };
     let Some(packet) = linear(skb, ipv4::MIN_LEN) else { return TC_ACT_UNSPEC };
     let (v6, len) = (is_v6(skb), skb.len());
-    let header = if v6 { ipv6::header_of(packet, len) } else { ipv4::header_of(packet, len) };
+    let header = ip::header(packet, v6, len);
     let Some(header) = header else { return TC_ACT_UNSPEC };
     let link = link_of_requests(tables, packet, &header, v6).unwrap_or(0);
     if link == 0 {
@@ -54,7 +54,7 @@ fn link_of_requests(tables: Tables, packet: PacketPointer, header: &ip::Header, 
         let first = FRAGMENTS.lookup(fragment_key(header, v6))?;
         // The entry of a reply that returns through the leader names no interface.
         let link = if first.reply_link() == 0 { link_slot() as u16 + 1 } else { first.reply_link() };
-        return (elapsed(now, first.seen) <= ticks_of_ms(FRAGMENT_TIMEOUT_MS)).then_some(link);
+        return first.is_recent(now).then_some(link);
     }
     let l4 = packet.part_at(header.header_len as usize);
     let (key, segment) = parse_transport(header, l4)?;

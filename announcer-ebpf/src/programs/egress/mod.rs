@@ -78,7 +78,7 @@ fn translate<const V6: bool>(skb: Skb) -> Translation {
     let Some(frame) = linear(skb, ethernet::LEN + ip::min_len(V6)) else { return Outcome::ReplyNotOurs.into() };
     let ip = frame.part(ethernet::LEN);
     let source = ip::source(ip, V6);
-    if ip::protocol(ip, V6) == if V6 { ip::ICMPV6 } else { ip::ICMP } {
+    if ip::protocol(ip, V6) == ip::icmp(V6) {
         return icmp::translate_icmp_error(skb);
     }
     let Some(tables) = tables() else { return Outcome::ReplyNotOurs.into() };

@@ -24,7 +24,7 @@ use crate::{
             half_open,
         },
         capture,
-        counters::{count_vip, now},
+        counters::{count_dropped, now},
         lookup::{find_peer, find_source, find_vip, link, reply_leader, tables},
     },
 };
@@ -90,7 +90,7 @@ global_function!(
             return None;
         };
         hide_fragments_of_dropped(skb, &new.flow.vip);
-        count_vip(new.entry.vip_index.into(), |counters| counters.dropped += 1);
+        count_dropped(new.entry.vip_index.into());
         if capture::is_on() {
             capture::note_reply(&new.reply_key(), &new.entry);
         }

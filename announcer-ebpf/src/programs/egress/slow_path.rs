@@ -1,10 +1,7 @@
 //! The egress slow path, which can translate every reply of a pod.
 
 use announcer_ebpf::{
-    abi::{
-        BOTH_WAYS, FRAGMENT_TIMEOUT_MS, FlowEntry, FragmentEntry, FragmentKey, NO_NODE, Outcome, Ticks, elapsed,
-        ticks_of_ms,
-    },
+    abi::{BOTH_WAYS, FlowEntry, FragmentEntry, FragmentKey, NO_NODE, Outcome, Ticks},
     conntrack::{self, ReplyMatch, Segment, Table},
     packet::{ethernet, ip, transport},
 };
@@ -23,7 +20,7 @@ use crate::{
             known_flow::note_udp_reply,
         },
         capture,
-        counters::{count_replied, count_vip, now},
+        counters::{count_dropped, count_replied, now},
         hook::Hook,
         lookup::tables,
         tc_rewrite::{self, Change, HeaderRewrite, Side},
@@ -59,7 +56,7 @@ global_function!(
             return Outcome::ReplyNotOurs.into();
         }
         let drop_malformed = || {
-            count_vip(u32::from(entry.vip_index), |counters| counters.dropped += 1);
+            count_dropped(entry.vip_index.into());
             Outcome::DropReplyMalformed.into()
         };
         let Some(segment) = segment else { return drop_malformed() };
@@ -103,7 +100,7 @@ global_function!(
             let max_len = reply_by_leader::max_len(tables, leader);
             if header.total_len > max_len {
                 if tcp || !reply_by_leader::may_bypass(tables, &entry) {
-                    count_vip(u32::from(entry.vip_index), |counters| counters.dropped += 1);
+                    count_dropped(entry.vip_index.into());
                     hide_later_fragments(&header, &fragment_key, entry.vip, now);
                     return Translation::TooBig { mtu: max_len };
                 }
@@ -147,9 +144,9 @@ global_function!(
 fn later_fragment(skb: Skb, fragment_key: &FragmentKey, v6: bool) -> Translation {
     let Some(first) = FRAGMENTS.lookup(fragment_key) else { return Outcome::ReplyNotOurs.into() };
     let Some(now) = now() else { return Outcome::Expired.into() };
-    let (vip, seen, link, leader) = (first.addr, first.seen, first.reply_link(), first.node);
+    let (vip, link, leader) = (first.addr, first.reply_link(), first.node);
     // Identifications are reused: this fragment may belong to a packet that has nothing to do with a VIP.
-    if elapsed(now, seen) > ticks_of_ms(FRAGMENT_TIMEOUT_MS) {
+    if !first.is_recent(now) {
         return Outcome::ReplyNotOurs.into();
     }
     if !tc_rewrite::addr_with_helpers(skb, v6, Side::Source, Change { old: fragment_key.source, new: vip }) {

@@ -184,11 +184,7 @@ fn forward<H: Hook, const V6: bool>(
     if ttl <= 1 {
         return SLOW_PATH;
     }
-    if V6 {
-        ip.store(ipv6::HOP_LIMIT, ttl - 1);
-    } else {
-        ipv4::decrement_ttl(ip, ttl);
-    }
+    ip::decrement_ttl(ip, V6, ttl);
     ethernet::set_addresses(frame, mac, own_mac);
     count_forwarded(vip, frame_len::<V6>(ip));
     // The deadline must be noticed even by a CPU that only forwards, so check the clock for one packet in 256.

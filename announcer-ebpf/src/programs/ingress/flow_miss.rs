@@ -1,5 +1,6 @@
 //! Flow miss handling: the backend node has no flow entry for a packet, as for the first packet of a connection. This
-//! module gathers the inputs of [`steering::on_flow_miss`] and carries out its decision.
+//! module gathers the inputs of [`steering::find_owners`] and [`steering::search_owners`], and carries out their
+//! decision.
 
 use core::ops::ControlFlow;
 

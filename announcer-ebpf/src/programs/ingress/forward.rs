@@ -6,7 +6,7 @@ use announcer_ebpf::{
         POLICY_TUNNEL_ALL_REQUESTS, POLICY_V6_IN_UDP, PacketRoute,
     },
     handover::wire,
-    packet::{Frame, ethernet, ethernet::Mac, icmp::Error, ip, ipv4, ipv6},
+    packet::{Frame, ethernet, ethernet::Mac, icmp::Error, ip, ipv4},
 };
 
 use crate::{
@@ -88,11 +88,7 @@ global_function!(
             }
             tunnel = Tunnel::None;
         }
-        if v6 {
-            ip.store(ipv6::HOP_LIMIT, ttl - 1);
-        } else {
-            ipv4::decrement_ttl(ip, ttl);
-        }
+        ip::decrement_ttl(ip, v6, ttl);
         let encoded = wire::encode_first_byte(ip.load(ip::FIRST_BYTE), v6, packet.to_search);
         if packet.fragment == ip::FIRST_FRAGMENT {
             let entry = FragmentEntry {

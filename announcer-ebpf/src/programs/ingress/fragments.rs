@@ -1,8 +1,6 @@
 //! Handles non-initial IP fragments. They have no ports, so they follow the forwarding decision for the first fragment.
 
-use announcer_ebpf::abi::{
-    FRAGMENT_TIMEOUT_MS, FragmentEntry, Outcome, PacketRoute, VIP_PASSTHROUGH, elapsed, ticks_of_ms,
-};
+use announcer_ebpf::abi::{FragmentEntry, Outcome, PacketRoute, VIP_PASSTHROUGH};
 
 use crate::{
     kernel::{SharedMap, global_function},
@@ -20,7 +18,7 @@ use crate::{
 #[inline(always)]
 fn first_fragment(packet: &PacketContext, now: u32) -> Option<FragmentEntry> {
     let entry = *FRAGMENTS.lookup(packet.fragment_key())?;
-    (elapsed(now, entry.seen) <= ticks_of_ms(FRAGMENT_TIMEOUT_MS)).then_some(entry)
+    entry.is_recent(now).then_some(entry)
 }
 
 global_function!(

@@ -8,7 +8,7 @@ use announcer_ebpf::{
 
 use crate::{
     programs::{
-        counters::count_vip,
+        counters::count_dropped,
         hook::Hook,
         lookup::{find_peer, find_vip, maybe_peer, maybe_vip, must_decapsulate_in_tc, tables},
         packet_context::{Origin, PacketContext},
@@ -50,11 +50,7 @@ pub(crate) fn receive<H: Hook>(hook: H, packet: &mut PacketContext, ether_type: 
         return Outcome::LeftToTc.into();
     }
     // Restore the IP packet first: whatever is passed up from here on must be what the client sent.
-    if v6 {
-        ip.store(ip::FIRST_BYTE, first_byte);
-    } else {
-        ipv4::restore_first_byte(ip, first_byte);
-    }
+    ip::restore_first_byte(ip, v6, first_byte);
     frame.store(ethernet::ETHER_TYPE, if v6 { ethernet::IPV6 } else { ethernet::IPV4 });
     packet.origin = if ether_type == wire::ETHER_TYPE_HANDOVER { Origin::HandedOver } else { Origin::HandedOverNew };
     packet.sender = peer.node;
@@ -70,6 +66,6 @@ fn not_from_peer(maybe_vip: bool, to: Addr) -> Outcome {
         return Outcome::NotOurs;
     }
     let Some(vip) = find_vip(to) else { return Outcome::NotOurs };
-    count_vip(vip.index, |counters| counters.dropped += 1);
+    count_dropped(vip.index);
     Outcome::DropUntrustedHandover
 }

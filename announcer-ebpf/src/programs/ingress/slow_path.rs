@@ -25,6 +25,7 @@ use crate::{
 global_function!(
     /// Handles every frame that the fast path does not, and returns the outcome.
     pub(crate) fn slow_path<H: Hook>(hook: H) -> Outcome {
+        // No caller holds the context, so this cannot fail. The verifier needs the check.
         let Some(mut packet) = PACKET_CONTEXT.borrow() else { return Outcome::NotOurs };
         match classify(hook, &mut packet) {
             Next::Parse => vip_packet(hook, &mut packet),

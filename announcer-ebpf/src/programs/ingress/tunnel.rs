@@ -126,11 +126,7 @@ pub(crate) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> Next 
     if !H::TC && (is_reply || must_decapsulate_in_tc(tables)) {
         return Outcome::LeftToTc.into();
     }
-    if v6 {
-        inner.store(ip::FIRST_BYTE, first_byte);
-    } else {
-        ipv4::restore_first_byte(inner, first_byte);
-    }
+    ip::restore_first_byte(inner, v6, first_byte);
     // Two calls with constants, see `encapsulation::encapsulate_in_ip`.
     let decapsulated = if by_udp {
         hook.adjust_room(-(wire::UDP_TUNNEL_LEN as i32), v6)

@@ -10,7 +10,7 @@ use super::wildcard::find_service;
 use crate::{
     kernel::{Context, PacketPointer, Skb, global_function},
     programs::{
-        counters::{count_vip, now},
+        counters::{count_dropped, now},
         hook::Hook,
         lookup::{find_vip, is_in_source_ranges},
         packet_context::PacketContext,
@@ -88,6 +88,6 @@ fn destination_vip(frame: PacketPointer) -> Option<u32> {
 /// Counts a drop for the VIP with this index, and returns `outcome`.
 #[inline(always)]
 fn count_drop(vip: u32, outcome: Outcome) -> Outcome {
-    count_vip(vip, |counters| counters.dropped += 1);
+    count_dropped(vip);
     outcome
 }

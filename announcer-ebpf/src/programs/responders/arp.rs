@@ -19,7 +19,7 @@ use crate::{
     kernel::Shared,
     maps::EVENTS,
     programs::{
-        counters::{count_vip, now},
+        counters::{count_answer, now},
         hook::Hook,
         lookup::{
             find_peer, find_vip, find_vip_or_taken_ip, link, link_slot, maybe_peer, maybe_vip, own_mac, tables,
@@ -61,7 +61,7 @@ pub(crate) fn arp<H: Hook>(hook: H) -> Outcome {
     }
     arp::write_reply(part, message, own);
     ethernet::set_addresses(frame, message.sender_mac, own);
-    count_vip(vip.index, |counters| counters.answers = counters.answers.wrapping_add(1));
+    count_answer(vip.index);
     Outcome::ArpAnswered
 }
 
@@ -102,12 +102,17 @@ pub(crate) fn check_conflict(addr: Addr, mac: Mac, on_conflict: Outcome) -> Outc
         // If the agent has resumed, it rechecks the entry within a second.
         tables.vip_mut(vip.index).flags = VipEntry::yield_at(flags, now);
     }
-    if let Some(mut entry) = EVENTS.reserve::<Event>(0) {
-        let kind = EventKind::ForeignClaim as u32;
-        entry.write(Event { kind, link: link_slot(), addr, mac: mac.bytes(), _pad: 0 });
+    notify_agent(EventKind::ForeignClaim, addr, mac);
+    on_conflict
+}
+
+/// Notifies the agent that the host with the address `mac` has claimed the VIP `addr`.
+#[inline(always)]
+pub(super) fn notify_agent(kind: EventKind, addr: Addr, mac: Mac) {
+    if let Some(mut entry) = EVENTS.reserve(0) {
+        entry.write(Event { kind: kind as u32, link: link_slot(), addr, mac: mac.bytes(), _pad: 0 });
         entry.submit(0);
     }
-    on_conflict
 }
 
 /// Returns whether the sender of an ARP or NDP packet may take over a VIP that this node announces. The sender must be

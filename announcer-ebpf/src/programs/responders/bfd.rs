@@ -83,15 +83,7 @@ fn answer_at<H: Hook, const IP_LEN: usize>(frame: PacketPointer, pseudo: u16) ->
         udp.store(transport::UDP_CHECKSUM, if check == 0 { 0xFFFF } else { check });
     }
     // Both sides send to the same destination port, so the ports can stay. The IP header checksum does not change.
-    if IP_LEN == ipv6::LEN {
-        let (source, destination) = (ip.load(ipv6::SOURCE), ip.load(ipv6::DESTINATION));
-        ip.store(ipv6::SOURCE, destination);
-        ip.store(ipv6::DESTINATION, source);
-    } else {
-        let (source, destination) = (ip.load(ipv4::SOURCE), ip.load(ipv4::DESTINATION));
-        ip.store(ipv4::SOURCE, destination);
-        ip.store(ipv4::DESTINATION, source);
-    }
+    ip::swap_addresses(ip, IP_LEN == ipv6::LEN);
     ethernet::set_addresses(frame, ethernet::source(frame), ethernet::destination(frame));
     Outcome::BfdAnswered
 }

@@ -2,7 +2,7 @@
 //! transport as the request: a dedicated EtherType, or UDP to pass hypervisor firewalls.
 
 use announcer_ebpf::{
-    abi::{Addr, Event, EventKind, MAX_LINKS, NO_NODE, Outcome},
+    abi::{Addr, EventKind, MAX_LINKS, NO_NODE, Outcome},
     checksum,
     handover::wire,
     liveness::{apply_state, note_not_up, turn_into_reply},
@@ -15,14 +15,14 @@ use announcer_ebpf::{
     },
 };
 
+use super::arp::notify_agent;
 use crate::{
     kernel::{PacketPointer, Tables, global_function},
-    maps::EVENTS,
     programs::{
         counters::now,
         encapsulation::write_udp_tunnel,
         hook::Hook,
-        lookup::{find_peer, find_source, find_vip, is_own_address, link, link_slot, node, own_mac, tables},
+        lookup::{find_peer, find_source, find_vip, is_own_address, link, node, own_mac, tables},
         packet_context::PacketContext,
     },
     results::Next,
@@ -78,7 +78,7 @@ global_function!(
         let mut vip = vip.map(|vip| tables.vip_mut(vip.index));
         let has_yielded = turn_into_reply(&mut message, vip.as_deref_mut(), &tables.runtime(), now);
         if has_yielded {
-            report_yield(message.vip, from);
+            notify_agent(EventKind::Yielded, message.vip, from);
         }
         let outcome = if message.kind == YIELDED { Outcome::VipYielded } else { Outcome::ProbeAnswered };
         message.write(part, message.tag(key, own, from));
@@ -101,18 +101,15 @@ fn is_bound_to_this_node<H: Hook>(hook: H, term: u64) -> bool {
 /// Addresses a reply over UDP to the sender of the request. Both ports are the same.
 #[inline(always)]
 fn reverse_udp(frame: PacketPointer) {
-    const BOTH_ADDRESSES: Field<u64> = Field::at(ipv4::SOURCE.offset);
     const V6_LEN: usize = wire::UDP_TUNNEL_V6_LEN + LEN;
     if !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
         return;
     }
     let (ip, ether_type) = (frame.part(ethernet::LEN), frame.load(ethernet::ETHER_TYPE));
     if ether_type == ethernet::IPV4 {
-        ip.store(BOTH_ADDRESSES, ip.load(BOTH_ADDRESSES).rotate_left(32));
+        ip::swap_addresses(ip, false);
     } else if ether_type == ethernet::IPV6 && frame.has(ethernet::LEN + V6_LEN) {
-        let source = ip.load(ipv6::SOURCE);
-        ip.store(ipv6::SOURCE, ip.load(ipv6::DESTINATION));
-        ip.store(ipv6::DESTINATION, source);
+        ip::swap_addresses(ip, true);
         // Unlike IPv4, IPv6 requires a UDP checksum (RFC 8200 section 8.1).
         ip.part(ipv6::LEN).store(transport::UDP_CHECKSUM, 0_u16);
         let mut sum = u64::from(((V6_LEN - ipv6::LEN) as u16 + u16::from(ip::UDP)).to_be());
@@ -275,15 +272,4 @@ fn signing_key(tables: Tables, message: &LivenessMessage, tag: u64, from: Mac, t
         }
     }
     None
-}
-
-/// Notifies the agent that the datapath has stopped announcing a VIP, because the peer with MAC address `to` has taken
-/// it over.
-#[inline(always)]
-fn report_yield(addr: Addr, to: Mac) {
-    if let Some(mut entry) = EVENTS.reserve::<Event>(0) {
-        let kind = EventKind::Yielded as u32;
-        entry.write(Event { kind, link: link_slot(), addr, mac: to.bytes(), _pad: 0 });
-        entry.submit(0);
-    }
 }

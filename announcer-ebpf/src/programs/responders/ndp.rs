@@ -9,7 +9,7 @@ use super::arp::{check_conflict, should_answer, unanswered};
 use crate::{
     kernel::global_function,
     programs::{
-        counters::{count_vip, now},
+        counters::{count_answer, now},
         hook::Hook,
         lookup::{find_vip, link, maybe_vip, own_mac, tables},
     },
@@ -72,7 +72,7 @@ global_function!(
         ndp::write_advertisement(frame.part(ethernet::LEN), message.target, header.source, own);
         let to = if header.source.is_unspecified() { ndp::ALL_NODES_MAC } else { source };
         ethernet::set_addresses(frame, to, own);
-        count_vip(vip.index, |counters| counters.answers = counters.answers.wrapping_add(1));
+        count_answer(vip.index);
         Outcome::NdpAnswered
     }
 );

@@ -221,7 +221,7 @@ global_function!(
         message.store(icmp::TYPE_AND_CODE, packet.icmp_error.type_and_code);
         message.store(icmp::CHECKSUM, complete(sum));
         message.store(icmp::REST, packet.icmp_error.rest);
-        if !write_headers(hook, packet, if v6 { ip::ICMPV6 } else { ip::ICMP }, len) {
+        if !write_headers(hook, packet, ip::icmp(v6), len) {
             return Outcome::DropMalformed;
         }
         packet.outcome

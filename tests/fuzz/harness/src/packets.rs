@@ -40,7 +40,7 @@ fn run(input: &[u8]) -> bool {
             ethernet::ARP => answer_arp(&mut payload),
             ethernet::IPV4 => forward_v4(&mut payload),
             ethernet::IPV6 => {
-                ipv6::header(Buffer::new(&mut payload)).is_some_and(|header| deliver(&mut payload, &header, true))
+                ipv6::header(Buffer::new(&mut payload), 0).is_some_and(|header| deliver(&mut payload, &header, true))
             }
             _ => false,
         }
@@ -65,7 +65,7 @@ fn answer_arp(message: &mut [u8]) -> bool {
 }
 
 fn forward_v4(packet: &mut [u8]) -> bool {
-    let header = ipv4::header(Buffer::new(packet));
+    let header = ipv4::header(Buffer::new(packet), 0);
     if let Ok(other) = Ipv4Packet::new_checked(&*packet)
         && other.version() == 4
         && other.header_len() >= 20
@@ -107,7 +107,7 @@ fn deliver(packet: &mut [u8], header: &ip::Header, v6: bool) -> bool {
         ip::ICMP | ip::ICMPV6 if icmp::is_echo_request(l4, v6) => icmp::answer_echo(l4, v6),
         ip::ICMP | ip::ICMPV6 if icmp::is_error(l4.load(icmp::TYPE), v6) => {
             let quoted = frame.part_at(offset + icmp::LEN);
-            return if v6 { ipv6::header(quoted) } else { ipv4::header(quoted) }.is_some();
+            return ip::header(quoted, v6, 0).is_some();
         }
         ip::ICMPV6 if v6 && l4.has(ndp::MIN_LEN) => {
             let Some(message) = ndp::parse(frame, l4, header) else { return false };
