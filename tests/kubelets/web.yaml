@@ -20,7 +20,7 @@ metadata:
   name: web
 spec:
   type: LoadBalancer
-  loadBalancerClass: announcer.dev/l2
+  loadBalancerClass: announcer.dev/lb
   selector: {app: web}
   ports: [{port: 80, targetPort: 8080}]
 ---

@@ -13,7 +13,7 @@ pub const VERSION: &str = "v1alpha1";
 
 /// The `spec.loadBalancerClass` that announcer always handles. The `--classless` flag controls whether it also handles
 /// Services without a class.
-pub const CLASS: &str = "announcer.dev/l2";
+pub const CLASS: &str = "announcer.dev/lb";
 /// The values of `spec.loadBalancerClass` that Cilium's LB-IPAM serves.
 pub const CILIUM_CLASSES: [&str; 2] = ["io.cilium/l2-announcer", "io.cilium/bgp-control-plane"];
 

@@ -100,7 +100,7 @@ pub struct Settings {
     pub classless: Classless,
 
     /// Additional loadBalancerClass to handle, such as that of a previous load balancer; can be repeated; must be the
-    /// same on all nodes [default: only announcer.dev/l2]
+    /// same on all nodes [default: only announcer.dev/lb]
     #[arg(long, env = "ANNOUNCER_CLASSES", value_name = "CLASS", value_delimiter = ',', value_parser = value::class)]
     pub classes: Vec<String>,
 

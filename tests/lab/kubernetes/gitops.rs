@@ -41,7 +41,7 @@ metadata:
   annotations: {announcer.dev/ips: ADDRESS}
 spec:
   type: LoadBalancer
-  loadBalancerClass: announcer.dev/l2
+  loadBalancerClass: announcer.dev/lb
   selector: {app: NAME}
   ports: [{port: 80, targetPort: 8080}]
 "#;

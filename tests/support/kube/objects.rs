@@ -39,7 +39,7 @@ pub fn node_status(address: Ipv4Addr, ready: bool) -> Value {
     }})
 }
 
-/// Builds a LoadBalancer Service of class announcer.dev/l2 with TCP port 80 and UDP port 53.
+/// Builds a LoadBalancer Service of class announcer.dev/lb with TCP port 80 and UDP port 53.
 #[must_use]
 pub fn service(name: &str) -> Value {
     json!({

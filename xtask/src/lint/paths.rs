@@ -50,7 +50,7 @@ mod tests {
 
     #[test]
     fn only_relative_paths_in_code_spans_are_checked() {
-        let page = "`a/b.rs`, c.rs, `d/`, `/healthz`, `target/book/`, `cargo test x.rs` and `announcer.dev/l2`";
+        let page = "`a/b.rs`, c.rs, `d/`, `/healthz`, `target/book/`, `cargo test x.rs` and `announcer.dev/lb`";
         assert_eq!(paths(page).collect::<Vec<_>>(), ["a/b.rs", "d/"]);
     }
 

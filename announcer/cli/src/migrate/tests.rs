@@ -122,7 +122,7 @@ fn first_policy_must_select_services_that_announcer_already_announces() {
     let policy = "{kind: CiliumL2AnnouncementPolicy, metadata: {name: lan}, \
                   spec: {loadBalancerIPs: true, serviceSelector: {matchLabels: {lan: x}}}}";
     for (labels, expected) in [("", &[][..]), ("labels: {lan: x}", &["1", "2", "3"])] {
-        let own = service("shop/own", "10.0.0.2", labels, "loadBalancerClass: announcer.dev/l2");
+        let own = service("shop/own", "10.0.0.2", labels, "loadBalancerClass: announcer.dev/lb");
         let migration = plan(Provider::Cilium, &[CILIUM_POOL, &format!("{policy}{own}")], "labels: {lan: x}");
         assert_eq!(numbers(&migration), expected);
     }

@@ -20,8 +20,8 @@ fn state(blocks: &str) -> ClusterState {
         )
     };
     let text = [
-        service("web", "announcer.dev/l2", "{loadBalancer: {ingress: [{ip: 10.0.0.1}]}}"),
-        service("late", "announcer.dev/l2", "{}"),
+        service("web", "announcer.dev/lb", "{loadBalancer: {ingress: [{ip: 10.0.0.1}]}}"),
+        service("late", "announcer.dev/lb", "{}"),
         service("cloud", "example.com/cloud", "{}"),
     ]
     .concat();
@@ -56,7 +56,7 @@ fn pools_table_shows_allocations_and_pending_services() {
     ADDRESS   POOL  SERVICES
     10.0.0.1  lan   shop/web
 
-    shop/cloud is pending: announcer does not handle loadBalancerClass example.com/cloud; re-create the Service with class announcer.dev/l2 or, if no other controller handles that class, run all agents with --classes example.com/cloud (UnknownClass)
+    shop/cloud is pending: announcer does not handle loadBalancerClass example.com/cloud; re-create the Service with class announcer.dev/lb or, if no other controller handles that class, run all agents with --classes example.com/cloud (UnknownClass)
     shop/late is pending: pool lan has no free IPv4 addresses; add a range to spec.blocks, or delete an unused Service (OutOfIPs)
     ");
 }

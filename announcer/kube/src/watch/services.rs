@@ -141,7 +141,7 @@ mod tests {
         let service = from_json(serde_json::json!({
             "metadata": {"name": "web", "namespace": "shop", "uid": "u", "generation": 3,
                 "creationTimestamp": "1970-01-01T00:01:00Z", "labels": {"a": "b"}},
-            "spec": {"type": "LoadBalancer", "loadBalancerClass": "announcer.dev/l2", "clusterIPs": ["10.96.0.9", "fd00::9"],
+            "spec": {"type": "LoadBalancer", "loadBalancerClass": "announcer.dev/lb", "clusterIPs": ["10.96.0.9", "fd00::9"],
                 "ipFamilies": ["IPv4", "IPv6"], "ipFamilyPolicy": "PreferDualStack", "externalTrafficPolicy": "Local",
                 "healthCheckNodePort": 31000, "sessionAffinity": "ClientIP",
                 "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 60}}, "selector": {"app": "web"},
