@@ -138,7 +138,7 @@ fn default_resources_match_manifest() {
 fn advertisement_values_cover_every_spec_field() {
     let schema = schema();
     let fields = |of: &Value| of["properties"].as_object().unwrap().keys().cloned().collect::<BTreeSet<_>>();
-    let mut expected = fields(&schema["definitions"]["BGPServiceAdvertisement"]);
+    let mut expected = fields(&schema["definitions"]["BGPRouteAdvertisement"]);
     expected.insert("labels".to_owned());
     assert_eq!(fields(&schema["properties"]["bgp"]["properties"]["advertisements"]["additionalProperties"]), expected);
 }

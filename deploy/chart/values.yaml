@@ -42,7 +42,7 @@ bgp:
   peerConfigs: {}
   #  router:
   #    bfd: {enabled: true}
-  # BGPServiceAdvertisement specs, by name. `labels` sets the labels by which a BGPPeerConfig selects the object.
+  # BGPRouteAdvertisement specs, by name. `labels` sets the labels by which a BGPPeerConfig selects the object.
   advertisements: {}
   #  all:
   #    labels: {advertise: bgp}

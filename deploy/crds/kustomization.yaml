@@ -6,4 +6,4 @@ resources:
   - l2announcementpolicies.yaml
   - bgpclusterconfigs.yaml
   - bgppeerconfigs.yaml
-  - bgpserviceadvertisements.yaml
+  - bgprouteadvertisements.yaml

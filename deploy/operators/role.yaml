@@ -26,7 +26,7 @@ metadata:
   name: announcer-operator
 rules:
   - apiGroups: [announcer.dev]
-    resources: [loadbalancerippools, l2announcementpolicies, bgpclusterconfigs, bgppeerconfigs, bgpserviceadvertisements]
+    resources: [loadbalancerippools, l2announcementpolicies, bgpclusterconfigs, bgppeerconfigs, bgprouteadvertisements]
     verbs: [list]
   - apiGroups: [""]
     resources: [events]

@@ -8,7 +8,7 @@ metadata:
   name: announcer-migration
 rules:
   - apiGroups: [announcer.dev]
-    resources: [loadbalancerippools, l2announcementpolicies, bgpclusterconfigs, bgppeerconfigs, bgpserviceadvertisements]
+    resources: [loadbalancerippools, l2announcementpolicies, bgpclusterconfigs, bgppeerconfigs, bgprouteadvertisements]
     verbs: [list]
   - apiGroups: [""]
     resources: [services, nodes, namespaces]

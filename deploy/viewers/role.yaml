@@ -18,7 +18,7 @@ metadata:
   name: announcer-viewer
 rules:
   - apiGroups: [announcer.dev]
-    resources: [loadbalancerippools, l2announcementpolicies, bgpclusterconfigs, bgppeerconfigs, bgpserviceadvertisements]
+    resources: [loadbalancerippools, l2announcementpolicies, bgpclusterconfigs, bgppeerconfigs, bgprouteadvertisements]
     verbs: [list]
   - apiGroups: [""]
     resources: [services, nodes]

@@ -27,7 +27,7 @@ pub(super) fn found(scope: &mut Scope) -> anyhow::Result<()> {
     let advertisements = json!([{"advertisementType": "Service"}]);
     for (kind, name, spec) in [
         ("BGPClusterConfig", "nodes", json!({"addressesOnLink": true})),
-        ("BGPServiceAdvertisement", "all", json!({"advertisements": advertisements})),
+        ("BGPRouteAdvertisement", "all", json!({"advertisements": advertisements})),
     ] {
         kubernetes.cluster.api().apply(&json!({"kind": kind, "metadata": {"name": name}, "spec": spec}))?;
     }
@@ -49,7 +49,7 @@ pub(super) fn found(scope: &mut Scope) -> anyhow::Result<()> {
     kubernetes.kubectl(&[
         "delete",
         "bgpclusterconfigs.announcer.dev/nodes",
-        "bgpserviceadvertisements.announcer.dev/all",
+        "bgprouteadvertisements.announcer.dev/all",
     ])?;
     Ok(())
 }

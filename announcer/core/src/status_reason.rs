@@ -22,7 +22,7 @@ pub enum StatusReason {
     /// The Service's IP address is announced. The message names the announcing node or states that the address is
     /// advertised over BGP.
     Announced,
-    /// The BGPPeerConfig or BGPServiceAdvertisement is valid and in use.
+    /// The BGPPeerConfig or BGPRouteAdvertisement is valid and in use.
     BGPConfigReady,
     /// The BGP resource is valid but has no effect yet; the message says what is missing.
     BGPConfigUnused,

@@ -7,7 +7,7 @@ use announcer_core::{
 };
 use announcer_kube::crd::{
     FamilyCounts, L2AnnouncementPolicy, LoadBalancerIPPool,
-    bgp::{BGPClusterConfig, BGPPeerConfig, BGPServiceAdvertisement},
+    bgp::{BGPClusterConfig, BGPPeerConfig, BGPRouteAdvertisement},
 };
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Service;
@@ -136,7 +136,7 @@ impl Statuses {
         let resource = match kind {
             BgpKind::ClusterConfig => ApiResource::erase::<BGPClusterConfig>(&()),
             BgpKind::PeerConfig => ApiResource::erase::<BGPPeerConfig>(&()),
-            BgpKind::ServiceAdvertisement => ApiResource::erase::<BGPServiceAdvertisement>(&()),
+            BgpKind::RouteAdvertisement => ApiResource::erase::<BGPRouteAdvertisement>(&()),
         };
         let api: Api<DynamicObject> = Api::all_with(self.client.clone(), &resource);
         let sessions = status.sessions.map_or_else(|| json!({}), |sessions| json!({"sessions": sessions}));

@@ -77,9 +77,7 @@ spec:
                   description: An address family and the advertisements sent for it.
                   properties:
                     advertisements:
-                      description: >-
-                        Selects BGPServiceAdvertisements by label. If omitted or empty, all are
-                        selected.
+                      description: Selects BGPRouteAdvertisements by label. If omitted or empty, all are selected.
                       nullable: true
                       properties:
                         matchExpressions:

@@ -11,7 +11,7 @@ rules:
     resources: [endpointslices]
     verbs: [list, watch]
   - apiGroups: [announcer.dev]
-    resources: [loadbalancerippools, l2announcementpolicies, bgpclusterconfigs, bgppeerconfigs, bgpserviceadvertisements]
+    resources: [loadbalancerippools, l2announcementpolicies, bgpclusterconfigs, bgppeerconfigs, bgprouteadvertisements]
     verbs: [list, watch]
   # `announcer explain` reports network policies that block a client.
   - apiGroups: [networking.k8s.io]
@@ -45,7 +45,7 @@ rules:
       - l2announcementpolicies/status
       - bgpclusterconfigs/status
       - bgppeerconfigs/status
-      - bgpserviceadvertisements/status
+      - bgprouteadvertisements/status
     verbs: [patch]
   - apiGroups: [events.k8s.io]
     resources: [events]

@@ -4,7 +4,7 @@
   "L2AnnouncementPolicy" .Values.policies
   "BGPClusterConfig" .Values.bgp.clusterConfigs
   "BGPPeerConfig" .Values.bgp.peerConfigs
-  "BGPServiceAdvertisement" .Values.bgp.advertisements }}
+  "BGPRouteAdvertisement" .Values.bgp.advertisements }}
 {{- range $name, $spec := $specs }}
 {{- $metadata := dict "name" $name "labels" $spec.labels }}
 {{- if $.Values.keepPools }}{{ $_ := set $metadata "annotations" (dict "helm.sh/resource-policy" "keep") }}{{ end }}

@@ -162,7 +162,7 @@ fn every_value(cluster: &mut Cluster) -> anyhow::Result<()> {
     let errors = String::from_utf8_lossy(&taken.stderr);
     ensure!(taken.status.success() && errors.is_empty(), "the API server returned: {errors}");
 
-    let advertisement = &objects["BGPServiceAdvertisement/all"];
+    let advertisement = &objects["BGPRouteAdvertisement/all"];
     ensure!(advertisement["metadata"]["labels"]["advertise"] == "bgp", "{advertisement:#}");
     ensure!(objects["BGPClusterConfig/home"]["spec"] == values["bgp"]["clusterConfigs"]["home"]);
     ensure!(objects["BGPPeerConfig/router"]["spec"] == values["bgp"]["peerConfigs"]["router"]);

@@ -76,7 +76,7 @@ pub(super) fn own_daemon(scope: &mut Scope) -> anyhow::Result<()> {
     let advertisements = json!([{"advertisementType": "Service"}]);
     for (kind, name, spec) in [
         ("BGPClusterConfig", "nodes", json!({"addressesOnLink": true})),
-        ("BGPServiceAdvertisement", "all", json!({"advertisements": advertisements})),
+        ("BGPRouteAdvertisement", "all", json!({"advertisements": advertisements})),
         // No node is a leader, so none may answer ARP.
         ("L2AnnouncementPolicy", "silent", json!({})),
     ] {

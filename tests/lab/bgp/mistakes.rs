@@ -172,7 +172,7 @@ pub(super) fn bad_fields(scope: &mut Scope) -> anyhow::Result<()> {
         instance(json!({"name": "main", "localASN": NODES_AS, "peers": [peer]}))
     };
     let config = |spec: Value| ("BGPPeerConfig", spec);
-    let entry = |entry: Value| ("BGPServiceAdvertisement", json!({"advertisements": [entry]}));
+    let entry = |entry: Value| ("BGPRouteAdvertisement", json!({"advertisements": [entry]}));
     let service = |field: &str, value: Value| {
         let mut service = json!({"addresses": ["LoadBalancerIP"]});
         service[field] = value;

@@ -49,10 +49,7 @@ pub(crate) fn of_node(number: u8) -> Vec<String> {
 
 fn advertise_pods(cluster: &Cluster) -> anyhow::Result<()> {
     let spec = json!({"advertisements": [{"advertisementType": "PodCIDR"}]});
-    cluster
-        .api()
-        .apply(&json!({"kind": "BGPServiceAdvertisement", "metadata": {"name": "pods"}, "spec": spec}))
-        .map(drop)
+    cluster.api().apply(&json!({"kind": "BGPRouteAdvertisement", "metadata": {"name": "pods"}, "spec": spec})).map(drop)
 }
 
 /// Installs the CRD of CiliumNode, and gives each node a CiliumNode with the pod CIDRs that `cidrs` returns for its

@@ -121,7 +121,7 @@ fn in_objects(scope: &mut Scope) -> anyhow::Result<()> {
     expect_of("web", "health/NotAnnounced loadBalancerIPs")?;
     // The IP is still advertised over BGP, by the nodes' own routing daemons.
     let all = json!({"advertisements": [{"advertisementType": "Service"}]});
-    api.apply(&json!({"kind": "BGPServiceAdvertisement", "metadata": {"name": "all"}, "spec": all}))?;
+    api.apply(&json!({"kind": "BGPRouteAdvertisement", "metadata": {"name": "all"}, "spec": all}))?;
     api.apply(&json!({"kind": "BGPClusterConfig", "metadata": {"name": "all"}, "spec": {"addressesOnLink": true}}))?;
     expect(cluster, node, &["default/web"], INCONCLUSIVE, &format!("connection/BgpOnly {vip}"))?;
     let rules =

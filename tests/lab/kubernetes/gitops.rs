@@ -180,7 +180,7 @@ fn reverted(cluster: &mut Cluster) -> anyhow::Result<()> {
         ("BGPPeerConfig", &peer, "/timers", &json!({"holdTimeSeconds": 30})),
         ("BGPPeerConfig", &peer, "/transport", &json!({"peerPort": 1_179})),
         ("BGPClusterConfig", &sessions, "/nodeSelector", &selector),
-        ("BGPServiceAdvertisement", &routes, "/advertisements/0/poolSelector", &selector),
+        ("BGPRouteAdvertisement", &routes, "/advertisements/0/poolSelector", &selector),
     ] {
         let before = apply(kind, spec)?;
         let mut edited = spec.clone();

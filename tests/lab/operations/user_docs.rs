@@ -97,7 +97,7 @@ fn flux_directory(scope: &mut Scope) -> anyhow::Result<()> {
     for (kind, specs) in [
         ("LoadBalancerIPPool", &values["pools"]),
         ("BGPClusterConfig", &values["bgp"]["clusterConfigs"]),
-        ("BGPServiceAdvertisement", &values["bgp"]["advertisements"]),
+        ("BGPRouteAdvertisement", &values["bgp"]["advertisements"]),
     ] {
         for (name, spec) in specs.as_object().with_context(|| format!("the values have no {kind}"))? {
             let metadata = json!({"name": name});

@@ -87,7 +87,7 @@ pub(crate) fn advertise(api: &Api, address: Value, peer: Value) -> anyhow::Resul
     for (kind, name, spec) in [
         ("BGPPeerConfig", "router", peer),
         ("BGPClusterConfig", "lab", json!({"bgpInstances": [instance]})),
-        ("BGPServiceAdvertisement", "all", json!({"advertisements": advertisements})),
+        ("BGPRouteAdvertisement", "all", json!({"advertisements": advertisements})),
     ] {
         api.apply(&json!({"kind": kind, "metadata": {"name": name}, "spec": spec}))?;
     }

@@ -66,9 +66,7 @@ impl Kind {
             Self::Policy => ("announcer.dev", "v1alpha1", "L2AnnouncementPolicy", "l2announcementpolicies"),
             Self::BgpCluster => ("announcer.dev", "v1alpha1", "BGPClusterConfig", "bgpclusterconfigs"),
             Self::BgpPeer => ("announcer.dev", "v1alpha1", "BGPPeerConfig", "bgppeerconfigs"),
-            Self::BgpAdvertisement => {
-                ("announcer.dev", "v1alpha1", "BGPServiceAdvertisement", "bgpserviceadvertisements")
-            }
+            Self::BgpAdvertisement => ("announcer.dev", "v1alpha1", "BGPRouteAdvertisement", "bgprouteadvertisements"),
             Self::Crd => ("apiextensions.k8s.io", "v1", "CustomResourceDefinition", "customresourcedefinitions"),
         }
     }

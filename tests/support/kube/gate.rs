@@ -232,7 +232,7 @@ fn watch_of(path: &str) -> Option<Watch> {
         "leases" => Watch::Leases,
         "loadbalancerippools" => Watch::Pools,
         "l2announcementpolicies" => Watch::Policies,
-        "bgpclusterconfigs" | "bgppeerconfigs" | "bgpserviceadvertisements" => Watch::Bgp,
+        "bgpclusterconfigs" | "bgppeerconfigs" | "bgprouteadvertisements" => Watch::Bgp,
         _ => return None,
     })
 }

@@ -3,7 +3,7 @@
 use announcer_core::names;
 use announcer_kube::crd::{
     LabelSelector,
-    bgp::{BGPClusterConfigSpec, BGPPeerConfigSpec, BGPServiceAdvertisementSpec, ServiceAddress},
+    bgp::{BGPClusterConfigSpec, BGPPeerConfigSpec, BGPRouteAdvertisementSpec, ServiceAddress},
 };
 use jiff::SignedDuration;
 use serde::{Serialize, de::DeserializeOwned};
@@ -83,7 +83,7 @@ pub(super) fn of_cilium(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value> 
         converted.extend(object("BGPPeerConfig", name_of(peer), &spec));
     }
     for advertisement in of_kind(objects, CILIUM_ADVERTISEMENT) {
-        let Some(mut spec) = read::<BGPServiceAdvertisementSpec>(advertisement, notes) else { continue };
+        let Some(mut spec) = read::<BGPRouteAdvertisementSpec>(advertisement, notes) else { continue };
         // Cilium advertises nothing for an incomplete Service entry. Other types are retirement blockers.
         spec.advertisements.retain(|entry| match entry.advertisement_type.as_str() {
             "Service" => entry.selector.is_some() && entry.service.is_some(),
@@ -104,7 +104,7 @@ pub(super) fn of_cilium(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value> 
         }
         spec.advertisements.retain(|entry| entry.service.as_ref().is_none_or(|service| !service.addresses.is_empty()));
         if !spec.advertisements.is_empty() {
-            let mut object = object("BGPServiceAdvertisement", name_of(advertisement), &spec);
+            let mut object = object("BGPRouteAdvertisement", name_of(advertisement), &spec);
             if let Some(object) = &mut object {
                 object["metadata"]["labels"] = advertisement["metadata"]["labels"].clone();
             }
@@ -282,8 +282,8 @@ fn metallb_advertisement(advertisement: &Value, objects: &[Value], notes: &mut V
     };
     let entries: Vec<Value> = list(&spec["serviceSelectors"]).into_iter().map(selecting).collect();
     let whole = json!({"spec": {"advertisements": if entries.is_empty() { vec![entry] } else { entries }}});
-    let spec = read::<BGPServiceAdvertisementSpec>(&whole, notes)?;
-    object("BGPServiceAdvertisement", name_of(advertisement), &spec)
+    let spec = read::<BGPRouteAdvertisementSpec>(&whole, notes)?;
+    object("BGPRouteAdvertisement", name_of(advertisement), &spec)
 }
 
 #[cfg(test)]
@@ -327,7 +327,7 @@ spec: {aggregationLength: 32, aggregationLengthV6: 64, localPref: 200, communiti
         BGPPeerConfig tor {"authSecretRef":"tor","bfd":{"enabled":true},"families":[{"advertisements":{"matchLabels":{"bgp-peer/tor":"yes"}},"afi":"ipv4","safi":"unicast"},{"advertisements":{"matchLabels":{"bgp-peer/tor":"yes"}},"afi":"ipv6","safi":"unicast"}],"timers":{"holdTimeSeconds":90}}
         BGPClusterConfig spare {"bgpInstances":[{"localASN":64500,"name":"metallb","peers":[{"autoDiscovery":{"mode":"Unnumbered","unnumbered":{"interface":"eth1"}},"name":"spare","peerASN":64501,"peerConfigRef":{"name":"spare"}}]}]}
         BGPPeerConfig spare {"families":[{"advertisements":{"matchLabels":{"bgp-peer/spare":"yes"}},"afi":"ipv4","safi":"unicast"},{"advertisements":{"matchLabels":{"bgp-peer/spare":"yes"}},"afi":"ipv6","safi":"unicast"}]}
-        BGPServiceAdvertisement all {"bgp-peer/tor":"yes"} {"advertisements":[{"advertisementType":"Service","attributes":{"communities":{"large":["1:2:3"],"standard":["65535:65282"]},"localPreference":200},"service":{"addresses":["LoadBalancerIP"],"aggregationLengthIPv6":64}}]}
+        BGPRouteAdvertisement all {"bgp-peer/tor":"yes"} {"advertisements":[{"advertisementType":"Service","attributes":{"communities":{"large":["1:2:3"],"standard":["65535:65282"]},"localPreference":200},"service":{"addresses":["LoadBalancerIP"],"aggregationLengthIPv6":64}}]}
         BGPPeer tor: store the password in the Secret announcer-bgp in announcer's namespace, under the key specified by authSecretRef
         BGPAdvertisement all: community vpn is a MetalLB alias; replace it with its numeric value
         "#);
@@ -363,7 +363,7 @@ spec: {peers: [b]}
         let selected: Vec<_> = of_kind(&converted, "BGPPeerConfig").filter_map(|one| one.pointer(selected)).collect();
         assert_eq!(selected, [&json!(["edge", "everywhere"]), &json!(["everywhere"])]);
         let is_labeled = |one: &Value| one["metadata"]["labels"][ADVERTISEMENT_LABEL] == name_of(one);
-        assert!(of_kind(&converted, "BGPServiceAdvertisement").all(is_labeled) && notes.is_empty(), "{notes:?}");
+        assert!(of_kind(&converted, "BGPRouteAdvertisement").all(is_labeled) && notes.is_empty(), "{notes:?}");
     }
 
     #[test]
@@ -420,7 +420,7 @@ spec: {advertisements: [{advertisementType: PodCIDR, selector: {}, service: {add
         insta::assert_snapshot!(shown(&converted, &notes), @r#"
         BGPClusterConfig home {"bgpInstances":[{"localASN":64514,"name":"main","peers":[{"name":"unifi","peerASN":64513,"peerAddress":"192.168.1.1","peerConfigRef":{"name":"unifi"}}]}]}
         BGPPeerConfig unifi {"families":[{"advertisements":{"matchLabels":{"advertise":"bgp"}},"afi":"ipv4","safi":"unicast"}]}
-        BGPServiceAdvertisement services {"advertise":"bgp"} {"advertisements":[{"advertisementType":"PodCIDR","attributes":{"localPreference":50}},{"advertisementType":"Service","selector":{"matchExpressions":[{"key":"somekey","operator":"NotIn","values":["never-used-value"]}]},"service":{"addresses":["LoadBalancerIP"]}}]}
+        BGPRouteAdvertisement services {"advertise":"bgp"} {"advertisements":[{"advertisementType":"PodCIDR","attributes":{"localPreference":50}},{"advertisementType":"Service","selector":{"matchExpressions":[{"key":"somekey","operator":"NotIn","values":["never-used-value"]}]},"service":{"addresses":["LoadBalancerIP"]}}]}
         "#);
     }
 }

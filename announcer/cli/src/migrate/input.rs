@@ -31,7 +31,7 @@ pub(super) const QUERIES: [ObjectQuery; 9] = [
     ObjectQuery::all(GROUP, "L2AnnouncementPolicy"),
     ObjectQuery::all(GROUP, "BGPClusterConfig"),
     ObjectQuery::all(GROUP, "BGPPeerConfig"),
-    ObjectQuery::all(GROUP, "BGPServiceAdvertisement"),
+    ObjectQuery::all(GROUP, "BGPRouteAdvertisement"),
 ];
 
 /// Builds the cluster state from the Services, the Nodes, the CiliumNodes, Cilium's ConfigMap and announcer's objects

@@ -67,7 +67,7 @@ pub enum Provider {
 pub struct Migration {
     pub pools: Vec<LoadBalancerIPPool>,
     pub policies: Vec<L2AnnouncementPolicy>,
-    /// The converted BGPClusterConfigs, BGPPeerConfigs and BGPServiceAdvertisements.
+    /// The converted BGPClusterConfigs, BGPPeerConfigs and BGPRouteAdvertisements.
     pub bgp: Vec<Value>,
     /// Changes that the user must make to Services before migrating.
     pub edits: Vec<ServiceEdit>,

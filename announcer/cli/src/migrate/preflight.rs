@@ -75,7 +75,7 @@ pub(super) fn check(migration: &mut Migration, migrated: &ClusterState, settings
         let silent: Vec<&IpAddr> = ips.iter().filter(is_silent).collect();
         report.changes.extend(silent.iter().map(|ip| {
             format!(
-                "{ip} will not be announced: no L2AnnouncementPolicy or BGPServiceAdvertisement selects it, so it works \
+                "{ip} will not be announced: no L2AnnouncementPolicy or BGPRouteAdvertisement selects it, so it works \
                  only if another program advertises it or it has a static route"
             )
         }));
@@ -94,7 +94,7 @@ pub(super) fn check(migration: &mut Migration, migrated: &ClusterState, settings
             let needs_route = migrated.objects.policies.is_empty() && !migrated.objects.bgp.clusters.is_empty();
             if !silent.is_empty() || needs_route && !report.bgp && !ips.is_empty() {
                 let text = "it exposes the API server, and announcer would not announce it. Select it in an \
-                     L2AnnouncementPolicy or a BGPServiceAdvertisement, and run migrate again";
+                     L2AnnouncementPolicy or a BGPRouteAdvertisement, and run migrate again";
                 migration.retirement_blockers.push(Note::new(format!("Service {name}"), text));
             }
             let text = "exposes the API server: kubectl may lose its connection for a few seconds. The agents must \

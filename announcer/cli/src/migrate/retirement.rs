@@ -3,7 +3,7 @@
 
 use announcer_core::state::ClusterState;
 use announcer_kube::crd::{
-    bgp::{BGPClusterConfigSpec, BGPPeerConfigSpec, BGPServiceAdvertisementSpec},
+    bgp::{BGPClusterConfigSpec, BGPPeerConfigSpec, BGPRouteAdvertisementSpec},
     cilium::{POLICY, policy_spec},
 };
 use serde::Deserialize;
@@ -36,7 +36,7 @@ pub(super) fn blockers(objects: &[Value], migrated: &ClusterState) -> Vec<Note> 
     let Some(peer) = peer.or_else(|| of_kind(objects, "ConfigMap").find(has_peers)) else { return blockers };
     if migrated.objects.bgp.clusters.is_empty() || migrated.objects.bgp.advertisements.is_empty() {
         let text = "the BGP configuration was not fully converted, so the router would lose all routes. After the \
-             second commit, create a BGPServiceAdvertisement, and a BGPClusterConfig if no peer was converted. Then \
+             second commit, create a BGPRouteAdvertisement, and a BGPClusterConfig if no peer was converted. Then \
              run migrate again";
         blockers.push(Note::on(peer, text));
     }
@@ -74,7 +74,7 @@ fn why_unconverted(object: &Value, migrated: &ClusterState) -> Option<&'static s
         POLICY => policy_spec(object).is_err(),
         CILIUM_CLUSTER => BGPClusterConfigSpec::deserialize(spec).is_err(),
         CILIUM_PEER => BGPPeerConfigSpec::deserialize(spec).is_err(),
-        CILIUM_ADVERTISEMENT => BGPServiceAdvertisementSpec::deserialize(spec).is_err(),
+        CILIUM_ADVERTISEMENT => BGPRouteAdvertisementSpec::deserialize(spec).is_err(),
         _ => false,
     };
     is_unreadable.then_some(

@@ -61,7 +61,7 @@ fn workload(kind: &str, image: &str, env: &[(&str, &str)]) -> String {
 
 #[test]
 fn sessions_are_added_after_adoption_and_before_old_speaker_stops() {
-    let prepare = "Add LoadBalancerIPPool, Add BGPPeerConfig, Add BGPServiceAdvertisement";
+    let prepare = "Add LoadBalancerIPPool, Add BGPPeerConfig, Add BGPRouteAdvertisement";
     let (adopt, connect) = ("Patch DaemonSet", "Add BGPClusterConfig");
     let cilium = plan(Provider::Cilium, &[CILIUM_POOL, PEERING_POLICY], "");
     assert_eq!(touched(&cilium), [prepare, adopt, connect, "Remove CiliumBGPPeeringPolicy"]);

@@ -31,7 +31,7 @@ pub(crate) struct VipRoutes {
     pub(super) proximity: Option<Proximity>,
 }
 
-/// A route that one entry of a BGPServiceAdvertisement asks for.
+/// A route that one entry of a BGPRouteAdvertisement asks for.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Route {
     pub(super) session: Arc<str>,

@@ -32,7 +32,7 @@ pub(crate) struct ServedAddress {
     pub(super) needs: Needs,
 }
 
-/// Returns the entries of all BGPServiceAdvertisements, each with its object.
+/// Returns the entries of all BGPRouteAdvertisements, each with its object.
 pub(super) fn all_entries(state: &ClusterState) -> impl Iterator<Item = (&BgpAdvertisement, &AdvertisedServices)> {
     let objects = state.objects.bgp.advertisements.values();
     objects.flat_map(|object| object.services.iter().map(move |entry| (object, entry)))

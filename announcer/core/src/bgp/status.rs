@@ -28,7 +28,7 @@ use crate::{
 /// Whether a VIP is advertised over BGP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RouteStatus {
-    /// No BGPServiceAdvertisement selects the VIP, or it belongs to another host.
+    /// No BGPRouteAdvertisement selects the VIP, or it belongs to another host.
     Unwanted,
     /// These nodes advertise the VIP. Empty if the route is withdrawn although BGP works, for example because the
     /// Service has no endpoints.
@@ -46,7 +46,7 @@ struct SharedSession<'s> {
     groups: Vec<(Vec<(&'s str, &'s NodeReport)>, Advertisers<'s>)>,
 }
 
-/// The BGPServiceAdvertisement entries that select a VIP, each with the Service that it selects.
+/// The BGPRouteAdvertisement entries that select a VIP, each with the Service that it selects.
 type Entries<'s> = Vec<(&'s AdvertisedServices, &'s ObjectName)>;
 
 /// Reports the BGP status of VIPs. Creating it visits every node, so use one for many VIPs.

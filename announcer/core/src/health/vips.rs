@@ -57,7 +57,7 @@ impl VipFault {
                     "{vip} is outside the node subnets ({}) and announcer does not advertise it over BGP, so \
                      clients, and the responses to any egress from it, need a static route or the route of another BGP \
                      speaker; use a pool within these subnets, or select \
-                     the Service in a BGPServiceAdvertisement",
+                     the Service in a BGPRouteAdvertisement",
                     name_some(subnets.iter())
                 ),
             ),

@@ -167,7 +167,7 @@ pub(super) fn write(state: &mut ClusterState, write: &Write, version: &mut u64) 
             let shown = match kind {
                 BgpKind::ClusterConfig => bgp.clusters.get_mut(name).map(|object| &mut object.shown),
                 BgpKind::PeerConfig => bgp.peers.get_mut(name).map(|object| &mut object.shown),
-                BgpKind::ServiceAdvertisement => bgp.advertisements.get_mut(name).map(|object| &mut object.shown),
+                BgpKind::RouteAdvertisement => bgp.advertisements.get_mut(name).map(|object| &mut object.shown),
             };
             let shown = shown.ok_or("gone")?;
             (shown.sessions, shown.conditions) = (status.sessions, status.conditions.clone());

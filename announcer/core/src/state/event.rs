@@ -193,7 +193,7 @@ pub enum Kind {
     BgpClusterConfigs,
     #[strum(serialize = "bgppeerconfigs.announcer.dev")]
     BgpPeerConfigs,
-    #[strum(serialize = "bgpserviceadvertisements.announcer.dev")]
+    #[strum(serialize = "bgprouteadvertisements.announcer.dev")]
     BgpAdvertisements,
     #[strum(serialize = "ciliumbgpclusterconfigs.cilium.io")]
     CiliumBgpClusterConfigs,

@@ -31,7 +31,7 @@ pub(crate) fn steps(state: &ClusterState, now: Moment) -> impl Iterator<Item = W
     });
     let advertisements = state.objects.bgp.advertisements.iter().filter(move |(name, _)| is_own(name));
     let advertisements = advertisements.filter_map(|(name, object)| {
-        step(BgpKind::ServiceAdvertisement, name, &object.shown, None, of_advertisement(state, object), &object.errors)
+        step(BgpKind::RouteAdvertisement, name, &object.shown, None, of_advertisement(state, object), &object.errors)
     });
     clusters.chain(peers).chain(advertisements)
 }
@@ -235,7 +235,7 @@ mod tests {
         assert!(why.contains("nodeSelector"), "{why}");
     }
 
-    /// Returns the `Ready` reasons of the BGPClusterConfig, the BGPPeerConfig and the BGPServiceAdvertisement.
+    /// Returns the `Ready` reasons of the BGPClusterConfig, the BGPPeerConfig and the BGPRouteAdvertisement.
     fn reasons(state: &mut ClusterState) -> [String; 3] {
         let steps: Vec<WriteSequence> = steps(state, Moment::default()).collect();
         run(state, steps.iter().flat_map(|step| &step.writes));

@@ -35,7 +35,7 @@ pub fn crds() -> Vec<(String, String)> {
         L2AnnouncementPolicy::crd(),
         bgp::BGPClusterConfig::crd(),
         bgp::BGPPeerConfig::crd(),
-        bgp::BGPServiceAdvertisement::crd(),
+        bgp::BGPRouteAdvertisement::crd(),
     ];
     crds.into_iter().map(|crd| to_file(&with_atomic_objects(crd))).collect()
 }
@@ -91,7 +91,7 @@ mod tests {
             "l2announcementpolicies.yaml",
             "bgpclusterconfigs.yaml",
             "bgppeerconfigs.yaml",
-            "bgpserviceadvertisements.yaml",
+            "bgprouteadvertisements.yaml",
         ];
         assert_eq!(names, expected);
     }

@@ -90,7 +90,7 @@ pub fn own() -> Vec<WatchedKind> {
         WatchedKind::new(
             Kind::BgpAdvertisements,
             names::GROUP,
-            "BGPServiceAdvertisement",
+            "BGPRouteAdvertisement",
             name,
             |object| bgp::advertisement(&object.decode()?, Owner::Announcer).map(Some),
             StateEvent::BgpAdvertisements,

@@ -62,7 +62,7 @@ pub(super) fn unselected_legacy_pools(objects: &[Value]) -> Vec<Note> {
             && !advertisements.any(|advertisement| selects(advertisement, pool))
     };
     let text = "no converted object selects this pool, so its IPs would be unreachable; add it to the field `pools` of \
-         a BGPServiceAdvertisement";
+         a BGPRouteAdvertisement";
     of_kind(objects, OLD_POOL).filter(is_unselected).map(|pool| Note::on(pool, text)).collect()
 }
 

@@ -22,7 +22,7 @@ pub struct BgpObjects {
 pub enum BgpKind {
     ClusterConfig,
     PeerConfig,
-    ServiceAdvertisement,
+    RouteAdvertisement,
 }
 
 impl BgpKind {
@@ -157,7 +157,7 @@ impl BgpPeerConfig {
     }
 }
 
-/// A BGPServiceAdvertisement: selects the Services whose VIPs are advertised, and whether pod CIDRs are.
+/// A BGPRouteAdvertisement: selects the Services whose VIPs are advertised, and whether pod CIDRs are.
 #[derive(Debug, Clone, PartialEq, Default, serde::Serialize, serde::Deserialize)]
 pub struct BgpAdvertisement {
     pub labels: BTreeMap<String, String>,

@@ -31,7 +31,7 @@ pub(crate) fn active_clusters(state: &ClusterState) -> impl Iterator<Item = (&St
         .filter(|(name, _)| !state.objects.cilium.speaks_bgp || names::cilium_name(name).is_none())
 }
 
-/// Returns the BGPServiceAdvertisement entries that apply to `vip` and to a peer with the configuration `config`. Each
+/// Returns the BGPRouteAdvertisement entries that apply to `vip` and to a peer with the configuration `config`. Each
 /// entry is paired with the Service that it selects.
 pub(crate) fn entries<'s>(
     state: &'s ClusterState,
@@ -50,7 +50,7 @@ pub(crate) fn entries<'s>(
     selected.map(|(entry, named)| (entry, named.name)).collect()
 }
 
-/// Whether a BGPServiceAdvertisement entry selects the address `ip` of a Service that has these labels.
+/// Whether a BGPRouteAdvertisement entry selects the address `ip` of a Service that has these labels.
 pub(crate) fn selects(
     state: &ClusterState,
     entry: &AdvertisedServices,

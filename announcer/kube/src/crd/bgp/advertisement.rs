@@ -1,4 +1,4 @@
-//! `BGPServiceAdvertisement`: which Service IPs and pod CIDRs are advertised over BGP.
+//! `BGPRouteAdvertisement`: which Service IPs and pod CIDRs are advertised over BGP.
 
 use std::collections::BTreeMap;
 
@@ -15,19 +15,19 @@ use crate::crd::{LabelSelector, selector::pool_selection};
 #[kube(
     group = "announcer.dev",
     version = "v1alpha1",
-    kind = "BGPServiceAdvertisement",
-    plural = "bgpserviceadvertisements",
-    singular = "bgpserviceadvertisement",
+    kind = "BGPRouteAdvertisement",
+    plural = "bgprouteadvertisements",
+    singular = "bgprouteadvertisement",
     shortname = "anbgpadvert",
     category = "announcer",
-    doc = "BGPServiceAdvertisement specifies which Service IPs and pod CIDRs announcer advertises over BGP.",
+    doc = "BGPRouteAdvertisement specifies which Service IPs and pod CIDRs announcer advertises over BGP.",
     status = "BGPConfigStatus",
     derive = "PartialEq",
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].status"),
     printcolumn(name = "Reason", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].reason"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
-pub struct BGPServiceAdvertisementSpec {
+pub struct BGPRouteAdvertisementSpec {
     /// The advertisement rules. A Service that matches several entries is advertised with the communities of all of
     /// them.
     #[schemars(length(min = 1, max = 64))]
@@ -157,7 +157,7 @@ pub enum WellKnown {
     NoPeer = 0xFFFF_FF04,
 }
 
-impl BGPServiceAdvertisementSpec {
+impl BGPRouteAdvertisementSpec {
     /// Converts the spec to the agent's internal `BgpAdvertisement`. Invalid fields are listed in the result's
     /// `errors`.
     pub(super) fn to_state(&self, owner: Owner, labels: BTreeMap<String, String>) -> BgpAdvertisement {

@@ -11,7 +11,7 @@ use kube::{KubeSchema, api::DynamicObject};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    advertisement::{BGPServiceAdvertisement, BGPServiceAdvertisementSpec, ServiceAddress},
+    advertisement::{BGPRouteAdvertisement, BGPRouteAdvertisementSpec, ServiceAddress},
     cluster::{BGPClusterConfig, BGPClusterConfigSpec, BGPClusterConfigStatus},
     peer::{BGPPeerConfig, BGPPeerConfigSpec},
 };
@@ -86,7 +86,7 @@ pub fn peer_config(object: &DynamicObject, owner: Owner) -> serde_json::Result<s
 /// Fails if a field of the spec has a value of the wrong type.
 pub fn advertisement(object: &DynamicObject, owner: Owner) -> serde_json::Result<state::BgpAdvertisement> {
     let labels = object.metadata.labels.clone().unwrap_or_default();
-    let spec = BGPServiceAdvertisementSpec::deserialize(&object.data["spec"])?;
+    let spec = BGPRouteAdvertisementSpec::deserialize(&object.data["spec"])?;
     Ok(state::BgpAdvertisement { shown: shown(object), ..spec.to_state(owner, labels) })
 }
 

@@ -125,7 +125,7 @@ pub struct AdvertisedFamily {
     /// The subsequent address family identifier (SAFI). Must be unicast.
     #[schemars(extend("enum" = ["unicast"]))]
     pub safi: String,
-    /// Selects BGPServiceAdvertisements by label. If omitted or empty, all are selected.
+    /// Selects BGPRouteAdvertisements by label. If omitted or empty, all are selected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertisements: Option<LabelSelector>,
 }

@@ -1,17 +1,23 @@
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
-  name: bgpserviceadvertisements.announcer.dev
+  annotations:
+    helm.sh/resource-policy: keep
+    meta.helm.sh/release-name: announcer
+    meta.helm.sh/release-namespace: announcer-system
+  labels:
+    app.kubernetes.io/managed-by: Helm
+  name: bgprouteadvertisements.announcer.dev
 spec:
   group: announcer.dev
   names:
     categories:
     - announcer
-    kind: BGPServiceAdvertisement
-    plural: bgpserviceadvertisements
+    kind: BGPRouteAdvertisement
+    plural: bgprouteadvertisements
     shortNames:
     - anbgpadvert
-    singular: bgpserviceadvertisement
+    singular: bgprouteadvertisement
   scope: Cluster
   versions:
   - additionalPrinterColumns:
@@ -28,7 +34,7 @@ spec:
     schema:
       openAPIV3Schema:
         description: >-
-          BGPServiceAdvertisement specifies which Service IPs and pod CIDRs announcer
+          BGPRouteAdvertisement specifies which Service IPs and pod CIDRs announcer
           advertises over BGP.
         properties:
           spec:
@@ -354,7 +360,7 @@ spec:
             type: object
         required:
         - spec
-        title: BGPServiceAdvertisement
+        title: BGPRouteAdvertisement
         type: object
     served: true
     storage: true
