@@ -427,7 +427,7 @@ impl Collector for ReadingsCollector {
         let help = "Services whose traffic is forwarded by kube-proxy or Cilium instead of announcer (always 1)";
         let mut metric = encoder.encode_descriptor("service_passthrough", help, None, MetricType::Gauge)?;
         for ObjectName { namespace, name } in &readings.passthrough {
-            let labels = Labels([("namespace", namespace.clone()), ("service", name.clone())]);
+            let labels = Labels([("service_namespace", namespace.clone()), ("service", name.clone())]);
             ConstGauge::new(1_i64).encode(metric.encode_family(&labels)?)?;
         }
         let help =

@@ -88,7 +88,7 @@ fn exports_series_for_every_datapath_outcome_and_vip() {
         "announcer_failover_seconds_count 1",
         "announcer_node_state_changes_total{peer=\"n2\",state=\"suspect\"} 1",
         "announcer_vips_without_leader{reason=\"no_policy\"} 2",
-        "announcer_service_passthrough{namespace=\"shop\",service=\"web\"} 1",
+        "announcer_service_passthrough{service_namespace=\"shop\",service=\"web\"} 1",
         "announcer_vip_conflict{vip=\"192.0.2.11\",mac=\"02:00:00:00:00:09\",interface=\"eth0\"} 1",
         "announcer_map_capacity{map=\"flows\"} 10",
         "announcer_api_requests_total{method=\"PATCH\",code=\"409\"} 1",
