@@ -18,9 +18,8 @@ use crate::support::{
 
 const NAMESPACE: &str = "metallb-system";
 const SPEAKER: &str = "speaker";
-/// How long the datapath keeps forwarding packets without its agent in this test. This hold time is unrelated to the
-/// BGP hold time.
-const HOLD: Duration = Duration::from_secs(4);
+/// How long the datapath keeps forwarding packets without its agent in this test.
+const DATAPATH_TIMEOUT: Duration = Duration::from_secs(4);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the speaker to load its configuration.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -100,7 +99,7 @@ pub(super) fn takes_over(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
     cluster.api().apply(&objects::pool("lan", json!([{"start": pool_address(0).to_string()}])))?;
     cluster.api().apply(&objects::policy("all"))?;
-    cluster.start_agent(1, &["--hold-time", &format!("{}s", HOLD.as_secs())])?;
+    cluster.start_agent(1, &["--datapath-timeout", &format!("{}s", DATAPATH_TIMEOUT.as_secs())])?;
     cluster.wait_agents()?;
     let pods = cluster.add_pods(&[1])?;
     let vip = cluster.serve("web", &pods)?;
@@ -112,7 +111,7 @@ pub(super) fn takes_over(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.agent("n1")?.kill();
     let is_answered =
         |vip: Ipv4Addr| Ok(!wire::arp_answers(cluster.lab.client(), vip, Duration::from_millis(100))?.is_empty());
-    wait_for("the datapath stops answering ARP for the VIP", HOLD * 3, || Ok(!is_answered(vip)?))?;
+    wait_for("the datapath stops answering ARP for the VIP", DATAPATH_TIMEOUT * 3, || Ok(!is_answered(vip)?))?;
 
     cluster.control.kubectl_checked(&["create", "namespace", NAMESPACE])?;
     apply(&cluster, "kinds", &definitions())?;

@@ -48,7 +48,7 @@ pub fn all() -> Vec<Case> {
         case("every_gateway_listener_is_reachable_by_hostname", found_by_name),
         case("dns_records_follow_service_ip_change", followed),
         case("deleting_service_removes_only_its_dns_records", forgotten),
-        Case::new(Suite::Ecosystem, "metallb_takes_over_vip_after_datapath_hold_time_expires", metallb::takes_over)
+        Case::new(Suite::Ecosystem, "metallb_takes_over_vip_after_datapath_timeout_expires", metallb::takes_over)
             .limit(180),
         Case::new(Suite::Ecosystem, "firewalld_needs_passthrough_mode_and_explain_reports_it", firewalld::both_modes)
             .limit(300),

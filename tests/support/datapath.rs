@@ -26,7 +26,7 @@ use anyhow::ensure;
 use crate::support::lab::{Lab, Node, POD_PORT, Pod, node_address, node_mac};
 
 pub(crate) const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 25, 150, 222));
-const HOLD: Duration = Duration::from_secs(600);
+const DATAPATH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The datapath of one node. The test controls it directly, without an agent.
 pub(crate) struct Machine<'l> {
@@ -77,7 +77,7 @@ impl<'l> Machine<'l> {
 
     pub(crate) fn attach_to(&mut self, link: &Link) -> anyhow::Result<AttachMode> {
         let mode = self.node.namespace.run(|| self.forwarder.attach(link))?;
-        self.forwarder.restart_hold_timer(HOLD)?;
+        self.forwarder.restart_datapath_timeout(DATAPATH_TIMEOUT)?;
         Ok(mode)
     }
 

@@ -55,7 +55,7 @@ fn confined(scope: &mut Scope, kernel: &str) -> anyhow::Result<()> {
     let profile = nodes.execute(NODE, &Order::Read(format!("/proc/{process}/attr/apparmor/current").into()))?;
     ensure!(profile.trim() == "container (enforce)", "the agent's profile is {profile}");
 
-    // Without cleanup, the datapath would keep answering for the whole hold time.
+    // Without cleanup, the datapath would keep answering for the whole datapath timeout.
     nodes.execute(NODE, &Order::Contained(cleanup))?;
     wait_for("the node is clean", WAIT_TIMEOUT, || {
         Ok(wire::arp_answers(nodes.cluster.lab.client(), vip, Duration::from_millis(500))?.is_empty())

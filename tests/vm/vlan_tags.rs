@@ -91,7 +91,7 @@ fn tags_are_seen(scope: &mut Scope) -> anyhow::Result<()> {
         ..Forwarding::default()
     };
     datapath.apply(&plan, Moment(monotonic()))?;
-    datapath.restart_hold_timer(4 * WAIT_TIMEOUT)?;
+    datapath.restart_datapath_timeout(4 * WAIT_TIMEOUT)?;
 
     let answers = |address| wire::arp_answers(&client, address, Duration::from_millis(500));
     wait_for("untagged ARP requests for the VIP are answered", WAIT_TIMEOUT, || Ok(!answers(VIP)?.is_empty()))?;

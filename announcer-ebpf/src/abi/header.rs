@@ -34,7 +34,7 @@ pub struct Runtime {
     pub flow_hash_key: [u64; 4],
     /// The time until which the datapath keeps forwarding without its agent, as CLOCK_MONOTONIC in ns.
     ///
-    /// This is the end of the datapath hold time. After it, the node behaves as if announcer were not installed. 0
+    /// This is the end of the datapath timeout. After it, the node behaves as if announcer were not installed. 0
     /// means that the datapath has not been started.
     pub deadline: u64,
     /// A bit set of `RUNTIME_*` flags. While any flag is set, all packets take the slow path.

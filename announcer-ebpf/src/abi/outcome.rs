@@ -36,7 +36,7 @@ outcomes! {
     /// Passed to the kernel unchanged: not addressed to a VIP, or a packet type that announcer does not handle.
     #[default]
     NotOurs = "not_ours",
-    /// Passed to the kernel: the agent has been down for longer than the datapath hold time.
+    /// Passed to the kernel: the agent has been down for longer than the datapath timeout.
     Expired = "expired",
     /// Passed to the kernel: the Service, or another Service on the same VIP, is handled by kube-proxy or Cilium.
     Passthrough = "passthrough",

@@ -1,4 +1,4 @@
-//! Counters, the clock and the hold time.
+//! Counters, the clock and the datapath timeout.
 
 use announcer_ebpf::abi::{Outcome, OutcomeSet, RUNTIME_EXPIRED, TICK_SHIFT, Ticks, VipCounters};
 
@@ -92,7 +92,7 @@ pub(super) fn count_replied(index: u32, skb: Skb) {
 }
 
 /// Returns the current time, or `None` if the agent has been absent for longer than the datapath may keep forwarding
-/// without it (the hold time).
+/// without it (the datapath timeout).
 ///
 /// In that case, the function also sets [`RUNTIME_EXPIRED`], so that code paths that do not read the clock stop
 /// forwarding as well.

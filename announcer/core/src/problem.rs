@@ -66,7 +66,7 @@ pub enum ProblemKind {
     AttachFailed,
     /// The forwarding plan cannot be written to the BPF maps.
     MapUpdateFailed,
-    /// The agent cannot extend the time for which the datapath keeps forwarding without it (`--hold-time`).
+    /// The agent cannot extend the time for which the datapath keeps forwarding without it (`--datapath-timeout`).
     DeadlineUpdateFailed,
     /// The agent's liveness timestamp cannot be written to the datapath.
     TimestampUpdateFailed,

@@ -88,7 +88,7 @@ fn exit_on_panic() {
         print(panic);
         eprintln!(
             "announcer: this is a bug; please report it with the output above. Until the agent restarts, this node \
-             keeps forwarding traffic for up to --hold-time"
+             keeps forwarding traffic for up to --datapath-timeout"
         );
         std::process::exit(101);
     }));

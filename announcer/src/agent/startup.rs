@@ -202,7 +202,7 @@ async fn serve(
     };
     info!(node = settings.node_name, adopted, version = env!("CARGO_PKG_VERSION"), "agent started");
     let allocator = Allocator::start(api.client.clone(), settings.namespace.clone(), settings.node_name.clone());
-    let speaker = Speaker::new(settings.bgp_passwords.clone(), settings.hold_time, adopted);
+    let speaker = Speaker::new(settings.bgp_passwords.clone(), settings.datapath_timeout, adopted);
     let heartbeat = HeartbeatTask::new(api.client.clone(), settings.namespace.clone(), speaker.shared_states());
     let linux = Linux {
         node_name: settings.node_name.clone(),
@@ -242,7 +242,7 @@ async fn serve(
 fn driver_settings(settings: &Settings, max_flows: u32) -> driver::Settings {
     driver::Settings {
         node_name: settings.node_name.clone(),
-        hold_time: settings.hold_time,
+        datapath_timeout: settings.datapath_timeout,
         detection_time: settings.failure_detection_time,
         conflict_detection: settings.conflict_detection == ConflictDetection::Yes,
         classless: settings.classless,

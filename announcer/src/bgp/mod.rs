@@ -87,9 +87,9 @@ pub(crate) struct Speaker {
     /// The desired state of the interface that exports VIPs to the node's routing daemon. `None` until the first BGP
     /// plan is applied.
     host_link: Option<watch::Sender<Option<HostLinkPlan>>>,
-    /// How long the datapath keeps forwarding without its agent (`--hold-time`). VIPs that are exported to the node's
-    /// routing daemon get this address lifetime, so they expire when forwarding stops.
-    hold_time: Duration,
+    /// How long the datapath keeps forwarding without its agent (`--datapath-timeout`). VIPs that are exported to the
+    /// node's routing daemon get this address lifetime, so they expire when forwarding stops.
+    datapath_timeout: Duration,
     /// Whether the agent has restarted while its datapath kept running. If so, peers may still hold stale routes from
     /// the previous run.
     is_restart: bool,
@@ -97,9 +97,9 @@ pub(crate) struct Speaker {
 
 impl Speaker {
     /// Creates a speaker without sessions. `passwords` is a directory with one file per TCP MD5 password.
-    pub(crate) fn new(passwords: PathBuf, hold_time: Duration, is_restart: bool) -> Self {
+    pub(crate) fn new(passwords: PathBuf, datapath_timeout: Duration, is_restart: bool) -> Self {
         let (sessions, states) = (BTreeMap::new(), States::default());
-        Self { passwords, sessions, states, refused: BTreeMap::new(), host_link: None, hold_time, is_restart }
+        Self { passwords, sessions, states, refused: BTreeMap::new(), host_link: None, datapath_timeout, is_restart }
     }
 
     /// Returns a handle through which another task can read the sessions' statistics.
@@ -187,7 +187,7 @@ impl Speaker {
             // Keep the addresses from the previous agent run until this node can serve.
             None if plan.is_able || plan.host_link.is_none() => {
                 let (sender, wanted) = watch::channel(plan.host_link.clone());
-                tokio::spawn(keep_host_link(wanted, self.hold_time, self.states.clone()));
+                tokio::spawn(keep_host_link(wanted, self.datapath_timeout, self.states.clone()));
                 self.host_link = Some(sender);
             }
             None => {}

@@ -84,9 +84,9 @@ pub struct Settings {
     pub namespace: String,
 
     /// How long the datapath keeps forwarding traffic while the agent is down
-    #[arg(long, env = "ANNOUNCER_HOLD_TIME", value_name = "TIME", value_parser = value::hold_time)]
+    #[arg(long, env = "ANNOUNCER_DATAPATH_TIMEOUT", value_name = "TIME", value_parser = value::datapath_timeout)]
     #[arg(default_value = "10m")]
-    pub hold_time: Duration,
+    pub datapath_timeout: Duration,
 
     /// How long another node must be silent before this node takes over its VIPs and new flows, from 100ms to 10s;
     /// raise it on Wi-Fi, powerline and busy hypervisors

@@ -37,7 +37,7 @@ fn default_settings_match_documented_values() {
     assert_eq!(settings.listen, "127.0.0.1:7962".parse().unwrap());
     assert_eq!(settings.namespace, "announcer-system");
     assert_eq!(settings.peer_port, 7962);
-    assert_eq!(settings.hold_time, Duration::from_secs(600));
+    assert_eq!(settings.datapath_timeout, Duration::from_secs(600));
     assert_eq!(settings.failure_detection_time, Duration::from_millis(120));
     assert_eq!(settings.failure_detection_time, Timing::DEFAULT_DETECTION_TIME);
     assert_eq!(settings.classless, Classless::Auto);
@@ -48,14 +48,14 @@ fn default_settings_match_documented_values() {
 #[test]
 fn config_file_values_apply_when_flags_are_absent() {
     let file = file(
-        "# settings\nnode-name: from-file\ninterface: [eth0, 'en.*']\nhold-time: 90s\nflows: 4096\nclassless: no\n\
-         run-dir: /run/x\nlisten: 0.0.0.0:1\nlog-format: json\nunserved-ports: drop\nreply: leader\n\
+        "# settings\nnode-name: from-file\ninterface: [eth0, 'en.*']\ndatapath-timeout: 90s\nflows: 4096\n\
+         classless: no\nrun-dir: /run/x\nlisten: 0.0.0.0:1\nlog-format: json\nunserved-ports: drop\nreply: leader\n\
          failure-detection-time: 500ms\n",
     );
     let settings = Settings::merge(&flags(&[]), &file).unwrap();
     assert_eq!(settings.node_name, "from-file");
     assert_eq!(names(&settings), ["eth0", "en.*"]);
-    assert_eq!(settings.hold_time, Duration::from_secs(90));
+    assert_eq!(settings.datapath_timeout, Duration::from_secs(90));
     assert_eq!(settings.failure_detection_time, Duration::from_millis(500));
     assert_eq!(settings.flows, 4096);
     assert_eq!(settings.classless, Classless::No);
@@ -124,8 +124,8 @@ fn missing_kubeconfig_error_includes_path() {
 #[rstest]
 #[case::unknown_key("node-nam: n1", "node-nam", "line 1")]
 #[case::bad_expression("flows: 2048\ninterface: 'eth['", "eth[", "line 2")]
-#[case::bad_time("hold-time: soon", "10m", "line 1")]
-#[case::time_too_short("hold-time: 1s", "2s", "line 1")]
+#[case::bad_time("datapath-timeout: soon", "10m", "line 1")]
+#[case::time_too_short("datapath-timeout: 1s", "2s", "line 1")]
 #[case::detection_too_short("failure-detection-time: 99ms", "100ms to 10s", "line 1")]
 #[case::detection_without_unit("failure-detection-time: 120", "500ms", "line 1")]
 #[case::bad_listen("listen: here", "127.0.0.1:7962", "line 1")]
@@ -147,7 +147,7 @@ fn invalid_config_file_is_rejected_with_line_number_and_hint(
 
 #[rstest]
 #[case::expression(&["--interface", "eth["], "regular expression")]
-#[case::time(&["--hold-time=-5m"], "10m")]
+#[case::time(&["--datapath-timeout=-5m"], "10m")]
 #[case::detection_too_long(&["--failure-detection-time=11s"], "100ms to 10s")]
 #[case::namespace(&["--namespace", "Not_One"], "announcer-system")]
 fn invalid_flag_is_rejected_with_hint(#[case] line: &[&str], #[case] says: &str) {

@@ -56,11 +56,11 @@ pub enum LogFormat {
     Json,
 }
 
-/// Valid range of `--hold-time`, which is how long the datapath keeps forwarding while the agent is down.
+/// Valid range of `--datapath-timeout`, which is how long the datapath keeps forwarding while the agent is down.
 ///
 /// The agent restarts this timer periodically. With a shorter time, the timer could expire while the agent is merely
 /// busy. With a longer time, a node whose agent is down would forward traffic based on very stale state.
-const HOLD_TIMES: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(24 * 3600);
+const DATAPATH_TIMEOUTS: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(24 * 3600);
 
 /// Valid range of the number of flow table entries. At the maximum size, the table uses 2.25 GiB of kernel memory.
 const FLOWS: RangeInclusive<u32> = 1_024..=16_777_216;
@@ -80,8 +80,8 @@ pub(super) fn forwarding() -> impl TypedValueParser<Value = ForwardingMode> {
         .map(|text| if text == "dsr" { ForwardingMode::Dsr } else { ForwardingMode::Passthrough })
 }
 
-pub(super) fn hold_time(text: &str) -> Result<Duration, String> {
-    duration(text, &HOLD_TIMES, "expected a duration from 2s to 24h, such as 10m or 90s")
+pub(super) fn datapath_timeout(text: &str) -> Result<Duration, String> {
+    duration(text, &DATAPATH_TIMEOUTS, "expected a duration from 2s to 24h, such as 10m or 90s")
 }
 
 pub(super) fn failure_detection_time(text: &str) -> Result<Duration, String> {

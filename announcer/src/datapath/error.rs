@@ -33,8 +33,8 @@ pub enum Error {
     Layout { path: PathBuf, found: String, expected: String },
     #[error(
         "announcer {version} (BPF map layout {own}) cannot upgrade the datapath installed by {previous} (layout \
-         {layout}): {why}. The old datapath keeps forwarding until --hold-time expires. To keep connections, roll \
-         back. Otherwise, run `announcer cleanup` on this node and restart the agent. The cleanup breaks \
+         {layout}): {why}. The old datapath keeps forwarding until --datapath-timeout expires. To keep connections, \
+         roll back. Otherwise, run `announcer cleanup` on this node and restart the agent. The cleanup breaks \
          connections to the node's pods",
         version = env!("CARGO_PKG_VERSION")
     )]

@@ -41,8 +41,8 @@
 //! accepted a connection on its port.
 //!
 //! The exemption for egress must end when the datapath stops translating, or the pod's IP would reach the LAN. The
-//! elements of `egress4` therefore expire with the hold time. conntrack keeps its decision for an open flow, and no
-//! rule can delete the entry, so such a flow moves to another zone. There, it gets a new entry and is masqueraded. A
+//! elements of `egress4` therefore expire with the datapath timeout. conntrack keeps its decision for an open flow, and
+//! no rule can delete the entry, so such a flow moves to another zone. There, it gets a new entry and is masqueraded. A
 //! running agent also deletes the entries, because they would apply again if the pod regained egress. It waits until
 //! the datapath has removed the pod. Until then, a response would re-create the entry, without the label and without
 //! NAT.

@@ -9,7 +9,7 @@ tests/ecosystem/chart/settings.rs compares them with the agent's parser.
 {{- $text := index . 1 }}
 {{- $valid := true }}
 {{- $expected := "" }}
-{{- if eq $name "hold-time" }}
+{{- if eq $name "datapath-timeout" }}
 {{- $time := include "announcer.nanoseconds" $text | float64 }}
 {{- $valid = and (ge $time 2e9) (le $time 86400e9) }}
 {{- $expected = "a duration from 2s to 24h, such as 10m or 90s" }}

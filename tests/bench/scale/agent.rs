@@ -100,7 +100,7 @@ pub(super) fn measure(nodes: u8, services: u32, changes: u32) -> Result<Row> {
     node.namespace.run(|| forwarder.attach(&link))?;
     let settings = driver::Settings {
         node_name: node.name.clone(),
-        hold_time: Duration::from_secs(600),
+        datapath_timeout: Duration::from_secs(600),
         max_flows: DEFAULT_FLOWS,
         ..driver::Settings::default()
     };

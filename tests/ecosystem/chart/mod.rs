@@ -136,7 +136,8 @@ fn every_value(cluster: &mut Cluster) -> anyhow::Result<()> {
         "policies": {"lan": {"loadBalancerIPs": true, "interfaces": ["eth0"]}},
         "settings": {
             "interface": ["eth0", "bond[0-9]+"], "attach-mode": "native", "bpffs": "/sys/fs/bpf/other",
-            "run-dir": "/run/other", "listen": "0.0.0.0:9000", "peer-port": 7000, "hold-time": "5m", "classless": false,
+            "run-dir": "/run/other", "listen": "0.0.0.0:9000", "peer-port": 7000, "datapath-timeout": "5m",
+            "classless": false,
             "classes": ["io.cilium/l2-announcer"], "unserved-ports": "drop", "conflict-detection": "no", "reply": "leader",
             "flows": 16_777_216, "log-format": "json", "log": "debug",
         },

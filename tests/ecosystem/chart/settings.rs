@@ -10,7 +10,7 @@ use super::Renderer;
 /// Valid and invalid values for each setting that is not an enum, at the edges of its syntax and range.
 #[rustfmt::skip]
 const SAMPLES: &[(&str, &[&str])] = &[
-    ("hold-time", &[
+    ("datapath-timeout", &[
         "10m", "banana", "", "600", "2s", "1999ms", "24h", "24h1ns", "1d", "-5m", "+5m", "5m ago", "1h30m", "30m1h",
         "1m1m", "1h 30m", "1h, 30m", "1h,30m", "1h,", "1.5h", "1,5h", "1.5h10m", "1h0.5m", "2 minutes", "5M", "5mx",
         "5m ", "1m500ms", "3000000µs", "00:10:00", "0:0:2.5", "10:00", "PT10M", "pt1h0.5m", "PT3000MS", "P1D",

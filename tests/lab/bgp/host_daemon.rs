@@ -25,9 +25,9 @@ const LINK: &str = "announcer0";
 const OTHERS: &str = "192.0.2.77";
 /// A TCP port on which each node listens on the wildcard address.
 const HOST_PORT: u16 = 9_999;
-/// Value of the agents' `--hold-time` flag, which is unrelated to the BGP hold time. It determines how long the VIPs
-/// remain on the host interface after an agent stops, so it must cover an agent restart on a busy machine.
-const HOLD: Duration = Duration::from_secs(45);
+/// Value of the agents' `--datapath-timeout` flag. It determines how long the VIPs remain on the host interface after
+/// an agent stops, so it must cover an agent restart on a busy machine.
+const DATAPATH_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// BIRD configuration for OSPFv2 and OSPFv3 that imports only VIPs.
 const OSPF: &str = r#"
@@ -82,8 +82,8 @@ pub(super) fn own_daemon(scope: &mut Scope) -> anyhow::Result<()> {
     ] {
         routed.cluster.api().apply(&json!({"kind": kind, "metadata": {"name": name}, "spec": spec}))?;
     }
-    let hold_time = format!("{}s", HOLD.as_secs());
-    let flags = ["--hold-time", &hold_time];
+    let datapath_timeout = format!("{}s", DATAPATH_TIMEOUT.as_secs());
+    let flags = ["--datapath-timeout", &datapath_timeout];
     routed.cluster.restart_agents(&flags)?;
     let vips = routed.serve_both()?;
     let (lab, by_bgp) = (&routed.cluster.lab, from_page(NODE_BIRD)?);
@@ -136,7 +136,7 @@ pub(super) fn own_daemon(scope: &mut Scope) -> anyhow::Result<()> {
     // If the agent stays down, the kernel expires the addresses.
     routed.cluster.agent("n3")?.kill();
     for vip in &vips {
-        wait_paths(&routed, *vip, 2, HOLD + WITHIN)?;
+        wait_paths(&routed, *vip, 2, DATAPATH_TIMEOUT + WITHIN)?;
         let renewed = routed.cluster.lab.node(2).namespace.text(&format!("ip -o address show {LINK} to {vip}"))?;
         ensure!(!renewed.is_empty(), "{vip} also expired on n2, whose agent is running");
     }

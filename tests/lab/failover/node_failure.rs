@@ -28,7 +28,7 @@ pub(crate) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "vip_fails_over_from_disconnected_leader_and_does_not_move_back", cut_off)
             .group("agents")
             .limit(150),
-        Case::new(Suite::Lab, "datapath_stops_forwarding_when_agent_is_down_longer_than_hold_time", deadline).limit(90),
+        Case::new(Suite::Lab, "forwarding_stops_when_agent_is_down_longer_than_datapath_timeout", deadline).limit(90),
         Case::new(Suite::Lab, "out_of_service_taint_resets_connections_to_powered_off_node", out_of_service)
             .limit(120)
             .long(),
@@ -126,11 +126,11 @@ fn out_of_service(scope: &mut Scope) -> anyhow::Result<()> {
 }
 
 fn deadline(scope: &mut Scope) -> anyhow::Result<()> {
-    const HOLD: Duration = Duration::from_secs(4);
+    const DATAPATH_TIMEOUT: Duration = Duration::from_secs(4);
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
     cluster.api().apply(&objects::pool("lan", json!([{"cidr": "10.25.150.192/27"}])))?;
     cluster.api().apply(&objects::policy("all"))?;
-    cluster.start_agent(1, &["--hold-time", &format!("{}s", HOLD.as_secs())])?;
+    cluster.start_agent(1, &["--datapath-timeout", &format!("{}s", DATAPATH_TIMEOUT.as_secs())])?;
     cluster.wait_agents()?;
     let pods = cluster.add_pods(&[1])?;
     let vip = cluster.serve("web", &pods)?;
@@ -139,7 +139,7 @@ fn deadline(scope: &mut Scope) -> anyhow::Result<()> {
     let answers = || wire::arp_answers(client, vip, Duration::from_millis(100));
 
     // A running agent keeps extending the deadline.
-    let end = Instant::now() + 2 * HOLD;
+    let end = Instant::now() + 2 * DATAPATH_TIMEOUT;
     while Instant::now() < end {
         ensure!(!answers()?.is_empty(), "the VIP is not answered although the agent runs");
     }
@@ -148,7 +148,7 @@ fn deadline(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.agent("n1")?.kill();
     let client = cluster.lab.client();
     traffic::fetch(client, (vip, 80).into(), FETCH_TIMEOUT)?;
-    wait_for("the VIP is answered no more", HOLD + Duration::from_secs(5), || {
+    wait_for("the VIP is answered no more", DATAPATH_TIMEOUT + Duration::from_secs(5), || {
         Ok(wire::arp_answers(client, vip, Duration::from_millis(100))?.is_empty())
     })?;
     ensure!(traffic::fetch(client, (vip, 80).into(), FETCH_TIMEOUT).is_err(), "the VIP is served past the deadline");
@@ -170,7 +170,7 @@ fn deadline(scope: &mut Scope) -> anyhow::Result<()> {
     node.text("nft delete table ip heir")?;
 
     // A new agent resumes serving the VIP.
-    cluster.start_agent(1, &["--hold-time", "4s"])?;
+    cluster.start_agent(1, &["--datapath-timeout", "4s"])?;
     cluster.wait_agents()?;
     cluster.wait_served(vip)
 }

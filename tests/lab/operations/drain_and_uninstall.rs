@@ -91,7 +91,7 @@ fn uninstalled(scope: &mut Scope) -> anyhow::Result<()> {
         served.cluster.agent(&leader)?.terminate(EXIT_TIMEOUT)?;
         ensure!(served.answered_by()? != leader, "the agent on {leader} exited before failover");
     }
-    // No other node can take over, so the last datapath keeps running for the hold time.
+    // No other node can take over, so the last datapath keeps running for the datapath timeout.
     let last = served.answered_by()?;
     served.cluster.agent(&last)?.terminate(EXIT_TIMEOUT)?;
     load.wait_more(100)?;

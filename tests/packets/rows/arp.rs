@@ -93,7 +93,7 @@ fn requests() -> Vec<Row> {
         })
         .ingress(request(BROADCAST, CLIENT, NODE_ADDRS[0]), pass(NotOurs))
         .ingress(request(BROADCAST, CLIENT, STRANGER), pass(NotOurs)),
-        Row::new("ARP request is passed to the stack after datapath hold time expires", Rig::led)
+        Row::new("ARP request is passed to the stack after datapath timeout expires", Rig::led)
             .then("the agent is silent", super::deadline::silent)
             .ingress(request(BROADCAST, CLIENT, VIP), pass(Expired))
             .then("another node becomes leader", |rig| rig.led_elsewhere())

@@ -71,7 +71,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         .ingress(from_router(control(up, 0, b"annc")), pass(NotOurs)),
         Row::new("BFD packet is passed to the stack when no router is configured", busy)
             .ingress(from_router(control(up, 0, b"annc")), pass(NotOurs)),
-        Row::new("BFD is not answered after datapath hold time expires", |rig| {
+        Row::new("BFD is not answered after datapath timeout expires", |rig| {
             asked(rig)?;
             let runtime = rig.read_runtime()?;
             rig.runtime(Runtime { flags: RUNTIME_EXPIRED, ..runtime })

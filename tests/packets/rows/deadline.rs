@@ -1,5 +1,5 @@
-//! Tests for hold time expiry. If the agent does not extend its deadline in time, the datapath passes all traffic
-//! unmodified.
+//! Tests for datapath timeout expiry. If the agent does not extend its deadline in time, the datapath passes all
+//! traffic unmodified.
 
 use announcer_ebpf::abi::{
     Outcome::{DeliveredNew, DropUnknownService, EchoAnswered, Expired, NotOurs},
@@ -19,7 +19,7 @@ use super::{
     select_node::on_node_one as leader,
 };
 
-/// Simulates an agent that has been absent for longer than the hold time, which is how long the datapath keeps
+/// Simulates an agent that has been absent for longer than the datapath timeout, which is how long the datapath keeps
 /// forwarding without its agent. Moves the datapath's deadline into the past.
 pub fn silent(rig: &mut Rig) -> Result<()> {
     let runtime = rig.read_runtime()?;
@@ -52,10 +52,10 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let last_resort = handed(handover::data(lan), 2, HANDED, LAST_RESORT);
     let new = || delivered(DeliveredNew, lan.at_pod(syn.clone(), 0));
     vec![
-        Row::new("new flow is passed to the stack after datapath hold time expires", here)
+        Row::new("new flow is passed to the stack after datapath timeout expires", here)
             .then("the agent is silent", silent)
             .ingress(syn.clone(), pass(Expired)),
-        Row::new("datapath stops forwarding when agent has been down longer than hold time", leader)
+        Row::new("datapath stops forwarding when agent has been down longer than datapath timeout", leader)
             .then("the agent is silent", silent)
             .ingress(ping(lan), pass(Expired))
             .then("the flag is set", |rig| {
@@ -72,22 +72,22 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .then("deadline 0", never_enabled)
             .ingress(last_resort.clone(), dropped(DropUnknownService))
             .ingress(last_resort, pass(Expired)),
-        Row::new("datapath resumes forwarding when agent returns after hold time expired", here)
+        Row::new("datapath resumes forwarding when agent returns after datapath timeout expired", here)
             .then("the agent is silent", silent)
             .ingress(ping(lan), pass(Expired))
             .ingress(syn.clone(), pass(Expired))
             .then("the agent extends the deadline", pushed)
             .ingress(ping(lan), answered(EchoAnswered, pong))
             .ingress(syn.clone(), new()),
-        Row::new("reply is not translated after datapath hold time expires", here)
+        Row::new("reply is not translated after datapath timeout expires", here)
             .ingress(syn.clone(), new())
             .then("the agent is silent", silent)
             .egress(Packet::tcp(lan.pod(0), (CLIENT_MAC, lan.client, CLIENT_PORT)), pass(Expired)),
-        Row::new("non-VIP traffic is passed to the stack after datapath hold time expires", leader)
+        Row::new("non-VIP traffic is passed to the stack after datapath timeout expires", leader)
             .then("the agent is silent", silent)
             .ingress(ping(lan), pass(Expired))
             .ingress(Packet::tcp(lan.from(), (OWN, lan.nodes[0], 22)), pass(NotOurs)),
-        Row::new("leader forwards packets until datapath hold time expires", leader)
+        Row::new("leader forwards packets until datapath timeout expires", leader)
             .ingress(data.clone(), forwarded(data.forwarded(OWN, NODE_MACS[1]))),
     ]
 }

@@ -300,7 +300,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(peer_request(lan, 0, YIELD_REQUEST, 1), judged(ProbeAnswered, right::<0, ALIVE, 1>))
             .ingress(peer_request(lan, 0, YIELD_REQUEST, 0), judged(ProbeAnswered, right::<0, ALIVE, 1>))
             .then("this node is still the leader", leading),
-        Row::new("liveness probes are not answered after datapath hold time expires", keyed)
+        Row::new("liveness probes are not answered after datapath timeout expires", keyed)
             .then("the agent is silent", super::deadline::silent)
             .ingress(probe, pass(Expired)),
     ];

@@ -135,5 +135,5 @@ pub const CHECKS: &[Check] = &[
     ("packet capture does not affect packet handling", fast_path::capture_does_not_affect_packets),
     ("debug build logs one line per VIP frame", debug_lines::debug_build_logs_each_vip_frame),
     ("embedded BPF object has no debug logging", debug_lines::embedded_object_has_no_debug_logging),
-    ("leader detects hold time expiry within 256 packets", deadline::leader_detects_expiry_within_256_packets),
+    ("leader detects datapath timeout expiry within 256 packets", deadline::leader_detects_expiry_within_256_packets),
 ];

@@ -133,7 +133,7 @@ fn asked() -> Vec<Row> {
         Row::new("routed or corrupt Neighbor Solicitation is not answered", Rig::led)
             .ingress(forwarded, pass(NotOurs))
             .ingress(broken, pass(NotOurs)),
-        Row::new("Neighbor Solicitation is passed to the stack after datapath hold time expires", Rig::led)
+        Row::new("Neighbor Solicitation is passed to the stack after datapath timeout expires", Rig::led)
             .then("the agent is silent", super::deadline::silent)
             .ingress(asked, pass(Expired)),
     ]

@@ -222,8 +222,8 @@ fn untranslated(first: Ends) -> Vec<Row> {
             .then("the Service is dual-stack", add_node_port_of_other_family)
             .ingress(direct(lan.nodes[0], NODE_PORT), pass(NotOurs))
             .egress(server.datagram(), pass(ReplyNotOurs)),
-        Row::new("outgoing packet is unmodified after hold time", with_egress)
-            .then("the hold time ends", |rig| {
+        Row::new("outgoing packet is unmodified after datapath timeout", with_egress)
+            .then("the datapath timeout expires", |rig| {
                 let runtime = rig.read_runtime()?;
                 rig.runtime(Runtime { deadline: 1, ..runtime })
             })

@@ -76,7 +76,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(to_mac(BROADCAST), dropped(DropSourceRange))
             .ingress(to_mac([0x33, 0x33, 0, 0, 0, 1]), dropped(DropSourceRange))
             .ingress(to_mac(NODE_MACS[1]), dropped(DropSourceRange))
-            .then("the hold time expires", silent)
+            .then("the datapath timeout expires", silent)
             .ingress(to_mac(BROADCAST), pass(NotOurs)),
         Row::new("source ranges are enforced in passthrough mode", |rig| {
             only(subnet)(rig)?;
@@ -170,7 +170,7 @@ pub fn stacked_tags(lan: &'static Lan) -> Vec<Row> {
             .send(Hook::Ingress, to_node(&[PRIORITY_TAG; 8]), pass(NotOurs))
             .send(Hook::Ingress, to_vip(&[PRIORITY_TAG, VLAN_25]), pass(NotOurs))
             .send(Hook::Ingress, from_vip.bytes_with_tags(&[VLAN_25]), pass(NotOurs))
-            .then("the hold time expires", silent)
+            .then("the datapath timeout expires", silent)
             .send(Hook::Ingress, to_vip(&[PRIORITY_TAG]), pass(NotOurs)),
     ]
 }

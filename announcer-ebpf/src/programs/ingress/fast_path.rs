@@ -189,7 +189,7 @@ fn forward<H: Hook, const V6: bool>(
     count_forwarded(vip, frame_len::<V6>(ip));
     // The deadline must be noticed even by a CPU that only forwards, so check the clock for one packet in 256.
     if count(Outcome::Forwarded) & 0xFF == 0 {
-        check_hold_time();
+        check_datapath_timeout();
     }
     hook.into_action(Outcome::Forwarded, false)
 }
@@ -235,8 +235,8 @@ fn deliver<H: Hook, const V6: bool>(hook: H, tables: Tables, ip: PacketPointer, 
 }
 
 /// Marks the datapath as expired if the agent has been absent for longer than the datapath may keep forwarding without
-/// it (the hold time).
+/// it (the datapath timeout).
 #[inline(never)]
-fn check_hold_time() {
+fn check_datapath_timeout() {
     now();
 }

@@ -78,7 +78,7 @@ fn has_priority_tag(frame: PacketPointer) -> bool {
         && u16::from_be(frame.read(ethernet::LEN)) & ethernet::VLAN_ID == 0
 }
 
-/// Returns the index of the packet's destination VIP, or `None` if there is none or the hold time has expired.
+/// Returns the index of the packet's destination VIP, or `None` if there is none or the datapath timeout has expired.
 #[inline(always)]
 fn destination_vip(frame: PacketPointer) -> Option<u32> {
     let vip = find_vip(ip::destination_in(frame)?)?;

@@ -1,6 +1,7 @@
 //! Keeps a passthrough VIP on a leader whose agent is absent, as during a slow image pull.
 //!
-//! kube-proxy or Cilium forwards the traffic, so the VIP works until its Service changes or the hold time ends.
+//! kube-proxy or Cilium forwards the traffic, so the VIP works until its Service changes or the datapath timeout
+//! expires.
 
 use std::time::Duration;
 
@@ -38,6 +39,6 @@ pub(super) fn absent_since(
 
 /// Returns when `node` must give up its VIPs, or `None` if its agent is not absent.
 pub(super) fn deadline(state: &ClusterState, node: &str, settings: &ElectionSettings) -> Option<Moment> {
-    // The agent may have restarted the hold timer a tenth of the hold time before it crashed.
-    Some(state.membership.datapath_of(node).agent_absence?.after(settings.hold_time * 3 / 4))
+    // Up to a tenth of the datapath timeout may already have passed when the agent crashed.
+    Some(state.membership.datapath_of(node).agent_absence?.after(settings.datapath_timeout * 3 / 4))
 }

@@ -2,7 +2,7 @@
 //!
 //! If only that node's agent has failed, its datapath still answers for the VIPs, and this node cannot send it a yield
 //! request without the key. The datapath also yields to gratuitous ARP and unsolicited Neighbor Advertisements, but
-//! only for 10 s at a time. This node therefore repeats them until the other agent returns or its datapath's hold time
+//! only for 10 s at a time. This node therefore repeats them until the other agent returns or its datapath timeout
 //! expires.
 
 use std::{
@@ -23,14 +23,14 @@ impl KeylessFailovers {
     /// Returns the VIPs whose gratuitous ARP or Neighbor Advertisement must be repeated.
     ///
     /// Call this method before the failovers in `election` are applied to `state`, while `state` still lists the former
-    /// leaders. `vips` are those that have just been planned. `hold_time` is how long a datapath keeps forwarding
-    /// without its agent.
+    /// leaders. `vips` are those that have just been planned. `datapath_timeout` is how long a datapath keeps
+    /// forwarding without its agent.
     pub fn update(
         &mut self,
         election: &Election,
         vips: &BTreeSet<IpAddr>,
         state: &ClusterState,
-        hold_time: Duration,
+        datapath_timeout: Duration,
         now: Moment,
     ) -> BTreeSet<IpAddr> {
         if state.membership.peering().error.is_none() {
@@ -50,7 +50,7 @@ impl KeylessFailovers {
             election.vips.get(vip).is_some_and(|decision| !decision.leader_links.is_empty())
                 && state.membership.contains(former_leader)
                 && !state.membership.is_alive(former_leader, now)
-                && now.since(*since) < hold_time
+                && now.since(*since) < datapath_timeout
         });
         self.0.keys().copied().collect()
     }
@@ -65,7 +65,7 @@ mod tests {
     };
 
     const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
-    const HOLD_TIME: Duration = Duration::from_secs(600);
+    const DATAPATH_TIMEOUT: Duration = Duration::from_secs(600);
 
     fn at(seconds: u64) -> Moment {
         Moment(Duration::from_secs(seconds))
@@ -103,16 +103,16 @@ mod tests {
     fn gratuitous_arp_is_repeated_if_old_leader_cannot_be_notified() {
         let (mut state, mut election) = failover();
         let mut failovers = KeylessFailovers::default();
-        assert_eq!(failovers.update(&election, &[VIP].into(), &state, HOLD_TIME, at(30)), [VIP].into());
+        assert_eq!(failovers.update(&election, &[VIP].into(), &state, DATAPATH_TIMEOUT, at(30)), [VIP].into());
         record(&mut state, &mut election);
-        assert_eq!(failovers.update(&election, &[VIP].into(), &state, HOLD_TIME, at(600)), [VIP].into());
-        assert_eq!(failovers.update(&election, &[VIP].into(), &state, HOLD_TIME, at(630)), BTreeSet::new());
+        assert_eq!(failovers.update(&election, &[VIP].into(), &state, DATAPATH_TIMEOUT, at(600)), [VIP].into());
+        assert_eq!(failovers.update(&election, &[VIP].into(), &state, DATAPATH_TIMEOUT, at(630)), BTreeSet::new());
 
         let (mut state, mut election) = failover();
-        failovers.update(&election, &[VIP].into(), &state, HOLD_TIME, at(30));
+        failovers.update(&election, &[VIP].into(), &state, DATAPATH_TIMEOUT, at(30));
         record(&mut state, &mut election);
         state.membership.insert_heartbeat("n2".to_owned(), Heartbeat { observed: at(40), ..Heartbeat::default() });
-        assert_eq!(failovers.update(&election, &[VIP].into(), &state, HOLD_TIME, at(41)), BTreeSet::new());
+        assert_eq!(failovers.update(&election, &[VIP].into(), &state, DATAPATH_TIMEOUT, at(41)), BTreeSet::new());
     }
 
     #[test]
@@ -120,13 +120,13 @@ mod tests {
         let (mut state, mut election) = failover();
         state.membership.peering_mut().error = None;
         assert_eq!(
-            KeylessFailovers::default().update(&election, &[VIP].into(), &state, HOLD_TIME, at(30)),
+            KeylessFailovers::default().update(&election, &[VIP].into(), &state, DATAPATH_TIMEOUT, at(30)),
             BTreeSet::new()
         );
         state.membership.peering_mut().error = Some("no key".to_owned());
         election.vips.values_mut().for_each(|decision| decision.reason = Reason::LeaderIneligible);
         assert_eq!(
-            KeylessFailovers::default().update(&election, &[VIP].into(), &state, HOLD_TIME, at(30)),
+            KeylessFailovers::default().update(&election, &[VIP].into(), &state, DATAPATH_TIMEOUT, at(30)),
             BTreeSet::new()
         );
         assert_eq!(state.membership.datapath_of("n2").liveness, Liveness::Unknown);

@@ -66,7 +66,7 @@
 //! | --- | --- | --- |
 //! | A Suspect leader has all usable endpoints | It keeps the VIP until it is Down. | `vip_inputs` |
 //! | The leader of a passthrough VIP is Suspect, partitioned or without carrier | It keeps the VIP for 3 s. | `delays` |
-//! | The leader of a passthrough VIP has no agent | It keeps the VIP until the Service changes, for most of the hold time. | `agentless_leader` |
+//! | The leader of a passthrough VIP has no agent | It keeps the VIP until the Service changes, for most of the datapath timeout. | `agentless_leader` |
 //! | A node's service proxy is not ready | It takes over no passthrough VIP if another node can. | `ranking` |
 //! | A node reports that its interface for the VIP is isolated | It loses the VIP if another node's is connected, in passthrough mode after 3 s. | `ranking` |
 //! | A node reports that it is impaired | It takes over no VIP, and keeps no `dsr` VIP, if another node can. | `ranking` |
@@ -120,7 +120,7 @@ pub struct ElectionSettings {
     /// How long a node must be silent before it is Suspect.
     pub detection_time: Duration,
     /// How long a datapath keeps forwarding without its agent.
-    pub hold_time: Duration,
+    pub datapath_timeout: Duration,
     /// Whether peers have other Services or endpoints than this node. Unlike the other fields, it differs between nodes.
     pub may_be_outdated: bool,
 }

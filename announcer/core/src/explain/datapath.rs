@@ -163,8 +163,8 @@ fn lost(path: &Path, node: &str, outcome: &str) -> Message {
     let place = Place::on(path, node);
     match Outcome::named(outcome) {
         Some(Outcome::Expired) => cause!(
-            HoldTimeExpired,
-            "The agent on {node} has been down for longer than --hold-time, so the node has stopped forwarding."
+            DatapathTimeoutExpired,
+            "The agent on {node} has been down for longer than --datapath-timeout, so the node has stopped forwarding."
         ),
         Some(
             Outcome::DropNodeUnreachable

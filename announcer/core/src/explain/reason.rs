@@ -158,8 +158,8 @@ pub enum Reason {
     Passthrough,
     /// An agent did not respond to the trace request.
     TraceFailed,
-    /// A node stopped forwarding because its agent has been down for longer than the datapath hold time.
-    HoldTimeExpired,
+    /// A node stopped forwarding because its agent has been down for longer than the datapath timeout.
+    DatapathTimeoutExpired,
     /// A node's datapath is not programmed for the VIP.
     DatapathOutOfSync,
     /// A node's datapath forwards to an endpoint that no longer exists.

@@ -261,8 +261,8 @@ fn outage(node: &str, presence: Presence, report: &NodeReport) -> Option<(Proble
         _ if report.leaving => return None,
         Presence::AgentDown => {
             let message = format!(
-                "agent is not responding; the node keeps forwarding with its last configuration until --hold-time \
-                 expires; check {LIST_PODS}"
+                "agent is not responding; the node keeps forwarding with its last configuration until \
+                 --datapath-timeout expires; check {LIST_PODS}"
             );
             (ProblemKind::AgentDown, Verdict::Degraded, message)
         }

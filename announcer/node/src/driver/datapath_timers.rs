@@ -1,4 +1,4 @@
-//! The two timestamps that the agent renews in the datapath: its heartbeat, and the end of the hold time.
+//! The two timestamps that the agent renews in the datapath: its heartbeat, and the end of the datapath timeout.
 
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use super::{Agent, Platform};
 /// Minimum interval between updates of the agent's liveness timestamp in the datapath.
 const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum interval between restarts of the timer that limits how long the datapath keeps forwarding without its agent.
-const MAX_HOLD_TIMER_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_TIMEOUT_RESTART_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct DatapathTimers {
     /// When the agent last wrote its heartbeat timestamp to the datapath.
     heartbeat_at: Option<Moment>,
-    pub(super) next_hold_timer_restart: Moment,
+    pub(super) next_timeout_restart: Moment,
 }
 
 impl DatapathTimers {
@@ -51,11 +51,11 @@ impl DatapathTimers {
     ///
     /// If the timer expired before this agent started, the BPF maps are stale. In that case, the timer is not restarted
     /// until the maps have been programmed.
-    pub(super) fn restart_hold_timer(&mut self, agent: &mut Agent<impl Platform>, now: Moment) {
-        let (hold_time, uptime) = (agent.settings.hold_time, agent.platform.uptime());
-        self.next_hold_timer_restart = now + MAX_HOLD_TIMER_INTERVAL.min(hold_time / 10);
+    pub(super) fn restart_datapath_timeout(&mut self, agent: &mut Agent<impl Platform>, now: Moment) {
+        let (datapath_timeout, uptime) = (agent.settings.datapath_timeout, agent.platform.uptime());
+        self.next_timeout_restart = now + MAX_TIMEOUT_RESTART_INTERVAL.min(datapath_timeout / 10);
         if agent.maps.is_programmed() || !agent.maps.has_expired(uptime) {
-            agent.maps.restart_hold_timer(hold_time, uptime);
+            agent.maps.restart_datapath_timeout(datapath_timeout, uptime);
         }
     }
 }

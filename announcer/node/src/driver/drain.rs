@@ -57,7 +57,7 @@ impl Drain {
             warn!(
                 vips = waiting,
                 "timed out waiting for other nodes to take over this node's VIPs; exiting anyway. The node keeps \
-                 forwarding until --hold-time expires"
+                 forwarding until --datapath-timeout expires"
             );
             return true;
         }

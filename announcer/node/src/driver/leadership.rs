@@ -60,7 +60,7 @@ impl Leadership {
     /// therefore take effect even if the Leases cannot be written. Each claim marks its VIP for the next reconcile.
     pub(super) fn claim(&mut self, agent: &mut Agent<impl Platform>, vips: &BTreeSet<IpAddr>, now: Moment) {
         let Agent { state, plan, settings, .. } = agent;
-        let repeated = self.keyless.update(plan.election(), vips, state, settings.hold_time, now);
+        let repeated = self.keyless.update(plan.election(), vips, state, settings.datapath_timeout, now);
         for vip in vips {
             self.unrecorded.remove(vip);
             let failover = self.failovers.remove(vip);

@@ -30,7 +30,7 @@ pub(super) struct Maps<S> {
 struct LastErrors {
     plan: Option<Error>,
     heartbeat: Option<Error>,
-    hold_timer: Option<Error>,
+    datapath_timeout: Option<Error>,
     probe_keys: Option<Error>,
     flow_scan: Option<Error>,
 }
@@ -52,7 +52,7 @@ impl<S: Store> Maps<S> {
         self.programmed_at.is_some() && self.errors.plan.is_none()
     }
 
-    /// Whether the hold time has ended, or its timer was never started.
+    /// Whether the datapath timeout has expired, or was never started.
     pub(super) fn has_expired(&self, uptime: Duration) -> bool {
         self.sync.deadline() <= nanos(uptime)
     }
@@ -90,8 +90,8 @@ impl<S: Store> Maps<S> {
         self.errors.heartbeat = self.sync.write_agent_heartbeat(nanos(uptime), is_disturbed).err();
     }
 
-    pub(super) fn restart_hold_timer(&mut self, hold_time: Duration, uptime: Duration) {
-        self.errors.hold_timer = self.sync.restart_hold_timer(nanos(uptime + hold_time)).err();
+    pub(super) fn restart_datapath_timeout(&mut self, datapath_timeout: Duration, uptime: Duration) {
+        self.errors.datapath_timeout = self.sync.restart_datapath_timeout(nanos(uptime + datapath_timeout)).err();
     }
 
     /// Writes the keys that authenticate probes, and returns whether the keys in the maps have changed.
@@ -124,7 +124,7 @@ impl<S: Store> Maps<S> {
         for (kind, error) in [
             (ProblemKind::MapUpdateFailed, &self.errors.plan),
             (ProblemKind::TimestampUpdateFailed, &self.errors.heartbeat),
-            (ProblemKind::DeadlineUpdateFailed, &self.errors.hold_timer),
+            (ProblemKind::DeadlineUpdateFailed, &self.errors.datapath_timeout),
             (ProblemKind::PeerKeyUpdateFailed, &self.errors.probe_keys),
             (ProblemKind::FlowScanFailed, &self.errors.flow_scan),
         ] {

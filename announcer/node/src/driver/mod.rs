@@ -252,7 +252,7 @@ impl<P: Platform> Driver<P> {
     pub fn next_wakeup(&self) -> Moment {
         let (state, now) = (self.state(), self.agent.platform.now());
         let max_idle = if matches!(self.phase, Phase::Draining(_)) { drain::CHECK_INTERVAL } else { MAX_IDLE };
-        let periodic = (now + max_idle).min(self.next_scan).min(self.timers.next_hold_timer_restart);
+        let periodic = (now + max_idle).min(self.next_scan).min(self.timers.next_timeout_restart);
         if !state.is_complete() {
             return periodic;
         }
@@ -429,8 +429,8 @@ impl<P: Platform> Driver<P> {
             let is_disturbed = self.node_states.may_lack_tables(self.state(), &self.peer_tables, now);
             self.timers.write_heartbeat(&mut self.agent, is_disturbed, now);
         }
-        if self.timers.next_hold_timer_restart <= now {
-            self.restart_hold_timer(now);
+        if self.timers.next_timeout_restart <= now {
+            self.restart_datapath_timeout(now);
         }
         if self.snapshots.take_due(&self.agent.state, now) {
             self.agent.perform(Action::SaveSnapshot);
@@ -451,8 +451,8 @@ impl<P: Platform> Driver<P> {
         }
     }
 
-    fn restart_hold_timer(&mut self, now: Moment) {
-        self.timers.restart_hold_timer(&mut self.agent, now);
+    fn restart_datapath_timeout(&mut self, now: Moment) {
+        self.timers.restart_datapath_timeout(&mut self.agent, now);
         // The masquerade exemption for egress expires together with the datapath.
         if self.agent.maps.programmed_at.is_some() && self.maps().egress_pods().next().is_some() {
             self.reply_rules.update(&mut self.agent);
@@ -574,7 +574,7 @@ impl<P: Platform> Driver<P> {
         if let Some(routes) = self.agent.plan.bgp(self.state(), now).filter(|_| self.is_programmed()) {
             self.agent.perform(Action::AdvertiseRoutes(Arc::new(routes)));
         }
-        self.restart_hold_timer(now);
+        self.restart_datapath_timeout(now);
         // Table changes will be missed from now on. After a crash, the datapath needs a few seconds to notice that.
         self.timers.write_heartbeat(&mut self.agent, true, now);
         self.agent.perform(Action::SaveFinalSnapshot);

@@ -91,23 +91,23 @@ impl PeerTables {
     pub(super) fn by_frontend(
         &self,
         state: &ClusterState,
-        hold_time: Duration,
+        datapath_timeout: Duration,
         now: Moment,
     ) -> BTreeMap<Frontend, PeerTableView> {
         if self.by_node.len() < 2 {
             return BTreeMap::new();
         }
-        table_sync::view_of_peers(&self.by_node, &state.node_name, &nodes_with_flows(state, hold_time, now))
+        table_sync::view_of_peers(&self.by_node, &state.node_name, &nodes_with_flows(state, datapath_timeout, now))
     }
 }
 
 /// Returns the other nodes that may still have flows. A node is excluded if its heartbeat is so old that its
 /// datapath must have stopped.
-fn nodes_with_flows(state: &ClusterState, hold_time: Duration, now: Moment) -> BTreeSet<NodeName> {
+fn nodes_with_flows(state: &ClusterState, datapath_timeout: Duration, now: Moment) -> BTreeSet<NodeName> {
     let view_time = state.membership.view_time(now);
     let others = state.membership.heartbeats().iter().filter(|(node, _)| **node != state.node_name);
     others
-        .filter(|(_, heartbeat)| view_time.since(heartbeat.observed) <= 2 * hold_time)
+        .filter(|(_, heartbeat)| view_time.since(heartbeat.observed) <= 2 * datapath_timeout)
         .map(|(node, _)| node.as_str().into())
         .collect()
 }

@@ -111,7 +111,7 @@ impl<P: Platform> Driver<P> {
         let is_cilium_unverified = self.cilium.is_unverified(state);
         let proxies = ProxyProbes { is_cilium_unverified, ..platform.proxy_health(state.objects.cilium.health_port) };
         state.observe_proxies(proxies, !maps.has_expired(platform.uptime()));
-        plan.set_peer_tables(self.peer_tables.by_frontend(state, settings.hold_time, now), &mut state.pending);
+        plan.set_peer_tables(self.peer_tables.by_frontend(state, settings.datapath_timeout, now), &mut state.pending);
         self.route_epoch.update(state, now);
         self.holds.observe(state, plan.forwarding(), now);
         if self.node_states.update(state, platform, now) {
@@ -222,7 +222,7 @@ impl<P: Platform> Driver<P> {
         }
         if !was_programmed {
             self.check_for_stall(now);
-            self.timers.restart_hold_timer(&mut self.agent, now);
+            self.timers.restart_datapath_timeout(&mut self.agent, now);
         }
         let is_disturbed = self.node_states.may_lack_tables(&self.agent.state, &self.peer_tables, now);
         if is_disturbed || !was_programmed {
@@ -324,7 +324,7 @@ impl<P: Platform> Driver<P> {
     pub(super) fn election_settings(&self) -> ElectionSettings {
         ElectionSettings {
             detection_time: self.agent.settings.detection_time,
-            hold_time: self.agent.settings.hold_time,
+            datapath_timeout: self.agent.settings.datapath_timeout,
             may_be_outdated: self.watches.health.may_be_outdated,
         }
     }

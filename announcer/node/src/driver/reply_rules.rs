@@ -42,7 +42,7 @@ pub struct WholeIpNat {
     pub ranges: PortRanges,
     /// The pods whose outgoing flows the datapath translates.
     pub egress: BTreeSet<IpAddr>,
-    /// When the datapath stops doing so, unless the agent restarts its hold timer, in CLOCK_MONOTONIC.
+    /// When the datapath stops doing so, unless the agent restarts the datapath timeout, in CLOCK_MONOTONIC.
     pub deadline: Duration,
     /// Indexes of the interfaces on which it does so.
     pub interfaces: BTreeSet<u32>,

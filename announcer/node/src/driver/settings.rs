@@ -9,7 +9,7 @@ use announcer_core::state::{Classless, ForwardingSettings};
 pub struct Settings {
     pub node_name: String,
     /// How long a datapath keeps forwarding without its agent.
-    pub hold_time: Duration,
+    pub datapath_timeout: Duration,
     /// How long a node must be silent before it is Suspect.
     pub detection_time: Duration,
     /// Whether duplicate address detection runs before a VIP is first announced.

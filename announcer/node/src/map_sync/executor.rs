@@ -278,8 +278,8 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Returns the time until which the datapath keeps forwarding without its agent (the end of the hold time), in
-    /// CLOCK_MONOTONIC nanoseconds. Returns 0 if it was never set.
+    /// Returns the time until which the datapath keeps forwarding without its agent (the end of the datapath timeout),
+    /// in CLOCK_MONOTONIC nanoseconds. Returns 0 if it was never set.
     pub fn deadline(&self) -> u64 {
         self.runtime.deadline
     }
@@ -294,12 +294,12 @@ impl<S: Store> MapSync<S> {
         }
     }
 
-    /// Sets the time until which the datapath keeps forwarding without its agent (the end of the hold time), in
+    /// Sets the time until which the datapath keeps forwarding without its agent (the end of the datapath timeout), in
     /// CLOCK_MONOTONIC nanoseconds.
     ///
     /// # Errors
     /// Fails if the map cannot be written.
-    pub fn restart_hold_timer(&mut self, deadline: u64) -> Result<(), Error> {
+    pub fn restart_datapath_timeout(&mut self, deadline: u64) -> Result<(), Error> {
         let runtime = Runtime { deadline, flags: self.runtime.flags & !RUNTIME_EXPIRED, ..self.runtime };
         self.store.set_runtime(&runtime)?;
         self.runtime = runtime;

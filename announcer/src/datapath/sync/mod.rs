@@ -98,13 +98,13 @@ impl Datapath {
         Ok(self.map_sync.apply(plan, now, datapath::ticks())?)
     }
 
-    /// Makes the datapath keep forwarding for `hold` from now, even if the agent stops.
+    /// Makes the datapath keep forwarding for `timeout` from now, even if the agent stops.
     ///
     /// # Errors
     /// Fails if the map cannot be written.
-    pub fn restart_hold_timer(&mut self, hold: Duration) -> Result<(), Error> {
-        let deadline = (datapath::monotonic() + hold).as_nanos();
-        Ok(self.map_sync.restart_hold_timer(u64::try_from(deadline).unwrap_or(u64::MAX))?)
+    pub fn restart_datapath_timeout(&mut self, timeout: Duration) -> Result<(), Error> {
+        let deadline = (datapath::monotonic() + timeout).as_nanos();
+        Ok(self.map_sync.restart_datapath_timeout(u64::try_from(deadline).unwrap_or(u64::MAX))?)
     }
 
     /// Writes the current time to the BPF maps to show that the agent is running. The datapath reports the age of this

@@ -17,7 +17,7 @@ spec:
             summary: The agent on {{ or $labels.node $labels.instance }} is unreachable.
             description: >-
               If the node is down, its VIPs fail over. If only the agent is down, the datapath keeps forwarding for 10
-              minutes (--hold-time), but a BGP router keeps its routes only for the graceful restart time. See
+              minutes (--datapath-timeout), but a BGP router keeps its routes only for the graceful restart time. See
               `kubectl -n announcer-system get pods -o wide`.
         - alert: AnnouncerServiceUnreachable
           expr: max by (service_namespace, service) (announcer_service_unhealthy{health="unreachable"}) > 0

@@ -29,7 +29,7 @@ pub(crate) const NOW: Moment = Moment(Duration::from_secs(1_000));
 pub(crate) fn starting() -> Driver<FuzzPlatform> {
     let settings = Settings {
         node_name: "n1".to_owned(),
-        hold_time: Duration::from_secs(600),
+        datapath_timeout: Duration::from_secs(600),
         detection_time: Duration::from_millis(300),
         ..Settings::default()
     };

@@ -484,9 +484,9 @@ impl OpenFlow {
     }
 }
 
-pub(super) fn hold_time(scope: &mut Scope) -> anyhow::Result<()> {
+pub(super) fn datapath_timeout(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape::default())?;
-    cluster.set_flags(&["--hold-time", "6s"])?;
+    cluster.set_flags(&["--datapath-timeout", "6s"])?;
     masquerade(cluster.lab.node(2), Rules::Iptables)?;
     masquerade(cluster.lab.node(3), Rules::Iptables)?;
     let Masqueraded { cluster, outside } = &mut Masqueraded::start(cluster)?;
@@ -500,7 +500,7 @@ pub(super) fn hold_time(scope: &mut Scope) -> anyhow::Result<()> {
     flow.wait_sources(node_ips)?;
     outside.wait_sources(&cluster.pods[0].namespace, node_ips)?;
     let report = connections.finish()?;
-    ensure!(report.whole.is_empty(), "connections outlived the hold time: {report:?}");
+    ensure!(report.whole.is_empty(), "connections outlived the datapath timeout: {report:?}");
     cluster.start_agent(2, &[])?;
     cluster.wait_agents()?;
     outside.wait_sources(&cluster.pods[0].namespace, vips)?;

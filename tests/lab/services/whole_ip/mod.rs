@@ -64,7 +64,7 @@ pub(crate) fn cases() -> Vec<Case> {
         own("whole_ip_egress_survives_ecmp_route_changes", egress::route_changes).long(),
         own("whole_ip_egress_reaches_lan_and_port_forward_behind_stateful_router", egress::stateful_router).long(),
         own("whole_ip_pods_on_two_nodes_reuse_ports_of_closed_connections", port_reuse::short_connections).long(),
-        own("whole_ip_egress_is_masqueraded_after_hold_time_and_cleanup", egress::hold_time).long(),
+        own("whole_ip_egress_is_masqueraded_after_datapath_timeout_and_cleanup", egress::datapath_timeout).long(),
     ]
 }
 

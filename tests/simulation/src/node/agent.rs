@@ -32,7 +32,7 @@ use crate::{
 const LINK: &str = "eth0";
 pub(crate) const PEER_PORT: u16 = 7_946;
 const PEER_KEY: &str = "simulated-peer-key-0123456789abcdef0123456789";
-pub(crate) const HOLD_TIME: Duration = Duration::from_secs(600);
+pub(crate) const DATAPATH_TIMEOUT: Duration = Duration::from_secs(600);
 const FLOW_CAPACITY: u32 = 65_536;
 /// Delay before an agent that cannot reach the API server loads its saved snapshot of the cluster state.
 const SNAPSHOT_DELAY: Duration = Duration::from_secs(3);
@@ -99,7 +99,7 @@ impl Agent {
         let settings = Settings {
             max_flows: FLOW_CAPACITY,
             node_name: name,
-            hold_time: HOLD_TIME,
+            datapath_timeout: DATAPATH_TIMEOUT,
             detection_time: Timing::DEFAULT_DETECTION_TIME,
             ..Default::default()
         };

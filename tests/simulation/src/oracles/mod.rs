@@ -74,8 +74,8 @@ pub(crate) enum Oracle {
     RoutesWrong,
     /// A VIP in passthrough mode left a working leader, which resets its connections.
     PassthroughMoved,
-    /// A VIP in passthrough mode stayed on a leader without an agent, although its Service changed or the hold time is
-    /// about to end.
+    /// A VIP in passthrough mode stayed on a leader without an agent, although its Service changed or the datapath
+    /// timeout is about to end.
     PassthroughStuck,
     /// No connection to a Service has succeeded for 30 s, and no agent reports the Service as unhealthy.
     OutageNotReported,

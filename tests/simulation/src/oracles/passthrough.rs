@@ -5,7 +5,7 @@ use std::{net::IpAddr, time::Duration};
 use announcer_schedule::{NodeId, WARM_UP, node_name};
 
 use super::{Oracle, availability::AGENTLESS_RECOVERY};
-use crate::{node::agent::HOLD_TIME, world::World};
+use crate::{node::agent::DATAPATH_TIMEOUT, world::World};
 
 /// Time for which a reason to move a VIP can still take effect after it has ended.
 const REACTION_TIME: Duration = Duration::from_secs(8);
@@ -65,13 +65,14 @@ impl World {
             self.kubernetes.sharing_with(service).filter_map(|other| observer.outdated_at.get(&other).copied());
         let changed_at = learned_at.fold(self.vip_changed_at(service), Duration::max);
         !history.has_agent
-            && (changed_at + super::SLOW_FAILOVER > history.agent_at || self.now - history.agent_at > HOLD_TIME / 2)
+            && (changed_at + super::SLOW_FAILOVER > history.agent_at
+                || self.now - history.agent_at > DATAPATH_TIMEOUT / 2)
     }
 
     fn must_move(&self, service: usize, leader: NodeId) -> bool {
         let exited_at = self.observations.nodes[leader].agent_at;
         let is_changed = self.vip_changed_at(service) > exited_at + super::SLOW_FAILOVER;
-        let is_expiring = self.now - exited_at > HOLD_TIME - REACTION_TIME;
+        let is_expiring = self.now - exited_at > DATAPATH_TIMEOUT - REACTION_TIME;
         let is_successor = |node: NodeId| {
             // An agent that has started since does not know of the change.
             let has_seen_change =

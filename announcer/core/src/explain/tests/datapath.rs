@@ -29,7 +29,7 @@ fn explain_derives_verdict_and_reason_from_packet_trace() {
     let lost = |outcome: &str| stop("n2", &[TraceResult::Lost(outcome.to_owned())]);
     for (hops, verdict, expected) in [
         (vec![first(), silent()], CheckResult::Unknown, "TraceFailed n2 192.0.2.200 timeout"),
-        (vec![first(), silent(), lost("expired")], CheckResult::Failed, "HoldTimeExpired n2"),
+        (vec![first(), silent(), lost("expired")], CheckResult::Failed, "DatapathTimeoutExpired n2"),
         (vec![first(), lost("drop_no_backend")], CheckResult::Failed, "NoUsableBackend n2 NodeDown"),
         (vec![first(), lost("not_ours")], CheckResult::Failed, "DatapathOutOfSync n2 192.0.2.200"),
         (vec![first(), lost("drop_ttl")], CheckResult::Failed, "PacketsDropped n2 192.0.2.200 drop_ttl"),

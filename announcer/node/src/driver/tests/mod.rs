@@ -60,7 +60,8 @@ impl Platform for Recorder {
 
 /// Returns a driver that has received everything except the list of its interfaces.
 fn driver() -> Driver<Recorder> {
-    let settings = Settings { node_name: "n1".to_owned(), hold_time: Duration::from_secs(600), ..Settings::default() };
+    let settings =
+        Settings { node_name: "n1".to_owned(), datapath_timeout: Duration::from_secs(600), ..Settings::default() };
     let maps = MapSync::open(MemoryStore::default(), MemoryJournal::default()).unwrap();
     let mut driver = Driver::new(settings, maps, Recorder::default());
     for event in [
