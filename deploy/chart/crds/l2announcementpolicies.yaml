@@ -78,7 +78,7 @@ spec:
                     as eth0
                   rule: self.all(expression, 'eth0'.matches(expression) in [true, false])
               loadBalancerIPs:
-                default: false
+                default: true
                 description: Whether to announce the addresses in `status.loadBalancer` of the Services.
                 type: boolean
               nodeSelector:

@@ -78,7 +78,7 @@ pub(super) fn own_daemon(scope: &mut Scope) -> anyhow::Result<()> {
         ("BGPClusterConfig", "nodes", json!({"addressesOnLink": true})),
         ("BGPRouteAdvertisement", "all", json!({"advertisements": advertisements})),
         // No node is a leader, so none may answer ARP.
-        ("L2AnnouncementPolicy", "silent", json!({})),
+        ("L2AnnouncementPolicy", "silent", json!({"loadBalancerIPs": false})),
     ] {
         routed.cluster.api().apply(&json!({"kind": kind, "metadata": {"name": name}, "spec": spec}))?;
     }

@@ -107,7 +107,9 @@ pub(super) fn half_configured(scope: &mut Scope) -> anyhow::Result<()> {
     let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &configuration);
     let mut routed = Routed::new(scope.run, start, json!({"bfd": {"enabled": true}}), &[])?;
     let cluster = &routed.cluster;
-    cluster.api().apply(&json!({"kind": "L2AnnouncementPolicy", "metadata": {"name": "silent"}, "spec": {}}))?;
+    let silent =
+        json!({"kind": "L2AnnouncementPolicy", "metadata": {"name": "silent"}, "spec": {"loadBalancerIPs": false}});
+    cluster.api().apply(&silent)?;
     routed.serve_both()?;
     let cluster = &routed.cluster;
     let reports = |who: &str, what: &str, read: &dyn Fn() -> anyhow::Result<String>| {

@@ -206,7 +206,8 @@ fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {
     let flags = ["--bgp-passwords", &passwords.display().to_string()];
     let mut routed = Routed::new(scope.run, start, peer, &flags)?;
     // Disable L2 announcements.
-    let silent = json!({"kind": "L2AnnouncementPolicy", "metadata": {"name": "silent"}, "spec": {}});
+    let silent =
+        json!({"kind": "L2AnnouncementPolicy", "metadata": {"name": "silent"}, "spec": {"loadBalancerIPs": false}});
     routed.cluster.api().apply(&silent)?;
     let to = routed.serve()?;
     routed.wait_next_hops(to.ip(), &[1, 2, 3])?;

@@ -100,7 +100,7 @@ fn external_ip(scope: &mut Scope) -> anyhow::Result<()> {
     let cluster = &Served::of(scope)?.cluster;
     let vip = pool_address(25);
     let mut policy = objects::policy("external");
-    policy["spec"] = json!({"externalIPs": true});
+    policy["spec"] = json!({"externalIPs": true, "loadBalancerIPs": false});
     cluster.api().apply(&policy)?;
     let mut service = objects::service("inside");
     let ports = service["spec"]["ports"].clone();

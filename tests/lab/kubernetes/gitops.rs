@@ -163,7 +163,7 @@ fn no_drift(cluster: &mut Cluster, by: Controller) -> anyhow::Result<()> {
 fn reverted(cluster: &mut Cluster) -> anyhow::Result<()> {
     let selector = json!({"matchLabels": {"a": "b"}});
     let pool = json!({"disabled": true, "dhcp": {}, "routerAdvertisements": {}, "serviceSelector": {}});
-    let policy = json!({"poolSelector": {}, "nodeSelector": {"matchLabels": {}}});
+    let policy = json!({"loadBalancerIPs": false, "poolSelector": {}, "nodeSelector": {"matchLabels": {}}});
     let peer = json!({"timers": {}, "transport": {}});
     let sessions = json!({"nodeSelector": {}, "bgpInstances": [{"name": "a", "localASN": 1, "peers": [{"name": "a", "peerAddress": "127.0.0.1"}]}]});
     let routes = json!({"advertisements": [{"advertisementType": "Service", "poolSelector": {}}]});

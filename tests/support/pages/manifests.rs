@@ -64,7 +64,7 @@ fn complete(mut part: Value) -> anyhow::Result<Manifest> {
         complete(json!({"patches": [{"patch": patch.to_string()}]}))?
     } else if has("/spec/blocks") || has("/spec/dhcp") {
         Manifest::Object(object("announcer.dev/v1alpha1", "LoadBalancerIPPool", &part["spec"]))
-    } else if has("/spec/loadBalancerIPs") {
+    } else if has("/spec/preferredNodes") {
         Manifest::Object(object("announcer.dev/v1alpha1", "L2AnnouncementPolicy", &part["spec"]))
     } else if has("/ingress") {
         part["nodeSelector"] = json!({});

@@ -99,7 +99,10 @@ mod tests {
     use announcer_kube::crd::YesNo;
 
     use super::*;
-    use crate::migrate::fixtures::{objects, specs};
+    use crate::migrate::{
+        cluster_state,
+        fixtures::{objects, specs},
+    };
 
     #[test]
     fn converts_cilium_pools_and_policies_of_both_api_versions() {
@@ -128,9 +131,27 @@ spec: {loadBalancerIPs: true, interfaces: ['^eth[0-9]+'], nodeSelector: {matchLa
         insta::assert_snapshot!(specs(&migration), @r#"
         pool blue {"allowFirstLastIPs":"No","blocks":[{"cidr":"10.0.10.0/24"},{"start":"10.0.20.5","stop":"10.0.20.9"}],"disabled":true,"maxAddressesPerService":32,"serviceSelector":{"matchLabels":{"io.kubernetes.service.namespace":"shop"}}}
         pool old {"blocks":[{"cidr":"10.0.30.0/24"}],"maxAddressesPerService":32}
-        policy lan {"interfaces":["eth[0-9]+.*"],"loadBalancerIPs":true,"nodeSelector":{"matchLabels":{"role":"edge"}}}
+        policy lan {"interfaces":["eth[0-9]+.*"],"nodeSelector":{"matchLabels":{"role":"edge"}}}
         "#);
         assert_eq!(migration.pools[0].spec.allow_first_last_ips, YesNo::No);
         assert_eq!(migration.notes, []);
+    }
+
+    #[test]
+    fn omitted_load_balancer_ips_is_converted_to_false() {
+        let policy = "{kind: CiliumL2AnnouncementPolicy, metadata: {name: lan}, spec: {externalIPs: true}}";
+        let converted = convert(&objects(policy)).objects();
+        assert_eq!(converted[0]["spec"], json!({"externalIPs": true, "loadBalancerIPs": false}));
+    }
+
+    #[test]
+    fn policy_that_announced_nothing_still_announces_nothing() {
+        for spec in ["null", "{}", "{nodeSelector: {matchLabels: {role: edge}}}", "{loadBalancerIPs: false}"] {
+            let policy = format!("{{kind: CiliumL2AnnouncementPolicy, metadata: {{name: lan}}, spec: {spec}}}");
+            // Read the converted object back, so that announcer's defaults apply to it.
+            let state = cluster_state(&convert(&objects(&policy)).objects());
+            let converted = state.objects.policies.get("lan").unwrap();
+            assert!(!converted.load_balancer_ips && !converted.external_ips, "{spec}");
+        }
     }
 }

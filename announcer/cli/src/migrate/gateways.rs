@@ -114,7 +114,8 @@ mod tests {
         let pins: Vec<&str> = specs.lines().filter(|line| line.contains("preferredNodes")).collect();
         let node = r#""nodeSelector":{"matchLabels":{"kubernetes.io/hostname":"n2"}}"#;
         assert!(matches!(pins[..], [pin] if pin.starts_with("policy home.web ") && pin.contains(node)), "{specs}");
-        assert!(pins[0].contains("eth0") && pins[0].contains(r#""loadBalancerIPs":true"#), "{specs}");
+        // `loadBalancerIPs` is omitted only if it is true.
+        assert!(pins[0].contains("eth0") && !pins[0].contains("loadBalancerIPs"), "{specs}");
         let added = |commit: usize| -> Vec<&str> {
             let files = migration.commits[commit].changes.iter().flat_map(|change| &change.files);
             files.filter(|file| file.action == Action::Add).flat_map(|file| &file.documents).map(name_of).collect()

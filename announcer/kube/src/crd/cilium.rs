@@ -84,7 +84,9 @@ pub fn policy_spec(object: &Value) -> Result<L2AnnouncementPolicySpec, serde_jso
     let spec = if object["spec"].is_null() { json!({}) } else { object["spec"].clone() };
     let spec: L2AnnouncementPolicySpec = serde_json::from_value(spec)?;
     let interfaces = spec.interfaces.iter().map(|expression| match_whole_name(expression)).collect();
-    Ok(L2AnnouncementPolicySpec { interfaces, ..spec })
+    // The field defaults to false in Cilium's policy, and to true in announcer's.
+    let load_balancer_ips = object["spec"]["loadBalancerIPs"].as_bool().unwrap_or(false);
+    Ok(L2AnnouncementPolicySpec { interfaces, load_balancer_ips, ..spec })
 }
 
 /// Converts an unanchored regular expression, as Cilium uses for interface names, to an equivalent one that matches the
@@ -219,6 +221,15 @@ mod tests {
     fn unparsable_cilium_pool_or_policy_spec_is_reported_as_error() {
         assert!(pool(&object("{metadata: {name: lan}, spec: {blocks: 7}}")).is_err());
         assert!(policy(&object("{metadata: {name: lan}, spec: {loadBalancerIPs: 7}}")).is_err());
+    }
+
+    #[rstest]
+    #[case("{metadata: {name: lan}}", false)]
+    #[case("{metadata: {name: lan}, spec: {externalIPs: true}}", false)]
+    #[case("{metadata: {name: lan}, spec: {loadBalancerIPs: false}}", false)]
+    #[case("{metadata: {name: lan}, spec: {loadBalancerIPs: true}}", true)]
+    fn cilium_policy_announces_load_balancer_ips_only_if_enabled(#[case] yaml: &str, #[case] expected: bool) {
+        assert_eq!(policy(&object(yaml)).unwrap().load_balancer_ips, expected);
     }
 
     #[test]

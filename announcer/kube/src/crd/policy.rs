@@ -7,7 +7,7 @@ use kube::{CustomResource, KubeSchema, ResourceExt};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{LabelSelector, selector::pool_selection};
+use super::{LabelSelector, pool::yes, selector::pool_selection};
 
 /// Specifies which Services are announced with ARP and NDP, by which nodes, and on which interfaces. If several
 /// policies select a Service, any node selected by one of them can announce it.
@@ -69,7 +69,7 @@ pub struct L2AnnouncementPolicySpec {
     #[serde(rename = "externalIPs")]
     pub external_ips: bool,
     /// Whether to announce the addresses in `status.loadBalancer` of the Services.
-    #[serde(default)]
+    #[serde(default = "yes")]
     #[serde(rename = "loadBalancerIPs")]
     pub load_balancer_ips: bool,
 }
@@ -181,6 +181,13 @@ mod tests {
         assert!(policy.external_ips && policy.load_balancer_ips);
         assert_eq!(policy.node_selector.match_labels["role"], "edge");
         assert_eq!((policy.interfaces, policy.errors), (vec!["^eth[0-9]+".to_owned()], vec![]));
+    }
+
+    #[test]
+    fn policy_announces_only_load_balancer_ips_by_default() {
+        let edge = policy("nodeSelector: {matchLabels: {role: edge}}");
+        assert!(edge.load_balancer_ips && !edge.external_ips);
+        assert!(!policy("loadBalancerIPs: false").load_balancer_ips);
     }
 
     #[test]

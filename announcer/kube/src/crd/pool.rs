@@ -93,7 +93,7 @@ pub struct LoadBalancerIPPoolSpec {
     pub max_addresses_per_service: u8,
 }
 
-fn yes() -> bool {
+pub(super) fn yes() -> bool {
     true
 }
 

@@ -165,7 +165,9 @@ pub(super) fn over_bgp(scope: &mut Scope) -> anyhow::Result<()> {
     };
     let mut routed = Routed::new(scope.run, start, json!({"bfd": {"enabled": true}}), &[])?;
     // Disable L2 announcements.
-    routed.cluster.api().apply(&json!({"kind": "L2AnnouncementPolicy", "metadata": {"name": "silent"}, "spec": {}}))?;
+    let silent =
+        json!({"kind": "L2AnnouncementPolicy", "metadata": {"name": "silent"}, "spec": {"loadBalancerIPs": false}});
+    routed.cluster.api().apply(&silent)?;
     let (vips, mut envoys) = create(&routed.cluster, json!({}))?;
     let wait_routes =
         |routed: &Routed, nodes: &[u8]| vips.iter().try_for_each(|vip| routed.wait_next_hops(*vip, nodes));

@@ -21,8 +21,8 @@ fn namespaced_ranges_become_pools_with_namespace_selectors() {
     insta::assert_snapshot!(specs(&migration), @r#"
     pool kube-vip-global {"blocks":[{"cidr":"10.0.1.0/24"},{"cidr":"fd00::/120"}],"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"NotIn","values":["dev"]}]}}
     pool kube-vip-dev {"blocks":[{"cidr":"10.0.2.0/25"}],"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"In","values":["dev"]}]}}
-    policy kube-vip {"loadBalancerIPs":true,"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"NotIn","values":["dev"]}]}}
-    policy kube-vip-dev {"interfaces":["eth1"],"loadBalancerIPs":true,"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"In","values":["dev"]}]}}
+    policy kube-vip {"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"NotIn","values":["dev"]}]}}
+    policy kube-vip-dev {"interfaces":["eth1"],"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"In","values":["dev"]}]}}
     "#);
     // A cidr key takes precedence over a range key in every namespace.
     assert!(migration.notes.iter().any(|note| note.text.starts_with("range-test")), "{:?}", migration.notes);
@@ -38,7 +38,7 @@ fn overlapping_ranges_become_disjoint_pools() {
     pool kube-vip-global-3 {"blocks":[{"start":"10.0.0.0","stop":"10.0.0.49"}],"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"NotIn","values":["a","b"]}]}}
     pool kube-vip-global-4 {"blocks":[{"start":"10.0.0.50","stop":"10.0.0.54"}],"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"NotIn","values":["b"]}]}}
     pool kube-vip-b {"blocks":[{"start":"10.0.0.100","stop":"10.0.0.120"}],"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"In","values":["b"]}]}}
-    policy kube-vip {"loadBalancerIPs":true}
+    policy kube-vip {}
     "#);
 }
 
@@ -47,7 +47,7 @@ fn skip_end_ips_excludes_network_and_broadcast_addresses() {
     let migration = of(&config("{cidr-global: '10.0.1.0/29,10.0.2.0/31,10.0.3.7/32', skip-end-ips-in-cidr: 'true'}"));
     insta::assert_snapshot!(specs(&migration), @r#"
     pool kube-vip-global {"blocks":[{"start":"10.0.1.1","stop":"10.0.1.6"},{"cidr":"10.0.2.0/31"},{"start":"10.0.3.7"}]}
-    policy kube-vip {"loadBalancerIPs":true}
+    policy kube-vip {}
     "#);
 }
 
@@ -69,7 +69,7 @@ fn kube_vip_migration_preserves_manually_assigned_ips() {
     pool kube-vip-dev {"blocks":[{"start":"10.0.0.30","stop":"10.0.0.34"},{"start":"10.0.0.36","stop":"10.0.0.40"}],"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"In","values":["dev"]}]}}
     pool kube-vip-dev-shop {"blocks":[{"start":"10.0.0.35"}],"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"In","values":["dev","shop"]}]}}
     pool kube-vip-in-use {"autoAssign":false,"blocks":[{"start":"10.0.9.9"}]}
-    policy kube-vip {"loadBalancerIPs":true}
+    policy kube-vip {}
     "#);
 }
 
@@ -100,7 +100,7 @@ fn pool_is_built_from_assigned_ips_if_kube_vip_has_no_cloud_provider() {
     let migration = of(&service("shop/web", "10.0.0.77", "", ""));
     insta::assert_snapshot!(specs(&migration), @r#"
     pool kube-vip-in-use {"autoAssign":false,"blocks":[{"start":"10.0.0.77"}]}
-    policy kube-vip {"loadBalancerIPs":true}
+    policy kube-vip {}
     "#);
 }
 

@@ -22,8 +22,8 @@ spec: {ipAddressPools: [first], interfaces: [eth0.10], nodeSelectors: [{matchLab
     ));
     insta::assert_snapshot!(specs(&migration), @r#"
     pool first {"avoidBuggyIPs":true,"blocks":[{"cidr":"10.0.10.0/28"},{"start":"10.0.20.5","stop":"10.0.20.9"},{"cidr":"fd00::/120"}]}
-    policy lan {"interfaces":["eth0\\.10"],"loadBalancerIPs":true,"nodeSelector":{"matchLabels":{"role":"edge"}},"pools":["first"]}
-    policy lan-2 {"interfaces":["eth0\\.10"],"loadBalancerIPs":true,"nodeSelector":{"matchLabels":{"role":"gw"}},"pools":["first"]}
+    policy lan {"interfaces":["eth0\\.10"],"nodeSelector":{"matchLabels":{"role":"edge"}},"pools":["first"]}
+    policy lan-2 {"interfaces":["eth0\\.10"],"nodeSelector":{"matchLabels":{"role":"gw"}},"pools":["first"]}
     "#);
     assert_eq!(migration.notes, []);
 }
@@ -65,7 +65,7 @@ spec: {addresses: [10.0.4.0/24], serviceAllocation: {namespaceSelectors: [{match
     pool last-of-some {"blocks":[{"cidr":"10.0.2.0/24"}],"priority":200,"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"In","values":["lab"]}]}}
     pool first-of-some {"autoAssign":false,"blocks":[{"cidr":"10.0.3.0/24"}],"serviceSelector":{"matchExpressions":[{"key":"app","operator":"In","values":["dns","web"]},{"key":"io.kubernetes.service.namespace","operator":"In","values":["lab","shop"]}]}}
     pool unused {"blocks":[{"cidr":"10.0.4.0/24"}],"priority":200,"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"DoesNotExist"}]}}
-    policy metallb-unannounced {}
+    policy metallb-unannounced {"loadBalancerIPs":false}
     "#);
     let about: Vec<&str> = migration.notes.iter().map(|note| note.about.as_str()).collect();
     assert_eq!(about, ["IPAddressPool first-of-some", "IPAddressPool unused", "L2Advertisement"]);
@@ -100,8 +100,8 @@ spec: {ipAddressPools: [pinned], ipAddressPoolSelectors: [{matchLabels: {zone: a
     insta::assert_snapshot!(specs(&migration), @r#"
     pool pinned {"blocks":[{"cidr":"10.0.1.0/24"}]}
     pool general {"blocks":[{"cidr":"10.0.2.0/24"}]}
-    policy one {"interfaces":["eth1"],"loadBalancerIPs":true,"pools":["pinned"]}
-    policy two {"loadBalancerIPs":true,"poolSelector":{"matchLabels":{"zone":"a"}},"pools":["pinned"]}
+    policy one {"interfaces":["eth1"],"pools":["pinned"]}
+    policy two {"poolSelector":{"matchLabels":{"zone":"a"}},"pools":["pinned"]}
     policy routed {"advertisements":[{"advertisementType":"Service","poolSelector":{"matchLabels":{"zone":"a"}},"pools":["pinned"]}]}
     "#);
     assert_eq!(migration.pools[1].metadata.labels, Some([("zone".to_owned(), "a".to_owned())].into()));

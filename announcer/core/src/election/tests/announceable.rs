@@ -48,7 +48,7 @@ fn cause_counts_problems_that_report_omits() {
 }
 
 #[test]
-fn policy_is_blamed_only_if_it_selects_service_and_omits_load_balancer_ips() {
+fn policy_is_blamed_only_if_it_selects_service_and_disables_load_balancer_ips() {
     let other = Selector { match_labels: [("app".into(), "other".into())].into(), ..Default::default() };
     for (policy, is_blamed) in [
         (Policy::default(), true),
