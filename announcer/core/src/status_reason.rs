@@ -58,8 +58,6 @@ pub enum StatusReason {
     MalformedRequest,
     /// The Service is moving to a new IP address.
     Moving,
-    /// The pool has IPv6 suffix blocks, but no node has received a prefix in a Router Advertisement.
-    NoAdvertisedPrefix,
     /// All matching pools have autoAssign: false, and the Service requests none of them.
     NoAutoAssign,
     /// No BGP session is established yet.
@@ -72,6 +70,8 @@ pub enum StatusReason {
     NoOverlap,
     /// No pool has addresses of the required IP family or type.
     NoPool,
+    /// The pool has IPv6 suffix blocks, but no node has received a prefix in a Router Advertisement.
+    NoRouterPrefix,
     /// The policy announces nothing because neither loadBalancerIPs nor externalIPs is enabled.
     NothingToAnnounce,
     /// The matching pools have no free IP addresses.

@@ -186,7 +186,7 @@ mod tests {
     fn renumbering_preserves_suffix_and_keeps_old_address_until_prefix_expires() {
         let mut state = cluster(None);
         allocate(&mut state, NOW);
-        assert_eq!(condition(&state, "web").0, "NoAdvertisedPrefix");
+        assert_eq!(condition(&state, "web").0, "NoRouterPrefix");
         advertise(&mut state, &[("2001:db8:1::/64", 600, 300)]);
         allocate(&mut state, NOW);
         assert_eq!(shown(&state, "web"), ["2001:db8:1::1:10"]);

@@ -70,7 +70,7 @@ fn pool_step(view: &PoolView<'_>, counts: PoolCounts) -> Option<WriteSequence> {
         ),
         None if view.awaits_prefix() => {
             let why = "the pool has IPv6 suffix blocks and is waiting for a Router Advertisement to supply the prefix";
-            (true, StatusReason::NoAdvertisedPrefix, why.to_owned())
+            (true, StatusReason::NoRouterPrefix, why.to_owned())
         }
         None if pool.dhcp.is_none() && counts.v4[0] == 0 && counts.v6[0] == 0 => (
             false,

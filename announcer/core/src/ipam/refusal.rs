@@ -56,7 +56,7 @@ impl Refusal {
     /// Reports that the pool has IPv6 suffixes, but no router has advertised a prefix yet.
     pub(super) fn no_prefix(pool: &str) -> Self {
         Self::new(
-            StatusReason::NoAdvertisedPrefix,
+            StatusReason::NoRouterPrefix,
             format!(
                 "pool {pool} needs an IPv6 prefix, but no node has received one in a Router Advertisement; check \
                  that the router advertises a prefix that spec.routerAdvertisements allows, or \

@@ -114,8 +114,8 @@ fn followed(scope: &mut Scope) -> anyhow::Result<()> {
         anyhow::Ok(())
     };
     serve("web", None)?;
-    wait_for("the Service reports NoAdvertisedPrefix", WITHIN, || {
-        Ok(cluster.condition("web")?.is_some_and(|(_, reason, _)| reason == "NoAdvertisedPrefix"))
+    wait_for("the Service reports NoRouterPrefix", WITHIN, || {
+        Ok(cluster.condition("web")?.is_some_and(|(_, reason, _)| reason == "NoRouterPrefix"))
     })?;
 
     let router = Router::start(&cluster.lab, 1)?;
