@@ -124,7 +124,7 @@ fn only_pod(scope: &mut Scope) -> anyhow::Result<()> {
     drop(plugin);
     let output = command.output()?;
     let printed = String::from_utf8_lossy(&output.stdout);
-    let is_partial = printed.contains("\"health\"") && printed.contains("NotOnNode");
+    let is_partial = printed.contains("\"health\"") && printed.contains("NoAgentReachable");
     ensure!(output.status.code() == Some(INCONCLUSIVE) && is_partial, "{output:?}");
     scope.note(format!("checked a healthy Service with two ports in {:.1} s", took.as_secs_f64()));
     Ok(())

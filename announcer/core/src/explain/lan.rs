@@ -153,7 +153,8 @@ pub fn no_vantage(path @ Path { leader, vip, port, .. }: &Path) -> Check {
 /// Reports the live checks as not observable. `why` states why no agent can run them.
 #[must_use]
 pub fn without_agent(Path { vip, is_routed, .. }: &Path, why: &str) -> Vec<Check> {
-    let unseen = |step| Check::new(step, CheckResult::Unknown, cause!(NotOnNode, "Not tested for {vip}: {why}."));
+    let unseen =
+        |step| Check::new(step, CheckResult::Unknown, cause!(NoAgentReachable, "Not tested for {vip}: {why}."));
     (!is_routed).then_some(Step::Neighbours).into_iter().chain([Step::Connection]).map(unseen).collect()
 }
 

@@ -187,7 +187,7 @@ pub enum Reason {
     /// The leader is the only node in the VIP's subnet, so no other node can send ARP or NDP probes.
     NoOtherNode,
     /// No agent could be reached to run the live checks.
-    NotOnNode,
+    NoAgentReachable,
     /// ARP or NDP probes could not be sent.
     ProbeFailed,
     /// Test connections were opened over the LAN.
