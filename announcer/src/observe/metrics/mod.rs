@@ -321,7 +321,7 @@ impl Collector for ReadingsCollector {
         };
         counters(
             encoder,
-            ("vip_arp_answers", "Number of ARP requests and Neighbor Solicitations answered per VIP"),
+            ("vip_arp_ndp_answers", "Number of ARP requests and Neighbor Solicitations answered per VIP"),
             per_vip(|vip| vip.answers),
         )?;
         counters(encoder, ("vip_dropped", "Number of dropped packets per VIP"), per_vip(|vip| vip.dropped))?;

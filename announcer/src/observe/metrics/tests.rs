@@ -76,7 +76,7 @@ fn exports_series_for_every_datapath_outcome_and_vip() {
         "announcer_packets_total{outcome=\"arp_answered\"} 7",
         "announcer_vip_packets_total{vip=\"192.0.2.10\",direction=\"delivered\"} 2",
         "announcer_vip_bytes_total{vip=\"192.0.2.10\",direction=\"replied\"} 192",
-        "announcer_vip_arp_answers_total{vip=\"192.0.2.10\"} 5",
+        "announcer_vip_arp_ndp_answers_total{vip=\"192.0.2.10\"} 5",
         "announcer_interface_mode{interface=\"eth0\",mode=\"tcx\",secondary_mode=\"\",foreign_xdp_program=\"cil_xdp_entry, id 7\"} 1",
         "announcer_vip_service{vip=\"192.0.2.10\",service_namespace=\"shop\",service=\"web\"} 1",
         "announcer_announced_vips 1",
