@@ -19,7 +19,7 @@ pub struct Failover {
     /// The former leader, or `None` if the new leader did not take the VIP directly from another node.
     pub from: Option<String>,
     pub to: String,
-    /// The `reason` label of `announcer_failovers_total`, such as `leader_dead`.
+    /// The `reason` label of `announcer_leader_changes_total`, such as `leader_dead`.
     pub reason: String,
     /// When the new leader's datapath began to answer ARP or NDP for the VIP, by that node's clock.
     pub at: Timestamp,

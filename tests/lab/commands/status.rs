@@ -138,7 +138,7 @@ fn leaders(scope: &mut Scope) -> anyhow::Result<()> {
     let metrics = cluster.agents[&next].metrics()?;
     let value = |name: &str| metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
     let counts =
-        ["leader_dead", "fail_back"].map(|why| value(&format!("announcer_failovers_total{{reason=\"{why}\"}}")));
+        ["leader_dead", "fail_back"].map(|why| value(&format!("announcer_leader_changes_total{{reason=\"{why}\"}}")));
     ensure!(counts[0] >= Some(1.0) && counts[1] == Some(0.0), "{counts:?}");
     ensure!(value("announcer_failover_seconds_sum") > Some(0.05), "{metrics}");
 

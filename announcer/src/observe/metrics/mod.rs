@@ -175,7 +175,7 @@ impl Default for Metrics {
             "Time taken to apply a batch of changes, from the end of the debounce until all of its effects are done";
         registry.register_with_unit("reconcile", help, Unit::Seconds, reconcile_seconds.clone());
         let help = "Number of times this node became the leader for a VIP, by reason";
-        registry.register("failovers", help, failovers.clone());
+        registry.register("leader_changes", help, failovers.clone());
         let node_state_changes = Family::<StateChange, Counter>::default();
         let help = "Number of times another node entered a state (up, stale, suspect or down), as seen by this node";
         registry.register("node_state_changes", help, node_state_changes.clone());

@@ -84,7 +84,7 @@ fn exports_series_for_every_datapath_outcome_and_vip() {
         "announcer_services_waiting 1",
         "announcer_problems{severity=\"error\"} 1",
         "announcer_pool_addresses{pool=\"lan\",family=\"ipv4\",state=\"free\"} 27",
-        "announcer_failovers_total{reason=\"leader_dead\"} 1",
+        "announcer_leader_changes_total{reason=\"leader_dead\"} 1",
         "announcer_failover_seconds_count 1",
         "announcer_node_state_changes_total{peer=\"n2\",state=\"suspect\"} 1",
         "announcer_vips_without_leader{reason=\"no_policy\"} 2",
