@@ -5,6 +5,7 @@ mod aggregates;
 mod attributes;
 mod bfd;
 mod failover;
+mod gateway;
 mod host_daemon;
 mod links;
 mod mistakes;
@@ -87,6 +88,9 @@ pub(super) fn cases() -> Vec<Case> {
     .into_iter()
     .map(|case| case.group("bgp").limit(180))
     .collect();
+    let gateway =
+        Case::new(Suite::Lab, "gateway_keeps_requests_through_rollout_drain_and_power_loss", gateway::keeps_requests);
+    cases.push(gateway.limit(180));
     cases.extend(absences::cases());
     cases.extend(pod_cidrs::cases());
     cases.push(soak.limit(900).upgrades().long());

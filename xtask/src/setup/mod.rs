@@ -42,7 +42,7 @@ pub(crate) enum Need {
     KubeVersion(kube::Version),
     /// The tools for creating network namespaces and sending traffic through them.
     Lab,
-    /// The DHCP, router advertisement, BGP, proxy, FTP and TURN daemons that run in the test lab.
+    /// The DHCP, router advertisement, BGP, proxy, HTTP, FTP and TURN daemons that run in the test lab.
     Routers,
     /// kube-proxy, and the tools for installing NAT rules on the test lab's nodes.
     Proxy,
@@ -95,10 +95,10 @@ impl Need {
     fn unpacked(self) -> &'static [Unpacked] {
         use unpacked::*;
         match self {
-            Self::Routers => &[ROUTERS, BGP, PROXIES, RANGE_SERVERS, CLOCK],
+            Self::Routers => &[ROUTERS, BGP, PROXIES, RANGE_SERVERS, CLOCK, NGINX],
             Self::Dns => &[KNOT, PROMETHEUS, WIRESHARK, CHROMIUM, FIREWALLD, CONTAINERD, LUA],
             Self::Kubelets => &[CONTAINERD, REGISTRY],
-            Self::Load => &[LOAD],
+            Self::Load => &[LOAD, NGINX],
             _ => &[],
         }
     }

@@ -108,13 +108,13 @@ pub(crate) const RANGE_SERVERS: Unpacked = Unpacked {
 pub(crate) const CLOCK: Unpacked =
     Unpacked { name: "faketime", packages: &["faketime"], programs: &["faketime"], about: "faketime and its library" };
 
-/// Load generators for TCP and HTTP, and a web server.
-pub(crate) const LOAD: Unpacked = Unpacked {
-    name: "load",
-    packages: &["iperf3", "wrk", "nginx"],
-    programs: &["iperf3", "wrk", "nginx"],
-    about: "iperf3, wrk and nginx",
-};
+/// Load generators for TCP and HTTP.
+pub(crate) const LOAD: Unpacked =
+    Unpacked { name: "load", packages: &["iperf3", "wrk"], programs: &["iperf3", "wrk"], about: "iperf3 and wrk" };
+
+/// The web server of the lab's gateway case and of `bench lab`.
+pub(crate) const NGINX: Unpacked =
+    Unpacked { name: "nginx", packages: &["nginx"], programs: &["nginx"], about: "nginx" };
 
 /// The container runtime for the kubelets, and the CNI plugins, which the Multus recipe also needs.
 pub(crate) const CONTAINERD: Unpacked = Unpacked {

@@ -10,6 +10,7 @@ mod prober;
 mod quic;
 mod request;
 pub mod server;
+mod slow;
 mod udp;
 
 pub use bulk::{BulkConnection, Transfer, download, upload};
@@ -19,6 +20,7 @@ pub use held::{Held, HeldReport};
 pub use http3::{HTTP3_PORT, Http3Client, with_http3};
 pub use prober::{Probe, Prober, ProberReport};
 pub use request::{Response, connect_as, fetch, fetch_as};
+pub use slow::SlowRequest;
 pub use udp::{UdpReport, UdpStream, udp_request};
 
 use std::{

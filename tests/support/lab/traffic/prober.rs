@@ -107,7 +107,7 @@ async fn http_get(to: SocketAddr, timeout: Duration) -> anyhow::Result<Response>
     let no_answer = || anyhow!("no answer within {timeout:?}");
     let connected = tokio::time::timeout(timeout, TcpStream::connect(to)).await;
     let mut stream = connected.map_err(|_| no_answer())?.context("connecting")?;
-    stream.write_all(b"GET / HTTP/1.1\r\n\r\n").await.context("sending the request")?;
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await.context("sending the request")?;
     let mut text = Vec::new();
     for wait in [timeout, STALL_ALLOWANCE] {
         if let Ok(read) = tokio::time::timeout(wait, stream.read_to_end(&mut text)).await {

@@ -56,7 +56,7 @@ pub fn connect_as(source: SocketAddr, to: SocketAddr, timeout: Duration) -> anyh
 
 fn http_get(mut stream: TcpStream, timeout: Duration) -> anyhow::Result<Response> {
     stream.set_read_timeout(Some(timeout))?;
-    stream.write_all(b"GET / HTTP/1.1\r\n\r\n")?;
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
     let mut text = Vec::new();
     if let Err(error) = stream.read_to_end(&mut text) {
         if error.kind() != ErrorKind::WouldBlock || !is_delivered_without_loss(&stream) {

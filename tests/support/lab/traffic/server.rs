@@ -1,6 +1,6 @@
 //! The server that runs in each pod, on one TCP and UDP port. A TCP client's first line selects the behaviour:
 //!
-//! - `GET / HTTP/1.1`: returns the pod's name and the client's address (`pod=p1-1 client=10.25.150.101:4711`).
+//! - `GET / HTTP/1.0`: returns the pod's name and the client's address (`pod=p1-1 client=10.25.150.101:4711`).
 //! - `GET /bytes/N HTTP/1.1`: returns N bytes of the `super::bulk` stream.
 //! - `PUT /sink HTTP/1.1`: returns the SHA-256 of the request body.
 //! - `ECHO`: sends a line with the pod's name, then echoes every byte.
