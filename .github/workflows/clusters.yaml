@@ -1,5 +1,6 @@
 # Runs the connectivity test every week on kind, and on Talos Linux with Cilium. It does not gate a release.
-# This workflow has never run. Its flags were checked against the sources of kind 0.32.0 and Talos 1.14.0-rc.1.
+# This workflow has never run. Its flags were checked against the sources of kind 0.32.0 and Talos 1.14.0-rc.1, and its
+# Helm values and status fields against the chart, documentation and source of Cilium 1.20.5.
 name: clusters
 
 on:
@@ -93,9 +94,17 @@ jobs:
           kind: KubeProxyConfig
           enabled: false
           EOF
+          # With BPF host routing, CoreDNS cannot reach the host DNS.
+          cat > dns.yaml << 'EOF'
+          apiVersion: v1alpha1
+          kind: ResolverConfig
+          hostDNS: {enabled: true, forwardKubeDNSToHost: false}
+          EOF
+          # The nodes are VMs, because the bandwidth manager needs sysctls that a node in a container does not have.
           sudo talosctl cluster create qemu --cidr 10.5.0.0/24 --workers 2 --memory-controlplanes 4GiB \
             --registry-mirror localhost:5000=http://10.5.0.1:5000 \
-            --kubernetes-version "$TALOS_KUBERNETES_VERSION" --config-patch-controlplanes @patch.yaml
+            --kubernetes-version "$TALOS_KUBERNETES_VERSION" --config-patch-controlplanes @patch.yaml \
+            --config-patch @dns.yaml
           mkdir -p ~/.kube
           sudo talosctl --nodes 10.5.0.2 kubeconfig - | install --mode 600 /dev/stdin ~/.kube/config
           # Talos forbids SYS_MODULE, and mounts the cgroup file system itself.
@@ -111,7 +120,50 @@ jobs:
               ciliumAgent:
                 [CHOWN, DAC_OVERRIDE, FOWNER, IPC_LOCK, KILL, NET_ADMIN, NET_RAW, SETGID, SETUID, SYS_ADMIN, SYS_RESOURCE]
               cleanCiliumState: [NET_ADMIN, SYS_ADMIN, SYS_RESOURCE]
+          # The remaining values are those that Talos users commonly add. The CIDR is Talos' default pod subnet, and direct
+          # node routes work because the nodes share a LAN.
+          routingMode: native
+          ipv4NativeRoutingCIDR: 10.244.0.0/16
+          autoDirectNodeRoutes: true
+          # DSR with an IP option needs native routing.
+          loadBalancer: {mode: dsr, dsrDispatch: opt, algorithm: maglev}
+          # netkit needs Linux 6.8. netkit and BBR need BPF host routing, which needs BPF masquerading and the
+          # kube-proxy replacement.
+          bpf: {masquerade: true, datapathMode: netkit}
+          bandwidthManager: {enabled: true, bbr: true}
           EOF
+
+      # Cilium disables some features and keeps running if a node lacks their prerequisites.
+      - name: Check that Cilium's settings took effect
+        if: matrix.cluster == 'talos'
+        run: |
+          cat > expected.json << 'EOF'
+          {
+            "kubeProxyReplacement": "True", "routing": "Native", "hostRouting": "BPF", "masquerading": "BPF",
+            "mode": "DSR", "dsrDispatch": "IP Option/Extension", "algorithm": "Maglev", "datapathMode": "netkit",
+            "bandwidthManager": true, "congestionControl": "bbr"
+          }
+          EOF
+          kubectl wait nodes --all --for condition=Ready --timeout 5m
+          kubectl --namespace kube-system rollout status daemonset/cilium --timeout 5m
+          pods=$(kubectl --namespace kube-system get pods --selector k8s-app=cilium --output name)
+          test "$(wc -w <<< "$pods")" -eq 3
+          for pod in $pods; do
+            echo "$pod"
+            kubectl --namespace kube-system exec "$pod" --container cilium-agent -- cilium-dbg status --output json |
+              jq --sort-keys '."kube-proxy-replacement".features.nodePort as $lb | {
+                kubeProxyReplacement: ."kube-proxy-replacement".mode,
+                routing: .routing."inter-host-routing-mode",
+                hostRouting: .routing."intra-host-routing-mode",
+                masquerading: .masquerading.mode,
+                mode: $lb.mode,
+                dsrDispatch: $lb.dsrMode,
+                algorithm: $lb.algorithm,
+                datapathMode: ."datapath-mode",
+                bandwidthManager: ."bandwidth-manager".enabled,
+                congestionControl: ."bandwidth-manager".congestionControl
+              }' | diff --unified <(jq --sort-keys . expected.json) -
+          done
 
       - name: Install announcer with kustomize
         if: matrix.cluster == 'kind'
@@ -138,3 +190,6 @@ jobs:
         run: |
           kubectl get pods --all-namespaces --output wide
           kubectl --namespace announcer-system logs --selector app.kubernetes.io/name=announcer --prefix --tail 500
+      - name: Print Cilium's logs
+        if: failure() && matrix.cluster == 'talos'
+        run: kubectl --namespace kube-system logs --selector k8s-app=cilium --container cilium-agent --prefix --tail 500
