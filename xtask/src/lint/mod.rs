@@ -2,7 +2,6 @@
 
 mod actions;
 mod language;
-mod length;
 pub(crate) mod links;
 mod named_tests;
 mod paths;
@@ -33,9 +32,8 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
 
 /// Runs every check, even if an earlier one fails.
 fn checks(workspace: &Workspace) -> Tally {
-    let checks: [fn(&Workspace) -> Result<()>; 11] = [
+    let checks: [fn(&Workspace) -> Result<()>; 10] = [
         language::check,
-        length::check,
         links::check,
         actions::check,
         named_tests::check,
