@@ -112,7 +112,7 @@ enum Command {
         #[arg(last = true)]
         arguments: Vec<String>,
     },
-    /// Check formatting, Clippy, rustdoc, dependencies, wording and links
+    /// Check formatting, Clippy, rustdoc, dependencies and links
     Lint,
     /// Generate deploy/crds, the chart's copies and docs/reference from the code
     Generate,

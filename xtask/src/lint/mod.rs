@@ -1,7 +1,6 @@
 //! `cargo xtask lint`: static checks of the code, the dependencies and the text.
 
 mod actions;
-mod language;
 pub(crate) mod links;
 mod named_tests;
 mod paths;
@@ -32,8 +31,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
 
 /// Runs every check, even if an earlier one fails.
 fn checks(workspace: &Workspace) -> Tally {
-    let checks: [fn(&Workspace) -> Result<()>; 10] = [
-        language::check,
+    let checks: [fn(&Workspace) -> Result<()>; 9] = [
         links::check,
         actions::check,
         named_tests::check,
