@@ -1,4 +1,4 @@
-# Proposes new commit hashes for the pinned actions.
+# Proposes new commit hashes for the pinned actions, and new versions of the Rust dependencies.
 version: 2
 updates:
   - package-ecosystem: github-actions
@@ -8,3 +8,10 @@ updates:
     groups:
       actions:
         patterns: ["*"]
+  - package-ecosystem: cargo
+    directory: /
+    schedule:
+      interval: monthly
+    groups:
+      crates:
+        update-types: [minor, patch]
