@@ -93,9 +93,17 @@ impl Browser {
         self.evaluate("dispatchEvent(new Event('resize'))").map(drop)
     }
 
-    /// Writes the viewport to a PNG file.
-    pub(super) fn screenshot(&mut self, file: &Path) -> anyhow::Result<()> {
-        let image = self.call("Page.captureScreenshot", json!({}))?;
+    /// Writes the top of the page to a PNG file, without the scrollbar. The image ends below the last element that
+    /// matches the selector `rows` and fits into the viewport.
+    pub(super) fn screenshot(&mut self, file: &Path, rows: &str) -> anyhow::Result<()> {
+        let width = self.evaluate("document.documentElement.clientWidth")?;
+        let height = self.evaluate(&format!(
+            "[...document.querySelectorAll({})].map(row => Math.floor(row.getBoundingClientRect().bottom))
+                .findLast(bottom => bottom <= innerHeight)",
+            json!(rows)
+        ))?;
+        let clip = json!({"x": 0, "y": 0, "width": width, "height": height, "scale": 1});
+        let image = self.call("Page.captureScreenshot", json!({"clip": clip}))?;
         Ok(fs::write(file, STANDARD.decode(image["data"].as_str().context("no image")?)?)?)
     }
 }

@@ -174,7 +174,7 @@ fn healthy(scope: &mut Scope) -> anyhow::Result<()> {
         })?;
         browser.emulate((1280, 880), "dark")?;
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file);
-        browser.screenshot(&path)?;
+        browser.screenshot(&path, "[data-service]")?;
         crate::support::sudo_user::transfer(&path)?;
     }
     ensure_selected_row_stays(&mut browser, "home-automation", "home-assistant")?;
