@@ -144,9 +144,9 @@ impl Plan {
         let has_new_health = verdicts != *self.context.verdicts || *options.unsynced != self.context.unsynced;
         // A new allocator needs all leaders, which it writes to the statuses.
         if has_new_health || self.election.is_allocator != was_allocator {
+            self.context_version += u64::from(verdicts != *self.context.verdicts);
             self.context.verdicts = Arc::new(verdicts);
             self.context.unsynced.clone_from(options.unsynced);
-            self.context_version += 1;
             batch.vips.extend(self.vips.keys());
         }
         self.plan_vips(&mut batch.vips, may_fail_back(state), options, now);

@@ -292,7 +292,7 @@ impl<P: Platform> Driver<P> {
             self.agent.debounce.changed(urgency, now);
         }
         // The cooldown after a large batch would otherwise let two nodes announce the VIP for seconds.
-        if is_from_peer && self.has_lost_vip() {
+        if is_from_peer && change.reconcile.is_some() && self.has_lost_vip() {
             self.agent.reconcile_now(now);
         }
         if let Some(cause) = change.allocation {

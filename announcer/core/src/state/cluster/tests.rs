@@ -209,10 +209,10 @@ fn leader_or_probe_change_starts_no_allocation_run() {
 fn routine_heartbeat_renewal_is_not_a_state_change() {
     let mut state = ClusterState::new("n1");
     assert!(heartbeat(&mut state, "n2", "1", at(0)).allocates());
-    assert!(!heartbeat(&mut state, "n2", "2", at(10)).allocates());
+    assert_eq!(heartbeat(&mut state, "n2", "2", at(10)), ChangeSet::NONE);
     assert_eq!(state.membership.heartbeats()["n2"].observed, at(10));
     // A repeated heartbeat, as after a relist, is no evidence that the node is alive.
-    assert!(!heartbeat(&mut state, "n2", "2", at(30)).allocates());
+    assert_eq!(heartbeat(&mut state, "n2", "2", at(30)), ChangeSet::NONE);
     assert!(!state.membership.is_alive("n2", at(36)));
     assert!(heartbeat(&mut state, "n2", "3", at(36)).allocates() && state.membership.is_alive("n2", at(36)));
 }
@@ -270,6 +270,7 @@ fn api_server_addresses_come_from_kubeconfig_and_service() {
     state.apply(StateEvent::ApiServer(BTreeSet::from(["192.0.2.1".parse().unwrap()])), at(0));
     let service = Service { cluster_ips: vec!["10.96.0.1".parse().unwrap()], ..Service::default() };
     assert!(state.apply(StateEvent::Services(WatchUpdate::Apply(kubernetes.clone(), service)), at(0)).allocates());
+    assert!(state.objects.api_endpoints.contains(&"10.96.0.1".parse().unwrap()));
     let slice = SliceEndpoints::of(kubernetes.clone(), vec![endpoint(9, true)]);
     assert!(state.apply(StateEvent::EndpointSlices(WatchUpdate::Apply(kubernetes, slice)), at(0)).allocates());
     let known: Vec<String> = state.objects.api_endpoints.iter().map(ToString::to_string).collect();

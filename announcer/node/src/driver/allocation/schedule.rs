@@ -266,6 +266,21 @@ mod tests {
     }
 
     #[test]
+    fn new_context_schedules_one_delayed_run() {
+        let mut schedule = AllocationSchedule::default();
+        let at = |seconds| Moment(Duration::from_secs(seconds));
+        let (mut state, mut plan) = (ClusterState::new("n1"), Plan::default());
+        schedule.planned(at(100), true);
+        state.objects.cilium.replaces_kube_proxy = true;
+        plan.resolve(&mut state, at(110));
+        schedule.observe_leaders(&state, &plan, &BTreeSet::new(), at(110));
+        assert_eq!(schedule.due(at(110), false), Some(at(110) + LEADERS_DELAY));
+        schedule.planned(at(112), true);
+        schedule.observe_leaders(&state, &plan, &BTreeSet::new(), at(113));
+        assert_eq!(schedule.due(at(113), false), None);
+    }
+
+    #[test]
     fn ip_allocation_is_due_after_changed_input_or_planned_write() {
         let mut schedule = AllocationSchedule::default();
         let now = Moment(Duration::from_secs(100));
