@@ -486,7 +486,6 @@ impl ClusterState {
         for name in &names {
             change |= self.objects.restore_deleted_vip_leases(name, &mut self.pending);
         }
-        change |= self.objects.derive_api_endpoints();
         if is_list {
             names = self.objects.slices.by_service.keys().cloned().collect();
         }
