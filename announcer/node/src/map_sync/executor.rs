@@ -1,10 +1,10 @@
 //! Writes the maps in an order that is safe for packets, which may arrive between any two writes. An entry is written
 //! after those that it refers to:
 //!
-//! 1. nodes and peers, sources, source ranges, new VIPs without leadership, endpoints;
+//! 1. nodes and peers, sources, source ranges, new VIPs without leadership, endpoints and their bits in the Bloom filter;
 //! 2. tables and slices in the arena, the index journal, Services' entries (each write updates a Service as a whole);
-//! 3. leadership, and the new bits of the Bloom filter, which make new VIPs visible, then the pods with egress;
-//! 4. the filter without the bits of removed entries, then the removal of Services, VIPs, endpoints and nodes;
+//! 3. leadership, and the bits that make new VIPs visible, then the pods with egress;
+//! 4. the bits of removed VIPs, then the removal of Services, VIPs, endpoints and nodes, then the other stale bits;
 //! 5. the reuse of removed indices, after a grace period.
 //!
 //! A pass visits only a batch of VIPs, and finishes each phase for all of them. [`MapSync`] keeps a copy of the maps,
@@ -209,6 +209,9 @@ impl<S: Store> MapSync<S> {
         self.ranges.write(plan, &mut self.store, pass)?;
         self.add_vips(plan, pass)?;
         self.endpoints.write(&endpoints, &self.demand, &mut self.store, pass)?;
+        let exact = self.with_peers(self.demand.filter());
+        // A pod may reply as soon as a Service's entry selects it. Without its bit, the reply would keep the pod's IP.
+        self.set_filter(BloomFilter { vips: self.filter.vips, ..union(&self.filter, &exact) }, pass)?;
         let vips = &self.vips;
         let access = ArenaAccess {
             nodes: &self.nodes,
@@ -222,17 +225,16 @@ impl<S: Store> MapSync<S> {
         services::write(&mut self.services, &mut self.tables, plan, access, &mut self.service_reserve, pass)?;
         self.write_leadership(plan, &slots, pass)?;
 
-        let exact = self.with_peers(self.demand.filter());
         self.set_filter(union(&self.filter, &exact), pass)?;
         self.write_egress(&egress, staying, pass)?;
-        self.set_filter(exact, pass)?;
+        self.set_filter(BloomFilter { vips: exact.vips, ..self.filter }, pass)?;
         services::remove(&mut self.services, &mut self.tables, plan, &mut self.arena, &mut self.store, pass)?;
         self.remove_vips(plan, pass)?;
         self.endpoints.remove(&self.demand, &mut self.store, pass)?;
         self.release_nodes(plan, ticks);
         self.nodes.remove(plan, &slots, &mut self.store, pass)?;
         self.sources.remove(plan, &mut self.store, pass)?;
-        // Update the filter again, because the MACs of departed peers have only just been removed.
+        // The MACs of departed peers have only just been removed.
         self.set_filter(self.with_peers(exact), pass)?;
         self.rewrite_journal();
         Ok(())

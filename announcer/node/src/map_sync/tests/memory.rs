@@ -141,6 +141,9 @@ impl MemoryMaps {
             for endpoint in local {
                 let entry = self.endpoints.get(&endpoint.into()).copied().unwrap_or_default();
                 assert!(entry.flags & ENDPOINT_PRESENT != 0, "{key:?} refers to missing endpoint {endpoint}");
+                let bit = addr_bit(hash_addr(entry.addr));
+                let has_bit = self.filter.endpoints[(bit / 64) as usize] >> (bit % 64) & 1 == 1;
+                assert!(has_bit, "{key:?} selects endpoint {endpoint}, whose replies would not be translated");
             }
         }
         for entry in self.services.values() {
