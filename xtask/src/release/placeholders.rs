@@ -13,7 +13,7 @@ use crate::workspace::Workspace;
 const INSTRUCTION: &str = "Replace `<owner>`";
 
 /// The README's sentence that refers to its former Install section.
-const DEPLOY_SENTENCE: &str = " Its pool takes the place of the one that `deploy` suggests.";
+const DEPLOY_SENTENCE: &str = " You do not need the pool that `deploy` suggests.";
 
 /// A repository on GitHub.
 #[derive(Debug, Clone)]
