@@ -7,6 +7,7 @@ use std::{
 };
 
 use announcer_core::{
+    election::Reason,
     health::conditions::HealthConditions,
     ipam::IpamPlan,
     plan::Plan,
@@ -66,6 +67,8 @@ struct Leader {
     claimed_by: Option<String>,
     /// Whether the Lease records an address conflict and no holder. The VIP then counts as not announced.
     is_withheld: bool,
+    /// Whether no node is a candidate. The last leader may keep the VIP, but the VIP counts as not announced.
+    lacks_candidate: bool,
 }
 
 impl AllocationSchedule {
@@ -93,6 +96,7 @@ impl AllocationSchedule {
                 is_elected: decision.leader.is_some(),
                 claimed_by: state.leader(*vip).node.map(str::to_owned),
                 is_withheld: lease.is_some_and(|lease| lease.conflict.is_some() && lease.holder.is_none()),
+                lacks_candidate: decision.reason == Reason::NoCandidate,
             };
             self.is_up_to_date &=
                 old.is_elected == new.is_elected && old.claimed_by.is_some() == new.claimed_by.is_some();
