@@ -93,6 +93,7 @@ pub fn all() -> Vec<Case> {
         kubernetes::gitops::cases(),
         datapath::without_agents::cases(),
         datapath::attach_modes::cases(),
+        datapath::egress_chain::cases(),
         failover::failure_detector::cases(),
         operations::configuration_errors::cases(),
         operations::other_kernels::cases(),

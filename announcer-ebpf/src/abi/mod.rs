@@ -51,8 +51,8 @@ pub use vip::*;
 pub use self::layout::*;
 pub use self::{bloom_filter::*, hash_index::*, header::*};
 
-/// Layout version of the pinned BPF objects. It is part of the pin directory's name (`<bpffs>/v15`).
-pub const LAYOUT_VERSION: u32 = 15 + NEXT as u32;
+/// Layout version of the pinned BPF objects. It is part of the pin directory's name (`<bpffs>/v16`).
+pub const LAYOUT_VERSION: u32 = 16 + NEXT as u32;
 
 /// True in the build used by the upgrade tests, in which some BPF map structs have an extra word.
 const NEXT: bool = cfg!(feature = "next-layout");

@@ -177,6 +177,20 @@ impl Skb {
         unsafe { (*self.0).queue_mapping = 0 };
     }
 
+    /// Returns `cb[2]` and `cb[3]` as one word. `cb` is scratch space that survives a redirect. These bytes are part of
+    /// `IPCB` and `IP6CB`, which the IP stack clears when it receives a packet.
+    #[inline(always)]
+    pub(crate) fn scratch(self) -> u64 {
+        // SAFETY: context access. The word has an offset of 56 bytes, so it is aligned.
+        unsafe { (&raw const (*self.0).cb).cast::<u64>().add(1).read() }
+    }
+
+    #[inline(always)]
+    pub(crate) fn set_scratch(self, value: u64) {
+        // SAFETY: context access. The word has an offset of 56 bytes, so it is aligned.
+        unsafe { (&raw mut (*self.0).cb).cast::<u64>().add(1).write(value) };
+    }
+
     /// Makes the first `len` bytes linear. Fails if the packet is shorter.
     #[inline(always)]
     pub(crate) fn pull_data(self, len: u32) -> bool {

@@ -120,11 +120,33 @@ const fn room_flags(bytes: i32, was_v6: bool, v6: bool) -> u32 {
     }
 }
 
-/// Clears the receive queue's number in a packet that the ingress program sends out again. Cilium's bandwidth manager
+/// Prepares a packet that the ingress program redirects to an interface's egress.
+///
+/// Other programs at that hook would take the packet for one of the node's own. Calico's eBPF data plane, for example,
+/// would translate it. The packet therefore carries a token, for which our egress program ends the chain. The token is
+/// secret, because other programs copy addresses that a client chooses to the same scratch space.
+///
+/// The receive queue's number is cleared for the programs of a lower device, which still run. Cilium's bandwidth manager
 /// would take it for the ID of the sending pod, and apply that pod's limit (`bpf/lib/edt.h`).
 #[inline(always)]
-pub(super) fn forget_receive_queue(skb: Skb) {
+pub(super) fn prepare_transmit(skb: Skb) {
     skb.clear_queue_mapping();
+    if let Some(tables) = tables() {
+        skb.set_scratch(tables.runtime().transmit_token);
+    }
+}
+
+/// Returns whether an outgoing packet has the token of [`prepare_transmit`].
+#[inline(always)]
+pub(super) fn is_transmitted_by_ingress(skb: Skb) -> bool {
+    skb.scratch() != 0 && tables().is_some_and(|tables| skb.scratch() == tables.runtime().transmit_token)
+}
+
+/// Returns the action that sends a packet of the ingress program past all later tc programs, without its token.
+#[inline(always)]
+pub(super) fn finish_transmit(skb: Skb) -> i32 {
+    skb.set_scratch(0);
+    end_chain(skb)
 }
 
 impl Hook for Skb {
@@ -184,7 +206,7 @@ impl Hook for Skb {
     #[inline(always)]
     fn into_action(self, outcome: Outcome, restored: bool) -> i32 {
         if OutcomeSet::TRANSMITS.contains(outcome) {
-            forget_receive_queue(self);
+            prepare_transmit(self);
             kernel::redirect(self.ifindex(), 0)
         } else if OutcomeSet::DROPS.contains(outcome) {
             TC_ACT_SHOT

@@ -18,8 +18,8 @@ const BPF_FS_MAGIC: u64 = 0xCAFE_4A11;
 /// are therefore incomplete.
 const UNFINISHED: &str = "unfinished";
 
-/// The paths of the pinned maps and BPF links of one BPF map layout version: `<bpffs>/v15/<MAP>` and
-/// `<bpffs>/v15/links/<interface>/{xdp,egress}`.
+/// The paths of the pinned maps and BPF links of one BPF map layout version: `<bpffs>/v16/<MAP>` and
+/// `<bpffs>/v16/links/<interface>/{xdp,egress}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pins {
     root: PathBuf,
@@ -228,7 +228,7 @@ mod tests {
     #[test]
     fn dots_in_interface_names_are_escaped_in_pin_paths() {
         let pins = Pins::new(Path::new("/sys/fs/bpf/announcer"));
-        assert_eq!(pins.link("eth0.100"), Path::new("/sys/fs/bpf/announcer/v15/links/eth0%2E100"));
+        assert_eq!(pins.link("eth0.100"), Path::new("/sys/fs/bpf/announcer/v16/links/eth0%2E100"));
         assert_eq!(decoded(&encoded("a%2E.b")), "a%2E.b");
     }
 

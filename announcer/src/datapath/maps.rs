@@ -7,9 +7,9 @@ use std::{
 };
 
 use announcer_ebpf::abi::{
-    Addr, AffinityEntry, BloomFilter, EgressPod, EndpointEntry, Event, FlowEntry, FlowKey, FlowTableKey,
-    HalfOpenPlaces, LinkEntry, NodeEntry, Outcome, PeerEntry, PeerKey, Quota, RangeKey, Runtime, ServiceEntry,
-    ServiceKey, SourceEntry, Ticks, VipCounters, VipEntry, map,
+    Addr, AffinityEntry, BloomFilter, EgressPod, EndpointEntry, Event, FlowEntry, FlowKey, FlowTableKey, LinkEntry,
+    NodeEntry, Outcome, PeerEntry, PeerKey, Quota, RangeKey, Runtime, ServiceEntry, ServiceKey, SourceEntry, Ticks,
+    VipCounters, VipEntry, map,
 };
 use announcer_node::map_sync::{Contents, EgressMaps, Error as StoreError, Store};
 use aya::{
@@ -94,7 +94,7 @@ impl Maps {
         let mut tables = Tables::adopt(TablesView(memory), info.services);
         let half_open = open(map::HALF_OPEN).map_err(named(map::HALF_OPEN))?;
         let half_open = HalfOpenTable::new(half_open).map_err(|error| Error::of_map(map::HALF_OPEN, error))?;
-        init_half_open_table(&mut tables, half_open.capacity())?;
+        init_runtime(&mut tables, half_open.capacity())?;
         Ok(Self {
             info,
             tables,
@@ -202,22 +202,20 @@ impl Maps {
     }
 }
 
-/// Initializes the hash key and the index mask for the table of half-open connections, which has `places` slots.
-///
-/// The key is generated randomly, and is kept for the lifetime of the BPF maps.
-fn init_half_open_table(tables: &mut Tables, places: u32) -> Result<(), Error> {
-    let runtime = tables.runtime();
-    let HalfOpenPlaces { mut key, .. } = runtime.half_open;
-    if key == [0; 4] {
-        let random = ring::rand::generate::<[u8; 32]>(&SystemRandom::new());
-        let random = random.map_err(|_| Error::of_map(map::HALF_OPEN, NoRandomNumbers))?.expose();
-        for (word, bytes) in key.iter_mut().zip(random.as_chunks().0) {
-            *word = u64::from_ne_bytes(*bytes);
+/// Generates this node's secrets, which are then kept for the lifetime of the BPF maps. Also sets the index mask for
+/// the table of half-open connections, which has `places` slots.
+fn init_runtime(tables: &mut Tables, places: u32) -> Result<(), Error> {
+    let before = tables.runtime();
+    let mut runtime = before;
+    for secret in runtime.half_open.key.iter_mut().chain([&mut runtime.transmit_token]) {
+        if *secret == 0 {
+            let random = ring::rand::generate(&SystemRandom::new());
+            *secret = u64::from_ne_bytes(random.map_err(|_| Error::of_map(map::TABLES, NoRandomNumbers))?.expose());
         }
     }
-    let half_open = HalfOpenPlaces { key, mask: (1 << places.max(1).ilog2()) - 1, ..HalfOpenPlaces::default() };
-    if half_open != runtime.half_open {
-        tables.set_runtime(&Runtime { half_open, ..runtime });
+    runtime.half_open.mask = (1 << places.max(1).ilog2()) - 1;
+    if runtime != before {
+        tables.set_runtime(&runtime);
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! How the datapath attaches and handles packets, on different interfaces and network topologies.
 
 pub(super) mod attach_modes;
+pub(super) mod egress_chain;
 pub(super) mod hypervisor_firewall;
 pub(super) mod non_vip_traffic;
 pub(super) mod offloads;

@@ -123,6 +123,16 @@ impl Foreign {
         Self::load(namespace, link, (place, FIRST), "foreign", instructions)
     }
 
+    /// Attaches a program as a clsact filter that runs after announcer's, even if the kernel has tcx.
+    pub fn attach_later_filter(
+        namespace: &Namespace,
+        link: &str,
+        place: Place,
+        instructions: &[u64],
+    ) -> anyhow::Result<Self> {
+        Self::add_filter(namespace, link, (place, 2), "foreign", &load_program(place, "foreign", instructions)?)
+    }
+
     /// Pins the program's BPF link until this value is dropped. A filter has no link to pin.
     pub fn pinned_at(mut self, path: PathBuf) -> anyhow::Result<Self> {
         if let Attachment::Link { link, pin: pinned } = &mut self.0 {
@@ -155,20 +165,9 @@ impl Foreign {
         called: &str,
         instructions: &[u64],
     ) -> anyhow::Result<Self> {
-        let kind = if place == Place::Xdp { BPF_PROG_TYPE_XDP } else { BPF_PROG_TYPE_SCHED_CLS };
-        let mut name = [0; 16];
-        name[..called.len()].copy_from_slice(called.as_bytes());
-        let load = Load {
-            kind,
-            count: instructions.len() as u32,
-            instructions: instructions.as_ptr() as u64,
-            license: c"GPL".as_ptr() as u64,
-            name,
-            ..Load::default()
-        };
-        let program = bpf(BPF_PROG_LOAD, &load).context("loading a foreign program")?;
+        let program = load_program(place, called, instructions)?;
         if place != Place::Xdp && !kernel::has_tcx() {
-            return Self::add_filter(namespace, link, place, called, &program);
+            return Self::add_filter(namespace, link, (place, 1), called, &program);
         }
         namespace.run(|| {
             let attach = Attach {
@@ -187,14 +186,14 @@ impl Foreign {
     fn add_filter(
         namespace: &Namespace,
         link: &str,
-        place: Place,
+        (place, priority): (Place, u16),
         called: &str,
         program: &OwnedFd,
     ) -> anyhow::Result<Self> {
         static NEXT_HANDLE: AtomicU32 = AtomicU32::new(1);
         let handle = NEXT_HANDLE.fetch_add(1, Ordering::Relaxed);
         let direction = if place == Place::TcxIngress { "ingress" } else { "egress" };
-        let identity = format!("dev {link} {direction} priority 1 handle {handle} protocol all bpf");
+        let identity = format!("dev {link} {direction} priority {priority} handle {handle} protocol all bpf");
         // tc takes the program from a pin, and names the filter after it.
         let run = RunId::of_namespace(namespace.name()).context("the namespace belongs to no lab")?;
         let path = run.bpffs().join(format!("filter-{handle}/{called}"));
@@ -203,6 +202,21 @@ impl Foreign {
         namespace.text(&format!("tc filter add {identity} direct-action object-pinned {}", path.display()))?;
         Ok(Self(Attachment::Filter { namespace: namespace.clone(), identity }))
     }
+}
+
+fn load_program(place: Place, called: &str, instructions: &[u64]) -> anyhow::Result<OwnedFd> {
+    let kind = if place == Place::Xdp { BPF_PROG_TYPE_XDP } else { BPF_PROG_TYPE_SCHED_CLS };
+    let mut name = [0; 16];
+    name[..called.len()].copy_from_slice(called.as_bytes());
+    let load = Load {
+        kind,
+        count: instructions.len() as u32,
+        instructions: instructions.as_ptr() as u64,
+        license: c"GPL".as_ptr() as u64,
+        name,
+        ..Load::default()
+    };
+    bpf(BPF_PROG_LOAD, &load).context("loading a foreign program")
 }
 
 /// Creates an array with one element, and pins it.
@@ -238,6 +252,7 @@ const MOV_X: u8 = 0xBF;
 const ADD: u8 = 0x07;
 const LOAD_WORD: u8 = 0x61;
 const LOAD_HALF: u8 = 0x69;
+const STORE_WORD_X: u8 = 0x63;
 const IF_EQUAL: u8 = 0x15;
 const IF_NOT_EQUAL: u8 = 0x55;
 const IF_GREATER_X: u8 = 0x2D;
@@ -304,7 +319,6 @@ const QUEUE_MAPPING: i16 = 12;
 
 /// Returns a program that records receive queue 0 in every packet, as the drivers of physical NICs do.
 pub fn receive_queue_program() -> [u64; 4] {
-    const STORE_WORD_X: u8 = 0x63;
     [
         op(MOV, 2, 0, 0, 1),
         op(STORE_WORD_X, 1, 2, QUEUE_MAPPING, 0),
@@ -317,6 +331,25 @@ pub fn receive_queue_program() -> [u64; 4] {
 /// field for the ID of the sending pod, and applies the pod's limit.
 pub fn bandwidth_manager_program() -> [u64; 5] {
     drop_unless_zero(QUEUE_MAPPING)
+}
+
+/// Returns a tc program that drops every packet.
+pub fn drop_program() -> [u64; 2] {
+    [op(MOV, 0, 0, 0, TC_ACT_SHOT), op(EXIT, 0, 0, 0, 0)]
+}
+
+/// Returns a program that writes `value` to `cb[2]` and `cb[3]` of every packet, and leaves the packet to later programs.
+pub fn scratch_program(value: u64) -> [u64; 6] {
+    // Offset in `struct __sk_buff`.
+    const CB_2: i16 = 56;
+    [
+        op(MOV, 2, 0, 0, value as i32),
+        op(STORE_WORD_X, 1, 2, CB_2, 0),
+        op(MOV, 2, 0, 0, (value >> 32) as i32),
+        op(STORE_WORD_X, 1, 2, CB_2 + 4, 0),
+        op(MOV, 0, 0, 0, TC_ACT_UNSPEC),
+        op(EXIT, 0, 0, 0, 0),
+    ]
 }
 
 fn drop_unless_zero(field: i16) -> [u64; 5] {

@@ -63,7 +63,7 @@ pub(crate) fn reply(skb: Skb) -> i32 {
         return TC_ACT_REDIRECT;
     }
     let frame = skb.frame();
-    // Ends the chain of programs for a frame to another node: Cilium's host firewall drops unknown EtherTypes.
+    // Ends the chain of programs for the agent's liveness probes: Cilium's host firewall drops unknown EtherTypes.
     if frame.has(ethernet::LEN) && is_between_nodes(frame.load(ethernet::ETHER_TYPE)) {
         end_chain(skb)
     } else {

@@ -12,7 +12,7 @@ use crate::{
         lookup::{find_peer, find_vip, link, link_of_flow, link_slot, node, tables},
         next_hop,
         packet_context::{Origin, PACKET_CONTEXT, PacketContext},
-        tc_hook::forget_receive_queue,
+        tc_hook::prepare_transmit,
     },
 };
 
@@ -26,7 +26,7 @@ global_function!(
     pub(super) fn transmit(skb: Skb, outcome: Outcome) -> i32 {
         let Some(tables) = tables() else { return TC_ACT_SHOT };
         let Some(packet) = PACKET_CONTEXT.borrow() else { return TC_ACT_SHOT };
-        forget_receive_queue(skb);
+        prepare_transmit(skb);
         let is_error = TOO_BIG.contains(outcome);
         // An error is addressed to the previous hop. If that is a node, its conntrack has not seen the flow, and
         // kube-proxy's rules would drop the error as invalid.

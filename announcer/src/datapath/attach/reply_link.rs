@@ -1,7 +1,7 @@
 //! Attaches the egress program to reply-only interfaces: those on which replies to clients leave the node, but no
 //! requests arrive.
 //!
-//! Their pins are under `<bpffs>/v15/reply-links/<interface>/`.
+//! Their pins are under `<bpffs>/v16/reply-links/<interface>/`.
 
 use std::{fs, io, path::Path};
 

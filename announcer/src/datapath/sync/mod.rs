@@ -34,7 +34,7 @@ pub struct Datapath {
 }
 
 impl Datapath {
-    /// Creates the BPF maps, or adopts those pinned under `<bpffs>/v15` with their contents. A datapath with a different
+    /// Creates the BPF maps, or adopts those pinned under `<bpffs>/v16` with their contents. A datapath with a different
     /// map layout version is upgraded in place.
     ///
     /// # Errors
