@@ -22,7 +22,7 @@ use super::{
     topologies::{TOPOLOGIES, Topology, Upper, Wiring},
 };
 use crate::support::{
-    cluster::{NATIVE_XDP, pool_address},
+    cluster::pool_address,
     kube::objects,
     lab::{
         Namespace, client_address, lan_v6, pod_address, pod_v6,
@@ -129,9 +129,8 @@ fn start_pods(nodes: &mut Nodes, topology: Topology) -> anyhow::Result<()> {
 
 /// Starts the agents and waits until they use their final attach mode. Returns each node's kernel and attach mode.
 fn start_agents(nodes: &mut Nodes, topology: Topology) -> anyhow::Result<Vec<String>> {
-    let mode = if topology.forces_xdp { NATIVE_XDP } else { &[] };
     let detection_time = format!("{}ms", DETECTION_TIME.as_millis());
-    let flags = [&["--failure-detection-time", detection_time.as_str()], mode, topology.flags()].concat();
+    let flags = [&["--failure-detection-time", detection_time.as_str()], topology.mode, topology.flags()].concat();
     for node in [LEADER, BACKEND] {
         if topology.hardens_jit {
             nodes.write(node, Path::new("/proc/sys/net/core/bpf_jit_harden"), "2")?;

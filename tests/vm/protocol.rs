@@ -41,6 +41,8 @@ pub(super) enum Order {
         arguments: Vec<String>,
         log: String,
     },
+    /// Stop the running agent, if any.
+    StopAgent,
     /// Start announcer in a container and return its PID.
     Contained(Container),
     /// Return the contents of a file.

@@ -14,6 +14,7 @@ use super::{
     trunk::Trunk,
 };
 use crate::support::{
+    cluster::{NATIVE_XDP, PREFER_XDP},
     lab::{GATEWAY, Lab, NODE_SYSCTLS, PREFIX, PREFIX_V6, client_address, lan_v6},
     wait::wait_for,
 };
@@ -51,8 +52,8 @@ pub(super) struct Topology {
     /// The MTU in bytes of the NICs, the pods and the client.
     pub(super) mtu: usize,
     pub(super) model: Model,
-    /// Whether the agents have `--attach-mode native` instead of the default.
-    pub(super) forces_xdp: bool,
+    /// The agents' `--attach-mode` flag, or nothing for the default.
+    pub(super) mode: &'static [&'static str],
     /// Whether `net.core.bpf_jit_harden` is 2, as on Talos. The JIT then blinds constants, which lengthens all jumps.
     pub(super) hardens_jit: bool,
     /// Whether the test includes two idle minutes for the steady-state oracle.
@@ -66,24 +67,26 @@ const PLAIN: Topology = Topology {
     upper: Upper::None,
     mtu: 1_500,
     model: Model::Virtio,
-    forces_xdp: false,
+    mode: &[],
     hardens_jit: false,
     checks_steady_state: false,
 };
+/// The agents try XDP on an emulated physical NIC. e1000e has none, so they must fall back to tc.
+const PHYSICAL: Topology = Topology { kernels: [GENERIC; 2], mode: PREFER_XDP, checks_steady_state: true, ..PLAIN };
 const NEWER: Topology = Topology { kernels: [KERNELS[1], KERNELS[2]], ..PLAIN };
 
 pub(super) const TOPOLOGIES: [Topology; 11] = [
     Topology { name: "virtio", checks_steady_state: true, ..PLAIN },
-    Topology { name: "e1000e", model: Model::E1000e, kernels: [GENERIC; 2], checks_steady_state: true, ..PLAIN },
-    Topology { name: "igb", model: Model::Igb, kernels: [GENERIC; 2], checks_steady_state: true, ..PLAIN },
-    Topology { name: "hardened JIT", hardens_jit: true, forces_xdp: true, ..PLAIN },
-    Topology { name: "active-backup bond", bond: Some(Bond::ActiveBackup), forces_xdp: true, ..PLAIN },
-    Topology { name: "LACP bond", bond: Some(Bond::Lacp), forces_xdp: true, ..NEWER },
+    Topology { name: "e1000e", model: Model::E1000e, ..PHYSICAL },
+    Topology { name: "igb", model: Model::Igb, ..PHYSICAL },
+    Topology { name: "hardened JIT", hardens_jit: true, mode: NATIVE_XDP, ..PLAIN },
+    Topology { name: "active-backup bond", bond: Some(Bond::ActiveBackup), mode: NATIVE_XDP, ..PLAIN },
+    Topology { name: "LACP bond", bond: Some(Bond::Lacp), mode: NATIVE_XDP, ..NEWER },
     Topology { name: "VLAN on NIC", upper: Upper::Vlan, ..PLAIN },
     Topology { name: "VLAN on bond", bond: Some(Bond::ActiveBackup), upper: Upper::Vlan, ..NEWER },
     Topology { name: "VLAN without node IPs", upper: Upper::UnnumberedVlan, ..PLAIN },
     Topology { name: "bridge", upper: Upper::Bridge, ..PLAIN },
-    Topology { name: "jumbo frames", mtu: 9_000, forces_xdp: true, ..NEWER },
+    Topology { name: "jumbo frames", mtu: 9_000, mode: NATIVE_XDP, ..NEWER },
 ];
 
 impl Topology {
@@ -109,7 +112,7 @@ impl Topology {
     /// Returns whether the uplink must use XDP, and the reason that the agent must report.
     pub(super) fn attachment(&self) -> (bool, AttachReason) {
         match self.model {
-            _ if self.forces_xdp => (true, AttachReason::Configured),
+            _ if self.mode == NATIVE_XDP => (true, AttachReason::Configured),
             _ if self.uplink() != self.lower() => (false, AttachReason::SoftwareDevice),
             Model::Virtio => (false, AttachReason::VirtualNic),
             Model::E1000e => (false, AttachReason::XdpFailed),

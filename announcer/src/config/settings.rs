@@ -42,8 +42,8 @@ pub struct Settings {
     #[arg(value_delimiter = ',', value_parser = value::interface)]
     pub interfaces: Vec<LinkPattern>,
 
-    /// How to attach the datapath to network interfaces; auto uses native XDP on physical NICs that support it, and tc
-    /// elsewhere
+    /// How to attach the datapath to network interfaces; auto uses native XDP where attaching it keeps the link up, and
+    /// tc elsewhere; prefer-xdp also uses XDP on NICs that reset their link
     #[arg(long, env = "ANNOUNCER_ATTACH_MODE", value_enum, default_value = "auto")]
     pub attach_mode: ModeSetting,
 

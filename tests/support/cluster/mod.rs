@@ -35,6 +35,8 @@ pub const SYSTEM: &str = names::NAMESPACE;
 
 /// The agent flags that force native XDP.
 pub const NATIVE_XDP: &[&str] = &["--attach-mode", "native"];
+/// Agent flags that select XDP on a physical NIC, even if its link resets.
+pub const PREFER_XDP: &[&str] = &["--attach-mode", "prefer-xdp"];
 
 /// Maximum time for an agent to become ready. The verifier needs seconds of CPU time for each agent, and a dozen agents
 /// may start at once on two cores.

@@ -61,6 +61,7 @@ impl Node {
                 command.args(arguments).env("ANNOUNCER_LOG", log);
                 self.start_agent(command)?;
             }
+            Order::StopAgent => self.agent = None,
             Order::Contained(container) => {
                 self.start_agent(runtime::command(&container)?)?;
                 return Ok(self.agent.as_ref().and_then(Supervised::id).context("the agent has exited")?.to_string());

@@ -14,7 +14,7 @@ use crate::names;
 
 /// Identifies the encoding, which has no field names. A build from source has the version of the previous release, so
 /// increment the suffix when a type in the snapshot changes.
-pub const FORMAT: &str = concat!(env!("CARGO_PKG_VERSION"), "/7");
+pub const FORMAT: &str = concat!(env!("CARGO_PKG_VERSION"), "/8");
 
 /// A point-in-time copy of all watched objects.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -55,6 +55,7 @@ pub(super) fn read(object: NodeObject) -> Node {
         shutting_down: texts.any(|text| text.contains("node is shutting down")),
         deleting: metadata.deletion_timestamp.is_some(),
         network_unavailable: is_true("NetworkUnavailable"),
+        has_calico: metadata.annotations.iter().flatten().any(|(key, _)| key.starts_with("projectcalico.org/")),
         taints: spec.taints.into_iter().flatten().map(|taint| (taint.key, taint.effect)).collect(),
     }
 }
@@ -78,6 +79,13 @@ mod tests {
         assert!(node.ready && node.unschedulable && !node.network_unavailable && !node.deleting);
         assert_eq!((node.addresses.len(), node.pod_cidrs.len()), (1, 1));
         assert_eq!(node.taints, [("k".to_owned(), "NoExecute".to_owned())]);
+    }
+
+    #[test]
+    fn detects_calico_from_annotation() {
+        let annotated = |key: &str| node(serde_json::json!({"metadata": {"name": "n1", "annotations": {key: "x"}}}));
+        assert!(annotated("projectcalico.org/IPv4Address").has_calico);
+        assert!(!annotated("flannel.alpha.coreos.com/public-ip").has_calico);
     }
 
     #[test]

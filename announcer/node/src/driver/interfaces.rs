@@ -120,8 +120,11 @@ fn set_attached(agent: &mut Agent<impl Platform>, link: &str, mode: Option<Attac
 
 fn constraints(state: &ClusterState, link: &Link, platform: &impl Platform) -> Constraints {
     let cilium_needs_xdp = state.objects.cilium.xdp.needs_xdp(platform.has_cilium());
+    let own_node = state.objects.nodes.get(&state.node_name);
     Constraints {
         cilium_needs_xdp,
+        // The annotation exists before the first pod, but Calico does not write it if it only enforces policies (Canal).
+        has_calico: own_node.is_some_and(|node| node.has_calico) || state.host.link_table.has_calico,
         is_additional: state.host.additional_links.contains(&link.name),
         may_reset_link: attach_schedule::is_own_slot(state, cilium_needs_xdp == Some(true), platform.unix_time()),
     }

@@ -5,7 +5,8 @@ use std::{
     io,
 };
 
-use announcer_core::hook_selection::DeviceClass;
+use announcer_core::hook_selection::{DeviceClass, Linux};
+use aya::util::KernelVersion;
 
 use super::rtnetlink::request;
 use crate::datapath::device;
@@ -90,13 +91,19 @@ impl Interface {
     }
 
     fn class(&self, name: &str) -> DeviceClass {
-        DeviceClass::of(&device::driver(name).unwrap_or_default(), self.kind.as_deref())
+        DeviceClass::of(&device::driver(name).unwrap_or_default(), self.kind.as_deref(), kernel())
     }
 
     /// Index and kind of the master device that receives this interface's traffic.
     pub(super) fn traffic_master(&self) -> Option<&(u32, String)> {
         self.master.as_ref().filter(|(_, kind)| TRAFFIC_MASTERS.contains(&kind.as_str()))
     }
+}
+
+/// Returns the version of the running kernel. An unreadable version counts as older than all others.
+fn kernel() -> Linux {
+    let [_, major, minor, _patch] = KernelVersion::current().map_or(0, KernelVersion::code).to_be_bytes();
+    Linux(major, minor)
 }
 
 /// The index of the named interface in this thread's network namespace.
@@ -168,6 +175,14 @@ mod tests {
         assert_eq!((interface.xdp, interface.master), (None, None));
         assert_eq!(Interface::read(i32::MAX as u32).unwrap_err().raw_os_error(), Some(libc::ENODEV));
         assert_eq!(name_of(1).and_then(|name| index_of(&name)), Some(1));
+    }
+
+    #[test]
+    fn kernel_version_matches_release() {
+        let Linux(major, minor) = kernel();
+        let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+        let numbers: Vec<&str> = release.split(|c: char| !c.is_ascii_digit()).take(2).collect();
+        assert_eq!(numbers, [major.to_string(), minor.to_string()]);
     }
 
     #[test]

@@ -28,7 +28,7 @@ use std::{
 };
 
 use announcer_core::{
-    hook_selection::{self, DeviceClass},
+    hook_selection::{self, DeviceClass, Preference},
     state::{AttachMode, Link},
 };
 use aya::programs::links::{FdLink, PinnedLink};
@@ -49,9 +49,11 @@ use super::{Error, Pins, error::os_error, sys};
 /// The hook to attach the datapath to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum ModeSetting {
-    /// Native XDP on physical NICs that support it, otherwise tc.
+    /// Native XDP on NICs whose link stays up while it is attached, otherwise tc.
     #[default]
     Auto,
+    /// Native XDP on physical NICs that support it, otherwise tc. Most NICs then reset their link after every boot.
+    PreferXdp,
     /// Native (driver) XDP only.
     Native,
     /// Generic XDP, which works with any driver.
@@ -65,12 +67,12 @@ pub enum ModeSetting {
 }
 
 impl ModeSetting {
-    /// Returns the hook that this setting forces, if any.
-    fn hook(self) -> Option<hook_selection::Hook> {
+    fn preference(self) -> Preference {
         match self {
-            Self::Auto => None,
-            Self::Native | Self::Generic => Some(hook_selection::Hook::Xdp),
-            Self::Tc | Self::Tcx | Self::Clsact => Some(hook_selection::Hook::Tc),
+            Self::Auto => Preference::Auto,
+            Self::PreferXdp => Preference::PreferXdp,
+            Self::Native | Self::Generic => Preference::Forced(hook_selection::Hook::Xdp),
+            Self::Tc | Self::Tcx | Self::Clsact => Preference::Forced(hook_selection::Hook::Tc),
         }
     }
 
@@ -91,7 +93,7 @@ pub fn has_link(name: &str) -> bool {
 /// NIC's link down for several seconds.
 pub(super) fn has_xdp_on_physical_nic(link: &str, dir: &Path) -> bool {
     let Some(Ok(interface)) = index_of(link).map(Interface::read) else { return false };
-    xdp_pin(dir).exists() && interface.has_native_xdp() && interface.devices(link).contains(&DeviceClass::Physical)
+    xdp_pin(dir).exists() && interface.has_native_xdp() && interface.devices(link).iter().any(DeviceClass::is_physical)
 }
 
 /// Whether the datapath is still attached to the interface in the way that `attached` describes. Another process may

@@ -1,7 +1,7 @@
 //! Observes an interface, selects its hook, and brings its attachment up to date.
 
 use announcer_core::{
-    hook_selection::{self, AttachReason, Constraints, DeviceClass},
+    hook_selection::{self, AttachReason, Constraints, DeviceClass, Preference},
     state::{AttachMode, Link},
 };
 
@@ -142,7 +142,7 @@ impl<'a> Plan<'a> {
             has_foreign_xdp: occupant.is_some(),
             has_xdp_failed: current.is_some_and(|current| current.xdp_error.is_some()),
         };
-        let (hook, reason) = hook_selection::select(setting.hook(), observed, constraints);
+        let (hook, reason) = hook_selection::select(setting.preference(), observed, constraints);
         let uses_xdp = hook == hook_selection::Hook::Xdp;
         if uses_xdp && let Some(program) = occupant {
             return Err(Error::LinkTaken { link: link.name.clone(), program: program.description });
@@ -153,7 +153,7 @@ impl<'a> Plan<'a> {
 
     /// Whether frames with a partial L4 checksum may arrive, because the sender can be on the same host.
     pub(in crate::datapath) fn may_have_partial_checksums(&self) -> bool {
-        self.conditions.devices.iter().any(|device| *device != DeviceClass::Physical)
+        !self.conditions.devices.iter().all(DeviceClass::is_physical)
     }
 
     /// Attaches the BPF programs for the interface slot `slot`, unless they are already attached as planned. Returns `None`
@@ -214,7 +214,7 @@ impl<'a> Plan<'a> {
             xdp::detach(&link.name, &dir)?;
         } else if let Err(error) = xdp::attach(programs, link, &self.interface, &dir, setting.xdp_mode()) {
             xdp::detach(&link.name, &dir)?;
-            if setting != ModeSetting::Auto {
+            if matches!(setting.preference(), Preference::Forced(_)) {
                 return Err(error);
             }
             attached.reason = AttachReason::XdpFailed;

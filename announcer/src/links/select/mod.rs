@@ -181,6 +181,7 @@ impl Selection {
             default_hops: default_hops(snapshot),
             next_hops,
             peer_routes: BTreeMap::new(),
+            has_calico: snapshot.links.iter().any(|link| link.name.starts_with("cali")),
             links,
             selectable,
         }

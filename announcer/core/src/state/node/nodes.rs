@@ -28,6 +28,8 @@ pub struct Node {
     pub shutting_down: bool,
     pub deleting: bool,
     pub network_unavailable: bool,
+    /// Whether the Node has a `projectcalico.org/` annotation.
+    pub has_calico: bool,
     /// The node's taints, as (key, effect) pairs.
     pub taints: Vec<(String, String)>,
 }
