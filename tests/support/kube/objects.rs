@@ -81,6 +81,8 @@ pub enum State {
     Ready,
     /// Terminating: not ready, but still serving.
     Draining,
+    /// Terminating, and no longer serving.
+    Stopped,
     /// Failing its readiness probe: neither ready nor serving.
     Unready,
 }
@@ -102,12 +104,14 @@ pub fn slice_of(service: &str, pods: &[(&Pod, State)], family: Family) -> Value 
     let endpoints: Vec<Value> = pods
         .iter()
         .map(|(pod, state)| {
-            let (ready, terminating) = (*state == State::Ready, *state == State::Draining);
+            let ready = *state == State::Ready;
+            let serving = matches!(state, State::Ready | State::Draining);
+            let terminating = matches!(state, State::Draining | State::Stopped);
             json!({
                 "addresses": [address(pod)],
                 "nodeName": pod.node,
                 "targetRef": {"kind": "Pod", "namespace": NAMESPACE, "name": pod.name},
-                "conditions": {"ready": ready, "serving": ready || terminating, "terminating": terminating},
+                "conditions": {"ready": ready, "serving": serving, "terminating": terminating},
             })
         })
         .collect();

@@ -10,8 +10,8 @@ use std::{
 
 use super::{Backend, Frontend, local_proxy, maglev::Weights};
 use crate::state::{
-    ClusterState, Family, Forwarder, NodeName, Passthrough, PortGroup, Protocol, ResolvedEndpoint, ResolvedService,
-    VipServices, source_ranges::SourceRangeError,
+    ClusterState, Family, Forwarder, NodeName, Passthrough, PortGroup, ResolvedEndpoint, ResolvedService, VipServices,
+    source_ranges::SourceRangeError,
 };
 
 /// The nodes that run announcer (those with a heartbeat Lease), whatever their state. All backends share these names.
@@ -72,11 +72,12 @@ pub(super) fn of_ports(
             Some(_) => Vec::new(),
         };
         for port in &group.ports {
+            let frontend = Frontend { vip, protocol: port.spec.protocol, port: port.spec.port };
             let (local, node_port) = if is_envoy {
                 // Replies from Envoy's node port have the node's address, so they cannot be confused with a flow's.
                 ([((vip, port.spec.port).into(), weights.get(&state.node_name) > 0)].into(), None)
             } else {
-                (local_addresses(port.spec.protocol, &own, |endpoint| port.address_of(endpoint)), port.spec.node_port)
+                (local_addresses(frontend, &own, |endpoint| port.address_of(endpoint)), port.spec.node_port)
             };
             let backend = Backend {
                 service: resolved.name.clone(),
@@ -89,7 +90,7 @@ pub(super) fn of_ports(
                 passthrough,
                 whole_ip: None,
             };
-            backends.push((Frontend { vip, protocol: port.spec.protocol, port: port.spec.port }, backend));
+            backends.push((frontend, backend));
         }
     }
     backends
@@ -104,12 +105,11 @@ pub(super) fn own_endpoints<'s>(group: &PortGroup<'s>, me: &str) -> Vec<(Resolve
 
 /// Returns the [`Backend::local`] of one port.
 pub(super) fn local_addresses(
-    protocol: Protocol,
+    frontend: Frontend,
     own: &[(ResolvedEndpoint<'_>, bool)],
     address_of: impl Fn(&ResolvedEndpoint<'_>) -> Option<SocketAddr>,
 ) -> BTreeMap<SocketAddr, bool> {
-    // A UDP client cannot tell that its pod has stopped serving, so its flow must end, as with kube-proxy.
-    let with_flows = own.iter().filter(|(endpoint, _)| protocol != Protocol::Udp || endpoint.is_usable());
+    let with_flows = own.iter().filter(|(endpoint, _)| endpoint.keeps_flows(frontend.protocol, frontend.port));
     with_flows.filter_map(|(endpoint, takes_new)| Some((address_of(endpoint)?, *takes_new))).collect()
 }
 

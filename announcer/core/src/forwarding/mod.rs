@@ -155,10 +155,11 @@ pub struct Backend {
     pub has_endpoints: bool,
     /// This node's endpoints, each with a flag that is true if the endpoint accepts new flows.
     ///
-    /// If an endpoint is removed from this map, its existing flows become invalid. For a UDP port, the map contains
-    /// only endpoints that are still serving. In passthrough mode it is empty, so that neither the datapath nor the
-    /// nftables rules act on the pods' replies. [`Passthrough::NoAnnouncer`] is an exception, because it may be
-    /// temporary. For a Cilium Gateway, the only endpoint is the frontend itself; see [`Self::is_local_proxy`].
+    /// If an endpoint is removed from this map, its existing flows become invalid. The map contains only the endpoints
+    /// that [keep their flows](crate::state::ResolvedEndpoint::keeps_flows). In passthrough mode it is empty, so that
+    /// neither the datapath nor the nftables rules act on the pods' replies. [`Passthrough::NoAnnouncer`] is an
+    /// exception, because it may be temporary. For a Cilium Gateway, the only endpoint is the frontend itself; see
+    /// [`Self::is_local_proxy`].
     pub local: BTreeMap<SocketAddr, bool>,
     /// Session affinity timeout. If set, the Maglev lookup hashes only the client's IP address.
     pub affinity: Option<Duration>,

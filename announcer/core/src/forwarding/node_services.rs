@@ -61,8 +61,8 @@ pub(super) fn node_services(
                 let endpoints = subset.iter().filter_map(|endpoint| port.address_of(endpoint)).collect();
                 let mut serving = BTreeSet::new();
                 if frontend.protocol == Protocol::Udp {
-                    let usable = group.endpoints.iter().filter(|endpoint| endpoint.is_usable());
-                    serving = usable.filter_map(|endpoint| port.address_of(endpoint)).collect();
+                    let kept = group.endpoints.iter().filter(|one| one.keeps_flows(frontend.protocol, frontend.port));
+                    serving = kept.filter_map(|endpoint| port.address_of(endpoint)).collect();
                 }
                 rules.push((frontend, NodeService { endpoints, serving, ranges: backend.ranges.clone() }));
             }
@@ -139,10 +139,14 @@ mod tests {
         let mut endpoints: Vec<_> = (0..12).map(|number| pod(number, number > 1)).collect();
         endpoints.iter_mut().for_each(|endpoint| endpoint.protocol = Protocol::Udp);
         endpoints[0].serving = false;
-        let serving = endpoints[1..].iter().map(|endpoint| SocketAddr::new(endpoint.ip, endpoint.port)).collect();
+        let addresses: Vec<_> = endpoints.iter().map(|endpoint| SocketAddr::new(endpoint.ip, endpoint.port)).collect();
         state.objects.endpoints.insert(web(), endpoints.into());
-        let services = plan(&state, &cluster().1).unions.node_services;
-        assert_eq!(services.values().next().unwrap().serving, serving);
+        // HTTP/3 flows also stay with pod 0.
+        for (port, serving) in [(53, &addresses[1..]), (443, &addresses[..])] {
+            state.objects.services.get_mut(&web()).unwrap().ports[0].port = port;
+            let services = plan(&state, &cluster().1).unions.node_services;
+            assert_eq!(services.values().next().unwrap().serving, serving.iter().copied().collect(), "port {port}");
+        }
     }
 
     #[test]

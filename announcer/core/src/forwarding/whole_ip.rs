@@ -94,18 +94,19 @@ pub(super) fn add(
         if !whole.has_egress() && shared.ranges.of(protocol).next().is_none() {
             continue;
         }
+        let frontend = Frontend { vip, protocol, port: ANY_PORT };
         let backend = Backend {
             service: name.clone(),
             weights: agents.weights(whole.pods.accepting(Forwarder::Datapath)),
             has_endpoints: whole.pods.endpoints.iter().any(ResolvedEndpoint::is_usable),
-            local: local_addresses(protocol, &own, |pod| Some(SocketAddr::new(pod.ip, ANY_PORT))),
+            local: local_addresses(frontend, &own, |pod| Some(SocketAddr::new(pod.ip, ANY_PORT))),
             affinity: service.affinity.filter(|_| shared.shares_affinity),
             ranges: service.source_filter(Family::of(vip)),
             node_port: None,
             passthrough: None,
             whole_ip: Some(Arc::clone(&shared)),
         };
-        frontends.insert(Frontend { vip, protocol, port: ANY_PORT }, Arc::new(backend));
+        frontends.insert(frontend, Arc::new(backend));
     }
 }
 

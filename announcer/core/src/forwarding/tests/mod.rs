@@ -164,6 +164,22 @@ fn endpoint_that_stops_serving_keeps_tcp_flows_but_not_udp_flows() {
 }
 
 #[test]
+fn terminating_endpoint_keeps_http3_flows_but_gets_no_new_ones() {
+    let (mut state, election) = cluster();
+    let port = &mut state.objects.services.get_mut(&web()).unwrap().ports[0];
+    (port.protocol, port.port) = (Protocol::Udp, 443);
+    let stopped = Endpoint { protocol: Protocol::Udp, serving: false, ..terminating("n1", "10.244.1.5") };
+    let unready = Endpoint { terminating: false, ..stopped.clone() };
+    for (endpoint, accepts_new_flows) in [(stopped, vec![false]), (unready, vec![])] {
+        state.objects.endpoints.insert(web(), vec![endpoint].into());
+        let plan = plan(&state, &election);
+        let backend = plan.services.values().next().unwrap();
+        assert_eq!(backend.local.values().copied().collect::<Vec<_>>(), accepts_new_flows);
+        assert_eq!(backend.weights.get("n1"), 0);
+    }
+}
+
+#[test]
 fn publish_not_ready_addresses_uses_unready_endpoints() {
     let (mut state, election) = cluster();
     state.objects.services.get_mut(&web()).unwrap().publish_not_ready = true;

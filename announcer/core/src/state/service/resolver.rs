@@ -24,6 +24,9 @@ use crate::state::{
 /// The address of the placeholder endpoint that Cilium creates for a Gateway or Ingress.
 const CILIUM_PLACEHOLDER: Ipv4Addr = Ipv4Addr::new(192, 192, 192, 192);
 
+/// The UDP port on which clients expect HTTP/3 by default (RFC 9114 section 3.1).
+const HTTP3_PORT: u16 = 443;
+
 /// Resolves the Services of a cluster state. It caches nothing.
 #[derive(Debug, Clone, Copy)]
 pub struct Resolver<'s> {
@@ -377,6 +380,16 @@ impl ResolvedEndpoint<'_> {
     #[must_use]
     pub fn accepts_new_flows(&self, uses_draining: bool) -> bool {
         if uses_draining { self.is_usable() } else { self.is_ready() }
+    }
+
+    /// Whether the endpoint keeps its existing flows to the Service's port `port`.
+    ///
+    /// A UDP client cannot tell that its pod has stopped serving, so its flow must move, as with kube-proxy. HTTP/3 is
+    /// the exception: a QUIC connection cannot continue on another pod, and a terminating gateway fails its readiness
+    /// probe while it finishes its requests.
+    #[must_use]
+    pub fn keeps_flows(&self, protocol: Protocol, port: u16) -> bool {
+        protocol != Protocol::Udp || self.is_usable() || (port == HTTP3_PORT && self.is_terminating())
     }
 
     /// Whether the endpoint is draining or stopped.
