@@ -17,7 +17,7 @@ use crate::support::{
     cluster::{Cluster, SYSTEM, pool_address},
     kube::{
         Binaries, Kind,
-        objects::{self, NAMESPACE},
+        objects::{self, NAMESPACE, State},
     },
     lab::{GATEWAY, Process, Shape, node_address, traffic::Held},
     pages::blocks::SCRAPE_CONFIG,
@@ -26,6 +26,8 @@ use crate::support::{
 };
 
 const PORT: u16 = 7963;
+/// A VIP outside the nodes' subnet.
+const ROUTED_IP: &str = "198.51.100.7";
 const FLAGS: &[&str] = &["--metrics-port", "7963", "--flows", "1024"];
 /// Timeout for an alert to fire. The test removes the `for` clause from the alerting rule, so that clause adds no
 /// delay.
@@ -103,12 +105,12 @@ impl Monitored {
         Ok(firing.filter_map(|alert| Some(alert["labels"]["alertname"].as_str()?.to_owned())).collect())
     }
 
-    /// Checks that the summary of a firing `alert` names `node`.
-    fn ensure_names_node(&self, alert: &str, node: &str) -> anyhow::Result<()> {
-        wait_for(&format!("the summary of {alert} names {node}"), FIRES_WITHIN, || {
+    /// Checks that the summary of a firing `alert` names `object`.
+    fn ensure_summary_names(&self, alert: &str, object: &str) -> anyhow::Result<()> {
+        wait_for(&format!("the summary of {alert} names {object}"), FIRES_WITHIN, || {
             let alerts = self.call_api("alerts", &[])?;
             let mut all = alerts["alerts"].as_array().into_iter().flatten();
-            let names = |one: &Value| one["annotations"]["summary"].as_str().is_some_and(|text| text.contains(node));
+            let names = |one: &Value| one["annotations"]["summary"].as_str().is_some_and(|text| text.contains(object));
             ensure!(all.any(|one| one["labels"]["alertname"] == alert && names(one)), "{alerts}");
             Ok(true)
         })
@@ -271,7 +273,7 @@ fn alerts(monitored: &mut Monitored) -> anyhow::Result<()> {
     monitored.wait_fires("AnnouncerBGPSessionDown", false)?;
     drop(router);
     fires(monitored, "AnnouncerBGPSessionDown")?;
-    monitored.ensure_names_node("AnnouncerBGPSessionDown", "n2")?;
+    monitored.ensure_summary_names("AnnouncerBGPSessionDown", "n2")?;
     fires(monitored, "AnnouncerServiceUnreachable")?;
     let blamed = r#"announcer_service_unhealthy{service="web",health="unreachable",reason="BGPSessionDown"}"#;
     wait_for("an agent blames the BGP session", FIRES_WITHIN, || Ok(monitored.query(blamed)?.get(0).is_some()))?;
@@ -280,6 +282,21 @@ fn alerts(monitored: &mut Monitored) -> anyhow::Result<()> {
     api.delete(Kind::Policy, None, "none")?;
     api.apply(&objects::policy("all"))?;
     monitored.wait_fires("AnnouncerAddressWithoutLeader", false)?;
+
+    // An IP outside the nodes' subnet loses its BGP advertisement. announcer cannot see whether a static route remains.
+    let router = Router::frr(lab, &lab.lan, &bgp::frr("")?)?;
+    bgp::advertise(api, json!({"peerAddress": GATEWAY.to_string()}), json!({}))?;
+    api.apply(&objects::pool("routed", json!([{"start": ROUTED_IP}])))?;
+    api.apply(&objects::slice("gateway", &[(&monitored.cluster.pods[0], State::Ready)]))?;
+    api.apply(&asking("gateway", ROUTED_IP.to_owned()))?;
+    monitored.cluster.address("gateway", FIRES_WITHIN)?;
+    wait_for("no alert fires", FIRES_WITHIN, || Ok(monitored.firing()?.is_empty()))?;
+    api.delete(Kind::BgpCluster, None, "lab")?;
+    fires(monitored, "AnnouncerServiceHealthUnknown")?;
+    monitored.ensure_summary_names("AnnouncerServiceHealthUnknown", "gateway")?;
+    api.delete(Kind::Service, Some(NAMESPACE), "gateway")?;
+    monitored.wait_fires("AnnouncerServiceHealthUnknown", false)?;
+    drop(router);
 
     api.apply(&asking("waits", "192.0.2.1".to_owned()))?;
     fires(monitored, "AnnouncerServiceWithoutAddress")?;
@@ -305,14 +322,14 @@ fn alerts(monitored: &mut Monitored) -> anyhow::Result<()> {
     monitored.cluster.wait_served(vip)?;
     let held = Held::open_idle(monitored.cluster.lab.client(), (vip, 80).into(), 900)?;
     fires(monitored, "AnnouncerTableNearlyFull")?;
-    monitored.ensure_names_node("AnnouncerTableNearlyFull", "n1")?;
+    monitored.ensure_summary_names("AnnouncerTableNearlyFull", "n1")?;
     held.finish()?;
     monitored.wait_fires("AnnouncerTableNearlyFull", false)?;
 
     let lab = &monitored.cluster.lab;
     lab.set_cable(lab.node(3), false)?;
     fires(monitored, "AnnouncerAgentDown")?;
-    monitored.ensure_names_node("AnnouncerAgentDown", "n3")?;
+    monitored.ensure_summary_names("AnnouncerAgentDown", "n3")?;
     fires(monitored, "AnnouncerProblem")?;
     let cordon =
         |is_cordoned: bool| api.merge(Kind::Node, (None, "n3"), json!({"spec": {"unschedulable": is_cordoned}}), false);

@@ -26,6 +26,16 @@ spec:
           annotations:
             summary: Clients cannot reach Service {{ $labels.service_namespace }}/{{ $labels.service }}.
             description: "`kubectl announcer status` shows the cause and the remedy."
+        - alert: AnnouncerServiceHealthUnknown
+          expr: max by (service_namespace, service) (announcer_service_unhealthy{health="unknown"}) > 0
+          for: 15m
+          labels: {severity: warning}
+          annotations:
+            summary: announcer cannot verify that clients reach Service {{ $labels.service_namespace }}/{{ $labels.service }}.
+            description: >-
+              The Service may have lost its BGP advertisement. `kubectl announcer status` shows the cause. This alert also
+              fires for a working static route, and during a migration. In those cases, set the Helm value
+              metrics.alerts.AnnouncerServiceHealthUnknown.enabled to false.
         - alert: AnnouncerBGPSessionDown
           expr: min by (instance, node, session) (announcer_bgp_session_up) == 0
           for: 2m
