@@ -11,7 +11,7 @@ use crate::{
     forwarding::{Forwarding, ForwardingNode, may_receive},
     names,
     problem::{ObjectKind, Problem, ProblemKind},
-    state::{ClusterState, FailedPath, LinkReport, NodeReport, NodeState, segments::is_in_subnet},
+    state::{ClusterState, FailedPath, LinkReport, NodeReport, NodeState, PASSTHROUGH_COST, segments::is_in_subnet},
 };
 
 /// Maximum number of failed paths in a report.
@@ -61,7 +61,7 @@ fn message(own_name: &str, link: &str, name: &str, node: &ForwardingNode) -> Str
     };
     format!(
         "{own_name} cannot forward packets that arrive on {link} to the pods on {name}, because {cause}. To use the pod \
-         network instead, annotate the Service with {}=passthrough",
+         network instead, annotate the Service with {}=passthrough ({PASSTHROUGH_COST})",
         names::FORWARDING_ANNOTATION
     )
 }

@@ -53,7 +53,7 @@ pub use self::{
     dhcp::{AllowedLeases, DhcpAnswer, DhcpClientId, DhcpLease, UnacceptableReply},
     endpoint_slices::SliceEndpoints,
     event::{Kind, Lease, StateEvent, WatchUpdate},
-    forwarding_mode::{ForwardingMode, ForwardingSettings, Passthrough, ServiceForwarding},
+    forwarding_mode::{ForwardingMode, ForwardingSettings, PASSTHROUGH_COST, Passthrough, ServiceForwarding},
     handshakes::{ClientResult, FailingHandshakes, LoneClient, Progress},
     host::Host,
     links::{AttachMode, DefaultHop, Link, Mac},

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use announcer_core::state::admission::Fallback;
+use announcer_core::state::{PASSTHROUGH_COST, admission::Fallback};
 
 use crate::{
     migrate::{Action, AddressChange, Commit, Migration, Note, Provider},
@@ -101,8 +101,12 @@ fn risks(migration: &Migration, heading: &str) -> Option<String> {
     let items: String = risks.clone().map(|risk| item("- ", &format!("{}: {}", risk.service, risk.text))).collect();
     let mut commands: Vec<_> = risks.map(|risk| risk.command.clone()).collect();
     commands.dedup();
-    let remedy = format!("To keep their old behaviour, run this before you begin:\n\n{}", lines("    ", &commands));
-    (!items.is_empty()).then(|| format!("\n{heading}Services at risk\n\n{items}\n{remedy}"))
+    let remedy = format!(
+        "Only if a Service is affected and has no other remedy, keep its old behaviour with passthrough mode; \
+         {PASSTHROUGH_COST}. These commands select that mode:"
+    );
+    let (remedy, commands) = (item("", &remedy), lines("    ", &commands));
+    (!items.is_empty()).then(|| format!("\n{heading}Services at risk\n\n{items}\n{remedy}\n{commands}"))
 }
 
 fn git_commit(commit: &Commit, heading: &str) -> String {

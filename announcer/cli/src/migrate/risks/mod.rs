@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use announcer_core::{
     names,
-    state::{ClusterState, ForwardingMode, Passthrough, Resolver, TrafficPolicy},
+    state::{ClusterState, ForwardingMode, PASSTHROUGH_COST, Passthrough, Resolver, TrafficPolicy},
 };
 use announcer_kube::crd::cilium::GROUP as CILIUM;
 use serde::Serialize;
@@ -112,7 +112,7 @@ fn general_rule() -> Note {
          node, and pass the same stateful routers as its request. migrate cannot see these conditions, and no node can \
          observe lost UDP replies, failed related connections or packets that a router drops, so test each Service \
          from a real client. To keep the old forwarding, annotate a Service with \
-         {}=passthrough, or set ANNOUNCER_FORWARDING=passthrough for all",
+         {}=passthrough, or set ANNOUNCER_FORWARDING=passthrough for all; {PASSTHROUGH_COST}",
         names::FORWARDING_ANNOTATION
     );
     Note::new("Services in dsr mode", text)
@@ -172,8 +172,8 @@ fn spread_replicas<'o>(name: &str, objects: impl Iterator<Item = &'o Value>, pod
     (nodes > 1).then(|| {
         format!(
             "with externalTrafficPolicy Local, one node served all connections, which will now be spread over \
-             {nodes} nodes; if a client's connections must reach the same pod, as with iperf3 or FTP, set \
-             sessionAffinity: ClientIP or use passthrough mode"
+             {nodes} nodes; an HTTP gateway needs no change; if a client's connections must reach the same pod, as \
+             with iperf3 or FTP, set sessionAffinity: ClientIP"
         )
     })
 }

@@ -17,7 +17,7 @@ pub(super) fn restriction(service: &Value, pods: &[&Value], objects: &[&Value]) 
     let mut pods = pods.iter().copied().chain(pods.is_empty().then_some(&assumed));
     let names = pods.find_map(|pod| restricting(service, pod, objects))?;
     Some(format!(
-        "{} will see the client's source IP instead of a node's; admit the clients' subnets, or use passthrough mode",
+        "{} will see the client's source IP instead of a node's; admit the clients' subnets",
         abbreviated_list("network policy", names)
     ))
 }

@@ -12,6 +12,10 @@ use serde::{Deserialize, Serialize};
 use crate::names;
 use crate::state::{ObjectName, Service, limits::Limit};
 
+/// What passthrough mode costs. Every message that suggests the mode includes this clause.
+pub const PASSTHROUGH_COST: &str =
+    "a failover then takes seconds and breaks connections, and pods may not see the client's source IP";
+
 /// A value of [`names::FORWARDING_ANNOTATION`] or `--forwarding`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -93,7 +97,7 @@ impl ForwardingSettings {
             }
             None => format!("annotate the Service with {annotation}"),
         };
-        format!("{allow}{action} (needs kube-proxy or Cilium; may hide the client's source IP)")
+        format!("{allow}{action} (needs kube-proxy or Cilium; {PASSTHROUGH_COST})")
     }
 
     /// Returns why all ports of `service` are in passthrough mode, or `None` if the Service is in `dsr` mode.

@@ -34,7 +34,7 @@ use std::{
 
 use self::usage::{Totals, Usage};
 use crate::state::{
-    ClusterState, Family, NamedService, ObjectName, PortRanges, Service, SharedMap, SourceFilter,
+    ClusterState, Family, NamedService, ObjectName, PASSTHROUGH_COST, PortRanges, Service, SharedMap, SourceFilter,
     limits::{Limit, Scope},
     pool_selection::follows_prefix,
 };
@@ -85,7 +85,7 @@ impl fmt::Display for OverLimit {
         if !self.fits_in_passthrough {
             f.write_str("use an allow list in spec.loadBalancerSourceRanges and ")?;
         }
-        write!(f, "set the annotation {key}: passthrough")
+        write!(f, "set the annotation {key}: passthrough ({PASSTHROUGH_COST})")
     }
 }
 

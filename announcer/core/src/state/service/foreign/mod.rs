@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 pub use self::table::{KUBE_VIP_EGRESS, SETTINGS};
 use crate::names;
-use crate::state::{ObjectName, Policy, Service, TrafficPolicy, link_pattern::LinkPattern};
+use crate::state::{ObjectName, PASSTHROUGH_COST, Policy, Service, TrafficPolicy, link_pattern::LinkPattern};
 
 /// The domains whose annotations are reported if [`SETTINGS`] does not list them. Subdomains are included.
 pub const ANNOTATION_DOMAINS: [&str; 5] =
@@ -88,7 +88,9 @@ impl ForeignSetting<'_> {
             return Some(format!("{key} is ignored: {detail}"));
         }
         let mode = names::FORWARDING_ANNOTATION;
-        (!is_passthrough).then(|| format!("{key} is ignored in dsr mode: set {mode} to passthrough, where {detail}"))
+        (!is_passthrough).then(|| {
+            format!("{key} is ignored in dsr mode: set {mode} to passthrough, where {detail} ({PASSTHROUGH_COST})")
+        })
     }
 
     /// Returns what changes for a Service with this setting when it is migrated to announcer.
