@@ -96,7 +96,7 @@ pub enum ProblemKind {
     GatewayNotLoadBalancer,
     /// An external IP is assigned to another Service. Only `explain` reports this.
     ExternalIpInUse,
-    /// No policy announces a Service's external IP. Only `explain` reports this.
+    /// No policy or pool allows a Service's external IP. Only `explain` reports this.
     ExternalIpNotAnnounced,
     /// Another load balancer assigned a Service's IP. Only `explain` reports this.
     ForeignAddress,

@@ -105,7 +105,12 @@ pub(super) fn unserved_ip(
         ),
         None => (
             ProblemKind::ExternalIpNotAnnounced,
-            format!("no L2AnnouncementPolicy with `externalIPs: true` selects {ip} in `spec.externalIPs`"),
+            format!(
+                "{ip} in `spec.externalIPs` is not assigned to the Service; to make it the IP of a LoadBalancer \
+                 Service, request it with the annotation `{}` instead; an external IP needs an L2AnnouncementPolicy \
+                 with `externalIPs: true`, and a pool that contains it and whose `maxAddressesPerService` is not used up",
+                names::IPS_ANNOTATION
+            ),
         ),
     })
 }
@@ -117,6 +122,16 @@ mod tests {
         ipam::fixtures::{having, ip, name, service},
         state::Node,
     };
+
+    #[test]
+    fn unassigned_external_ip_names_annotation_and_pool_limit() {
+        let state = ClusterState::default();
+        let service = having(Service { external_ips: [ip("192.0.2.9")].into(), ..service() }, &["192.0.2.1"]);
+        let named = NamedService { name: &name("web"), service: &service };
+        let (kind, message) = unserved_ip(&state, named, ip("192.0.2.9")).unwrap();
+        assert_eq!(kind, ProblemKind::ExternalIpNotAnnounced);
+        assert!(message.contains("announcer.dev/ips") && message.contains("maxAddressesPerService"), "{message}");
+    }
 
     #[test]
     fn node_ip_in_status_names_servicelb_and_classless_setting() {
