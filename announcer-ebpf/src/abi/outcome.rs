@@ -261,13 +261,12 @@ impl OutcomeSet {
     pub const fn of(outcomes: &[Outcome]) -> Self {
         match outcomes {
             [] => Self(0),
-            [first, rest @ ..] => Self::of(rest).and(Self::only(*first)),
+            [first, rest @ ..] => Self::of(rest).union(Self::only(*first)),
         }
     }
 
-    /// Returns the union of two sets.
     #[must_use]
-    pub const fn and(self, other: Self) -> Self {
+    pub const fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 

@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// The outcomes that the per-VIP counters count as drops, which include those that send a TCP reset or an ICMP error.
-const DROPS: OutcomeSet = OutcomeSet::DROPS.and(OutcomeSet::of(&[
+const DROPS: OutcomeSet = OutcomeSet::DROPS.union(OutcomeSet::of(&[
     Outcome::RejectedReset,
     Outcome::RejectedUnreachable,
     Outcome::RejectedTooBig,

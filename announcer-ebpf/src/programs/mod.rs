@@ -8,7 +8,7 @@
 //!
 //! 1. On the leader, [`ingress::fast_path`] selects the backend node and forwards the frame. No flow is stored.
 //! 2. On the backend node, [`backend::known_flow`] does not find the flow: a flow miss. (For most SYNs,
-//!    [`backend::new_flow`] performs steps 2 to 5 at once.)
+//!    [`backend::syn_fast_path`] performs steps 2 to 5 at once.)
 //! 3. [`ingress::flow_miss`] accepts the SYN. Later packets of an unknown flow are handed over to another owner.
 //! 4. [`backend::select_endpoint`] chooses a pod and stores the flow as half-open.
 //! 5. [`backend::rewrite`] translates the address, and the kernel routes the packet to the pod.

@@ -1,4 +1,4 @@
-//! On the backend node, looks up a flow's pod and keeps the flow's entry up to date.
+//! The step of the backend node's slow path that looks up a flow's pod and keeps the flow's entry up to date.
 
 use announcer_ebpf::{
     abi::{

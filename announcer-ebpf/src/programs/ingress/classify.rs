@@ -59,7 +59,7 @@ global_function!(
 
 /// Returns whether an address matches the VIP Bloom filter.
 #[inline(always)]
-pub(super) fn maybe_led_vip(addr: Addr) -> bool {
+pub(super) fn matches_vip_filter(addr: Addr) -> bool {
     tables().is_some_and(|tables| maybe_vip(tables, hash_addr(addr)))
 }
 
@@ -78,5 +78,5 @@ fn is_icmpv6<H: Hook>(hook: H) -> bool {
 fn is_to_vip<H: Hook>(hook: H, packet: &mut PacketContext) -> bool {
     let Some(addr) = ip::destination_in(hook.frame()) else { return false };
     packet.flow.vip = addr;
-    maybe_led_vip(addr)
+    matches_vip_filter(addr)
 }

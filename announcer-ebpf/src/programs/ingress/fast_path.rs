@@ -27,7 +27,7 @@ use crate::{
     kernel::{PacketPointer, SharedMap, Tables},
     maps::FLOWS,
     programs::{
-        backend::{direct_request, local_proxy, new_flow},
+        backend::{direct_request, local_proxy, syn_fast_path},
         counters::{count, count_delivered, count_forwarded, now, now_by},
         hook::Hook,
         lookup::{
@@ -121,7 +121,7 @@ pub(crate) fn packet<H: Hook, const V6: bool>(hook: H, frame: PacketPointer) -> 
             if l4.load(transport::URGENT_POINTER) != 0 {
                 return SLOW_PATH;
             }
-            let is_delivered = new_flow::deliver_syn(hook, frame_len::<V6>(ip) as u32);
+            let is_delivered = syn_fast_path::deliver_syn(hook, frame_len::<V6>(ip) as u32);
             return if is_delivered { hook.finish(Outcome::DeliveredNew) } else { SLOW_PATH };
         }
         if flags & !ACK != 0 {
@@ -175,8 +175,13 @@ fn forward<H: Hook, const V6: bool>(
     // `NO_NODE` is masked to the last entry, which may be a node's, so it must be excluded.
     let backend_node = table.primary(hash, slot);
     let (mac, flags) = mac_and_flags(node(tables, backend_node));
-    if flags & !node_avoid_flag(!V6) != NODE_HAS_PATH | NODE_UP || backend_node == NO_NODE {
-        let is_local = flags & (NODE_SELF | node_avoid_flag(V6)) == NODE_SELF;
+    // A node that must avoid the other IP family can still take this flow. Any further flag, such as one for a tunnel,
+    // needs the slow path.
+    let (avoids_this_family, avoids_other_family) = (node_avoid_flag(V6), node_avoid_flag(!V6));
+    let is_direct_peer = flags & !avoids_other_family == NODE_HAS_PATH | NODE_UP;
+    if !is_direct_peer || backend_node == NO_NODE {
+        // This node takes the flow itself, unless it must avoid the flow's IP family.
+        let is_local = flags & (NODE_SELF | avoids_this_family) == NODE_SELF;
         return if is_local && backend_node != NO_NODE { LOCAL_NODE } else { SLOW_PATH };
     }
     let ip = frame.part(ethernet::LEN);

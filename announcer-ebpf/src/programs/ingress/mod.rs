@@ -24,7 +24,7 @@ use announcer_ebpf::{
 };
 
 pub(super) use self::slow_path::slow_path;
-use self::{classify::maybe_led_vip, fast_path::SLOW_PATH};
+use self::{classify::matches_vip_filter, fast_path::SLOW_PATH};
 use super::{capture::observed, hook::Hook, responders::arp};
 use crate::kernel::{AnyContext, Context, Skb};
 
@@ -84,5 +84,5 @@ pub(crate) fn concerns_only_nodes(skb: Skb) -> bool {
         return false;
     }
     is_between_nodes(frame.load(ethernet::ETHER_TYPE))
-        || skb.pkt_type() == PACKET_OTHERHOST && ip::destination_in(frame).is_some_and(maybe_led_vip)
+        || skb.pkt_type() == PACKET_OTHERHOST && ip::destination_in(frame).is_some_and(matches_vip_filter)
 }

@@ -17,7 +17,8 @@ use crate::{
 };
 
 /// The slow path's outcomes that [`transmit()`] handles.
-pub(super) const OUTCOMES: OutcomeSet = OutcomeSet::TO_NODE.and(TOO_BIG).and(OutcomeSet::of(&[Outcome::ReplyRelayed]));
+pub(super) const OUTCOMES: OutcomeSet =
+    OutcomeSet::TO_NODE.union(TOO_BIG).union(OutcomeSet::of(&[Outcome::ReplyRelayed]));
 /// The outcomes of ICMP errors that report a tunnel's MTU.
 const TOO_BIG: OutcomeSet = OutcomeSet::of(&[Outcome::RejectedTooBig, Outcome::RejectedFragmentable]);
 
