@@ -117,42 +117,28 @@ impl Reconciler {
         Ok(())
     }
 
+    /// Updates the sets for port ranges and egress, and deletes the conntrack entries that contradict them.
     fn reconcile_whole_ip(&mut self, installed: Installed, plan: &WholeIpNat) -> Result<(), Error> {
-        let transact = |requests| nftables::transact(requests).map_err(|source| Error::WholeIp { source });
         if installed == Installed::Base {
             self.whole_ip = None;
             if *plan == WholeIpNat::default() {
                 return Ok(());
             }
-            transact(whole_ip::install())?;
+            transact_whole_ip(whole_ip::install())?;
         }
-        let generation = || nftables::generation().map_err(|source| Error::Inspect { source });
         let first_generation = generation()?;
         let is_intact = self.whole_ip_generation == Some(first_generation);
-        if !is_intact || self.whole_ip.as_ref() != Some(plan) {
-            let before = self.whole_ip.take();
-            let conntrack_error = |source| Error::Conntrack { source };
-            // A pod that gets another VIP must lose its old entries before they apply again.
-            let regained = before.as_ref().map(|before| &before.ending & &plan.egress).unwrap_or_default();
-            if !regained.is_empty() {
-                conntrack::delete_exempt_flows(|pod| regained.contains(pod)).map_err(conntrack_error)?;
-            }
-            transact(whole_ip::update(before.as_ref().filter(|_| is_intact), plan, monotonic()))?;
-            self.whole_ip_generation = Some(generation()?).filter(|now| now.wrapping_sub(first_generation) <= 1);
-            let begun = whole_ip::newly_exempt(before.as_ref(), plan, monotonic());
-            if !begun.is_empty() {
-                conntrack::delete_udp_flows(|flow| {
-                    begun.contains(&flow.source.ip()) && whole_ip::should_have_vip(plan, flow)
-                })
-                .map_err(conntrack_error)?;
-            }
-            let is_removed = |pod: &IpAddr| !plan.egress.contains(pod) && !plan.ending.contains(pod);
-            if before.is_none_or(|before| before.egress.union(&before.ending).any(is_removed)) {
-                conntrack::delete_exempt_flows(is_removed).map_err(conntrack_error)?;
-                transact(whole_ip::forget_ended())?;
-            }
-            self.whole_ip = Some(plan.clone());
+        if is_intact && self.whole_ip.as_ref() == Some(plan) {
+            return Ok(());
         }
+        let before = self.whole_ip.take();
+        delete_flows_with_previous_vip(before.as_ref(), plan)?;
+        transact_whole_ip(whole_ip::update(before.as_ref().filter(|_| is_intact), plan, monotonic()))?;
+        // Each transaction adds 1 to the generation, so a larger step means that other software has written too.
+        self.whole_ip_generation = Some(generation()?).filter(|now| now.wrapping_sub(first_generation) <= 1);
+        delete_masqueraded_udp_flows(before.as_ref(), plan)?;
+        delete_flows_of_removed_pods(before.as_ref(), plan)?;
+        self.whole_ip = Some(plan.clone());
         Ok(())
     }
 
@@ -192,6 +178,45 @@ impl Reconciler {
         self.checked = Arc::clone(served);
         Ok(())
     }
+}
+
+fn transact_whole_ip(requests: whole_ip::Requests) -> Result<(), Error> {
+    nftables::transact(requests).map_err(|source| Error::WholeIp { source })
+}
+
+fn generation() -> Result<u32, Error> {
+    nftables::generation().map_err(|source| Error::Inspect { source })
+}
+
+/// Deletes the conntrack entries of the pods that get another VIP. This must precede the update of the sets, after which
+/// those entries would apply again.
+fn delete_flows_with_previous_vip(before: Option<&WholeIpNat>, plan: &WholeIpNat) -> Result<(), Error> {
+    let regained = before.map(|before| &before.ending & &plan.egress).unwrap_or_default();
+    if regained.is_empty() {
+        return Ok(());
+    }
+    conntrack::delete_exempt_flows(|pod| regained.contains(pod)).map_err(|source| Error::Conntrack { source })
+}
+
+/// Deletes the conntrack entries of the UDP flows that were masqueraded before their pod had egress, so that their next
+/// datagram gets the VIP.
+fn delete_masqueraded_udp_flows(before: Option<&WholeIpNat>, plan: &WholeIpNat) -> Result<(), Error> {
+    let begun = whole_ip::newly_exempt(before, plan, monotonic());
+    if begun.is_empty() {
+        return Ok(());
+    }
+    conntrack::delete_udp_flows(|flow| begun.contains(&flow.source.ip()) && whole_ip::should_have_vip(plan, flow))
+        .map_err(|source| Error::Conntrack { source })
+}
+
+/// Deletes the exempt conntrack entries of the pods that no longer have egress.
+fn delete_flows_of_removed_pods(before: Option<&WholeIpNat>, plan: &WholeIpNat) -> Result<(), Error> {
+    let is_removed = |pod: &IpAddr| !plan.egress.contains(pod) && !plan.ending.contains(pod);
+    if before.is_some_and(|before| !before.egress.union(&before.ending).any(is_removed)) {
+        return Ok(());
+    }
+    conntrack::delete_exempt_flows(is_removed).map_err(|source| Error::Conntrack { source })?;
+    transact_whole_ip(whole_ip::forget_ended())
 }
 
 /// Returns whether this network namespace has an iptables-legacy `nat` table, which is not visible through nf_tables.

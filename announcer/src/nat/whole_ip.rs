@@ -137,7 +137,7 @@ const NFT_CT_ZONE: u32 = 17;
 /// `BYTEORDER_HOST_ENDIAN` in nft.
 const HOST_ENDIAN: u32 = 1;
 
-type Requests = Vec<Request<NetfilterMessage>>;
+pub(super) type Requests = Vec<Request<NetfilterMessage>>;
 type Element = Vec<SetElementAttribute>;
 
 /// Returns the key of the sets of ended flows.
