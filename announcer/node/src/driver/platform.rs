@@ -20,7 +20,7 @@ use crate::map_sync::{MapSync, Store};
 /// The clocks, the kernel and the background tasks of a node. An implementation makes no decisions.
 ///
 /// The provided methods describe a node without other software, on which attaching succeeds immediately and no task
-/// fails. The daemon overrides all of them, and a test overrides those that it models.
+/// fails. The agent overrides all of them, which the lint enforces. A test overrides those that it models.
 pub trait Platform {
     /// The node's BPF maps.
     type Store: Store;
