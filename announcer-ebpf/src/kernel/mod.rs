@@ -9,7 +9,8 @@
 //! mistake therefore makes loading fail, and never accesses the wrong memory.
 //!
 //! - **Packet bounds** (`check_packet_access`): a comparison with the end of the packet covers each access, and no
-//!   helper has moved the packet since.
+//!   helper has moved the packet since. Before Linux 6.6.90 and 6.12.25, the verifier did not notice that a global
+//!   function had moved the packet (CVE-2024-58098). Loading the same object on a newer kernel enforces the rule.
 //! - **Context access** (`check_ctx_access`): the pointer is the program's context, and the program type may access
 //!   that field.
 //! - **Helper arguments** (`check_helper_call`): each argument has the type that the helper expects. The helpers check
@@ -25,6 +26,7 @@
 //!   low bits, on which LLVM could base an optimization.
 //! - **One program per CPU:** the network stack runs XDP and tc programs with bottom halves disabled, so they neither
 //!   migrate nor interrupt each other. A test that uses `BPF_PROG_TEST_RUN` must run one packet at a time.
+//!   Real-time kernels (`PREEMPT_RT`) are unsupported, because they let programs preempt each other from Linux 6.18.
 //!
 //! # The exception for shared entries
 //!
