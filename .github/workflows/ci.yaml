@@ -39,6 +39,7 @@ jobs:
       image: rust:1.95.0-bookworm
       # A container's own cgroup contains processes, so it cannot delegate the memory controller.
       options: --privileged --init --cgroupns=host
+      volumes: ["/lib/modules:/lib/modules:ro"]
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
@@ -62,6 +63,12 @@ jobs:
             target/debug
             target/simulation
           key: build-${{ matrix.suite }}-${{ hashFiles('rust-toolchain.toml', 'Cargo.lock', 'Cargo.toml') }}
+      - name: Load br_netfilter, without which some cases are skipped
+        if: matrix.suite == 'lab'
+        run: |
+          apt-get update
+          apt-get install --yes kmod
+          modprobe br_netfilter
       - name: Install rustfmt and Clippy
         if: matrix.suite == 'lint'
         run: rustup component add rustfmt clippy

@@ -38,8 +38,10 @@ jobs:
       image: rust:1.95.0-bookworm
       # A container's own cgroup contains processes, so it cannot delegate the memory controller.
       options: --privileged --init --cgroupns=host
-      # The kubelets' containerd cannot stack overlayfs on the container's root file system.
-      volumes: [/run/announcer-lab]
+      volumes:
+        # The kubelets' containerd cannot stack overlayfs on the container's root file system.
+        - /run/announcer-lab
+        - /lib/modules:/lib/modules:ro
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
@@ -52,6 +54,11 @@ jobs:
           path: ~/.cache/announcer
           key: tools-${{ matrix.suite }}-${{ hashFiles('rust-toolchain.toml', 'xtask/src/setup/**', 'xtask/src/kube*', 'xtask/src/kube/**') }}
           restore-keys: tools-${{ matrix.suite }}-
+      - name: Load br_netfilter, without which some cases are skipped
+        run: |
+          apt-get update
+          apt-get install --yes kmod
+          modprobe br_netfilter
       - name: Run each seed
         if: matrix.seeds
         shell: bash

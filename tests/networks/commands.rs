@@ -1,10 +1,16 @@
 //! The `ip` and `nft` commands that several dimensions share. Those for addresses and routes cover both IP families.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    path::Path,
+};
 
 use anyhow::{Context, ensure};
 
-use crate::support::lab::{Lab, Namespace, Node, PREFIX, PREFIX_V6, lan_v6};
+use crate::support::{
+    lab::{Lab, Namespace, Node, PREFIX, PREFIX_V6, lan_v6},
+    runner::skip,
+};
 
 /// Returns a lab host's IPv4 and IPv6 address.
 pub(super) fn both(address: Ipv4Addr) -> [IpAddr; 2] {
@@ -100,7 +106,13 @@ pub(super) fn nft(machine: &Namespace, script: &str) -> anyhow::Result<()> {
 }
 
 /// Sets whether the IP packets that a machine's bridges receive traverse its netfilter hooks.
+///
+/// Enabling this skips the current case unless the host has loaded br_netfilter. The tests never load that module,
+/// because it also applies the host's firewall to the host's own bridges, which can disconnect VMs.
 pub(crate) fn set_bridge_netfilter(machine: &Namespace, is_enabled: bool) -> anyhow::Result<()> {
+    if !Path::new("/proc/sys/net/bridge").exists() {
+        return if is_enabled { skip("br_netfilter is not loaded; run `sudo modprobe br_netfilter`") } else { Ok(()) };
+    }
     let value = if is_enabled { "1" } else { "0" };
     machine.sysctl("bridge/bridge-nf-call-iptables", value)?;
     machine.sysctl("bridge/bridge-nf-call-ip6tables", value)

@@ -16,7 +16,7 @@ use crate::{
         diagnosis::explain::{BROKEN, Dropping, WORKS, expect},
         services::ipv6,
     },
-    networks::vpn_site,
+    networks::{commands::set_bridge_netfilter, vpn_site},
     support::{
         cluster::{Carrier, Cluster, Plugin},
         kube::{Kind, objects},
@@ -119,9 +119,7 @@ fn half_seen(scope: &mut Scope) -> anyhow::Result<()> {
     let to = routed.to.to_string();
     let router = &routed.cluster.lab.lan.clone();
     // The router is also the LAN's bridge. Keep conntrack from seeing the bridged requests.
-    if std::path::Path::new("/proc/sys/net/bridge").exists() {
-        router.sysctl("bridge/bridge-nf-call-iptables", "0")?;
-    }
+    set_bridge_netfilter(router, false)?;
     let rule = Dropping::new(router, "ip", "ct state invalid")?;
     let half = "connection/ReplyDropped n3 StatefulFirewall ReplyThroughLeader";
     expect(&routed.cluster, asker, &[&to], BROKEN, half)?;

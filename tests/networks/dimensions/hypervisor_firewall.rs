@@ -5,11 +5,14 @@ use std::{io::Write, process::Stdio};
 use anyhow::{Context, ensure};
 
 use super::{Guard, pod_network::VXLAN_PORT};
-use crate::support::{
-    bgp,
-    cluster::{Cluster, POOL_V6, pool_address},
-    kube::POD_CIDRS,
-    lab::{Lab, Namespace, Node, POD_PORT, Shape, lan_v6, node_address},
+use crate::{
+    networks::commands::set_bridge_netfilter,
+    support::{
+        bgp,
+        cluster::{Cluster, POOL_V6, pool_address},
+        kube::POD_CIDRS,
+        lab::{Lab, Namespace, Node, POD_PORT, Shape, lan_v6, node_address},
+    },
 };
 
 /// The configuration of a hypervisor firewall. In every configuration, the firewall allows clients to reach the Service
@@ -154,8 +157,7 @@ impl Hypervisor {
             format!("link set {port} master {} up", node.switch()),
         ])?;
         host.ip(&["link set vm master br0 up".to_owned(), "link set lan master br0 up".to_owned()])?;
-        host.sysctl("bridge/bridge-nf-call-iptables", "1")?;
-        host.sysctl("bridge/bridge-nf-call-ip6tables", "1")?;
+        set_bridge_netfilter(&host, true)?;
         // Otherwise, conntrack misses requests with a priority tag, and their replies are invalid in both modes.
         host.sysctl("bridge/bridge-nf-filter-vlan-tagged", "1")?;
         Ok(Self(host))

@@ -1,9 +1,12 @@
 //! The nodes are also on the network of the clients, which reach the VIPs through a stateful router.
 
 use super::Guard;
-use crate::support::{
-    cluster::{Cluster, pool_address},
-    lab::{GATEWAY, Node},
+use crate::{
+    networks::commands::set_bridge_netfilter,
+    support::{
+        cluster::{Cluster, pool_address},
+        lab::{GATEWAY, Node},
+    },
 };
 
 /// Adds the node's second interface and configures the LAN host to route between the two networks.
@@ -26,9 +29,7 @@ pub(super) fn set_up(cluster: &Cluster, node: &Node) -> anyhow::Result<Guard> {
         ])?;
         lan.sysctl("ipv4/ip_forward", "1")?;
         // With br_netfilter loaded, the router's conntrack would also see bridged frames.
-        if lan.run(|| std::path::Path::new("/proc/sys/net/bridge").exists()) {
-            lan.sysctl("bridge/bridge-nf-call-iptables", "0")?;
-        }
+        set_bridge_netfilter(lan, false)?;
         for line in [
             "nft add table ip router",
             "nft add chain ip router forward { type filter hook forward priority filter ; }",
