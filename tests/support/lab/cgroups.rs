@@ -9,6 +9,10 @@ use anyhow::Context;
 
 use super::RunId;
 
+/// The cgroup v2 controllers that the kubelet requires, if the kernel has them (`getSupportedUnifiedControllers` in
+/// pkg/kubelet/cm/cgroup_v2_manager_linux.go).
+const KUBELET_CONTROLLERS: [&str; 5] = ["cpu", "cpuset", "hugetlb", "memory", "pids"];
+
 /// Creates a cgroup named `part` for a test run in every cgroup hierarchy. Returns the cgroup's path relative to the
 /// root of a hierarchy.
 ///
@@ -18,6 +22,7 @@ pub fn create(run: RunId, part: &str) -> std::io::Result<String> {
     let path = format!("{}/{part}", name(run));
     for root in hierarchies() {
         fs::create_dir_all(root.join(&path))?;
+        delegate_controllers(&root, run)?;
         // The file names for cgroup v2 and v1. They exist only if the hierarchy has the CPU controller.
         for (file, most) in [("cpu.weight", "10000"), ("cpu.shares", "262144")] {
             let file = root.join(name(run)).join(file);
@@ -27,6 +32,24 @@ pub fn create(run: RunId, part: &str) -> std::io::Result<String> {
         }
     }
     Ok(format!("/{path}"))
+}
+
+/// Makes the kubelet's controllers available in the children of a test run's cgroup, if `root` is a cgroup v2 hierarchy.
+///
+/// A cgroup has only the controllers that all its ancestors delegate, and systemd delegates only those that it uses.
+fn delegate_controllers(root: &Path, run: RunId) -> std::io::Result<()> {
+    let available = fs::read_to_string(root.join("cgroup.controllers")).unwrap_or_default();
+    let available: Vec<&str> = available.split_whitespace().collect();
+    // On a host with cgroup v1, the kubelet does not use the additional v2 hierarchy.
+    if !available.contains(&"memory") {
+        return Ok(());
+    }
+    for controller in KUBELET_CONTROLLERS.into_iter().filter(|controller| available.contains(controller)) {
+        for group in [root.to_owned(), root.join(name(run))] {
+            fs::write(group.join("cgroup.subtree_control"), format!("+{controller}"))?;
+        }
+    }
+    Ok(())
 }
 
 /// Runs the closure `start` in a new cgroup that has a memory limit of `bytes`. The limit applies to the processes that
