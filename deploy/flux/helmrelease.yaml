@@ -1,3 +1,4 @@
+# On a new cluster, the first attempt fails because the CRDs are not ready yet. Flux succeeds when it retries 5 s later.
 apiVersion: helm.toolkit.fluxcd.io/v2
 kind: HelmRelease
 metadata:

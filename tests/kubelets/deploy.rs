@@ -20,7 +20,7 @@ use crate::support::{
 };
 
 /// Returns shell code that makes `cargo xtask deploy` push the test image, with `flags`, to a registry without TLS.
-pub(super) fn prelude(flags: &str) -> anyhow::Result<String> {
+fn prelude(flags: &str) -> anyhow::Result<String> {
     let archive = image("announcer")?;
     Ok(format!(
         r#"REGISTRY_USER=user REGISTRY_TOKEN=token

@@ -47,7 +47,7 @@ pub(super) fn registries(kubernetes: &Kubernetes) -> anyhow::Result<Vec<Process>
 
 /// Starts the registries, and pushes the image by running the documented commands. The image build is skipped, and TLS
 /// verification is disabled.
-fn pushed(kubernetes: &Kubernetes) -> anyhow::Result<Vec<Process>> {
+pub(super) fn pushed(kubernetes: &Kubernetes) -> anyhow::Result<Vec<Process>> {
     let registries = registries(kubernetes)?;
     let mut terminal = Terminal::new(&kubernetes.cluster)?;
     terminal.prelude = format!(
@@ -173,6 +173,8 @@ pub(super) fn chart(scope: &mut Scope) -> anyhow::Result<()> {
 
     let blocks = pages::blocks_of("INSTALL.md", &notes);
     let install = CHART_FROM_REGISTRY.text()?.replace("<your registry>", "localhost:5000");
+    // The release notes install the chart with its default values.
+    let install = install.replace(" --values values.yaml", "");
     let commands = blocks.iter().find(|block| block.text.contains(&install));
     terminal.run(&commands.with_context(|| format!("the release notes lack {install}"))?.text)?;
     ensure_image(&cluster, &format!("{}@{digest}", reference("announcer")))?;

@@ -7,7 +7,6 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 
 use super::{
-    deploy,
     kubernetes::Kubernetes,
     machine::{GUEST, reference},
     release::{self, NETWORKS},
@@ -19,7 +18,6 @@ use crate::support::{
         blocks::{TRIAL_APPLY, TRIAL_INSTALL, TRIAL_MEASURE, TRIAL_OBJECTS, TRIAL_REMOVE},
     },
     runner::Scope,
-    wait::wait_for,
 };
 
 const OWN_SERVICE: &str = "trial-announcer";
@@ -34,11 +32,11 @@ const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn runs(scope: &mut Scope) -> anyhow::Result<()> {
     let kubernetes = Kubernetes::bare(scope)?;
-    let _registries = release::registries(kubernetes)?;
-    let mut terminal = Terminal::new(&kubernetes.cluster)?;
-    terminal.prelude = deploy::prelude("--yes")?;
-    let install = TRIAL_INSTALL.text()?;
-    wait_for("the registry accepts the image", Duration::from_secs(120), || terminal.run(&install).map(|_| true))?;
+    let _registries = release::pushed(kubernetes)?;
+    let terminal = Terminal::new(&kubernetes.cluster)?;
+    // The release's chart is read from its file. `release::chart` tests the download from a registry.
+    let chart = release::files()?.join(format!("announcer-chart-{}.tgz", env!("CARGO_PKG_VERSION")));
+    terminal.run(&TRIAL_INSTALL.text()?.replace("oci://<your registry>/charts/announcer", &chart.to_string_lossy()))?;
 
     terminal.write("trial.yaml", &objects()?)?;
     let (own_ip, cilium_ip) = (format!("{}200", NETWORKS.1), format!("{}201", NETWORKS.1));

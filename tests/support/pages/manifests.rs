@@ -69,7 +69,7 @@ fn complete(mut part: Value) -> anyhow::Result<Manifest> {
     } else if has("/ingress") {
         part["nodeSelector"] = json!({});
         Manifest::Object(object("cilium.io/v2", "CiliumClusterwideNetworkPolicy", &part))
-    } else if ["/image", "/metrics", "/bgp", "/extraEnv"].into_iter().any(has) {
+    } else if ["/pools", "/metrics", "/extraEnv"].into_iter().any(has) {
         Manifest::Values(part)
     } else {
         bail!("unrecognized YAML fragment; add a rule for it in tests/support/pages/manifests.rs")

@@ -134,6 +134,16 @@ mod tests {
         }
     }
 
+    #[rstest]
+    fn first_guides_install_release_without_build(
+        #[values("cilium-trial.md", "kind.md", "talos-cilium-flux.md")] page: &str,
+    ) {
+        let text = read(&Workspace::find().root().join("docs/getting-started").join(page)).unwrap();
+        let text = repository().fill_in(&text);
+        assert!(text.contains("Example/LB/releases") || text.contains("ghcr.io/example/charts"), "{text}");
+        assert!(!text.contains("cargo ") && !text.contains("<your registry>"), "{text}");
+    }
+
     #[test]
     fn new_readme_installs_release_and_keeps_other_sections() {
         let workspace = Workspace::find();
