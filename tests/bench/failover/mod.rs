@@ -43,6 +43,9 @@ pub struct Options {
     /// Number of long-lived connections.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     connections: u32,
+    /// Number of ports of the Service that rolls out in `leader-link-rollout`. The default is the limit.
+    #[arg(long, default_value_t = 2_048, value_parser = clap::value_parser!(u16).range(1..=2_048))]
+    rollout_ports: u16,
     #[arg(long, value_enum, default_value_t = Output::Table)]
     output: Output,
 }
@@ -64,7 +67,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
     for scenario in scenarios {
         let mut row = Row::new(scenario);
         for round in 1..=options.repeat {
-            let served = stage.with(scenario)?;
+            let served = stage.with(scenario, options.rollout_ports)?;
             // Alternate between rounds with and without carrier loss at the switch.
             let carrier = if round % 2 == 1 { Carrier::Lost } else { Carrier::Kept };
             let started = Instant::now();
@@ -109,7 +112,7 @@ struct Stage {
 
 impl Stage {
     /// Returns a cluster for `scenario`, reusing the current one if its size matches.
-    fn with(&mut self, scenario: Scenario) -> Result<&mut Served> {
+    fn with(&mut self, scenario: Scenario, rollout_ports: u16) -> Result<&mut Served> {
         let (nodes, has_rollout) = (scenario.nodes(), scenario.has_rollout());
         if self.size != (nodes, has_rollout) {
             self.size = (nodes, has_rollout);
@@ -123,7 +126,7 @@ impl Stage {
                 eprintln!("creating a cluster of {nodes} nodes");
                 let served = Served::on(Cluster::new(run, Shape { nodes, clients: 2 })?)?;
                 if has_rollout {
-                    rollout::add_services(&served.cluster)?;
+                    rollout::add_services(&served.cluster, rollout_ports)?;
                 }
                 served
             }

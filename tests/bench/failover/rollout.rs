@@ -20,18 +20,17 @@ use crate::{
 /// Number of Services, including the measured one and the large one.
 const SERVICES: u32 = 1_000;
 const LARGE: &str = "large";
-/// The large Service is at the limits for both ports and endpoints.
-const PORTS: u16 = 2_048;
+/// With 2,048 ports, the large Service is at the limits for both ports and endpoints.
 const PODS: u8 = 16;
 const NODES: u8 = 3;
 /// Pause between two replacements. It is shorter than the detection time, so that each failover overlaps with one.
 const REPLACEMENT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Adds the other Services to a cluster that has the measured one, and waits until every VIP has a leader.
-pub(super) fn add_services(cluster: &Cluster) -> Result<()> {
+pub(super) fn add_services(cluster: &Cluster, rollout_ports: u16) -> Result<()> {
     let api = cluster.api();
     services::add_pool(cluster)?;
-    let ports: Value = (1..=PORTS).map(|port| json!({"name": format!("p{port}"), "port": port})).collect();
+    let ports: Value = (1..=rollout_ports).map(|port| json!({"name": format!("p{port}"), "port": port})).collect();
     let (mut service, mut slice) = (objects::service(LARGE), objects::slice(LARGE, &[]));
     service["spec"]["ports"] = ports.clone();
     slice["ports"] = ports;
