@@ -9,6 +9,7 @@ use announcer_tests::{
     vm,
 };
 use clap::{Parser, Subcommand};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 #[derive(Parser)]
 #[command(
@@ -60,6 +61,9 @@ enum Command {
 }
 
 fn main() -> anyhow::Result<ExitCode> {
+    // Some cases hold thousands of connections, but the soft limit of a login shell is 1,024 open files.
+    let (_, max_open_files) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, max_open_files, max_open_files)?;
     match Arguments::parse().command {
         Command::Run(options) => {
             if !runner::run(registry(&options.inputs), &options)? {

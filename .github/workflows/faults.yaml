@@ -38,10 +38,7 @@ jobs:
       image: rust:1.95.0-bookworm
       # A container's own cgroup contains processes, so it cannot delegate the memory controller.
       options: --privileged --init --cgroupns=host
-      volumes:
-        # The kubelets' containerd cannot stack overlayfs on the container's root file system.
-        - /run/announcer-lab
-        - /lib/modules:/lib/modules:ro
+      volumes: ["/lib/modules:/lib/modules:ro"]
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:

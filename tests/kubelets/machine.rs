@@ -173,6 +173,8 @@ fn containerd_settings(directory: &Path) -> anyhow::Result<String> {
   sandbox_image = "docker.io/library/{}"
   # Inside a container, containerd cannot lower the OOM score below its own.
   restrict_oom_score_adj = true
+  # containerd would load its profile into the host's kernel, and leave it there. The suite `vm` tests such a profile.
+  disable_apparmor = true
 [plugins."io.containerd.grpc.v1.cri".cni]
   bin_dir = "{}"
   conf_dir = "{}"

@@ -152,8 +152,7 @@ impl Machine {
         accelerator: Accelerator,
         config: &VmConfig,
     ) -> anyhow::Result<Self> {
-        let directory = run.directory();
-        fs::create_dir_all(&directory).with_context(|| directory.display().to_string())?;
+        let directory = reaper::create_directory(run)?;
         let log = |of: &str| logs.join(format!("{}-{name}-{of}.log", run.number()));
         let console = log("console");
         let initramfs = directory.join(format!("{name}.initramfs"));

@@ -36,6 +36,10 @@ impl Namespace {
                 namespace.ip(&["link set lo up".to_owned()])?;
                 // The lab's addresses are unique, so skip the one-second duplicate address detection.
                 namespace.sysctl("ipv6/conf/default/accept_dad", "0")?;
+                // A new namespace inherits the host's reverse path filter, which Ubuntu and Debian 13 enable.
+                for link in ["all", "default", "lo"] {
+                    namespace.sysctl(&format!("ipv4/conf/{link}/rp_filter"), "0")?;
+                }
                 Ok(namespace)
             })
             .collect()

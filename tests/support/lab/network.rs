@@ -67,8 +67,7 @@ impl Lab {
             bail!("the lab creates network namespaces, which requires root");
         }
         mount_bpffs()?;
-        let directory = run.directory();
-        fs::create_dir_all(&directory).with_context(|| format!("creating {}", directory.display()))?;
+        reaper::create_directory(run)?;
         let guard = Guard::start(run)?;
         let mut parts = vec!["lan".to_owned()];
         parts.extend((1..=shape.nodes).map(|n| format!("n{n}")));

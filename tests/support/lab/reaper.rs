@@ -9,8 +9,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::Context;
 use nix::{
-    mount::{MntFlags, umount2},
+    mount::{MntFlags, MsFlags, mount, umount2},
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
@@ -24,6 +25,19 @@ pub const PINS: &str = "/sys/fs/bpf/announcer-lab-";
 const NETNS: &str = "/run/netns";
 const KEEP: &str = "keep";
 const PIDS: &str = "pids";
+
+/// Creates the run's directory as a tmpfs, so that etcd does not wait for a disk. Idempotent.
+///
+/// The host's `/run` is usually a tmpfs too, but systemd limits it to a tenth of the memory, and forbids executing files.
+pub fn create_directory(run: RunId) -> anyhow::Result<PathBuf> {
+    let directory = run.directory();
+    fs::create_dir_all(&directory).with_context(|| format!("creating {}", directory.display()))?;
+    if fs::metadata(&directory)?.dev() == fs::metadata(STATE)?.dev() {
+        mount(Some("tmpfs"), &directory, Some("tmpfs"), MsFlags::empty(), Some("mode=755"))
+            .with_context(|| format!("mounting a tmpfs at {}", directory.display()))?;
+    }
+    Ok(directory)
+}
 
 /// Records the PID of a lab process, so that the cleanup can kill the process even after its parent has exited.
 pub fn record_process(run: RunId, pid: u32) -> std::io::Result<()> {
@@ -77,10 +91,8 @@ pub fn remove(run: &RunId) {
         let _ = umount2(path, MntFlags::MNT_DETACH);
         let _ = fs::remove_file(path);
     }
-    // A case that was killed may have left a file system mounted on a run directory.
-    for name in names(&run.directory()) {
-        let _ = umount2(&run.directory().join(name), MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
-    }
+    // This also unmounts the file systems that a killed case has left below the directory.
+    let _ = umount2(&run.directory(), MntFlags::MNT_DETACH);
     remove_tree(&run.directory());
     // Succeeds only if this was the last lab.
     let _ = fs::remove_dir(STATE);

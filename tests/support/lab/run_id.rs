@@ -31,7 +31,7 @@ impl RunId {
         format!("an{self}-{part}")
     }
 
-    /// The directory for the lab's files. It is on a tmpfs, so that etcd does not wait for a disk.
+    /// The directory for the lab's files. [`create_directory`](super::reaper::create_directory) creates it.
     #[must_use]
     pub fn directory(self) -> PathBuf {
         PathBuf::from(format!("{}/{self}", super::reaper::STATE))

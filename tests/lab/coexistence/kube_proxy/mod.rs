@@ -103,6 +103,8 @@ impl KubeProxyCluster {
             cluster.add_pods(&[1, 2])?;
             let web = serve(&cluster, "web", &[0, 1], None)?;
             let late = serve(&cluster, "late", &[1], Some(LATE))?;
+            // These rules make the kernel load nf_conntrack, which provides the sysctls.
+            masquerade(cluster.lab.node(2), rules)?;
             for timeout in ["udp_timeout", "udp_timeout_stream", "tcp_timeout_established"] {
                 cluster.lab.node(2).namespace.sysctl(&format!("netfilter/nf_conntrack_{timeout}"), "1")?;
             }

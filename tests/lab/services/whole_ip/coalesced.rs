@@ -40,8 +40,9 @@ pub(super) fn stateful_router(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.set_flags(&["--reply", "leader"])?;
     let router = &cluster.lab.lan;
     set_bridge_netfilter(router, false)?;
-    router.sysctl("netfilter/nf_conntrack_tcp_loose", "0")?;
+    // The rule makes the kernel load nf_conntrack, which provides the sysctl.
     filter(router, "inet", "forward", &["meta l4proto tcp ct state invalid drop"])?;
+    router.sysctl("netfilter/nf_conntrack_tcp_loose", "0")?;
     check_downloads(cluster)
 }
 
