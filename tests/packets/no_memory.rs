@@ -25,6 +25,9 @@ const CONNECTIONS: u16 = 30_000;
 /// # Errors
 /// Fails if a connection is not served or gets no entry, or if the test caused no allocation failure.
 pub fn play(scope: &mut Scope) -> Result<()> {
+    // Debian enables transparent huge pages. khugepaged would move the charge for this process's heap out of the cgroup,
+    // and so make room below the limit.
+    nix::sys::prctl::set_thp_disable(true)?;
     // Dropping the lab removes the cgroup, even if the case fails.
     let _lab = Lab::new(scope.run, Shape { nodes: 1, clients: 1 })?;
     let mut rig = cgroups::with_memory_limit(scope.run, "pod", AMPLE, || Rig::load_sized(LINK, 1 << 16))?;
