@@ -1,7 +1,8 @@
 //! Staggers XDP changes across nodes, because many NICs lose link for several seconds when an XDP program is attached
 //! or detached.
 //!
-//! This applies at the first start, when Cilium starts or stops needing XDP, and when announcer is uninstalled.
+//! This applies after every boot, when the attach mode changes, when Cilium or Calico starts or stops needing the hook,
+//! and when announcer is uninstalled.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -296,6 +296,6 @@ pub struct LinkTable {
     pub next_hops: BTreeMap<String, BTreeMap<IpAddr, Mac>>,
     /// The route to each address of a peer that was looked up. `None` if the address is unreachable.
     pub peer_routes: BTreeMap<IpAddr, Option<PeerRoute>>,
-    /// Whether a pod has one of Calico's interfaces, whose names begin with `cali`.
+    /// Whether a pod has one of Calico's interfaces, whose names begin with `cali`. In the cluster state, it stays true.
     pub has_calico: bool,
 }

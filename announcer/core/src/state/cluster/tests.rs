@@ -276,3 +276,12 @@ fn api_server_addresses_come_from_kubeconfig_and_service() {
     let known: Vec<String> = state.objects.api_endpoints.iter().map(ToString::to_string).collect();
     assert_eq!(known, ["10.0.0.9", "10.96.0.1", "192.0.2.1"]);
 }
+
+#[test]
+fn calico_stays_detected_after_its_last_interface_is_removed() {
+    let mut state = ClusterState::new("n1");
+    for has_calico in [true, false] {
+        state.apply(StateEvent::Links(LinkTable { has_calico, ..Default::default() }), at(0));
+        assert!(state.host.link_table.has_calico);
+    }
+}

@@ -92,6 +92,8 @@ impl Host {
     }
 
     pub(in crate::state) fn apply_links(&mut self, mut table: LinkTable) -> ChangeSet {
+        // A drain removes Calico's last interface, but not Calico.
+        table.has_calico |= self.link_table.has_calico;
         let previous = std::mem::replace(&mut self.link_table, table.clone());
         let is_default_up = table.links.values().any(|link| link.up);
         self.additional_links.retain(|name| table.selectable.contains_key(name));
