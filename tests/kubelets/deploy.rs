@@ -77,6 +77,9 @@ pub(super) fn installs(scope: &mut Scope) -> anyhow::Result<()> {
     release::ensure_removed(kubernetes)?;
 
     terminal.run(&deploy)?;
-    terminal.run(&QUICK_UNINSTALL.text()?)?;
+    // After `cargo xtask set-repository`, the last command downloads the manifests from GitHub.
+    let uninstall = QUICK_UNINSTALL.text()?;
+    let offline = uninstall.split_once("-f https://").map(|(commands, _)| format!("{commands}-k deploy/base"));
+    terminal.run(offline.as_ref().unwrap_or(&uninstall))?;
     release::ensure_removed(kubernetes)
 }

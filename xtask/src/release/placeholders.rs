@@ -15,6 +15,10 @@ const INSTRUCTION: &str = "Replace `<owner>`";
 /// The README's sentence that refers to its former Install section.
 const DEPLOY_SENTENCE: &str = " You do not need the pool that `deploy` suggests.";
 
+/// The manifests that the README's Uninstall section deletes, before and after the publication.
+const CLONE_MANIFESTS: &str = "-k deploy/base    # in a clone";
+const RELEASE_MANIFESTS: &str = "-f https://github.com/<owner>/<repository>/releases/latest/download/install.yaml";
+
 /// A repository on GitHub.
 #[derive(Debug, Clone)]
 pub(crate) struct Repository {
@@ -77,14 +81,15 @@ fn filled_in_files(root: &Path, repository: &Repository) -> Result<Vec<(PathBuf,
     Ok(files)
 }
 
-/// Returns the README with the Install section from xtask/README.md.
+/// Returns the README with the Install section from xtask/README.md, and an Uninstall section that needs no clone.
 fn readme(root: &Path, repository: &Repository) -> Result<String> {
     let (readme, checklist) = (read(&root.join("README.md"))?, read(&root.join("xtask/README.md"))?);
     let section = checklist.split_once("````markdown\n").and_then(|(_, rest)| rest.split_once("````"));
     let (section, _) = section.context("xtask/README.md has no Markdown block with the Install section")?;
     let (before, rest) = readme.split_once("\n## Install\n").context("README.md has no Install section")?;
     let (_, after) = rest.split_once("\n## ").context("README.md has no section after Install")?;
-    Ok(format!("{before}\n{}\n## {}", repository.fill_in(section), after.replace(DEPLOY_SENTENCE, "")))
+    let after = after.replace(DEPLOY_SENTENCE, "").replace(CLONE_MANIFESTS, RELEASE_MANIFESTS);
+    Ok(repository.fill_in(&format!("{before}\n{section}\n## {after}")))
 }
 
 /// Removes the paragraphs and the YAML comments that explain the placeholders.
@@ -150,7 +155,7 @@ mod tests {
         let old = read(&workspace.root().join("README.md")).unwrap();
         let new = readme(workspace.root(), &repository()).unwrap();
         assert!(new.contains("\nrelease=https://github.com/Example/LB/releases/latest/download\n"), "{new}");
-        assert!(!new.contains("xtask deploy") && !new.contains("`deploy`"), "{new}");
+        assert!(!new.contains("xtask deploy") && !new.contains("`deploy`") && !new.contains("deploy/base"), "{new}");
         assert!(new.lines().filter(|line| line.starts_with('#')).eq(old.lines().filter(|line| line.starts_with('#'))));
     }
 }
