@@ -289,7 +289,11 @@ fn alerts(monitored: &mut Monitored) -> anyhow::Result<()> {
     api.apply(&objects::pool("routed", json!([{"start": ROUTED_IP}])))?;
     api.apply(&objects::slice("gateway", &[(&monitored.cluster.pods[0], State::Ready)]))?;
     api.apply(&asking("gateway", ROUTED_IP.to_owned()))?;
-    monitored.cluster.address("gateway", FIRES_WITHIN)?;
+    wait_for("the router has the gateway's route", FIRES_WITHIN, || {
+        Ok(lab.lan.text(&format!("ip route show {ROUTED_IP}"))?.contains("bgp"))
+    })?;
+    let healthy = r#"announcer_vip_service{service="gateway"} unless on (service) announcer_service_unhealthy"#;
+    wait_for("the gateway is healthy", FIRES_WITHIN, || Ok(monitored.query(healthy)?.get(0).is_some()))?;
     wait_for("no alert fires", FIRES_WITHIN, || Ok(monitored.firing()?.is_empty()))?;
     api.delete(Kind::BgpCluster, None, "lab")?;
     fires(monitored, "AnnouncerServiceHealthUnknown")?;
