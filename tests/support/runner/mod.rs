@@ -279,8 +279,9 @@ impl std::error::Error for Skip {}
 
 /// Returns the error that marks the current test case as skipped, as in `return skip("tcx requires Linux 6.6")`.
 ///
-/// A case may be skipped only if the host's kernel is too old for it, or if the distribution cannot provide its VM.
-/// Anything else that is missing is a failure.
+/// A case may be skipped only if the host's kernel is too old for it, if the distribution cannot provide its VM, or if
+/// setup would have to disturb the host by loading a module or replacing a package. Anything else that is missing is a
+/// failure.
 pub fn skip<T>(why: impl Into<String>) -> anyhow::Result<T> {
     Err(Skip(why.into()).into())
 }

@@ -26,7 +26,7 @@ use crate::{
             wire::arp_answers,
         },
         pages::Terminal,
-        runner::Scope,
+        runner::{Scope, skip},
         wait::wait_for,
     },
 };
@@ -187,6 +187,9 @@ struct Client {
 impl Client {
     fn start(cluster: &Cluster, address: Ipv4Addr) -> anyhow::Result<Self> {
         let client = cluster.lab.client();
+        if !String::from_utf8_lossy(&client.output("arping --help")?.stdout).contains("-W") {
+            return skip("this arping has no flag -W, so it is probably that of iputils; install the package arping");
+        }
         cluster.wait_served(address)?;
         let mut arping = client.command("arping");
         arping.args(["-i", "eth0", "-W", &PROBE_INTERVAL.as_secs_f64().to_string(), &address.to_string()]);
