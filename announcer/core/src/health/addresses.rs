@@ -106,9 +106,10 @@ pub(super) fn unserved_ip(
         None => (
             ProblemKind::ExternalIpNotAnnounced,
             format!(
-                "{ip} in `spec.externalIPs` is not assigned to the Service; to make it the IP of a LoadBalancer \
-                 Service, request it with the annotation `{}` instead; an external IP needs an L2AnnouncementPolicy \
-                 with `externalIPs: true`, and a pool that contains it and whose `maxAddressesPerService` is not used up",
+                "{ip} in `spec.externalIPs` is not assigned to the Service; first make sure that a pool contains it; \
+                 for a LoadBalancer Service, then move it to the annotation `{}`; to keep it as an external IP, add an \
+                 L2AnnouncementPolicy with `externalIPs: true`, and raise the pool's `maxAddressesPerService` if the \
+                 Service has another IP",
                 names::IPS_ANNOTATION
             ),
         ),
