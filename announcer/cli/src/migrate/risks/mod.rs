@@ -171,9 +171,9 @@ fn spread_replicas<'o>(name: &str, objects: impl Iterator<Item = &'o Value>, pod
     let nodes = placed.filter_map(|one| one["nodeName"].as_str()).collect::<BTreeSet<_>>().len();
     (nodes > 1).then(|| {
         format!(
-            "with externalTrafficPolicy Local, one node served all connections, which will now be spread over \
-             {nodes} nodes; an HTTP gateway needs no change; if a client's connections must reach the same pod, as \
-             with iperf3 or FTP, set sessionAffinity: ClientIP"
+            "an HTTP gateway needs no change, but with externalTrafficPolicy Local, one node served all connections, \
+             which will now be spread over {nodes} nodes; if a client's connections must reach the same pod, as with \
+             iperf3 or FTP, set sessionAffinity: ClientIP"
         )
     })
 }
