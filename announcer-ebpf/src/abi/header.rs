@@ -23,6 +23,9 @@ pub struct TablesHeader {
     pub not_up_at: Ticks,
     #[doc(hidden)]
     pub _pad: u32,
+    /// A random per-node secret, by which tc egress recognizes the packets that tc ingress transmits. It is kept for the
+    /// lifetime of the maps, so that the programs of successive agents agree on it. 0 means that it is not set.
+    pub transmit_token: u64,
 }
 
 /// Settings and state of this node.
@@ -51,9 +54,6 @@ pub struct Runtime {
     /// Keys that authenticate liveness messages between peers. Either key is accepted; an all-zero key is unset.
     pub peer_keys: [[u64; 2]; 2],
     pub half_open: HalfOpenPlaces,
-    /// A random per-node secret, by which tc egress recognizes the packets that tc ingress transmits. It is kept for the
-    /// lifetime of the maps, so that the programs of successive agents agree on it. 0 means that it is not set.
-    pub transmit_token: u64,
     pub capture: CaptureFilter,
     /// The UDP port that receives tunnelled packets from nodes on the same L2 segment, in network byte order. 0
     /// disables UDP tunnelling.
@@ -156,4 +156,4 @@ pub const LINK_ADDITIONAL: u32 = 1 << 2;
 /// [`LINK_XDP`] until the change is complete.
 pub const LINK_XDP_CHANGING: u32 = 1 << 3;
 
-plain!(CaptureFilter = 24, Runtime = 200, LinkEntry = 80, TablesHeader = 25_968);
+plain!(CaptureFilter = 24, Runtime = 192, LinkEntry = 80, TablesHeader = 25_968);

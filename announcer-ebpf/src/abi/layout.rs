@@ -87,10 +87,12 @@ records! {
         header: TablesHeader, _pad, hash_index, vips: VipEntry, nodes: NodeEntry, endpoints: EndpointEntry,
         services: ServiceEntry, slots,
     }
-    TablesHeader { runtime: Runtime, links: LinkEntry, bloom_filter, udp_quotas, direct_clients, not_up_at, _pad }
+    TablesHeader {
+        runtime: Runtime, links: LinkEntry, bloom_filter, udp_quotas, direct_clients, not_up_at, _pad, transmit_token,
+    }
     Runtime {
         flow_hash_key, deadline, flags, own_node, policy, clock, agent_heartbeat, peer_keys, half_open: HalfOpenPlaces,
-        transmit_token, capture: CaptureFilter, tunnel_port, bfd_port, disturbed_at, _pad,
+        capture: CaptureFilter, tunnel_port, bfd_port, disturbed_at, _pad,
     }
     CaptureFilter { addr, max_len, _pad }
     HalfOpenPlaces { key, mask, _pad }

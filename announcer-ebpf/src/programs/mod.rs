@@ -106,9 +106,6 @@ entry_point!(
     /// Entry point of the tc egress program, which restores the VIP as the source address of replies.
     #[classifier]
     fn announcer_egress(skb: Skb) -> i32 {
-        if tc_hook::is_transmitted_by_ingress(skb) {
-            return tc_hook::finish_transmit(skb);
-        }
         egress::reply(skb)
     }
 );
@@ -117,9 +114,6 @@ entry_point!(
     /// Entry point of the tc egress program for interfaces without Ethernet headers.
     #[classifier]
     fn announcer_l3_egress(skb: Skb) -> i32 {
-        if tc_hook::is_transmitted_by_ingress(skb) {
-            return tc_hook::finish_transmit(skb);
-        }
         egress::layer3::reply(skb)
     }
 );

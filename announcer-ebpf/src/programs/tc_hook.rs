@@ -128,18 +128,19 @@ const fn room_flags(bytes: i32, was_v6: bool, v6: bool) -> u32 {
 ///
 /// The receive queue's number is cleared for the programs of a lower device, which still run. Cilium's bandwidth manager
 /// would take it for the ID of the sending pod, and apply that pod's limit (`bpf/lib/edt.h`).
-#[inline(always)]
+#[inline(never)]
 pub(super) fn prepare_transmit(skb: Skb) {
     skb.clear_queue_mapping();
     if let Some(tables) = tables() {
-        skb.set_scratch(tables.runtime().transmit_token);
+        skb.set_scratch(tables.header().transmit_token);
     }
 }
 
 /// Returns whether an outgoing packet has the token of [`prepare_transmit`].
 #[inline(always)]
 pub(super) fn is_transmitted_by_ingress(skb: Skb) -> bool {
-    skb.scratch() != 0 && tables().is_some_and(|tables| skb.scratch() == tables.runtime().transmit_token)
+    let token = skb.scratch();
+    token != 0 && tables().is_some_and(|tables| token == tables.header().transmit_token)
 }
 
 /// Returns the action that sends a packet of the ingress program past all later tc programs, without its token.

@@ -7,9 +7,9 @@ use std::{
 };
 
 use announcer_ebpf::abi::{
-    Addr, AffinityEntry, BloomFilter, EgressPod, EndpointEntry, Event, FlowEntry, FlowKey, FlowTableKey, LinkEntry,
-    NodeEntry, Outcome, PeerEntry, PeerKey, Quota, RangeKey, Runtime, ServiceEntry, ServiceKey, SourceEntry, Ticks,
-    VipCounters, VipEntry, map,
+    Addr, AffinityEntry, BloomFilter, EgressPod, EndpointEntry, Event, FlowEntry, FlowKey, FlowTableKey,
+    HalfOpenPlaces, LinkEntry, NodeEntry, Outcome, PeerEntry, PeerKey, Quota, RangeKey, Runtime, ServiceEntry,
+    ServiceKey, SourceEntry, Ticks, VipCounters, VipEntry, map,
 };
 use announcer_node::map_sync::{Contents, EgressMaps, Error as StoreError, Store};
 use aya::{
@@ -94,7 +94,10 @@ impl Maps {
         let mut tables = Tables::adopt(TablesView(memory), info.services);
         let half_open = open(map::HALF_OPEN).map_err(named(map::HALF_OPEN))?;
         let half_open = HalfOpenTable::new(half_open).map_err(|error| Error::of_map(map::HALF_OPEN, error))?;
-        init_runtime(&mut tables, half_open.capacity())?;
+        init_half_open_table(&mut tables, half_open.capacity())?;
+        if tables.transmit_token() == 0 {
+            tables.set_transmit_token(random_word()?);
+        }
         Ok(Self {
             info,
             tables,
@@ -123,6 +126,12 @@ impl Maps {
     #[must_use]
     pub fn max_flows(&self) -> [u32; 2] {
         [self.flows.info().map_or(0, |info| info.max_entries()), self.half_open.capacity()]
+    }
+
+    /// Returns [`TablesHeader::transmit_token`](announcer_ebpf::abi::TablesHeader::transmit_token).
+    #[must_use]
+    pub fn transmit_token(&self) -> u64 {
+        self.tables.transmit_token()
     }
 
     /// The current runtime settings in the header of `TABLES`.
@@ -202,22 +211,25 @@ impl Maps {
     }
 }
 
-/// Generates this node's secrets, which are then kept for the lifetime of the BPF maps. Also sets the index mask for
-/// the table of half-open connections, which has `places` slots.
-fn init_runtime(tables: &mut Tables, places: u32) -> Result<(), Error> {
-    let before = tables.runtime();
-    let mut runtime = before;
-    for secret in runtime.half_open.key.iter_mut().chain([&mut runtime.transmit_token]) {
-        if *secret == 0 {
-            let random = ring::rand::generate(&SystemRandom::new());
-            *secret = u64::from_ne_bytes(random.map_err(|_| Error::of_map(map::TABLES, NoRandomNumbers))?.expose());
-        }
+/// Initializes the hash key and the index mask for the table of half-open connections, which has `places` slots.
+///
+/// The key is generated randomly, and is kept for the lifetime of the BPF maps.
+fn init_half_open_table(tables: &mut Tables, places: u32) -> Result<(), Error> {
+    let runtime = tables.runtime();
+    let HalfOpenPlaces { mut key, .. } = runtime.half_open;
+    if key == [0; 4] {
+        key = [random_word()?, random_word()?, random_word()?, random_word()?];
     }
-    runtime.half_open.mask = (1 << places.max(1).ilog2()) - 1;
-    if runtime != before {
-        tables.set_runtime(&runtime);
+    let half_open = HalfOpenPlaces { key, mask: (1 << places.max(1).ilog2()) - 1, ..HalfOpenPlaces::default() };
+    if half_open != runtime.half_open {
+        tables.set_runtime(&Runtime { half_open, ..runtime });
     }
     Ok(())
+}
+
+fn random_word() -> Result<u64, Error> {
+    let random = ring::rand::generate(&SystemRandom::new()).map_err(|_| Error::of_map(map::TABLES, NoRandomNumbers))?;
+    Ok(u64::from_ne_bytes(random.expose()))
 }
 
 #[derive(Debug, thiserror::Error)]

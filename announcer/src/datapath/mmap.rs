@@ -212,6 +212,7 @@ pub(super) const FILTER: Section<BloomFilter> = Section::new(offset_of!(Tables, 
 pub(super) const UDP_QUOTAS: Section<Quota> = Section::new(offset_of!(Tables, header.udp_quotas), 2);
 pub(super) const DIRECT_CLIENTS: Section<DirectClients> = Section::new(offset_of!(Tables, header.direct_clients), 1);
 pub(super) const NOT_UP_AT: Section<u64> = Section::new(offset_of!(Tables, header.not_up_at), 1);
+pub(super) const TRANSMIT_TOKEN: Section<u64> = Section::new(offset_of!(Tables, header.transmit_token), 1);
 /// The hash index for looking up Services and VIPs, as a flat array of all bucket slots.
 pub(super) const HASH_INDEX: Section<u64> =
     Section::new(offset_of!(Tables, hash_index), BUCKETS * BUCKET_ENTRIES as u32);

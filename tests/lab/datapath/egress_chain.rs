@@ -116,7 +116,7 @@ fn other_packets_do_not_skip(scope: &mut Scope, mode: ModeSetting) -> anyhow::Re
     check("by default")?;
 
     // Another program may leave any value in the scratch space, but cannot know this node's token.
-    let token = |machine: &Machine<'_>| machine.forwarder.map_sync.store().runtime().transmit_token;
+    let token = |machine: &Machine<'_>| machine.forwarder.map_sync.store().transmit_token();
     let write =
         |value| Foreign::attach_program_first(&leader.namespace, "eth0", Place::TcxEgress, &scratch_program(value));
     let forger = write(token(&machines[1]))?;

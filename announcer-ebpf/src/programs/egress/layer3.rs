@@ -19,13 +19,16 @@ use crate::{
         counters::now,
         lookup::{link_of_flow, link_slot, maybe_endpoint, tables},
         next_hop,
-        tc_hook::is_v6,
+        tc_hook::{finish_transmit, is_transmitted_by_ingress, is_v6},
     },
 };
 
 /// Handles an outgoing packet, and returns the tc action.
 #[inline(always)]
 pub(crate) fn reply(skb: Skb) -> i32 {
+    if is_transmitted_by_ingress(skb) {
+        return finish_transmit(skb);
+    }
     let Some(tables) = tables() else { return TC_ACT_UNSPEC };
     let Some(packet) = linear(skb, ipv4::MIN_LEN) else { return TC_ACT_UNSPEC };
     let (v6, len) = (is_v6(skb), skb.len());

@@ -24,7 +24,7 @@ use super::{
     capture,
     counters::count,
     lookup::{has_egress_pods, maybe_endpoint, tables},
-    tc_hook::{end_chain, is_v6},
+    tc_hook::{end_chain, finish_transmit, is_transmitted_by_ingress, is_v6},
 };
 use crate::{
     kernel::{Context, Skb},
@@ -32,9 +32,13 @@ use crate::{
     results::Translation,
 };
 
-/// Handles an outgoing packet. A packet that is not dropped continues to the next tc program.
+/// Handles an outgoing packet. Unless it is dropped, it continues to the next tc program. Only the packets that the
+/// ingress program transmits, and frames with our own EtherTypes, skip those programs.
 #[inline(always)]
 pub(crate) fn reply(skb: Skb) -> i32 {
+    if is_transmitted_by_ingress(skb) {
+        return finish_transmit(skb);
+    }
     let mut translated = if skb.protocol() == u32::from(ethernet::IPV4) {
         translate::<false>(skb)
     } else if is_v6(skb) {

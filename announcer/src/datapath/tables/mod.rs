@@ -12,8 +12,8 @@ use announcer_node::map_sync::IndexPool;
 use super::{
     hash_index::{self, Full, vip_key},
     mmap::{
-        DIRECT_CLIENTS, ENDPOINTS, FILTER, LINKS, MappedWords, NODES, NOT_UP_AT, RUNTIME, SERVICES, SLOTS, TablesView,
-        UDP_QUOTAS, VIPS, WordStore,
+        DIRECT_CLIENTS, ENDPOINTS, FILTER, LINKS, MappedWords, NODES, NOT_UP_AT, RUNTIME, SERVICES, SLOTS,
+        TRANSMIT_TOKEN, TablesView, UDP_QUOTAS, VIPS, WordStore,
     },
 };
 
@@ -169,6 +169,14 @@ impl<W: WordStore> Tables<W> {
 
     pub(super) fn set_not_up_at(&mut self, at: Ticks) {
         self.memory.write(NOT_UP_AT, 0, &at.into());
+    }
+
+    pub(super) fn transmit_token(&self) -> u64 {
+        self.memory.read(TRANSMIT_TOKEN, 0).unwrap_or_default()
+    }
+
+    pub(super) fn set_transmit_token(&mut self, token: u64) {
+        self.memory.write(TRANSMIT_TOKEN, 0, &token);
     }
 
     pub(super) fn filter(&self) -> BloomFilter {
