@@ -146,6 +146,8 @@ fn serve_by(nodes: &mut Nodes, uplink: &Uplink) -> anyhow::Result<String> {
     made.extend(nodes.cluster.lab.link_lines(nodes.cluster.node(NODE)?, uplink.link));
     nodes.cluster.lab.lan.ip(&lines(uplink.lan))?;
     let trunk = uplink.vlan.map(|vlan| Trunk::make(&nodes.cluster.lab.lan, NODE, vlan)).transpose()?;
+    // The previous agent would react to the new uplink, and might be killed while it has lowered the MTU to detach XDP.
+    nodes.execute(NODE, &Order::StopAgent)?;
     nodes.execute(NODE, &Order::Ip(made))?;
     nodes.start_agent(NODE, &["--interface", uplink.link, "--attach-mode", uplink.mode])?;
     nodes.wait_ready(NODE)?;
