@@ -145,7 +145,7 @@ mod tests {
     ) {
         let text = read(&Workspace::find().root().join("docs/getting-started").join(page)).unwrap();
         let text = repository().fill_in(&text);
-        assert!(text.contains("Example/LB/releases") || text.contains("ghcr.io/example/charts"), "{text}");
+        assert!(text.contains("/releases/latest/download/") || text.contains("/charts/announcer"), "{text}");
         assert!(!text.contains("cargo ") && !text.contains("<your registry>"), "{text}");
     }
 
