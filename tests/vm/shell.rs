@@ -1,6 +1,6 @@
 //! An interactive VM with a test kernel and the guest binary, using this terminal as its console.
 
-use std::{fs, path::PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 
@@ -42,8 +42,7 @@ pub fn shell(options: &Options) -> anyhow::Result<()> {
 }
 
 fn boot(run: RunId, kernel: &str) -> anyhow::Result<()> {
-    let directory = run.directory();
-    fs::create_dir_all(&directory).with_context(|| directory.display().to_string())?;
+    let directory = reaper::create_directory(run)?;
     let kernel = Kernel::find(kernel)?;
     let accelerator = Accelerator::choose(&Scope::new(run, false, directory.clone()), &kernel)?;
     let found: Vec<&str> = PROGRAMS.into_iter().filter(|program| programs::find(program).is_some()).collect();

@@ -11,13 +11,13 @@ use crate::support::{
     bgp::{NODES_AS, ROUTER_AS, Routed, advertise, frr, router::Router},
     cluster::Cluster,
     kube::Kind,
-    lab::{Far, ROUTER, lan_v6},
+    lab::{Far, ROUTER, lan_v6, reaper},
     runner::Scope,
     wait::wait_for,
 };
 
 pub(super) fn refused(scope: &mut Scope) -> anyhow::Result<()> {
-    let passwords = scope.run.directory().join("wrong-passwords");
+    let passwords = reaper::create_directory(scope.run)?.join("wrong-passwords");
     fs::create_dir_all(&passwords)?;
     fs::write(passwords.join("wrong"), "not the router's")?;
     let flags = ["--bgp-passwords", &passwords.display().to_string()];

@@ -34,7 +34,7 @@ use crate::support::{
     cluster::Cluster,
     kube::{Kind, objects::NAMESPACE},
     lab::{
-        Far, Process, ROUTER,
+        Far, Process, ROUTER, reaper,
         traffic::{Held, Prober, download, fetch},
     },
     pages::blocks::ROUTER_BIRD,
@@ -199,7 +199,7 @@ fn changing_routes(scope: &mut Scope) -> anyhow::Result<()> {
 const BFD: &str = "neighbor k8s bfd 3 100 100\n neighbor k8s password geheim";
 
 fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {
-    let passwords = scope.run.directory().join("passwords");
+    let passwords = reaper::create_directory(scope.run)?.join("passwords");
     fs::create_dir_all(&passwords)?;
     fs::write(passwords.join("frr"), "geheim\n")?;
     // FRR drops its BFD sessions if other cases keep it off the CPUs for longer than the detection time.
